@@ -1,8 +1,11 @@
-//! Generates the wire types, their JSON form and the services from `proto/*.proto`. It uses the `protox` crate, so `protoc` need not be
-//! installed.
+//! Generates the wire types, their JSON form and the services from `proto/*.proto`. It uses the
+//! `protox` crate, so `protoc` need not be installed.
 
-use protox::prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use std::path::PathBuf;
+
+use protox::prost_reflect::{
+    DescriptorPool, DynamicMessage, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor,
+};
 
 const DERIVE_JSON: &str = "#[derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema)]";
 
@@ -10,28 +13,42 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let mut compiler = protox::Compiler::new(["proto"])?;
     compiler.include_source_info(true).include_imports(true);
-    compiler.open_files(["scheduler.proto", "access.proto", "maintenance.proto", "worker.proto", "peer.proto"])?;
+    compiler.open_files([
+        "scheduler.proto",
+        "access.proto",
+        "maintenance.proto",
+        "worker.proto",
+        "peer.proto",
+    ])?;
     let pool = compiler.descriptor_pool();
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("rpc.rs"), rpc_impls(&pool))?;
-    std::fs::write(out.join("json.rs"), pool.all_messages().filter_map(json_impl).collect::<String>())?;
+    std::fs::write(
+        out.join("json.rs"),
+        pool.all_messages().filter_map(json_impl).collect::<String>(),
+    )?;
     std::fs::write(out.join("wire.txt"), describe_wire(&pool))?;
     tonic_prost_build::configure()
-        // Do not generate a `connect` constructor. Callers build their own channels, and the name would clash with the worker's `Connect`
-        // call.
+        // Do not generate a `connect` constructor. Callers build their own channels, and the name
+        // would clash with the worker's `Connect` call.
         .build_transport(false)
         .bytes(".")
         // Use ordered maps, so that equal tasks have equal encodings.
         .btree_map(".sched.v1")
-        // Add `Eq` to these types, because prost does not derive it for messages that contain maps or other messages.
+        // Add `Eq` to these types, because prost does not derive it for messages that contain maps
+        // or other messages.
         .type_attribute(".sched.v1.CommandAction", "#[derive(Eq)]")
         .type_attribute(".sched.v1.HttpAction", "#[derive(Eq)]")
         .type_attribute(".sched.v1.ContainerAction", "#[derive(Eq)]")
         .type_attribute(".sched.v1.Action.kind", "#[derive(Eq)]")
         // These two messages also need `Deserialize`, because they appear in JSON requests.
         .type_attribute(".sched.v1.AllowList", format!("{DERIVE_JSON} #[serde(transparent)]"))
-        .type_attribute(".sched.v1.SignOnRule", format!("{DERIVE_JSON} #[serde(deny_unknown_fields)]"))
-        // Do not derive `Debug` for these messages, because they contain secrets. `src/secret.rs` implements `Debug` without the secrets.
+        .type_attribute(
+            ".sched.v1.SignOnRule",
+            format!("{DERIVE_JSON} #[serde(deny_unknown_fields)]"),
+        )
+        // Do not derive `Debug` for these messages, because they contain secrets. `src/secret.rs`
+        // implements `Debug` without the secrets.
         .skip_debug([
             ".sched.worker.v1.Run",
             ".sched.v1.SetSecretRequest",
@@ -43,20 +60,28 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Generates code that implements the traits in `src/rpc.rs` for every request type in the client API.
+/// Generates code that implements the traits in `src/rpc.rs` for every request type in the client
+/// API.
 fn rpc_impls(pool: &DescriptorPool) -> String {
     let mut code = String::new();
     for service in pool.services().filter(|service| service.package_name() == "sched.v1") {
         for method in service.methods() {
             let (input, output) = (method.input(), method.output());
-            let (service, call, request, reply) = (service.name(), method.name(), input.name(), output.name());
+            let (service, call, request, reply) =
+                (service.name(), method.name(), input.name(), output.name());
             let key = input.fields().find(|field| has_message_type(field, "RequestKey"));
-            let key = key.map_or("None".to_owned(), |field| format!("Some(&mut self.{})", field.name()));
+            let key =
+                key.map_or("None".to_owned(), |field| format!("Some(&mut self.{})", field.name()));
             let mut comments = Vec::new();
             for field in input.fields() {
                 comments.push((field.name().to_owned(), field_comment(&field)));
-                for inner in field.kind().as_message().into_iter().flat_map(MessageDescriptor::fields) {
-                    comments.push((format!("{}.{}", field.name(), inner.name()), field_comment(&inner)));
+                for inner in
+                    field.kind().as_message().into_iter().flat_map(MessageDescriptor::fields)
+                {
+                    comments.push((
+                        format!("{}.{}", field.name(), inner.name()),
+                        field_comment(&inner),
+                    ));
                 }
             }
             code += &format!(
@@ -76,18 +101,20 @@ fn rpc_impls(pool: &DescriptorPool) -> String {
     code
 }
 
-/// Generates the code that lists a message's JSON properties, for use in `src/json.rs`. Returns `None` if the message has no JSON form.
-/// `proto/json.proto` describes the mapping rules.
+/// Generates the code that lists a message's JSON properties, for use in `src/json.rs`. Returns
+/// `None` if the message has no JSON form. `proto/json.proto` describes the mapping rules.
 fn json_impl(message: MessageDescriptor) -> Option<String> {
     let schema = option(&message.options(), "schema")?;
     let mut code = String::new();
-    // All computed properties are emitted together, at the position of the first field marked `COMPUTED`.
+    // All computed properties are emitted together, at the position of the first field marked
+    // `COMPUTED`.
     let mut computed = Some("message.add_computed(out);\n".to_owned());
     // Emit properties in the order in which the `.proto` file declares them, not by field number.
     for declared in &message.descriptor_proto().field {
         let field = message.get_field_by_name(declared.name())?;
         let (options, description) = (field.options(), field_comment(&field));
-        let name = option(&options, "rename").unwrap_or_else(|| field.name().replace("_unix_ms", ""));
+        let name =
+            option(&options, "rename").unwrap_or_else(|| field.name().replace("_unix_ms", ""));
         let form = option(&options, "json").unwrap_or_default();
         let place = format!("message.{}", field.name());
         let mut value = json_value(&field, &place, &form);
@@ -97,19 +124,30 @@ fn json_impl(message: MessageDescriptor) -> Option<String> {
         code += &match form.as_str() {
             "HIDDEN" => continue,
             "COMPUTED" => computed.take().unwrap_or_default(),
-            "FLATTEN" => format!("{place}.as_ref().unwrap_or(&Default::default()).add_properties(out);\n"),
-            "NULL_IF_EMPTY" => format!("out.add({name:?}, {description:?}, is_set(&{place}).then_some({value}));\n"),
+            "FLATTEN" => {
+                format!("{place}.as_ref().unwrap_or(&Default::default()).add_properties(out);\n")
+            }
+            "NULL_IF_EMPTY" => format!(
+                "out.add({name:?}, {description:?}, is_set(&{place}).then_some({value}));\n"
+            ),
             "OMIT_IF_EMPTY" => {
-                format!("out.add_if_some({name:?}, {description:?}, is_set(&{place}).then_some({value}));\n")
+                format!(
+                    "out.add_if_some({name:?}, {description:?}, \
+                     is_set(&{place}).then_some({value}));\n"
+                )
             }
             _ => format!("out.add({name:?}, {description:?}, {value});\n"),
         };
     }
     let description = comment(&message.parent_file(), message.path());
-    Some(format!("object!({}, {schema:?}, {description:?}, |message, out| {{\n{code}}});\n", message.name()))
+    Some(format!(
+        "object!({}, {schema:?}, {description:?}, |message, out| {{\n{code}}});\n",
+        message.name()
+    ))
 }
 
-/// Returns a Rust expression that yields a field's JSON value. `place` is the Rust expression that accesses the field.
+/// Returns a Rust expression that yields a field's JSON value. `place` is the Rust expression that
+/// accesses the field.
 fn json_value(field: &FieldDescriptor, place: &str, form: &str) -> String {
     let convert = match field.kind() {
         Kind::Enum(_) => return format!("State({place}())"),
@@ -131,10 +169,11 @@ fn has_message_type(field: &FieldDescriptor, name: &str) -> bool {
     field.kind().as_message().is_some_and(|message| message.name() == name)
 }
 
-/// Returns the value of a custom option that `proto/json.proto` defines, or `None` if the option is not set. An enum value is returned as
-/// its name.
+/// Returns the value of a custom option that `proto/json.proto` defines, or `None` if the option is
+/// not set. An enum value is returned as its name.
 fn option(options: &DynamicMessage, name: &str) -> Option<String> {
-    let (extension, value) = options.extensions().find(|(extension, _)| extension.name() == name)?;
+    let (extension, value) =
+        options.extensions().find(|(extension, _)| extension.name() == name)?;
     match extension.kind() {
         Kind::Enum(values) => Some(values.get_value(value.as_enum_number()?)?.name().to_owned()),
         _ => value.as_str().map(str::to_owned),
@@ -147,26 +186,36 @@ fn field_comment(field: &FieldDescriptor) -> String {
 
 /// Returns the comment above the declaration at `path` in a `.proto` file, joined into one line.
 fn comment(file: &FileDescriptor, path: &[i32]) -> String {
-    let mut locations = file.file_descriptor_proto().source_code_info.iter().flat_map(|info| &info.location);
-    let comment = locations.find(|location| location.path == path).map(|location| location.leading_comments());
+    let mut locations =
+        file.file_descriptor_proto().source_code_info.iter().flat_map(|info| &info.location);
+    let comment = locations
+        .find(|location| location.path == path)
+        .map(|location| location.leading_comments());
     comment.unwrap_or_default().trim().replace('\n', "")
 }
 
-/// Describes the wire format that other releases rely on, with one line per call, field and enum value.
+/// Describes the wire format that other releases rely on, with one line per call, field and enum
+/// value.
 fn describe_wire(pool: &DescriptorPool) -> String {
     let mut lines = String::new();
     for service in pool.services() {
         for call in service.methods() {
-            lines += &format!("{} {} {}\n", call.full_name(), call.input().name(), call.output().name());
+            lines +=
+                &format!("{} {} {}\n", call.full_name(), call.input().name(), call.output().name());
         }
     }
-    for message in pool.all_messages().filter(|message| message.package_name().starts_with("sched.")) {
+    for message in
+        pool.all_messages().filter(|message| message.package_name().starts_with("sched."))
+    {
         for field in message.fields() {
             let list = if field.is_list() { "[]" } else { "" };
-            lines += &format!("{} {} {:?}{list}\n", field.full_name(), field.number(), field.kind());
+            lines +=
+                &format!("{} {} {:?}{list}\n", field.full_name(), field.number(), field.kind());
         }
     }
-    for enumeration in pool.all_enums().filter(|enumeration| enumeration.package_name().starts_with("sched.")) {
+    for enumeration in
+        pool.all_enums().filter(|enumeration| enumeration.package_name().starts_with("sched."))
+    {
         for value in enumeration.values() {
             lines += &format!("{} {}\n", value.full_name(), value.number());
         }

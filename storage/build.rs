@@ -1,5 +1,6 @@
-//! Provides RocksDB with `scripts/rocksdb.sh`. There are two builds, debug and optimised, and this crate's optimisation level selects
-//! between them. All Cargo profiles in a checkout share these two builds.
+//! Provides RocksDB with `scripts/rocksdb.sh`. There are two builds, debug and optimised, and this
+//! crate's optimisation level selects between them. All Cargo profiles in a checkout share these
+//! two builds.
 
 use std::env::var;
 use std::process::Command;
@@ -9,8 +10,8 @@ const SCRIPT: &str = "../scripts/rocksdb.sh";
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
     let folder = var("ROCKSDB_LIB_DIR").unwrap_or_default();
-    // Do not compile RocksDB if users supply their own library. They do so by overriding the default `ROCKSDB_LIB_DIR` from
-    // `.cargo/config.toml`.
+    // Do not compile RocksDB if users supply their own library. They do so by overriding the
+    // default `ROCKSDB_LIB_DIR` from `.cargo/config.toml`.
     if !folder.ends_with("/.tools/librocksdb") {
         return Ok(());
     }

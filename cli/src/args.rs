@@ -1,7 +1,8 @@
 //! Command line arguments. The doc comments here are the help texts.
 //!
-//! clap derives the parser, help and completions from these types, so they cannot disagree. The flags that describe a task are not listed
-//! here: `flags` builds them from the fields of a task document.
+//! clap derives the parser, help and completions from these types, so they cannot disagree. The
+//! flags that describe a task are not listed here: `flags` builds them from the fields of a task
+//! document.
 
 pub(crate) mod access;
 pub(crate) mod alerts;
@@ -14,22 +15,24 @@ mod runs;
 pub(crate) mod sso;
 pub(crate) mod step;
 
+use std::path::PathBuf;
+
+use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
 pub(crate) use definitions::{ConfigVerb, DeleteHistory, RevisionsArgs, UpdateTaskArgs};
 pub(crate) use import::{Import, ImportArgs, ImportVerb, SourceSystem};
 pub(crate) use lists::{Export, ListTasksArgs, TaskStateArg};
 pub(crate) use members::{Backup, ClusterVerb};
 pub(crate) use runs::{
-    Answer, Backfill, CallSelection, Cancel, Dismiss, LedgerArgs, ListRuns, Logs, ResolveLostRunArgs, Retry, RunNow,
-    WaitArgs,
+    Answer, Backfill, CallSelection, Cancel, Dismiss, LedgerArgs, ListRuns, Logs,
+    ResolveLostRunArgs, Retry, RunNow, WaitArgs,
 };
-
-use crate::flags::{
-    RecurrenceFlags, TASK_FLAGS_GROUP, TaskFlags, exclusive_action_fields, flag_fields, parse_integer, parse_key_value,
-};
-use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
 use sched_document::{ACTION_FIELDS, SCHEDULE_FIELDS, name, request};
 use sched_manual::short_help;
-use std::path::PathBuf;
+
+use crate::flags::{
+    RecurrenceFlags, TASK_FLAGS_GROUP, TaskFlags, exclusive_action_fields, flag_fields,
+    parse_integer, parse_key_value,
+};
 
 /// Enqueues, watches and manages tasks of a scheduler cluster
 #[derive(Parser, Debug)]
@@ -42,7 +45,8 @@ use std::path::PathBuf;
     disable_help_subcommand = true,
     after_help = "`schedcli VERB -h` shows the common flags of a verb, `--help` all of them.\n\
                   Data goes to standard output, messages to standard error.\n\
-                  Exit codes: 0 done, 1 refused, 2 wrong usage, 3 no node answered, 4 no such task or run.\n\n\
+                  Exit codes: 0 done, 1 refused, 2 wrong usage, 3 no node answered, 4 no such \
+                  task or run.\n\n\
                   Example:\n  schedcli enqueue --in 1s --sample ok --wait"
 )]
 pub(crate) struct Cli {
@@ -52,7 +56,8 @@ pub(crate) struct Cli {
     pub(crate) verb: Verb,
 }
 
-/// Groups of verbs in the help text. Each entry has the first verb of a group and the group's heading.
+/// Groups of verbs in the help text. Each entry has the first verb of a group and the group's
+/// heading.
 const VERB_GROUPS: [(&str, &str); 7] = [
     ("enqueue", "Every day"),
     ("get", "Tasks"),
@@ -63,8 +68,8 @@ const VERB_GROUPS: [(&str, &str); 7] = [
     ("completions", "Shell"),
 ];
 
-/// Returns the definition of the command line. Its help text uses a custom template to list the verbs under headings, because clap supports
-/// headings only for flags.
+/// Returns the definition of the command line. Its help text uses a custom template to list the
+/// verbs under headings, because clap supports headings only for flags.
 pub(crate) fn command() -> clap::Command {
     let command = Cli::command();
     let styles = command.get_styles();
@@ -81,9 +86,13 @@ pub(crate) fn command() -> clap::Command {
     command.help_template(template)
 }
 
-/// Rejects `--namespace` for verbs that ignore it. Otherwise, `clear-spool -n shop` would unexpectedly clear the spool of every namespace.
-/// The variable `SCHED_NAMESPACE` is only a default, so it is always accepted. It is ignored for roles that no namespace can limit.
-pub(crate) fn check_namespace_flag(mut cli: Cli, matches: &clap::ArgMatches) -> Result<Cli, clap::Error> {
+/// Rejects `--namespace` for verbs that ignore it. Otherwise, `clear-spool -n shop` would
+/// unexpectedly clear the spool of every namespace. The variable `SCHED_NAMESPACE` is only a
+/// default, so it is always accepted. It is ignored for roles that no namespace can limit.
+pub(crate) fn check_namespace_flag(
+    mut cli: Cli,
+    matches: &clap::ArgMatches,
+) -> Result<Cli, clap::Error> {
     use Verb::*;
     let has_effect = match &cli.verb {
         Next(next) => next.schedule.0.has(name::SCHEDULE_CALENDARS),
@@ -114,14 +123,19 @@ pub(crate) fn check_namespace_flag(mut cli: Cli, matches: &clap::ArgMatches) -> 
         Sso(sso::SsoVerb::Allow(args)) => Some(args.grant.role),
         _ => None,
     };
-    let is_default = matches.value_source("namespace") != Some(clap::parser::ValueSource::CommandLine);
+    let is_default =
+        matches.value_source("namespace") != Some(clap::parser::ValueSource::CommandLine);
     if is_default && matches!(role, Some(access::RoleArg::Admin | access::RoleArg::Node)) {
         cli.global.namespace = None;
     }
     if has_effect || is_default {
         return Ok(cli);
     }
-    let advice = if matches!(cli.verb, Next(_)) { "--count sets the number of occurrences" } else { "leave it out" };
+    let advice = if matches!(cli.verb, Next(_)) {
+        "--count sets the number of occurrences"
+    } else {
+        "leave it out"
+    };
     let problem = format!("-n (--namespace) has no effect on this command; {advice}\n");
     Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, problem))
 }
@@ -154,7 +168,8 @@ pub(crate) const ENDPOINT_VARIABLE: &str = "SCHED_ENDPOINT";
 #[derive(Args, Debug, Clone)]
 #[command(next_help_heading = "Global options", mut_args(|arg| arg.hide_short_help(true)))]
 pub(crate) struct GlobalOptions {
-    /// Addresses of nodes, separated by commas; any node works [default: the context's addresses, or 127.0.0.1:7400]
+    /// Addresses of nodes, separated by commas; any node works [default: the context's addresses,
+    /// or 127.0.0.1:7400]
     #[arg(
         long,
         global = true,
@@ -180,7 +195,14 @@ pub(crate) struct GlobalOptions {
     )]
     pub(crate) output: Format,
     /// Namespace for looking up names and creating tasks [default: default; for lists: all]
-    #[arg(long, short, global = true, env = "SCHED_NAMESPACE", hide_env_values = true, value_name = "N")]
+    #[arg(
+        long,
+        short,
+        global = true,
+        env = "SCHED_NAMESPACE",
+        hide_env_values = true,
+        value_name = "N"
+    )]
     pub(crate) namespace: Option<String>,
     /// Time limit of a call, including retries [default: 5s; 60s for membership changes]
     #[arg(long, global = true, value_name = "D")]
@@ -313,12 +335,13 @@ pub(crate) enum Verb {
     Audit(access::Audit),
 
     /// Check the cluster for problems
-    #[command(after_help = "Exits with 1 when there is a problem. Future problems are only warnings.")]
+    #[command(
+        after_help = "Exits with 1 when there is a problem. Future problems are only warnings."
+    )]
     Check,
     /// List the workers; drain, undrain and forget them
-    #[command(
-        after_help = "Examples:\n  schedcli workers\n  schedcli workers drain build-7 --note 'new disk'\n  schedcli workers undrain build-7"
-    )]
+    #[command(after_help = "Examples:\n  schedcli workers\n  schedcli workers drain build-7 \
+                            --note 'new disk'\n  schedcli workers undrain build-7")]
     Workers {
         #[command(subcommand)]
         what: Option<WorkersVerb>,
@@ -347,7 +370,9 @@ pub(crate) enum Verb {
     },
 
     /// Print a completion script for a shell
-    #[command(after_help = "Example:\n  schedcli completions bash > /etc/bash_completion.d/schedcli")]
+    #[command(
+        after_help = "Example:\n  schedcli completions bash > /etc/bash_completion.d/schedcli"
+    )]
     Completions {
         /// The shell
         shell: clap_complete::Shell,
@@ -355,8 +380,9 @@ pub(crate) enum Verb {
     /// In a task's script: run a step once, sleep, or wait for an answer or subtasks
     #[command(
         subcommand,
-        after_help = "A step that must wait exits with 75. The script must then do the same: use `set -e`.\n\
-        It starts again from the top later, and skips the finished steps."
+        after_help = "A step that must wait exits with 75. The script must then do the same: use \
+                      `set -e`.\n\
+                      It starts again from the top later, and skips the finished steps."
     )]
     Step(step::StepVerb),
 }
@@ -369,20 +395,22 @@ pub(crate) enum Verb {
     mut_args(short_help(COMMON_TASK_FLAGS)),
     override_usage = "schedcli enqueue [OPTIONS] [-- CMD ARG...]",
     after_help = "Without a schedule the task runs at once.\n\n\
-        Examples:\n  \
-        schedcli enqueue --name report --cron '0 9 * * 1-5' --tz Europe/Zurich -- /usr/bin/report --daily\n  \
-        schedcli enqueue --every 5m --tries 3 --http 'GET http://127.0.0.1:8080/health'\n  \
-        schedcli enqueue -f tasks.yaml --dry-run"
+                  Examples:\n  schedcli enqueue --name report --cron '0 9 * * 1-5' --tz \
+                  Europe/Zurich -- /usr/bin/report --daily\n  schedcli enqueue --every 5m \
+                  --tries 3 --http 'GET http://127.0.0.1:8080/health'\n  schedcli enqueue -f \
+                  tasks.yaml --dry-run"
 )]
 pub(crate) struct Enqueue {
-    /// Submit the tasks of a YAML or JSON file, - for standard input; an existing task with the same name is updated if it differs
+    /// Submit the tasks of a YAML or JSON file, - for standard input; an existing task with the
+    /// same name is updated if it differs
     #[arg(long, short, conflicts_with = TASK_FLAGS_GROUP)]
     pub(crate) file: Option<PathBuf>,
     /// Show what would change and when the task would start, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// With --file: dequeue named tasks that are in the file's namespaces but missing from the file; give `all`, or a label to dequeue only
-    /// tasks with that label; jobs of applications stay
+    /// With --file: dequeue named tasks that are in the file's namespaces but missing from the
+    /// file; give `all`, or a label to dequeue only tasks with that label; jobs of applications
+    /// stay
     #[arg(long, value_name = "all|K=V", requires = "file", value_parser = parse_prune)]
     pub(crate) prune: Option<PruneSelector>,
     /// Wait until the task has ended; exit with 1 when it failed
@@ -392,7 +420,8 @@ pub(crate) struct Enqueue {
     pub(crate) task: TaskFlags,
 }
 
-/// Selects the tasks that `--prune` applies to. A selected task is dequeued if it is missing from the task file.
+/// Selects the tasks that `--prune` applies to. A selected task is dequeued if it is missing from
+/// the task file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum PruneSelector {
     /// All tasks in the file's namespaces.
@@ -425,7 +454,8 @@ pub(crate) struct Dequeue {
 #[derive(Args, Debug)]
 #[command(
     group(clap::ArgGroup::new("start").args(["at", "delay"]).required(true)),
-    after_help = "The start is the instant of a one-shot, the event of --before, the anchor of --every, the dtstart of --rrule.\n\n\
+    after_help = "The start is the instant of a one-shot, the event of --before, the anchor of \
+                  --every, the dtstart of --rrule.\n\n\
                   Example:\n  schedcli move 42 --at 2027-03-01T09:00:00Z"
 )]
 pub(crate) struct MoveTask {
@@ -440,7 +470,8 @@ pub(crate) struct MoveTask {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  schedcli pause report --until 2027-03-01T09:00:00Z --note 'month end'")]
+#[command(after_help = "Example:\n  schedcli pause report --until 2027-03-01T09:00:00Z --note \
+                        'month end'")]
 pub(crate) struct Pause {
     #[command(flatten)]
     pub(crate) tasks: TaskSelection,
@@ -469,8 +500,12 @@ pub(crate) struct TaskOrRunArg {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "The link works once, and only for a browser on this machine. It uses your own token.\n\n\
-                  Other browsers log in at https://NODE:7400/login, with a token from `schedcli token create`.")]
+#[command(
+    after_help = "The link works once, and only for a browser on this machine. It uses your own \
+                  token.\n\n\
+                  Other browsers log in at https://NODE:7400/login, with a token from `schedcli \
+                  token create`."
+)]
 pub(crate) struct DashboardArgs {
     /// Port on this machine; 0 picks a free port
     #[arg(long, value_name = "N", default_value = "0", value_parser = parse_integer::<u16>)]
@@ -505,11 +540,30 @@ pub(crate) struct NextOccurrencesArgs {
     #[command(flatten)]
     pub(crate) schedule: RecurrenceFlags,
     /// Explain an expression of another system; see docs/guides/moving-in.md
-    #[arg(long, value_name = "SYSTEM", value_parser = sched_import::Dialect::NAMES.to_vec(), requires = "expression", conflicts_with_all = ["explain", "name"])]
-    #[arg(conflicts_with_all = flag_fields(true).map(|field| field.name.as_str()).filter(|id| *id != name::SCHEDULE_TZ))]
+    #[
+        arg(
+            long,
+            value_name = "SYSTEM",
+            value_parser = sched_import::Dialect::NAMES.to_vec(),
+            requires = "expression",
+            conflicts_with_all = ["explain", "name"]
+        )
+    ]
+    #[
+        arg(
+            conflicts_with_all = flag_fields(true).map(|field| field.name.as_str()).filter(
+                |id| *id != name::SCHEDULE_TZ
+            )
+        )
+    ]
     pub(crate) from: Option<String>,
     /// With --from: the expression
-    #[arg(requires = "from", conflicts_with_all = [name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE])]
+    #[
+        arg(
+            requires = "from",
+            conflicts_with_all = [name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE]
+        )
+    ]
     pub(crate) expression: Option<String>,
     /// Only occurrences after this instant [default: now]
     #[arg(long, value_name = "T")]

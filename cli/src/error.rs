@@ -1,11 +1,12 @@
 //! Errors, and their exit codes.
 //!
-//! Verbs return an error instead of exiting, so that `main` prints it and picks the exit code in one place. Scripts rely on these codes to
-//! tell a rejected call from an unreachable cluster.
+//! Verbs return an error instead of exiting, so that `main` prints it and picks the exit code in
+//! one place. Scripts rely on these codes to tell a rejected call from an unreachable cluster.
 
-use sched_client::ClientError;
 use std::fmt;
 use std::io;
+
+use sched_client::ClientError;
 
 /// Exit code if the cluster rejected the call, or if the awaited task or run has failed.
 pub(crate) const REFUSED: u8 = 1;
@@ -51,7 +52,8 @@ impl CliError {
         CliError::Usage(problem.to_string())
     }
 
-    /// Returns a function for `map_err` that makes a usage error about `subject`, such as a flag or a file.
+    /// Returns a function for `map_err` that makes a usage error about `subject`, such as a flag or
+    /// a file.
     pub(crate) fn usage_of<E: fmt::Display>(subject: impl fmt::Display) -> impl Fn(E) -> Self {
         move |problem| CliError::Usage(format!("{subject}: {problem}"))
     }
@@ -61,7 +63,9 @@ impl CliError {
         match self {
             CliError::Usage(_) => USAGE,
             CliError::Client(error) | CliError::About(_, error) => match **error {
-                ClientError::Endpoint { .. } | ClientError::Credentials(_) | ClientError::Invalid(_) => USAGE,
+                ClientError::Endpoint { .. }
+                | ClientError::Credentials(_)
+                | ClientError::Invalid(_) => USAGE,
                 _ if error.is_unreachable() => UNREACHABLE,
                 _ if error.is_not_found() => NOT_FOUND,
                 _ => REFUSED,
@@ -69,7 +73,8 @@ impl CliError {
             CliError::Advised(error, _) => error.exit_code(),
             CliError::NotFound(_) => NOT_FOUND,
             CliError::AlreadyReported(code) => *code,
-            // A closed pipe is not an error: in `schedcli list | head`, the reader stops on purpose.
+            // A closed pipe is not an error: in `schedcli list | head`, the reader stops on
+            // purpose.
             CliError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
             CliError::Output(_) | CliError::Failed(_) => REFUSED,
         }

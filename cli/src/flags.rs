@@ -1,17 +1,21 @@
-//! Flags that describe a task. Each field of a task document gets a flag, generated from the field table in `sched-document`.
+//! Flags that describe a task. Each field of a task document gets a flag, generated from the field
+//! table in `sched-document`.
 //!
-//! The flags fill a document, which is then checked like a document from a file. A new field therefore needs no code here. If the check
-//! fails, this module only replaces the field names in the error message with flag names.
+//! The flags fill a document, which is then checked like a document from a file. A new field
+//! therefore needs no code here. If the check fails, this module only replaces the field names in
+//! the error message with flag names.
 
-use crate::error::CliError;
-use crate::input;
+use std::path::Path;
+
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args, Command, FromArgMatches};
 use sched_core::Rejection;
 use sched_core::limits::PAYLOAD_BYTES_MAX;
 use sched_document::request::Label;
 use sched_document::{ACTION_FIELDS, Document, Field, ValueKind, fields, name};
-use std::path::Path;
+
+use crate::error::CliError;
+use crate::input;
 
 /// Reads `K=V`.
 pub(crate) fn parse_key_value(text: &str) -> Result<(String, String), String> {
@@ -20,16 +24,20 @@ pub(crate) fn parse_key_value(text: &str) -> Result<(String, String), String> {
 
 /// Reads a whole number.
 pub(crate) fn parse_integer<T: std::str::FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| format!("{text:?} is not a whole number within its bounds; expected for example 10"))
+    text.parse().map_err(|_| {
+        format!("{text:?} is not a whole number within its bounds; expected for example 10")
+    })
 }
 
-/// Returns the flag name for a field, without the leading dashes. The field `command` has no flag, because users type the command after
-/// `--`.
+/// Returns the flag name for a field, without the leading dashes. The field `command` has no flag,
+/// because users type the command after `--`.
 pub(crate) fn flag_name(name: &str) -> String {
     match name {
         name::SCHEDULE_CALENDARS => "calendar".to_owned(),
         "labels" => "label".to_owned(),
-        name::ACTION_MAIL_SUBJECT | name::ACTION_MAIL_TEXT => name["action.mail.".len()..].to_owned(),
+        name::ACTION_MAIL_SUBJECT | name::ACTION_MAIL_TEXT => {
+            name["action.mail.".len()..].to_owned()
+        }
         name if name.starts_with("action.mail.") => name["action.".len()..].replace('.', "-"),
         name => name.rsplit('.').next().unwrap_or(name).replace('_', "-"),
     }
@@ -37,7 +45,8 @@ pub(crate) fn flag_name(name: &str) -> String {
 
 /// Returns how the command line spells a field: `--flag`, or `CMD` for the command.
 fn flag_for_field(name: &str) -> Option<String> {
-    // `unset` is not a document field, but the errors of `update` refer to it as if it were a field.
+    // `unset` is not a document field, but the errors of `update` refer to it as if it were a
+    // field.
     if name == "unset" {
         return Some("--unset".to_owned());
     }
@@ -48,9 +57,12 @@ fn flag_for_field(name: &str) -> Option<String> {
     })
 }
 
-/// Replaces field names in an error message with flag names. A field name is recognized at the start of the message, or between backticks.
+/// Replaces field names in an error message with flag names. A field name is recognized at the
+/// start of the message, or between backticks.
 pub(crate) fn replace_fields_with_flags(message: &str) -> String {
-    let front = message.split_once(": ").and_then(|(field, rest)| Some((flag_for_field(field)? + ": ", rest)));
+    let front = message
+        .split_once(": ")
+        .and_then(|(field, rest)| Some((flag_for_field(field)? + ": ", rest)));
     let (front, rest) = front.unwrap_or((String::new(), message));
     let parts = rest.split('`').enumerate().map(|(index, part)| match flag_for_field(part) {
         Some(flag) if index % 2 == 1 => flag,
@@ -70,13 +82,18 @@ impl From<Rejection> for CliError {
 fn help_heading(field: &Field) -> &'static str {
     match field.name.split('.').next() {
         Some("schedule") => "Schedule (more kinds, and their details)",
-        Some("action") => "Action (one of -- CMD, --image, --kubernetes, --http, --mail-to, --queue, --sample)",
-        Some("policy") => "Policies (defaults as built in; a cluster may have others: schedcli config list)",
+        Some("action") => {
+            "Action (one of -- CMD, --image, --kubernetes, --http, --mail-to, --queue, --sample)"
+        }
+        Some("policy") => {
+            "Policies (defaults as built in; a cluster may have others: schedcli config list)"
+        }
         _ => "Task",
     }
 }
 
-/// Returns the action fields that exclude each other. The command is not among them, because it can be combined with an image.
+/// Returns the action fields that exclude each other. The command is not among them, because it can
+/// be combined with an image.
 pub(crate) fn exclusive_action_fields() -> impl Iterator<Item = &'static str> {
     ACTION_FIELDS.into_iter().filter(|kind| *kind != name::ACTION_COMMAND)
 }
@@ -87,10 +104,9 @@ fn build_arg(field: &'static Field) -> Arg {
         .help_heading(help_heading(field))
         .value_name(field.value);
     if field.form == ValueKind::Command {
-        return arg
-            .last(true)
-            .num_args(1..)
-            .conflicts_with_all(exclusive_action_fields().filter(|kind| *kind != name::ACTION_IMAGE));
+        return arg.last(true).num_args(1..).conflicts_with_all(
+            exclusive_action_fields().filter(|kind| *kind != name::ACTION_IMAGE),
+        );
     }
     let arg = arg.long(flag_name(&field.name));
     if field.form == ValueKind::Flag {
@@ -121,11 +137,25 @@ pub(crate) struct FieldFlags<const ONLY_RECURRENCE: bool>(pub(crate) Document);
 
 /// Returns the fields that get a flag.
 pub(crate) fn flag_fields(only_recurrence: bool) -> impl Iterator<Item = &'static Field> + Clone {
-    const RECURRENCE_FLAGS: [&str; 11] =
-        ["every", "anchor", "cron", "rrule", "dtstart", "rdate", "exdate", "tz", "dst", "calendars", "on_closed"];
+    const RECURRENCE_FLAGS: [&str; 11] = [
+        "every",
+        "anchor",
+        "cron",
+        "rrule",
+        "dtstart",
+        "rdate",
+        "exdate",
+        "tz",
+        "dst",
+        "calendars",
+        "on_closed",
+    ];
     fields().iter().filter(move |field| {
         if only_recurrence {
-            field.name.strip_prefix("schedule.").is_some_and(|name| RECURRENCE_FLAGS.contains(&name))
+            field
+                .name
+                .strip_prefix("schedule.")
+                .is_some_and(|name| RECURRENCE_FLAGS.contains(&name))
         } else {
             field.name != "namespace"
         }
@@ -138,7 +168,9 @@ impl<const ONLY_RECURRENCE: bool> Args for FieldFlags<ONLY_RECURRENCE> {
         if ONLY_RECURRENCE {
             return command.args(fields.map(|field| build_arg(field).help_heading(None::<&str>)));
         }
-        let is_main = |field: &&Field| field.name.starts_with("schedule.") || field.name.starts_with("action.");
+        let is_main = |field: &&Field| {
+            field.name.starts_with("schedule.") || field.name.starts_with("action.")
+        };
         let group = ArgGroup::new(TASK_FLAGS_GROUP).multiple(true);
         let group = group.args(fields.clone().map(|field| field.name.as_str()));
         // Put the schedule and action flags first, so that the help begins with them.
@@ -157,7 +189,9 @@ impl<const ONLY_RECURRENCE: bool> FromArgMatches for FieldFlags<ONLY_RECURRENCE>
         for field in flag_fields(ONLY_RECURRENCE) {
             let id = field.name.as_str();
             let items = match field.form {
-                ValueKind::Flag => matches.get_flag(id).then(|| "true".to_owned()).into_iter().collect(),
+                ValueKind::Flag => {
+                    matches.get_flag(id).then(|| "true".to_owned()).into_iter().collect()
+                }
                 _ => matches.get_many::<String>(id).into_iter().flatten().cloned().collect(),
             };
             document.set(field, items);
@@ -171,8 +205,12 @@ impl<const ONLY_RECURRENCE: bool> FromArgMatches for FieldFlags<ONLY_RECURRENCE>
     }
 }
 
-/// Returns a copy of `document` in which `@FILE` values are replaced with the contents of those files.
-pub(crate) fn expand_file_references(document: &Document, folder: &Path) -> Result<Document, CliError> {
+/// Returns a copy of `document` in which `@FILE` values are replaced with the contents of those
+/// files.
+pub(crate) fn expand_file_references(
+    document: &Document,
+    folder: &Path,
+) -> Result<Document, CliError> {
     let read = |field: &Field, file: &str| {
         let bytes = input::read_file(&folder.join(file), PAYLOAD_BYTES_MAX);
         bytes.map_err(|problem| Rejection::invalid(&field.name, format!("{file}: {problem}")))
@@ -184,14 +222,17 @@ pub(crate) fn expand_file_references(document: &Document, folder: &Path) -> Resu
                 let bytes = read(field, file)?;
                 document.set_bytes(field, bytes);
             }
-        } else if let Some((_, separator)) = FIELDS_WITH_FILE_VALUES.iter().find(|(name, _)| *name == field.name) {
+        } else if let Some((_, separator)) =
+            FIELDS_WITH_FILE_VALUES.iter().find(|(name, _)| *name == field.name)
+        {
             let mut items = document.list(&field.name).to_vec();
             for item in &mut items {
                 if let Some((key, value)) = item.split_once(*separator)
                     && let Some(file) = value.strip_prefix(' ').unwrap_or(value).strip_prefix('@')
                 {
                     let text = String::from_utf8(input::strip_trailing_newline(read(field, file)?));
-                    let problem = |_| Rejection::invalid(&field.name, format!("{file}: is not UTF-8 text"));
+                    let problem =
+                        |_| Rejection::invalid(&field.name, format!("{file}: is not UTF-8 text"));
                     *item = format!("{key}{separator}{}", text.map_err(problem)?);
                 }
             }
@@ -201,6 +242,7 @@ pub(crate) fn expand_file_references(document: &Document, folder: &Path) -> Resu
     Ok(document)
 }
 
-/// Fields that hold key-value pairs whose values can come from a file. Each entry has the field name and the character that separates key
-/// and value.
-const FIELDS_WITH_FILE_VALUES: [(&str, char); 2] = [(name::ACTION_ENV, '='), (name::ACTION_HEADER, ':')];
+/// Fields that hold key-value pairs whose values can come from a file. Each entry has the field
+/// name and the character that separates key and value.
+const FIELDS_WITH_FILE_VALUES: [(&str, char); 2] =
+    [(name::ACTION_ENV, '='), (name::ACTION_HEADER, ':')];

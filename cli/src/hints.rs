@@ -1,7 +1,9 @@
-//! Hints for invalid command lines, such as a verb from another tool, or an unquoted argument that the shell has split.
+//! Hints for invalid command lines, such as a verb from another tool, or an unquoted argument that
+//! the shell has split.
 //!
-//! clap suggests only words with a similar spelling, whereas these hints suggest words with a similar meaning. They are printed after
-//! clap's error, and never change which command lines are accepted.
+//! clap suggests only words with a similar spelling, whereas these hints suggest words with a
+//! similar meaning. They are printed after clap's error, and never change which command lines are
+//! accepted.
 
 /// Verbs of other tools, each with its equivalent in `schedcli`.
 const VERB_SUGGESTIONS: [(&str, &str); 26] = [
@@ -33,7 +35,8 @@ const VERB_SUGGESTIONS: [(&str, &str); 26] = [
     ("backup", "cluster backup"),
 ];
 
-/// Returns a hint for an invalid command line. `words` are its arguments, and `unexpected` is the argument that clap rejected.
+/// Returns a hint for an invalid command line. `words` are its arguments, and `unexpected` is the
+/// argument that clap rejected.
 pub(crate) fn usage_hint(words: &[String], unexpected: Option<&str>) -> Option<String> {
     let verb = words.iter().find(|word| !word.starts_with('-'))?;
     if let Some((_, ours)) = VERB_SUGGESTIONS.iter().find(|(theirs, _)| theirs == verb) {
@@ -43,13 +46,16 @@ pub(crate) fn usage_hint(words: &[String], unexpected: Option<&str>) -> Option<S
         return Some("did you mean `schednode restore FILE --data-dir FOLDER`?".to_owned());
     }
     if let Some(at) = words.iter().position(|word| word == "--cron") {
-        let fields: Vec<&str> =
-            words[at + 1..].iter().take_while(|word| !word.starts_with('-')).map(String::as_str).collect();
+        let fields: Vec<&str> = words[at + 1..]
+            .iter()
+            .take_while(|word| !word.starts_with('-'))
+            .map(String::as_str)
+            .collect();
         if (5..=7).contains(&fields.len()) {
             return Some(format!("quote the expression: --cron '{}'", fields.join(" ")));
         }
-        // Several words after `--cron` suggest that the shell expanded an unquoted `*` to file names. If the first word contains spaces,
-        // the expression was quoted and needs no hint.
+        // Several words after `--cron` suggest that the shell expanded an unquoted `*` to file
+        // names. If the first word contains spaces, the expression was quoted and needs no hint.
         if fields.len() > 1 && !fields[0].contains(' ') {
             return Some("quote the expression, for example --cron '0 3 * * *'".to_owned());
         }
@@ -73,18 +79,39 @@ mod tests {
     fn common_mistakes_get_advice() {
         for (line, unexpected, advice) in [
             ("trigger backup", None, Some("did you mean `schedcli run`?")),
-            ("cluster restore f", None, Some("did you mean `schednode restore FILE --data-dir FOLDER`?")),
+            (
+                "cluster restore f",
+                None,
+                Some("did you mean `schednode restore FILE --data-dir FOLDER`?"),
+            ),
             ("disable backup", None, Some("did you mean `schedcli pause`?")),
-            ("enqueue --cron 0 3 * * * -- /bin/date", Some("3"), Some("quote the expression: --cron '0 3 * * *'")),
+            (
+                "enqueue --cron 0 3 * * * -- /bin/date",
+                Some("3"),
+                Some("quote the expression: --cron '0 3 * * *'"),
+            ),
             ("next --cron 0_3_*_*_* --count 100000", None, None),
-            ("enqueue --dir /srv /bin/date -u", Some("/bin/date"), Some("put -- before the command: -- /bin/date -u")),
-            ("enqueue --every 5m echo hi", Some("echo"), Some("put -- before the command: -- echo hi")),
-            ("list --watch", Some("--watch"), Some("`watch schedcli list` shows it again and again")),
+            (
+                "enqueue --dir /srv /bin/date -u",
+                Some("/bin/date"),
+                Some("put -- before the command: -- /bin/date -u"),
+            ),
+            (
+                "enqueue --every 5m echo hi",
+                Some("echo"),
+                Some("put -- before the command: -- echo hi"),
+            ),
+            (
+                "list --watch",
+                Some("--watch"),
+                Some("`watch schedcli list` shows it again and again"),
+            ),
             ("enqueue --nonsense -- /bin/date", Some("--nonsense"), None),
             ("", None, None),
         ] {
             // An underscore stands for a quoted space.
-            let words: Vec<String> = line.split_whitespace().map(|word| word.replace('_', " ")).collect();
+            let words: Vec<String> =
+                line.split_whitespace().map(|word| word.replace('_', " ")).collect();
             assert_eq!(usage_hint(&words, unexpected).as_deref(), advice, "{line}");
         }
     }

@@ -1,28 +1,36 @@
 //! Finds the crontabs and systemd timers of this machine, and switches their jobs off and on.
 //!
-//! A crontab line is switched off by commenting it out. A timer is stopped, and gets a drop-in file with a condition that is never met.
-//! Unlike `systemctl disable` and `mask`, a drop-in works for every timer, survives package upgrades, and needs no record of the previous
-//! state. Each step is safe to repeat.
+//! A crontab line is switched off by commenting it out. A timer is stopped, and gets a drop-in file
+//! with a condition that is never met. Unlike `systemctl disable` and `mask`, a drop-in works for
+//! every timer, survives package upgrades, and needs no record of the previous state. Each step is
+//! safe to repeat.
 
-use crate::args::{Import, SourceSystem};
-use crate::error::CliError;
-use crate::view::time::now;
-use sched_core::Timestamp;
-use sched_import::{
-    Origin, TAKE_OVER_DROP_IN, drop_restored_lines, has_active_line, has_marked_line, mark_line, take_over_marker,
-    unmark_line,
-};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
+
+use sched_core::Timestamp;
+use sched_import::{
+    Origin, TAKE_OVER_DROP_IN, drop_restored_lines, has_active_line, has_marked_line, mark_line,
+    take_over_marker, unmark_line,
+};
 use tempfile::NamedTempFile;
+
+use crate::args::{Import, SourceSystem};
+use crate::error::CliError;
+use crate::view::time::now;
 
 /// Environment variable with a folder that replaces `/` in all paths of this module.
 const ROOT_VARIABLE: &str = "SCHED_IMPORT_ROOT";
-pub(crate) const CRONTAB_PATHS: [&str; 5] =
-    ["etc/crontab", "etc/cron.d", "var/spool/cron", "var/spool/cron/crontabs", "var/spool/cron/tabs"];
+pub(crate) const CRONTAB_PATHS: [&str; 5] = [
+    "etc/crontab",
+    "etc/cron.d",
+    "var/spool/cron",
+    "var/spool/cron/crontabs",
+    "var/spool/cron/tabs",
+];
 const UNIT_PATHS: [&str; 5] = [
     "etc/systemd/system",
     "run/systemd/system",
@@ -30,20 +38,23 @@ const UNIT_PATHS: [&str; 5] = [
     "lib/systemd/system",
     "usr/local/lib/systemd/system",
 ];
-const DROP_IN_TEXT: &str =
-    "# This timer is taken over by sched. `schedcli import undo` gives it back.\n[Unit]\nConditionPathExists=!/\n";
-/// The part of each minute in which a crontab can be changed safely: cron has started this minute's jobs, and does not yet read its files
-/// for the next minute.
+const DROP_IN_TEXT: &str = "# This timer is taken over by sched. `schedcli import undo` gives it \
+                            back.\n\
+                            [Unit]\n\
+                            ConditionPathExists=!/\n";
+/// The part of each minute in which a crontab can be changed safely: cron has started this minute's
+/// jobs, and does not yet read its files for the next minute.
 const QUIET_MS: std::ops::Range<i64> = 5000..50_000;
 
-/// Turns a path such as `etc/crontab` into a full path below `/`, or below the folder that `SCHED_IMPORT_ROOT` names.
+/// Turns a path such as `etc/crontab` into a full path below `/`, or below the folder that
+/// `SCHED_IMPORT_ROOT` names.
 pub(crate) fn resolve(relative: &str) -> PathBuf {
     let root = std::env::var_os(ROOT_VARIABLE).filter(|root| !root.is_empty());
     root.map_or_else(|| PathBuf::from("/"), PathBuf::from).join(relative)
 }
 
-/// Returns the paths that an import reads. With `--take-over`, these are all crontab or unit paths of this machine, so that the import sees
-/// each job as cron or systemd sees it.
+/// Returns the paths that an import reads. With `--take-over`, these are all crontab or unit paths
+/// of this machine, so that the import sees each job as cron or systemd sees it.
 pub(crate) fn source_paths(args: &Import) -> Result<Vec<PathBuf>, CliError> {
     if !args.paths.is_empty() && !args.take_over {
         return Ok(args.paths.clone());
@@ -51,12 +62,15 @@ pub(crate) fn source_paths(args: &Import) -> Result<Vec<PathBuf>, CliError> {
     let mut own = match args.system {
         SourceSystem::Crontab => CRONTAB_PATHS.map(resolve).to_vec(),
         SourceSystem::Systemd => UNIT_PATHS.map(resolve).to_vec(),
-        _ if args.take_over => return Err(CliError::usage("--take-over: works only for crontab and systemd")),
+        _ if args.take_over => {
+            return Err(CliError::usage("--take-over: works only for crontab and systemd"));
+        }
         _ => return Err(CliError::usage("PATH: is missing; expected files, folders or -")),
     };
     own.retain(|path| path.exists());
     for path in &args.paths {
-        let is_own = std::path::absolute(path).is_ok_and(|path| own.iter().any(|own| path.starts_with(own)));
+        let is_own =
+            std::path::absolute(path).is_ok_and(|path| own.iter().any(|own| path.starts_with(own)));
         if !is_own || !path.exists() {
             let own: Vec<String> = own.iter().map(|path| path.display().to_string()).collect();
             return Err(CliError::Usage(format!(
@@ -71,7 +85,8 @@ pub(crate) fn source_paths(args: &Import) -> Result<Vec<PathBuf>, CliError> {
     Ok(own)
 }
 
-/// Whether a job is defined in one of the files or folders in `paths`. An empty list selects every job.
+/// Whether a job is defined in one of the files or folders in `paths`. An empty list selects every
+/// job.
 pub(crate) fn is_selected(origin: &Origin, paths: &[PathBuf]) -> bool {
     let (Origin::CronLine { path, .. } | Origin::Timer { path, .. }) = origin;
     let is_below = |given: &PathBuf| match (fs::canonicalize(path), fs::canonicalize(given)) {
@@ -81,17 +96,24 @@ pub(crate) fn is_selected(origin: &Origin, paths: &[PathBuf]) -> bool {
     paths.is_empty() || paths.iter().any(is_below)
 }
 
-/// Whether a file belongs to a package. Dpkg knows a file in `/usr/lib` by only one of its two paths.
+/// Whether a file belongs to a package. Dpkg knows a file in `/usr/lib` by only one of its two
+/// paths.
 pub(crate) fn is_of_package(path: &str) -> bool {
-    let queries =
-        [("dpkg-query", "-S", path), ("dpkg-query", "-S", path.trim_start_matches("/usr")), ("rpm", "-qf", path)];
+    let queries = [
+        ("dpkg-query", "-S", path),
+        ("dpkg-query", "-S", path.trim_start_matches("/usr")),
+        ("rpm", "-qf", path),
+    ];
     queries.iter().any(|(program, flag, path)| {
-        std::process::Command::new(program).args([flag, path]).output().is_ok_and(|output| output.status.success())
+        std::process::Command::new(program)
+            .args([flag, path])
+            .output()
+            .is_ok_and(|output| output.status.success())
     })
 }
 
-/// Returns the value of `--require host=`. The default is this machine's short host name, which the packaged worker uses as its `host`
-/// label.
+/// Returns the value of `--require host=`. The default is this machine's short host name, which the
+/// packaged worker uses as its `host` label.
 pub(crate) fn host_name(args: &Import) -> Result<String, CliError> {
     if let Some((_, host)) = args.require.iter().find(|(key, _)| key == "host") {
         return Ok(host.clone());
@@ -105,7 +127,8 @@ pub(crate) fn file_error(path: &Path) -> impl Fn(io::Error) -> CliError {
     move |error| CliError::Failed(format!("{}: {error}", path.display()))
 }
 
-/// Writes `content` to a hidden temporary file next to `path`. If `path` exists, the temporary file gets the same owner and mode.
+/// Writes `content` to a hidden temporary file next to `path`. If `path` exists, the temporary file
+/// gets the same owner and mode.
 fn write_draft(path: &Path, content: &[u8], mut mode: u32) -> io::Result<NamedTempFile> {
     let mut draft = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
     draft.write_all(content)?;
@@ -118,9 +141,13 @@ fn write_draft(path: &Path, content: &[u8], mut mode: u32) -> io::Result<NamedTe
     Ok(draft)
 }
 
-/// Replaces a file atomically, or creates it with `mode`. This also updates the folder's modification time, which is how cron notices that
-/// a user's crontab has changed.
-pub(crate) fn replace_file(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<(), CliError> {
+/// Replaces a file atomically, or creates it with `mode`. This also updates the folder's
+/// modification time, which is how cron notices that a user's crontab has changed.
+pub(crate) fn replace_file(
+    path: &Path,
+    content: impl AsRef<[u8]>,
+    mode: u32,
+) -> Result<(), CliError> {
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let replace = || -> io::Result<()> {
         write_draft(&target, content.as_ref(), mode)?.persist(&target)?;
@@ -150,19 +177,22 @@ pub(crate) struct TimerState {
     is_loaded: bool,
     is_persistent: bool,
     pub(crate) is_active: bool,
-    /// The time at which the timer last fired. If it never fired, this is the time at which it was activated. The timer has not started any
-    /// later occurrence. A later occurrence may already be due, though, because the timer can add a random delay.
+    /// The time at which the timer last fired. If it never fired, this is the time at which it was
+    /// activated. The timer has not started any later occurrence. A later occurrence may already be
+    /// due, though, because the timer can add a random delay.
     pub(crate) handled_until: Option<Timestamp>,
 }
 
 impl TimerState {
     pub(crate) fn read(unit: &str) -> Result<Self, CliError> {
-        let properties = "--property=LoadState,ActiveState,Persistent,LastTriggerUSec,InactiveExitTimestamp";
+        let properties =
+            "--property=LoadState,ActiveState,Persistent,LastTriggerUSec,InactiveExitTimestamp";
         Ok(Self::parse(&systemctl(&["show", properties, "--", unit])?))
     }
 
     fn parse(text: &str) -> Self {
-        let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+        let value =
+            |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
         let instant = |name: &str| -> Option<Timestamp> {
             let (_weekday, time) = value(name)?.strip_suffix(" UTC")?.split_once(' ')?;
             format!("{}Z", time.replace(' ', "T")).parse().ok()
@@ -176,36 +206,44 @@ impl TimerState {
     }
 }
 
-/// Checks that this user may change the crontab or timer that a job comes from, and that its disk has space for that.
+/// Checks that this user may change the crontab or timer that a job comes from, and that its disk
+/// has space for that.
 pub(crate) fn check_rights(origin: &Origin) -> Result<(), CliError> {
     let (path, content) = match origin {
         Origin::CronLine { path, .. } => (PathBuf::from(path), read_crontab(path)?),
-        Origin::Timer { unit, .. } => {
-            (resolve("etc/systemd/system").join(format!("{unit}.new")), DROP_IN_TEXT.as_bytes().to_vec())
-        }
+        Origin::Timer { unit, .. } => (
+            resolve("etc/systemd/system").join(format!("{unit}.new")),
+            DROP_IN_TEXT.as_bytes().to_vec(),
+        ),
     };
     let check = || -> io::Result<()> {
         if path.exists() {
             File::options().append(true).open(&path)?;
         }
-        write_draft(&fs::canonicalize(&path).unwrap_or_else(|_| path.clone()), &content, 0o600).map(drop)
+        write_draft(&fs::canonicalize(&path).unwrap_or_else(|_| path.clone()), &content, 0o600)
+            .map(drop)
     };
     check().map_err(|error| {
-        let advice = if error.kind() == io::ErrorKind::PermissionDenied { "; run this as root" } else { "" };
+        let advice =
+            if error.kind() == io::ErrorKind::PermissionDenied { "; run this as root" } else { "" };
         CliError::Failed(format!("{}: {error}{advice}", path.display()))
     })
 }
 
-/// Waits for the part of the minute in which a crontab can be changed safely. Returns at once if `origin` is a systemd timer.
+/// Waits for the part of the minute in which a crontab can be changed safely. Returns at once if
+/// `origin` is a systemd timer.
 pub(crate) async fn wait_for_quiet_time(origin: &Origin) {
-    while matches!(origin, Origin::CronLine { .. }) && !QUIET_MS.contains(&now().as_millis().rem_euclid(60_000)) {
+    while matches!(origin, Origin::CronLine { .. })
+        && !QUIET_MS.contains(&now().as_millis().rem_euclid(60_000))
+    {
         let left_ms = (QUIET_MS.start - now().as_millis()).rem_euclid(60_000);
         // Sleep at most a second at a time, because the clock may be set meanwhile.
         tokio::time::sleep(Duration::from_millis(left_ms.unsigned_abs().min(1000))).await;
     }
 }
 
-/// Whether the crontab line or timer from which a task was imported still exists, even if it is switched off.
+/// Whether the crontab line or timer from which a task was imported still exists, even if it is
+/// switched off.
 pub(crate) fn exists(origin: &Origin, task: &str) -> Result<bool, CliError> {
     Ok(match origin {
         Origin::CronLine { path, command, .. } => {
@@ -218,7 +256,9 @@ pub(crate) fn exists(origin: &Origin, task: &str) -> Result<bool, CliError> {
 /// Whether `import --take-over` has switched off the crontab line or timer that a task came from.
 pub(crate) fn is_switched_off(origin: &Origin, task: &str) -> Result<bool, CliError> {
     Ok(match origin {
-        Origin::CronLine { path, .. } => has_marked_line(&read_crontab(path)?, &take_over_marker(task)),
+        Origin::CronLine { path, .. } => {
+            has_marked_line(&read_crontab(path)?, &take_over_marker(task))
+        }
         Origin::Timer { unit, .. } => drop_in_folder(unit).join(TAKE_OVER_DROP_IN).exists(),
     })
 }
@@ -235,7 +275,8 @@ pub(crate) fn switch_off(origin: &Origin, task: &str) -> Result<(), CliError> {
         }
         Origin::Timer { unit, .. } => {
             write_drop_in(unit, DROP_IN_TEXT)?;
-            // Ignore dependencies, because otherwise stopping the timer would also stop a service that requires the timer.
+            // Ignore dependencies, because otherwise stopping the timer would also stop a service
+            // that requires the timer.
             systemctl(&["stop", "--job-mode=ignore-dependencies", "--", unit]).map(drop)
         }
     }
@@ -249,9 +290,13 @@ pub(crate) fn drop_restored(origin: &Origin, task: &str) -> Result<(), CliError>
     if kept == crontab { Ok(()) } else { replace_file(Path::new(path), kept, 0o600) }
 }
 
-/// Switches on the crontab line or timer that a task came from. A timer continues with the first occurrence after `handled_until`, even if
-/// that occurrence is in the past.
-pub(crate) fn switch_on(origin: &Origin, task: &str, handled_until: Timestamp) -> Result<(), CliError> {
+/// Switches on the crontab line or timer that a task came from. A timer continues with the first
+/// occurrence after `handled_until`, even if that occurrence is in the past.
+pub(crate) fn switch_on(
+    origin: &Origin,
+    task: &str,
+    handled_until: Timestamp,
+) -> Result<(), CliError> {
     match origin {
         Origin::CronLine { .. } if !is_switched_off(origin, task)? => Ok(()),
         Origin::CronLine { path, .. } => {
@@ -262,17 +307,22 @@ pub(crate) fn switch_on(origin: &Origin, task: &str, handled_until: Timestamp) -
     }
 }
 
-/// Starts a systemd timer so that it continues with the first occurrence after `handled_until`. This function writes that time to the
-/// timer's stamp file, and sets `Persistent=true` while the timer starts.
+/// Starts a systemd timer so that it continues with the first occurrence after `handled_until`.
+/// This function writes that time to the timer's stamp file, and sets `Persistent=true` while the
+/// timer starts.
 ///
-/// Without these steps, systemd 252 would compute the next occurrence from a time before the timer was switched off, and would start the
-/// service at once. It does so even for timers that do not set `Persistent`.
+/// Without these steps, systemd 252 would compute the next occurrence from a time before the timer
+/// was switched off, and would start the service at once. It does so even for timers that do not
+/// set `Persistent`.
 fn resume_timer(unit: &str, handled_until: Timestamp) -> Result<(), CliError> {
     let stamp = resolve(&format!("var/lib/systemd/timers/stamp-{unit}"));
     if !TimerState::read(unit)?.is_active {
-        // Cap the stamp file's time at the current time, because systemd ignores a stamp file that is dated in the future.
-        let time = UNIX_EPOCH + Duration::from_millis(handled_until.min(now()).as_millis().unsigned_abs());
-        let file = fs::create_dir_all(stamp.parent().unwrap_or(&stamp)).and_then(|()| File::create(&stamp));
+        // Cap the stamp file's time at the current time, because systemd ignores a stamp file that
+        // is dated in the future.
+        let time =
+            UNIX_EPOCH + Duration::from_millis(handled_until.min(now()).as_millis().unsigned_abs());
+        let file = fs::create_dir_all(stamp.parent().unwrap_or(&stamp))
+            .and_then(|()| File::create(&stamp));
         file.and_then(|file| file.set_modified(time)).map_err(file_error(&stamp))?;
         write_drop_in(unit, "[Timer]\nPersistent=true\n")?;
         systemctl(&["start", "--", unit])?;
@@ -308,7 +358,9 @@ mod tests {
             ("n/a", "2026-12-18T10:00:00Z"),
             ("", "2026-12-18T10:00:00Z"),
         ] {
-            let text = format!("LastTriggerUSec={last}\nInactiveExitTimestamp=Fri 2026-12-18 10:00:00 UTC\n");
+            let text = format!(
+                "LastTriggerUSec={last}\nInactiveExitTimestamp=Fri 2026-12-18 10:00:00 UTC\n"
+            );
             assert_eq!(TimerState::parse(&text).handled_until, expected.parse().ok(), "{last}");
         }
     }

@@ -1,10 +1,11 @@
 //! `schedcli`: the command line of the scheduler.
 //!
-//! Data goes to standard output, messages to standard error. Exit codes: 0 done, 1 rejected, 2 wrong usage, 3 no node replied, 4 no such
-//! task or run.
+//! Data goes to standard output, messages to standard error. Exit codes: 0 done, 1 rejected, 2
+//! wrong usage, 3 no node replied, 4 no such task or run.
 //!
-//! The program reads input, makes a call and shows the reply. The node implements the scheduler's rules, so that the command line, the HTTP
-//! API and the dashboard all behave the same. `args` declares the verbs, `verbs` executes them, and `view` formats their tables.
+//! The program reads input, makes a call and shows the reply. The node implements the scheduler's
+//! rules, so that the command line, the HTTP API and the dashboard all behave the same. `args`
+//! declares the verbs, `verbs` executes them, and `view` formats their tables.
 #![forbid(unsafe_code)]
 
 mod args;
@@ -20,29 +21,34 @@ mod table;
 mod verbs;
 mod view;
 
+use std::process::ExitCode;
+
 use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory as _, FromArgMatches as _};
 use error::CliError;
-use std::process::ExitCode;
 
 fn main() -> ExitCode {
     if let Some(written) = sched_manual::write_if_requested(args::Cli::command) {
         return report(written.map_err(|error| CliError::Failed(error.to_string())));
     }
-    // Parsing can exit the process: with code 2 for wrong usage, and with code 0 after printing the help or the version.
+    // Parsing can exit the process: with code 2 for wrong usage, and with code 0 after printing the
+    // help or the version.
     let matches = args::command().try_get_matches();
-    let parsed =
-        matches.and_then(|matches| args::check_namespace_flag(args::Cli::from_arg_matches(&matches)?, &matches));
+    let parsed = matches.and_then(|matches| {
+        args::check_namespace_flag(args::Cli::from_arg_matches(&matches)?, &matches)
+    });
     let args = parsed.unwrap_or_else(|mut error| {
         if error.use_stderr() {
-            let words: Vec<String> = std::env::args_os().skip(1).map(|word| word.display().to_string()).collect();
+            let words: Vec<String> =
+                std::env::args_os().skip(1).map(|word| word.display().to_string()).collect();
             let unexpected = match error.get(ContextKind::InvalidArg) {
                 Some(ContextValue::String(word)) => Some(word.as_str()),
                 _ => None,
             };
             let hint = hints::usage_hint(&words, unexpected);
             if hint.is_some() {
-                // Drop clap's own suggestion, which is based on spelling: it would offer `shutdown` for `stop`.
+                // Drop clap's own suggestion, which is based on spelling: it would offer `shutdown`
+                // for `stop`.
                 error.remove(ContextKind::SuggestedSubcommand);
             }
             let _ = error.print();

@@ -1,12 +1,15 @@
 //! Writes data to standard output, and messages to standard error.
 //!
-//! A program that reads the output through a pipe therefore receives only data. Tables and messages can contain text from other users, so
-//! this module escapes control characters on behalf of its callers.
+//! A program that reads the output through a pipe therefore receives only data. Tables and messages
+//! can contain text from other users, so this module escapes control characters on behalf of its
+//! callers.
+
+use std::io::{IsTerminal as _, Write as _};
+
+use serde::Serialize;
 
 use crate::args::Format;
 use crate::error::CliError;
-use serde::Serialize;
-use std::io::{IsTerminal as _, Write as _};
 
 /// Writes data in the requested format: a table for people, or the underlying values for programs.
 pub(crate) fn print_data<T: Serialize + ?Sized>(
@@ -25,7 +28,8 @@ pub(crate) fn print_data<T: Serialize + ?Sized>(
     })
 }
 
-/// Writes text. A closed pipe is ignored, so that the command finishes its work and keeps its exit code.
+/// Writes text. A closed pipe is ignored, so that the command finishes its work and keeps its exit
+/// code.
 pub(crate) fn print_text(text: &str) -> Result<(), CliError> {
     write(text.as_bytes()).or_else(|error| if error.exit_code() == 0 { Ok(()) } else { Err(error) })
 }
@@ -43,7 +47,8 @@ pub(crate) fn is_terminal() -> bool {
     std::io::stdout().is_terminal()
 }
 
-/// Writes a message to standard error, with control characters escaped. A failure to write is ignored.
+/// Writes a message to standard error, with control characters escaped. A failure to write is
+/// ignored.
 pub(crate) fn print_message(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", escape_controls(text));
 }
@@ -65,9 +70,11 @@ pub(crate) fn print_hint(text: &str) {
     }
 }
 
-/// Makes the output of a task safe for a terminal. Colours and all other control sequences become visible text. Line breaks are kept.
+/// Makes the output of a task safe for a terminal. Colours and all other control sequences become
+/// visible text. Line breaks are kept.
 ///
-/// The output arrives in chunks. If a chunk ends in the middle of a character, those bytes are buffered until the next chunk arrives.
+/// The output arrives in chunks. If a chunk ends in the middle of a character, those bytes are
+/// buffered until the next chunk arrives.
 #[derive(Debug, Default)]
 pub(crate) struct TerminalFilter {
     rest: Vec<u8>,
@@ -84,8 +91,11 @@ impl TerminalFilter {
             shown.push_str(&escape_controls(part.valid()));
             match std::str::from_utf8(part.invalid()) {
                 Ok(_) => {}
-                // These bytes are the start of a multi-byte character that continues in the next chunk.
-                Err(error) if error.error_len().is_none() && parts.peek().is_none() => self.rest.extend(part.invalid()),
+                // These bytes are the start of a multi-byte character that continues in the next
+                // chunk.
+                Err(error) if error.error_len().is_none() && parts.peek().is_none() => {
+                    self.rest.extend(part.invalid())
+                }
                 Err(_) => shown.push('\u{fffd}'),
             }
         }
@@ -126,7 +136,8 @@ mod tests {
     fn characters_split_across_chunks_are_reassembled() {
         let mut filter = TerminalFilter::default();
         let text = "ä漢😀";
-        let shown: String = text.as_bytes().chunks(1).map(|byte| filter.filter_chunk(byte)).collect();
+        let shown: String =
+            text.as_bytes().chunks(1).map(|byte| filter.filter_chunk(byte)).collect();
         assert_eq!(shown, text);
         assert_eq!(filter.filter_chunk(b"\xff!\xe6"), "\u{fffd}!");
         assert_eq!(filter.finish(), "\u{fffd}");

@@ -1,19 +1,8 @@
 //! `schedcli step`: the steps of a shell script.
 //!
-//! The verb talks only to the worker that has started the script, so it needs no address and no token. `executors/steps.rs` in the worker
-//! describes the protocol.
+//! The verb talks only to the worker that has started the script, so it needs no address and no
+//! token. `executors/steps.rs` in the worker describes the protocol.
 
-use crate::args::step::StepVerb;
-use crate::error::CliError;
-use crate::flags::parse_key_value;
-use crate::{input, output};
-use prost::Message as _;
-use sched_client::v1::write_step_request::Action;
-use sched_client::v1::{self, StepState};
-use sched_client::worker::link::{STEP_REQUEST_BYTES_MAX, STEPS_VARIABLE};
-use sched_core::limits::STEP_VALUE_BYTES_MAX;
-use sched_proto::show::{answer_to_json, format_run_id};
-use serde_json::json;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -26,6 +15,19 @@ use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use prost::Message as _;
+use sched_client::v1::write_step_request::Action;
+use sched_client::v1::{self, StepState};
+use sched_client::worker::link::{STEP_REQUEST_BYTES_MAX, STEPS_VARIABLE};
+use sched_core::limits::STEP_VALUE_BYTES_MAX;
+use sched_proto::show::{answer_to_json, format_run_id};
+use serde_json::json;
+
+use crate::args::step::StepVerb;
+use crate::error::CliError;
+use crate::flags::parse_key_value;
+use crate::{input, output};
+
 /// Exit code with which the script gives up its slot.
 const SUSPENDED: u8 = 75;
 /// Exit code of a wait without an answer, as with the program `timeout`.
@@ -33,13 +35,15 @@ const TIMED_OUT: u8 = 124;
 /// The flag of Linux, the only system with workers. `libc` lacks it on other systems.
 const O_PATH: i32 = 1 << 21;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Identifies this process, so that the worker can tell a repeated request from a second use of the name.
+/// Identifies this process, so that the worker can tell a repeated request from a second use of the
+/// name.
 static CALLER: LazyLock<u64> = LazyLock::new(rand::random);
 
 pub(crate) fn execute(verb: &StepVerb) -> Result<(), CliError> {
     use StepVerb::{Gather, Run, Sleep, Wait};
     let (Run { name, .. } | Sleep { name, .. } | Wait { name, .. } | Gather { name, .. }) = verb;
-    let request = v1::WriteStepRequest { name: name.clone(), retry: Some(true), ..Default::default() };
+    let request =
+        v1::WriteStepRequest { name: name.clone(), retry: Some(true), ..Default::default() };
     match perform(verb, request) {
         Ok(0) => Ok(()),
         Ok(code) => Err(CliError::AlreadyReported(code)),
@@ -72,17 +76,27 @@ fn perform(verb: &StepVerb, mut request: v1::WriteStepRequest) -> StepResult<u8>
                 writeln!(io::stdout(), "{}", subtask.result.trim_end_matches('\n'))?;
                 if subtask.state() == StepState::Failed {
                     let (item, run) = (index + 1, format_run_id(subtask.run.unwrap_or_default()));
-                    output::print_warning(&format!("item {item} (run {run}) failed: {}", subtask.error));
+                    output::print_warning(&format!(
+                        "item {item} (run {run}) failed: {}",
+                        subtask.error
+                    ));
                 }
             }
             return Ok((state != StepState::Finished).into());
         }
         (_, StepState::Failed) => return Err(step.error.into()),
-        (StepVerb::Run { .. }, StepState::Finished) => output::write(text.unwrap_or_default().as_bytes())?,
-        (StepVerb::Run { command, keep_result, .. }, _) => return run(request, command, *keep_result),
+        (StepVerb::Run { .. }, StepState::Finished) => {
+            output::write(text.unwrap_or_default().as_bytes())?
+        }
+        (StepVerb::Run { command, keep_result, .. }, _) => {
+            return run(request, command, *keep_result);
+        }
         (StepVerb::Wait { default, text: takes_text, .. }, state) => {
-            let answer =
-                if state == StepState::TimedOut { default.clone() } else { Some(text.unwrap_or(step.value_json)) };
+            let answer = if state == StepState::TimedOut {
+                default.clone()
+            } else {
+                Some(text.unwrap_or(step.value_json))
+            };
             let Some(answer) = answer else {
                 output::print_warning(&format!("step {:?} timed out", step.name));
                 return Ok(TIMED_OUT);
@@ -110,7 +124,9 @@ fn run(mut request: v1::WriteStepRequest, argv: &[OsString], keep_result: bool) 
         Ok((code, _)) => {
             // The end of the output reaches the alert.
             let (name, run) = (&request.name, std::env::var("SCHED_RUN")?);
-            output::print_warning(&format!("step {name:?} has failed; `schedcli retry {run}` continues there"));
+            output::print_warning(&format!(
+                "step {name:?} has failed; `schedcli retry {run}` continues there"
+            ));
             Action::Error(format!("exit code {code}"))
         }
         Err(error) => Action::Error(error.to_string()),
@@ -119,11 +135,13 @@ fn run(mut request: v1::WriteStepRequest, argv: &[OsString], keep_result: bool) 
     Ok(outcome?.0)
 }
 
-/// Sends a request until it gets a reply. If the worker or the cluster stays away, the lease or the time limit ends the script.
+/// Sends a request until it gets a reply. If the worker or the cluster stays away, the lease or the
+/// time limit ends the script.
 fn write(request: &mut v1::WriteStepRequest, action: Action) -> StepResult<v1::WriteStepReply> {
     let variable = std::env::var(STEPS_VARIABLE).unwrap_or_default();
     let (ticket, path) = variable.split_once(':').ok_or(
-        "steps work only in a task's command, and not in a container, another step, or a run started without the cluster",
+        "steps work only in a task's command, and not in a container, another step, or a run \
+         started without the cluster",
     )?;
     request.action = Some(action);
     let mut bytes = format!("{ticket} {} ", *CALLER).into_bytes();
@@ -132,19 +150,26 @@ fn write(request: &mut v1::WriteStepRequest, action: Action) -> StepResult<v1::W
         return Err("the items are too large".into());
     }
     loop {
-        let socket = File::options().read(true).custom_flags(O_PATH).open(path).map_err(CliError::usage_of(path))?;
+        let socket = File::options()
+            .read(true)
+            .custom_flags(O_PATH)
+            .open(path)
+            .map_err(CliError::usage_of(path))?;
         let reply = exchange(&socket, &bytes).unwrap_or_default();
         if let Some(message) = reply.strip_prefix(b"-") {
             return Err(String::from_utf8_lossy(message).into_owned().into());
         }
-        if let Some(Ok(reply)) = reply.strip_prefix(b"+").map(v1::WriteStepReply::decode_length_delimited) {
+        if let Some(Ok(reply)) =
+            reply.strip_prefix(b"+").map(v1::WriteStepReply::decode_length_delimited)
+        {
             return Ok(reply);
         }
         std::thread::sleep(RETRY_INTERVAL);
     }
 }
 
-/// Sends one request. It connects through `/proc`, because the socket's own path may exceed the 108 bytes of an address.
+/// Sends one request. It connects through `/proc`, because the socket's own path may exceed the 108
+/// bytes of an address.
 fn exchange(socket: &File, request: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd()))?;
     stream.write_all(request)?;
@@ -171,7 +196,12 @@ fn run_command(name: &str, argv: &[OsString], keep_result: bool) -> StepResult<(
     }
     let status = child.wait()?;
     let code = status.code().unwrap_or(128 + status.signal().unwrap_or(0)) as u8;
-    match kept.filter(|_| code == 0).map(String::from_utf8).transpose().map(|text| json!(text).to_string()) {
+    match kept
+        .filter(|_| code == 0)
+        .map(String::from_utf8)
+        .transpose()
+        .map(|text| json!(text).to_string())
+    {
         Ok(value) if value.len() <= STEP_VALUE_BYTES_MAX => Ok((code, value)),
         _ => Err("--keep-result needs UTF-8 text of at most 64 KiB".into()),
     }

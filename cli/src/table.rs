@@ -1,15 +1,18 @@
-//! Formats human-readable tables. Each column is as wide as its content, and control characters are escaped.
+//! Formats human-readable tables. Each column is as wide as its content, and control characters are
+//! escaped.
 //!
-//! Widths are measured in terminal columns, so that wide characters line up. Long cells are cut instead of wrapped; JSON and YAML have the
-//! full values.
+//! Widths are measured in terminal columns, so that wide characters line up. Long cells are cut
+//! instead of wrapped; JSON and YAML have the full values.
 
-use crate::output::escape_controls;
 use sched_core::text::shortened_to;
 use unicode_width::UnicodeWidthStr as _;
 
+use crate::output::escape_controls;
+
 /// Maximum width of a cell, in characters; longer cells are cut.
 pub(crate) const CELL_CHARS_MAX: usize = 60;
-/// Columns that are never cut. Users copy names into the next command, and a reason comes last, where it displaces nothing.
+/// Columns that are never cut. Users copy names into the next command, and a reason comes last,
+/// where it displaces nothing.
 const UNCUT_COLUMNS: [&str; 7] = ["NAME", "NAMESPACE", "JOB", "TASK", "WORKER", "STEP", "REASON"];
 
 /// A table under construction.
@@ -41,7 +44,8 @@ impl Table {
         items: impl IntoIterator<Item = T>,
         row: impl Fn(T) -> [String; N],
     ) -> String {
-        let mut table = Self::new(&Vec::from_iter(header.into_iter().filter(|name| !hidden.contains(name))));
+        let mut table =
+            Self::new(&Vec::from_iter(header.into_iter().filter(|name| !hidden.contains(name))));
         for item in items {
             let cells = row(item).into_iter().zip(header);
             table.add_row(cells.filter(|(_, name)| !hidden.contains(name)).map(|(cell, _)| cell));
@@ -52,7 +56,8 @@ impl Table {
     /// Adds a row.
     pub(crate) fn add_row(&mut self, cells: impl IntoIterator<Item = String>) {
         let cells = cells.into_iter().zip(&self.rows[0]).map(|(cell, column)| {
-            let chars_max = if UNCUT_COLUMNS.contains(&column.as_str()) { usize::MAX } else { CELL_CHARS_MAX };
+            let chars_max =
+                if UNCUT_COLUMNS.contains(&column.as_str()) { usize::MAX } else { CELL_CHARS_MAX };
             shortened_to(&escape_line(&cell), chars_max)
         });
         self.rows.push(cells.collect());
@@ -79,8 +84,8 @@ impl Table {
     }
 }
 
-/// Escapes all control characters, so that text from a task cannot control the terminal. They appear as sequences such as `\u{1b}` or
-/// `\u{202e}`. Newlines and tabs are escaped too.
+/// Escapes all control characters, so that text from a task cannot control the terminal. They
+/// appear as sequences such as `\u{1b}` or `\u{202e}`. Newlines and tabs are escaped too.
 pub(crate) fn escape_line(text: &str) -> String {
     escape_controls(text).replace('\n', "\\n").replace('\t', "\\t")
 }
@@ -120,6 +125,9 @@ mod tests {
     #[test]
     fn names_are_not_cut() {
         let name = "indico.indico.modules.events.registration.tasks.delete_field_data";
-        assert_eq!(Table::format(["JOB"], [name], |name| [name.to_owned()]), format!("JOB\n{name}\n"));
+        assert_eq!(
+            Table::format(["JOB"], [name], |name| [name.to_owned()]),
+            format!("JOB\n{name}\n")
+        );
     }
 }

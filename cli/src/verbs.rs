@@ -1,7 +1,8 @@
 //! Implementation of the verbs.
 //!
-//! This module finds the credentials, builds the client and calls the function of the verb. It also holds what verbs share: reading task
-//! and run arguments, paging, confirmations, and hints for unknown names. Retries and finding the leader are left to the client.
+//! This module finds the credentials, builds the client and calls the function of the verb. It also
+//! holds what verbs share: reading task and run arguments, paging, confirmations, and hints for
+//! unknown names. Retries and finding the leader are left to the client.
 
 mod access;
 mod alerts;
@@ -28,11 +29,11 @@ mod update;
 mod warnings;
 mod workers;
 
-use crate::args::{Cli, ClusterVerb, ENDPOINT_VARIABLE, GlobalOptions, ImportArgs, ImportVerb, Paging, ShowVerb, Verb};
-use crate::error::{CliError, NOT_FOUND, UNREACHABLE};
-use crate::flags::{flag_name, replace_fields_with_flags};
-use crate::output;
-use crate::view::time::{self, ZONES};
+use std::ffi::OsString;
+use std::io::{IsTerminal as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
 use access::{audit, contexts, login, namespaces, secrets, sso, tokens};
 use jiff::tz::TimeZone;
 use sched_client::{Client, ClientError, Options, Page, Submission, v1, with_trace};
@@ -49,34 +50,44 @@ use sched_proto::rpc::{PagedRpc, UnaryRpc};
 use sched_proto::show::{State, shell_quote};
 use sched_trust::{Credentials, UntrustedServerError, is_loopback};
 use serde::Serialize;
-use std::ffi::OsString;
-use std::io::{IsTerminal as _, Write as _};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+
+use crate::args::{
+    Cli, ClusterVerb, ENDPOINT_VARIABLE, GlobalOptions, ImportArgs, ImportVerb, Paging, ShowVerb,
+    Verb,
+};
+use crate::error::{CliError, NOT_FOUND, UNREACHABLE};
+use crate::flags::{flag_name, replace_fields_with_flags};
+use crate::output;
+use crate::view::time::{self, ZONES};
 
 /// Number of entries to request in one page.
 const PAGE_ITEMS: u32 = sched_proto::limits::PAGE_ITEMS_MAX;
 
 /// Default value of `--deadline`. It is long enough to outlast a leader election.
 const DEADLINE_DEFAULT: &str = "5s";
-/// Default value of `--deadline` for membership changes. Such a change may have to wait until a new node has started and copied the state.
+/// Default value of `--deadline` for membership changes. Such a change may have to wait until a new
+/// node has started and copied the state.
 const MEMBERS_DEADLINE_DEFAULT: &str = "60s";
 
-/// Maximum number of namespaces to suggest when a task name is not found. If each machine has its own namespace, hundreds of namespaces can
-/// have a task with that name.
+/// Maximum number of namespaces to suggest when a task name is not found. If each machine has its
+/// own namespace, hundreds of namespaces can have a task with that name.
 const SUGGESTED_NAMESPACES_MAX: usize = 3;
 
-/// Environment variable that holds the parent process's trace context, in the W3C Trace Context format.
+/// Environment variable that holds the parent process's trace context, in the W3C Trace Context
+/// format.
 const TRACE_VARIABLE: &str = "TRACEPARENT";
 
 /// Advice shown if the node belongs to a different cluster than the user's current login.
-const OTHER_CLUSTER_ADVICE: &str = "You are logged in to another cluster: see `schedcli context list`. To log in to this one, too, on a node's machine:\n  \
-    schedcli login HOST:PORT --data-dir FOLDER --context NAME";
+const OTHER_CLUSTER_ADVICE: &str = "You are logged in to another cluster: see `schedcli context \
+                                    list`. To log in to this one, too, on a node's machine:\n  \
+                                    schedcli login HOST:PORT --data-dir FOLDER --context NAME";
 
 /// Advice shown if the user has neither a token nor this cluster's key.
-const NOT_LOGGED_IN_ADVICE: &str = "You are not logged in to this cluster. On a server of the cluster, use sudo.\n\
-    Otherwise ask an admin for a token (`schedcli token create`), or on a node's machine:\n  \
-    schedcli login HOST:PORT --data-dir FOLDER";
+const NOT_LOGGED_IN_ADVICE: &str = "You are not logged in to this cluster. On a server of the \
+                                    cluster, use sudo.\n\
+                                    Otherwise ask an admin for a token (`schedcli token \
+                                    create`), or on a node's machine:\n  schedcli login \
+                                    HOST:PORT --data-dir FOLDER";
 
 /// Client, credentials and global options of a verb.
 struct CommandContext {
@@ -92,7 +103,9 @@ pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
         Verb::Next(next) if !next.schedule.0.has(name::SCHEDULE_CALENDARS) => {
             next::print_next_occurrences(global.output, &next, &Calendars::default())
         }
-        Verb::Import(ImportArgs { import: Some(args), .. }) if !args.apply && !args.prune && !args.take_over => {
+        Verb::Import(ImportArgs { import: Some(args), .. })
+            if !args.apply && !args.prune && !args.take_over =>
+        {
             match &args.compare {
                 Some(log) => compare::compare_with_log(&global, &args, log),
                 None => import::show_plan(&global, &args),
@@ -115,7 +128,9 @@ pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
                     .or_else(|error| runtime.block_on(take_over::undo_without_cluster(error))),
                 Verb::Login(login) => runtime.block_on(login::log_in(&global, &login)),
                 verb => match parent_trace() {
-                    Some(trace) => runtime.block_on(with_trace(trace, connect_and_execute(global, verb))),
+                    Some(trace) => {
+                        runtime.block_on(with_trace(trace, connect_and_execute(global, verb)))
+                    }
                     None => runtime.block_on(connect_and_execute(global, verb)),
                 },
             }
@@ -128,28 +143,34 @@ fn env_var(name: &str) -> Option<OsString> {
     std::env::var_os(name)
 }
 
-/// Returns the trace context that the parent process passed in the environment. A task's command is started with a trace context, so any
-/// tasks that the command enqueues join the same trace.
+/// Returns the trace context that the parent process passed in the environment. A task's command is
+/// started with a trace context, so any tasks that the command enqueues join the same trace.
 fn parent_trace() -> Option<TraceContext> {
     std::env::var(TRACE_VARIABLE).ok()?.parse().ok()
 }
 
 fn client_options(global: &GlobalOptions) -> Result<Options, CliError> {
     Ok(Options {
-        deadline: parse_duration_flag("--deadline", global.deadline.as_deref().unwrap_or(DEADLINE_DEFAULT))?,
+        deadline: parse_duration_flag(
+            "--deadline",
+            global.deadline.as_deref().unwrap_or(DEADLINE_DEFAULT),
+        )?,
         ..Options::default()
     })
 }
 
 /// Returns the addresses that the user has given, if any.
 fn endpoints(global: &GlobalOptions, credentials: &Credentials) -> Option<Vec<String>> {
-    let is_from_variable = std::env::var(ENDPOINT_VARIABLE).is_ok_and(|value| value == global.endpoint.join(","));
+    let is_from_variable =
+        std::env::var(ENDPOINT_VARIABLE).is_ok_and(|value| value == global.endpoint.join(","));
     let given = global.endpoint.iter().map(|endpoint| endpoint.trim().to_owned());
     let given: Vec<String> = given.filter(|endpoint| !endpoint.is_empty()).collect();
     match &global.context {
-        // If the user passes `--context`, that context's addresses override `SCHED_ENDPOINT`. They do not override `--endpoint`.
+        // If the user passes `--context`, that context's addresses override `SCHED_ENDPOINT`. They
+        // do not override `--endpoint`.
         Some(_) if is_from_variable => Some(credentials.endpoints().to_vec()),
-        // An empty environment variable counts as unset. An empty `--endpoint` is a mistake, so it does not fall back to the default.
+        // An empty environment variable counts as unset. An empty `--endpoint` is a mistake, so it
+        // does not fall back to the default.
         _ if given.is_empty() && (is_from_variable || global.endpoint.is_empty()) => None,
         _ => Some(given),
     }
@@ -176,14 +197,24 @@ async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<()
         Err(CliError::Client(error)) if matches!(*error, ClientError::Refused(_)) => {
             Err(suggest_task(&cluster, *error).await.into())
         }
-        Err(CliError::About(word, error)) => Err(CliError::About(word, Box::new(suggest_task(&cluster, *error).await))),
-        // Tell the user that they are logged in to another cluster. Only a saved login has node addresses, and it takes precedence over any
-        // cluster key on this machine.
-        Err(CliError::Client(error)) if is_other_cluster(&error) && !cluster.credentials.endpoints().is_empty() => {
-            Err(CliError::Advised(Box::new(CliError::Client(error)), OTHER_CLUSTER_ADVICE.to_owned()))
+        Err(CliError::About(word, error)) => {
+            Err(CliError::About(word, Box::new(suggest_task(&cluster, *error).await)))
         }
-        Err(CliError::Client(error)) if is_other_cluster(&error) && cluster.credentials.is_cluster_key() => {
-            // The error would name the cluster of the user's own key, which this very command may have created.
+        // Tell the user that they are logged in to another cluster. Only a saved login has node
+        // addresses, and it takes precedence over any cluster key on this machine.
+        Err(CliError::Client(error))
+            if is_other_cluster(&error) && !cluster.credentials.endpoints().is_empty() =>
+        {
+            Err(CliError::Advised(
+                Box::new(CliError::Client(error)),
+                OTHER_CLUSTER_ADVICE.to_owned(),
+            ))
+        }
+        Err(CliError::Client(error))
+            if is_other_cluster(&error) && cluster.credentials.is_cluster_key() =>
+        {
+            // The error would name the cluster of the user's own key, which this very command may
+            // have created.
             output::print_notice(NOT_LOGGED_IN_ADVICE);
             Err(CliError::AlreadyReported(UNREACHABLE))
         }
@@ -192,7 +223,8 @@ async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<()
     outcome.map_err(|error| mention_variable(&cluster.global, error))
 }
 
-/// Adds the environment variable that may have caused `error`, because the user does not see it in the command.
+/// Adds the environment variable that may have caused `error`, because the user does not see it in
+/// the command.
 fn mention_variable(global: &GlobalOptions, error: CliError) -> CliError {
     let (variable, used) = match error.exit_code() {
         UNREACHABLE if global.context.is_none() => (ENDPOINT_VARIABLE, global.endpoint.join(",")),
@@ -213,8 +245,9 @@ async fn suggest_task(cluster: &CommandContext, error: ClientError) -> ClientErr
     let name = &failure.unknown_task;
     if !name.is_empty() && name.parse::<u64>().is_err() {
         let mut hint = None;
-        // Suggest another namespace only if the failure kind is `NotFound`. An unknown name in `--after` fails with a different kind, and
-        // so gets no such hint. The hint would not help there, because `--after` cannot refer to another namespace.
+        // Suggest another namespace only if the failure kind is `NotFound`. An unknown name in
+        // `--after` fails with a different kind, and so gets no such hint. The hint would not help
+        // there, because `--after` cannot refer to another namespace.
         if failure.kind() == v1::FailureKind::NotFound {
             hint = suggest_namespace(cluster, name).await;
         }
@@ -228,22 +261,26 @@ async fn suggest_task(cluster: &CommandContext, error: ClientError) -> ClientErr
     ClientError::Refused(failure)
 }
 
-/// Returns a hint that lists other namespaces that have a task with this name. It reads only one page of tasks, and that page contains only
-/// tasks that the caller may see.
+/// Returns a hint that lists other namespaces that have a task with this name. It reads only one
+/// page of tasks, and that page contains only tasks that the caller may see.
 async fn suggest_namespace(cluster: &CommandContext, name: &str) -> Option<String> {
-    let request = v1::ListTasksRequest { name: name.to_owned(), limit: PAGE_ITEMS, ..Default::default() };
+    let request =
+        v1::ListTasksRequest { name: name.to_owned(), limit: PAGE_ITEMS, ..Default::default() };
     let tasks = cluster.client.call(request).await.ok()?.tasks;
     let mut flags: Vec<String> = tasks
         .into_iter()
         .filter_map(|task| task.spec)
-        .filter(|spec| spec.name.as_deref() == Some(name) && spec.namespace != cluster.global.namespace())
+        .filter(|spec| {
+            spec.name.as_deref() == Some(name) && spec.namespace != cluster.global.namespace()
+        })
         .map(|spec| format!("-n {}", shell_quote(&spec.namespace)))
         .collect();
     if flags.len() > SUGGESTED_NAMESPACES_MAX {
         flags.truncate(SUGGESTED_NAMESPACES_MAX);
         flags.push("…".to_owned());
     }
-    (!flags.is_empty()).then(|| format!("it exists in another namespace: add {}", flags.join(" or ")))
+    (!flags.is_empty())
+        .then(|| format!("it exists in another namespace: add {}", flags.join(" or ")))
 }
 
 async fn suggest_similar_name(cluster: &CommandContext, name: &str) -> Option<String> {
@@ -253,7 +290,8 @@ async fn suggest_similar_name(cluster: &CommandContext, name: &str) -> Option<St
         ..Default::default()
     };
     let tasks = cluster.client.call(request).await.ok()?.tasks;
-    // Do not suggest dequeued tasks. They keep their names only so that their history can be looked up.
+    // Do not suggest dequeued tasks. They keep their names only so that their history can be looked
+    // up.
     let names: Vec<&str> = tasks
         .iter()
         .filter(|task| task.state() != v1::TaskState::Terminated)
@@ -263,7 +301,11 @@ async fn suggest_similar_name(cluster: &CommandContext, name: &str) -> Option<St
     closest_match(name, &names).map(|meant| format!("did you mean {meant:?}?"))
 }
 
-async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Duration) -> Result<(), CliError> {
+async fn execute_on_cluster(
+    cluster: &CommandContext,
+    verb: Verb,
+    deadline: Duration,
+) -> Result<(), CliError> {
     match verb {
         Verb::Enqueue(enqueue) => enqueue::enqueue(cluster, *enqueue).await,
         Verb::Dequeue(dequeue) => tasks::dequeue(cluster, &dequeue).await,
@@ -325,8 +367,8 @@ fn print_completions(shell: clap_complete::Shell) -> Result<(), CliError> {
     output::write(&script)
 }
 
-/// Fails if there is no terminal at which to ask the user for confirmation. `consequence` goes into the error message, and describes what
-/// the command does.
+/// Fails if there is no terminal at which to ask the user for confirmation. `consequence` goes into
+/// the error message, and describes what the command does.
 fn require_terminal(consequence: &str) -> Result<(), CliError> {
     if std::io::stdin().is_terminal() {
         return Ok(());
@@ -359,28 +401,36 @@ impl CommandContext {
     }
 
     /// Writes data in the format of `--output`.
-    fn print<T: Serialize + ?Sized>(&self, value: &T, table: impl FnOnce(&T) -> String) -> Result<(), CliError> {
+    fn print<T: Serialize + ?Sized>(
+        &self,
+        value: &T,
+        table: impl FnOnce(&T) -> String,
+    ) -> Result<(), CliError> {
         output::print_data(self.global.output, value, table)
     }
 
-    /// Prints a single item. The table formats show it as one row. JSON and YAML show it as an object, not as a list.
+    /// Prints a single item. The table formats show it as one row. JSON and YAML show it as an
+    /// object, not as a list.
     fn print_one<T: Serialize>(&self, item: &T, table: fn(&[T]) -> String) -> Result<(), CliError> {
         self.print(item, |item| table(std::slice::from_ref(item)))
     }
 
-    /// Parses a task argument. A word that has only digits is a task id, and any other word is a task name.
+    /// Parses a task argument. A word that has only digits is a task id, and any other word is a
+    /// task name.
     fn task_ref(&self, word: &str) -> TaskRef {
         TaskRef::parse(word, self.global.namespace())
     }
 
-    /// Builds a request from its flags, with local times in the zone `tz`. Each field of a request has a flag of the same name.
+    /// Builds a request from its flags, with local times in the zone `tz`. Each field of a request
+    /// has a flag of the same name.
     fn build_request<T>(
         &self,
         tz: Option<&str>,
         build: impl FnOnce(&RequestScope<'_>) -> Result<T, Rejection>,
     ) -> Result<T, CliError> {
         let zone = tz.map(find_zone).transpose()?;
-        let scope = RequestScope { namespace: self.global.namespace.as_deref(), now: time::now(), zone };
+        let scope =
+            RequestScope { namespace: self.global.namespace.as_deref(), now: time::now(), zone };
         build(&scope).map_err(|reject| match reject {
             Rejection::Invalid { field, problem } => {
                 Rejection::invalid(format!("--{}", flag_name(&field)), problem).into()
@@ -389,8 +439,9 @@ impl CommandContext {
         })
     }
 
-    /// Sends all requests, and continues even if some fail. Each request is paired with a name that identifies it in error messages. Every
-    /// failure is printed, and the first failure determines the exit code.
+    /// Sends all requests, and continues even if some fail. Each request is paired with a name that
+    /// identifies it in error messages. Every failure is printed, and the first failure determines
+    /// the exit code.
     async fn call_for_each<R: UnaryRpc>(
         &self,
         requests: impl ExactSizeIterator<Item = (impl ToString, R)>,
@@ -400,7 +451,10 @@ impl CommandContext {
         for (word, request) in requests {
             match self.client.call(request).await {
                 Ok(reply) => replies.push(reply),
-                Err(error) => outcome = outcome.and(Err(report_item_error(word.to_string(), error, is_single))),
+                Err(error) => {
+                    outcome =
+                        outcome.and(Err(report_item_error(word.to_string(), error, is_single)))
+                }
             }
         }
         (replies, outcome)
@@ -424,7 +478,8 @@ impl CommandContext {
         Some(to_wire::task_ref(&self.task_ref(word)))
     }
 
-    /// Resolves an argument such as `42:3` or `backup:3` to a run. Any other argument refers to a task.
+    /// Resolves an argument such as `42:3` or `backup:3` to a run. Any other argument refers to a
+    /// task.
     async fn resolve_task_or_run(&self, word: &str) -> Result<TaskOrRun, CliError> {
         if let Ok(run) = word.parse() {
             return Ok(TaskOrRun::Run(run));
@@ -438,7 +493,8 @@ impl CommandContext {
         Ok(TaskOrRun::Task(self.task_ref(word)))
     }
 
-    /// Resolves an argument to a run id. If the argument names a task, returns the task's newest run whose state is in `states`.
+    /// Resolves an argument to a run id. If the argument names a task, returns the task's newest
+    /// run whose state is in `states`.
     async fn resolve_run(&self, word: &str, states: &[v1::RunState]) -> Result<RunId, CliError> {
         let task = match self.resolve_task_or_run(word).await? {
             TaskOrRun::Run(run) => return Ok(run),
@@ -458,9 +514,16 @@ fn to_core_run_id(run: v1::RunId) -> RunId {
     RunId::new(TaskId(run.task), run.number)
 }
 
-/// Validates the names given with `flag`, so that an invalid name is rejected before any request is sent.
-fn validate_names<'a>(flag: &str, names: impl IntoIterator<Item = &'a String>) -> Result<(), CliError> {
-    names.into_iter().try_for_each(|name| validate::validate_name(flag, name)).map_err(CliError::usage)
+/// Validates the names given with `flag`, so that an invalid name is rejected before any request is
+/// sent.
+fn validate_names<'a>(
+    flag: &str,
+    names: impl IntoIterator<Item = &'a String>,
+) -> Result<(), CliError> {
+    names
+        .into_iter()
+        .try_for_each(|name| validate::validate_name(flag, name))
+        .map_err(CliError::usage)
 }
 
 fn parse_duration_flag(flag: &str, text: &str) -> Result<Duration, CliError> {
@@ -470,18 +533,23 @@ fn parse_duration_flag(flag: &str, text: &str) -> Result<Duration, CliError> {
 /// Returns the zone that `--tz` names.
 fn find_zone(name: &str) -> Result<TimeZone, CliError> {
     ZONES.zone(name).ok_or_else(|| {
-        CliError::Usage(format!("--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"))
+        CliError::Usage(format!(
+            "--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"
+        ))
     })
 }
 
 /// Parses a flag's value as an instant. A local time is interpreted in the zone that `--tz` names.
 fn parse_instant_flag(flag: &str, text: &str, tz: Option<&str>) -> Result<Timestamp, CliError> {
     let read = sched_document::parse_instant(text, tz.map(find_zone).transpose()?.as_ref());
-    read.map_err(|problem| CliError::Usage(replace_fields_with_flags(&format!("{flag}: {problem}"))))
+    read.map_err(|problem| {
+        CliError::Usage(replace_fields_with_flags(&format!("{flag}: {problem}")))
+    })
 }
 
-/// Reports the error for one item of a command. If the command has several items, the error is printed immediately, so that the caller can
-/// continue with the remaining items. If the command has only one item, the error is returned for `main` to print.
+/// Reports the error for one item of a command. If the command has several items, the error is
+/// printed immediately, so that the caller can continue with the remaining items. If the command
+/// has only one item, the error is returned for `main` to print.
 fn report_item_error(item: String, error: ClientError, is_single: bool) -> CliError {
     let error = CliError::About(item, Box::new(error));
     if is_single {
@@ -491,7 +559,8 @@ fn report_item_error(item: String, error: ClientError, is_single: bool) -> CliEr
     CliError::AlreadyReported(error.exit_code())
 }
 
-/// Fetches the list entries that `keep` selects, up to the limit in `paging`. Prints a note if there are more entries.
+/// Fetches the list entries that `keep` selects, up to the limit in `paging`. Prints a note if
+/// there are more entries.
 async fn fetch_list<R: PagedRpc>(
     cluster: &CommandContext,
     request: R,

@@ -1,16 +1,18 @@
 //! Time to compile a schedule and to find its next occurrence: `cargo bench -p sched-core`.
 //!
-//! Prints the median in nanoseconds, without a benchmark framework. Each row has a limit, and the program fails when one is exceeded.
+//! Prints the median in nanoseconds, without a benchmark framework. Each row has a limit, and the
+//! program fails when one is exceeded.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     reason = "these bans apply to the state machine, not to its tests"
 )]
 
-use sched_core::Timestamp;
-use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, Schedule, Zones};
 use std::hint::black_box;
 use std::time::Instant;
+
+use sched_core::Timestamp;
+use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, Schedule, Zones};
 
 struct BundledZones(jiff::tz::TimeZoneDatabase);
 
@@ -46,7 +48,11 @@ const RULES: [(&str, &str, u128); 27] = [
     ("FREQ=YEARLY;BYEASTER=-14;BYMONTHDAY=8;BYMONTH=3", "UTC", 10_000_000),
     ("FREQ=DAILY;INTERVAL=365;BYMONTH=2;BYMONTHDAY=29", "UTC", 10_000_000),
     ("FREQ=SECONDLY;INTERVAL=65535;BYSECOND=1;BYMINUTE=1;BYHOUR=1", "UTC", 10_000_000),
-    ("FREQ=SECONDLY;INTERVAL=86399;BYHOUR=1,2,3;BYDAY=MO;BYMONTHDAY=29;BYMONTH=2", "UTC", 10_000_000),
+    (
+        "FREQ=SECONDLY;INTERVAL=86399;BYHOUR=1,2,3;BYDAY=MO;BYMONTHDAY=29;BYMONTH=2",
+        "UTC",
+        10_000_000,
+    ),
     ("FREQ=DAILY;INTERVAL=65535;BYDAY=MO", "UTC", 10_000_000),
     ("FREQ=SECONDLY;INTERVAL=999983;BYSECOND=1;BYMINUTE=1;BYHOUR=1", "Europe/Zurich", 10_000_000),
     ("FREQ=WEEKLY;INTERVAL=53;BYDAY=MO;BYMONTH=2;BYMONTHDAY=29", "UTC", 10_000_000),
@@ -54,7 +60,9 @@ const RULES: [(&str, &str, u128); 27] = [
 
 fn schedule(rule: &str, zone: &str, dtstart: &str) -> Schedule {
     match rule.strip_prefix("cron ") {
-        Some(expr) => Schedule::Cron { expr: expr.to_owned(), zone: zone.to_owned(), dst: DstPolicy::Shift },
+        Some(expr) => {
+            Schedule::Cron { expr: expr.to_owned(), zone: zone.to_owned(), dst: DstPolicy::Shift }
+        }
         None => Schedule::Rrule {
             rules: vec![rule.to_owned()],
             dtstart: dtstart.parse().expect("an instant"),
@@ -87,7 +95,8 @@ fn main() {
     let mut exceeded = 0;
     println!("{:>10} {:>10} {:>10}  rule", "compile ns", "1970 ns", "2025 ns");
     for (rule, zone, most) in RULES {
-        let compile = |dtstart: &str| Recurrence::compile(&schedule(rule, zone, dtstart), "task", &zones);
+        let compile =
+            |dtstart: &str| Recurrence::compile(&schedule(rule, zone, dtstart), "task", &zones);
         let compiling = median_ns(|| drop(black_box(compile("1970-01-01T01:01:01Z"))));
         let searching = ["1970-01-01T01:01:01Z", "2025-06-01T01:01:01Z"].map(|dtstart| {
             let recurrence = compile(dtstart).unwrap_or_else(|error| panic!("{rule}: {error}"));
@@ -102,7 +111,10 @@ fn main() {
         });
         let verdict = if searching.iter().any(|ns| *ns > most) { "  TOO SLOW" } else { "" };
         exceeded += usize::from(!verdict.is_empty());
-        println!("{compiling:>10} {:>10} {:>10}  {rule} {zone}{verdict}", searching[0], searching[1]);
+        println!(
+            "{compiling:>10} {:>10} {:>10}  {rule} {zone}{verdict}",
+            searching[0], searching[1]
+        );
     }
     // The crate `rrule` walks from the start of a rule to the instant in question.
     let (rule, start) = (RULES[0].0, "20250601T010101Z");

@@ -1,31 +1,36 @@
-//! Calendars: named sets of closed days and intervals. A task does not run while one of its calendars is closed.
+//! Calendars: named sets of closed days and intervals. A task does not run while one of its
+//! calendars is closed.
 //!
-//! A calendar is stored as the user gave it: as local days in a time zone, and as intervals between instants. Time zone data differs
-//! between hosts, so only the leader converts a calendar into [`ClosedTimes`]. The leader does this when an occurrence is due, and `apply`
-//! checks that no calendar has changed in the meantime.
+//! A calendar is stored as the user gave it: as local days in a time zone, and as intervals between
+//! instants. Time zone data differs between hosts, so only the leader converts a calendar into
+//! [`ClosedTimes`]. The leader does this when an occurrence is due, and `apply` checks that no
+//! calendar has changed in the meantime.
 //!
-//! A calendar can take its contents from an iCalendar file ([`CalendarSource`]). The leader reads the file every day, and updates the
-//! calendar if the contents have changed.
+//! A calendar can take its contents from an iCalendar file ([`CalendarSource`]). The leader reads
+//! the file every day, and updates the calendar if the contents have changed.
+
+use serde::{Deserialize, Serialize};
 
 use crate::schedule::{ClosedTimes, Interval, ScheduleError, Zones, day_bounds, merge_intervals};
 use crate::task::TaskStatus;
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
-/// Warning threshold for calendars that are running out. If a calendar's last closed time is at most this far in the future, someone has
-/// probably forgotten to extend the calendar.
+/// Warning threshold for calendars that are running out. If a calendar's last closed time is at
+/// most this far in the future, someone has probably forgotten to extend the calendar.
 pub const CALENDAR_END_WARNING_MS: i64 = 30 * 86_400_000;
 /// Interval at which a calendar's source file is read again.
 pub const SOURCE_REFRESH_INTERVAL_MS: i64 = 86_400_000;
-/// Delay after the first failed attempt to read a source. Each further delay is three times as long, up to [`SOURCE_RETRY_MS_MAX`].
+/// Delay after the first failed attempt to read a source. Each further delay is three times as
+/// long, up to [`SOURCE_RETRY_MS_MAX`].
 const SOURCE_RETRY_MS: i64 = 5 * 60_000;
 /// Longest delay between two attempts to read a calendar's source.
 const SOURCE_RETRY_MS_MAX: i64 = 6 * 3_600_000;
-/// An alarm is raised once reading a calendar's source has failed this many times in a row. The retries take long enough that a mere
-/// restart of the source's server raises no alarm.
+/// An alarm is raised once reading a calendar's source has failed this many times in a row. The
+/// retries take long enough that a mere restart of the source's server raises no alarm.
 const SOURCE_FAILURES_MAX: u32 = 3;
 
-/// A calendar's definition. The days are sorted and unique. The intervals are sorted, and neither overlap nor touch.
+/// A calendar's definition. The days are sorted and unique. The intervals are sorted, and neither
+/// overlap nor touch.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CalendarSpec {
     /// Free text.
@@ -43,16 +48,19 @@ pub struct CalendarSpec {
 /// Location and import options of an iCalendar file that is read again every day.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CalendarSource {
-    /// URL of the file: http or https. The URL can contain secrets, so it is hidden from users with the viewer role.
+    /// URL of the file: http or https. The URL can contain secrets, so it is hidden from users with
+    /// the viewer role.
     pub url: String,
-    /// IANA time zone for whole days, and for times that specify no zone. If this is empty, the zone named in the file is used.
+    /// IANA time zone for whole days, and for times that specify no zone. If this is empty, the
+    /// zone named in the file is used.
     pub zone: String,
-    /// Only events that contain one of these strings are imported. If the list is empty, all events are imported.
+    /// Only events that contain one of these strings are imported. If the list is empty, all events
+    /// are imported.
     pub only: Vec<String>,
     /// Events that contain one of these strings are ignored.
     pub except: Vec<String>,
-    /// Days and intervals during which the calendar stays open, regardless of the file's events. They are stored as strings, in the syntax
-    /// that users enter.
+    /// Days and intervals during which the calendar stays open, regardless of the file's events.
+    /// They are stored as strings, in the syntax that users enter.
     pub open: Vec<String>,
     /// Whether the calendar is closed outside the events instead of during them.
     pub invert: bool,
@@ -60,8 +68,8 @@ pub struct CalendarSource {
     pub strict: bool,
 }
 
-/// The result of recent attempts to read a calendar's source, and the time of the next attempt. Each calendar with a source has this
-/// record.
+/// The result of recent attempts to read a calendar's source, and the time of the next attempt.
+/// Each calendar with a source has this record.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SourceStatus {
     /// Time at which the source was last read successfully.
@@ -77,7 +85,12 @@ pub struct SourceStatus {
 impl SourceStatus {
     /// Returns the status of a calendar source that was just read successfully.
     pub fn after_success(now: Timestamp) -> Self {
-        Self { read_at: now, next_at: now.plus_millis(SOURCE_REFRESH_INTERVAL_MS), failures: 0, problem: String::new() }
+        Self {
+            read_at: now,
+            next_at: now.plus_millis(SOURCE_REFRESH_INTERVAL_MS),
+            failures: 0,
+            problem: String::new(),
+        }
     }
 
     /// Returns the calendar source's new status after a failed attempt to read it.
@@ -92,8 +105,8 @@ impl SourceStatus {
         }
     }
 
-    /// Whether the calendar's source must be read now. Also returns true if `next_at` is more than one refresh interval in the future,
-    /// which means that the clock has been set back.
+    /// Whether the calendar's source must be read now. Also returns true if `next_at` is more than
+    /// one refresh interval in the future, which means that the clock has been set back.
     pub fn is_due(&self, now: Timestamp) -> bool {
         self.next_at <= now || self.next_at.millis_since(now) > SOURCE_REFRESH_INTERVAL_MS
     }
@@ -106,7 +119,12 @@ impl SourceStatus {
 
 impl CalendarSpec {
     /// Returns a normalized calendar: sorts the days and joins the intervals.
-    pub fn new(description: String, zone: String, mut days: Vec<i32>, mut intervals: Vec<Interval>) -> Self {
+    pub fn new(
+        description: String,
+        zone: String,
+        mut days: Vec<i32>,
+        mut intervals: Vec<Interval>,
+    ) -> Self {
         days.sort_unstable();
         days.dedup();
         intervals.sort_unstable();
@@ -124,8 +142,8 @@ impl CalendarSpec {
 pub struct Calendar {
     /// The definition.
     pub spec: CalendarSpec,
-    /// Version number that grows with every change. No two calendars ever have the same generation, even if a calendar is deleted and
-    /// created again under the same name.
+    /// Version number that grows with every change. No two calendars ever have the same generation,
+    /// even if a calendar is deleted and created again under the same name.
     pub generation: u64,
     /// Time of the last change, according to the leader's clock.
     pub changed_at: Timestamp,
@@ -146,7 +164,8 @@ impl ClosedTimes {
     }
 }
 
-/// Returns the calendars that cannot be deleted because this task uses them. The list is empty if the task has ended.
+/// Returns the calendars that cannot be deleted because this task uses them. The list is empty if
+/// the task has ended.
 pub fn calendars_in_use(status: &TaskStatus) -> &[String] {
     if status.state.is_ended() { &[] } else { &status.bounds.calendars }
 }
@@ -180,7 +199,13 @@ mod tests {
 
     #[test]
     fn touching_intervals_are_joined() {
-        let parts = vec![interval(30, 40), interval(0, 10), interval(10, 20), interval(5, 5), interval(15, 18)];
+        let parts = vec![
+            interval(30, 40),
+            interval(0, 10),
+            interval(10, 20),
+            interval(5, 5),
+            interval(15, 18),
+        ];
         let spec = CalendarSpec::new(String::new(), "UTC".into(), vec![3, 1, 3], parts);
         assert_eq!(spec.days, [1, 3]);
         assert_eq!(spec.intervals, [interval(0, 20), interval(30, 40)]);
@@ -226,7 +251,8 @@ mod tests {
         assert_eq!(closed.next_closed_start(t(30)), None);
     }
 
-    /// (zone, day, first instant, first instant of the next day): days that are not 24 hours long, or do not start at midnight.
+    /// (zone, day, first instant, first instant of the next day): days that are not 24 hours long,
+    /// or do not start at midnight.
     #[test]
     fn calendar_days_begin_and_end_in_local_time() {
         for (zone, day, from, to) in [
@@ -241,10 +267,14 @@ mod tests {
             let epoch = jiff::civil::date(1970, 1, 1);
             let days = date.since((jiff::Unit::Day, epoch)).expect("days").get_days();
             let closed = compile_days(zone, vec![days]).expect("compiles");
-            let expected = Interval { from: from.parse().expect("an instant"), to: to.parse().expect("an instant") };
+            let expected = Interval {
+                from: from.parse().expect("an instant"),
+                to: to.parse().expect("an instant"),
+            };
             assert_eq!(closed.0, [expected], "{zone} {day}");
         }
-        // Apia skipped 30 December 2011. Consecutive days are one interval. The first and the last supported day compile like any other.
+        // Apia skipped 30 December 2011. Consecutive days are one interval. The first and the last
+        // supported day compile like any other.
         let apia = |days| compile_days("Pacific/Apia", days);
         assert_eq!(apia(vec![15_338]), Some(ClosedTimes(Vec::new())));
         let row = apia((15_330..15_345).collect()).expect("compiles");

@@ -1,19 +1,21 @@
-//! The table of all API calls. For each call, it says who may make the call, which node answers it, and how long it takes. Both nodes and
-//! clients use the table.
+//! The table of all API calls. For each call, it says who may make the call, which node answers it,
+//! and how long it takes. Both nodes and clients use the table.
 //!
-//! The code for authorization, forwarding and timeouts reads the same row for a call, so these three always agree. The `.proto` files
-//! define each call's messages.
+//! The code for authorization, forwarding and timeouts reads the same row for a call, so these
+//! three always agree. The `.proto` files define each call's messages.
+
+use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
-use serde::{Deserialize, Serialize};
 
 /// The rights that a caller needs to make a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Permission {
     /// Required role. The caller's role must include all rights of this role.
     pub role: Role,
-    /// Whether the call affects all namespaces. If true, a token that is limited to some namespaces is rejected. If false, the call is
-    /// limited to the token's namespaces: requests for other namespaces are rejected, and their records are left out of the reply.
+    /// Whether the call affects all namespaces. If true, a token that is limited to some namespaces
+    /// is rejected. If false, the call is limited to the token's namespaces: requests for other
+    /// namespaces are rejected, and their records are left out of the reply.
     pub everywhere: bool,
 }
 
@@ -31,8 +33,8 @@ pub enum AnsweredBy {
 pub enum ExpectedCallDuration {
     /// The call needs one Raft proposal or one read.
     Short,
-    /// The call needs several Raft proposals or reads. A client waits for the same node until the call's deadline, instead of trying the
-    /// next node.
+    /// The call needs several Raft proposals or reads. A client waits for the same node until the
+    /// call's deadline, instead of trying the next node.
     Slow,
     /// The call lasts as long as the caller wants.
     Long,
@@ -65,14 +67,15 @@ macro_rules! calls {
                 match self { $(Call::$name => stringify!($name),)* }
             }
 
-            /// Returns the permission that the call requires, or `None` if only the leader itself can make the call.
+            /// Returns the permission that the call requires, or `None` if only the leader itself
+            /// can make the call.
             pub fn permission(self) -> Option<Permission> {
                 let (role, everywhere) = match self { $(Call::$name => (calls!(@role $role), calls!(@everywhere $scope)),)* };
                 role.map(|role| Permission { role, everywhere })
             }
 
-            /// Whether the call changes the cluster's state. If the reply to such a call is lost, the caller cannot know whether the change
-            /// was made.
+            /// Whether the call changes the cluster's state. If the reply to such a call is lost,
+            /// the caller cannot know whether the change was made.
             pub fn changes_state(self) -> bool {
                 match self { $(Call::$name => calls!(@changes $effect),)* }
             }
@@ -87,8 +90,8 @@ macro_rules! calls {
                 match self { $(Call::$name => ExpectedCallDuration::$length,)* }
             }
 
-            /// Returns a phrase that describes the call in the terms of `schedcli`. Error messages put the phrase after "cannot", as in
-            /// "cannot submit tasks".
+            /// Returns a phrase that describes the call in the terms of `schedcli`. Error messages
+            /// put the phrase after "cannot", as in "cannot submit tasks".
             pub fn purpose(self) -> &'static str {
                 match self { $(Call::$name => $purpose,)* }
             }
@@ -114,7 +117,8 @@ calls! {
     DeleteHistory   => Operator,  Namespace, Changes, Leader,  Slow,   "delete the history of tasks";
     GetTask         => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
     ListTasks       => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
-    // The leader answers the next three calls, because only the leader knows the progress of runs, and which workers are connected.
+    // The leader answers the next three calls, because only the leader knows the progress of runs,
+    // and which workers are connected.
     GetRun          => Viewer,    Namespace, Reads,   Leader,  Short,  "read tasks and runs";
     ListRuns        => Viewer,    Namespace, Reads,   Leader,  Short,  "read tasks and runs";
     Explain         => Viewer,    Namespace, Reads,   Leader,  Short,  "read tasks and runs";
@@ -153,11 +157,13 @@ calls! {
     DeleteSecret    => Operator,  Namespace, Changes, Leader,  Short,  "manage secrets";
     ListSecrets     => Operator,  Namespace, Reads,   AnyNode, Short,  "manage secrets";
     RotateKey       => Admin,     Cluster,   Changes, Leader,  Slow,   "manage the cluster key";
-    // The description in the last column mentions tokens, because `token create` calls `GetTrust` before it creates a token.
+    // The description in the last column mentions tokens, because `token create` calls `GetTrust`
+    // before it creates a token.
     GetTrust        => Admin,     Cluster,   Reads,   AnyNode, Short,  "manage tokens or the cluster key";
     Audit           => Admin,     Cluster,   Reads,   AnyNode, Long,   "read the audit log";
     /// Opens the stream between a worker and the leader.
-    // A follower normally redirects the worker to the leader. The follower forwards this call only if the worker cannot reach the leader.
+    // A follower normally redirects the worker to the leader. The follower forwards this call only
+    // if the worker cannot reach the leader.
     Connect         => Worker,    Namespace, Changes, Leader,  Stream, "work as a worker";
     /// Lets a node join.
     Enter           => Node,      Namespace, Changes, Leader,  Short,  "join as a node";

@@ -1,14 +1,17 @@
-//! Replicated settings of the whole cluster: default values for task policies, and retention limits.
+//! Replicated settings of the whole cluster: default values for task policies, and retention
+//! limits.
 //!
-//! Defaults are copied into a task when the task is accepted, so changing a default does not affect existing tasks. The default
-//! notification channels are the exception: a change to them applies to all tasks immediately.
+//! Defaults are copied into a task when the task is accepted, so changing a default does not affect
+//! existing tasks. The default notification channels are the exception: a change to them applies to
+//! all tasks immediately.
+
+use serde::{Deserialize, Serialize};
 
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::tables::{Key, View, read_record};
 use crate::task::{POLICIES, Policy, PolicyField, PolicySpec};
 use crate::text::{closest_match, truncate_for_message};
-use serde::{Deserialize, Serialize};
 
 /// The cluster settings that were set explicitly. All other settings have their built-in values.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -16,7 +19,8 @@ pub struct Config {
     policy: PolicySpec,
     /// Total number of ended tasks to keep; the oldest are deleted first.
     keep_ended_tasks: Option<u64>,
-    /// Default notification channels. They receive alarms, and the problems of tasks that have no channels of their own.
+    /// Default notification channels. They receive alarms, and the problems of tasks that have no
+    /// channels of their own.
     notify: Option<Vec<String>>,
     /// Maximum number of caller-supplied request keys per namespace.
     request_keys_max: Option<u64>,
@@ -27,8 +31,8 @@ const REQUEST_KEYS_MAX: &str = "request_keys_max";
 /// Name of the setting that lists the default notification channels.
 pub const NOTIFY: &str = "notify";
 
-/// Returns the keys of all settings. There is one key for each policy that has a default, and a few keys for settings that are not
-/// policies.
+/// Returns the keys of all settings. There is one key for each policy that has a default, and a few
+/// keys for settings that are not policies.
 pub fn setting_keys() -> impl Iterator<Item = &'static str> {
     let policies = POLICIES.iter().filter(|policy| policy.built_in_default().is_some());
     policies.map(|policy| policy.name).chain([KEEP_ENDED_TASKS, REQUEST_KEYS_MAX, NOTIFY])
@@ -44,7 +48,8 @@ pub fn check_setting_key(key: &str) -> Result<(), Rejection> {
         return Ok(());
     }
     let meant = closest_match(key, &known).map(|meant| format!("; did you mean {meant:?}?"));
-    let (key, meant, known) = (truncate_for_message(key), meant.as_deref().unwrap_or("."), known.join(", "));
+    let (key, meant, known) =
+        (truncate_for_message(key), meant.as_deref().unwrap_or("."), known.join(", "));
     Err(Rejection::invalid("config", format!("{key:?} is not a setting{meant} Known are: {known}")))
 }
 
@@ -60,8 +65,8 @@ impl Config {
     /// Changes a setting. `text` is the new value, in the same syntax that a task document uses.
     ///
     /// # Errors
-    /// Fails without changing anything if the key or the value is invalid. The error names the key, the given text, and the accepted
-    /// values.
+    /// Fails without changing anything if the key or the value is invalid. The error names the key,
+    /// the given text, and the accepted values.
     pub fn set(&mut self, key: &str, text: &str) -> Result<(), Rejection> {
         check_setting_key(key)?;
         let invalid = |problem| Rejection::invalid(format!("config.{key}"), problem);
@@ -132,8 +137,8 @@ impl Config {
     /// Returns the default policies, which apply if a task does not specify its own.
     pub fn policy_defaults(&self) -> Policy {
         let built_in = Policy::default();
-        // Fall back to the built-in defaults if the settings contain a policy that only a newer release knows. Such a policy does not apply
-        // to any task that this release accepts.
+        // Fall back to the built-in defaults if the settings contain a policy that only a newer
+        // release knows. Such a policy does not apply to any task that this release accepts.
         self.policy.apply_to_defaults(&built_in).unwrap_or(built_in)
     }
 
@@ -147,7 +152,8 @@ impl Config {
         self.request_keys_max.unwrap_or(limits::REQUEST_KEYS_DEFAULT)
     }
 
-    /// Returns the default notification channels. They receive alarms, and the problems of tasks that have no channels of their own.
+    /// Returns the default notification channels. They receive alarms, and the problems of tasks
+    /// that have no channels of their own.
     pub fn default_channels(&self) -> &[String] {
         self.notify.as_deref().unwrap_or_default()
     }
@@ -172,7 +178,9 @@ mod tests {
             let problem = check_setting_key(key).unwrap_err().to_string();
             assert!(problem.contains("retry_delay, retry_factor"), "{problem}");
             match meant {
-                Some(meant) => assert!(problem.contains(&format!("did you mean {meant:?}?")), "{problem}"),
+                Some(meant) => {
+                    assert!(problem.contains(&format!("did you mean {meant:?}?")), "{problem}")
+                }
                 None => assert!(!problem.contains("did you mean"), "{problem}"),
             }
         }

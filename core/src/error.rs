@@ -1,13 +1,16 @@
 //! The two kinds of errors of the state machine.
 //!
-//! A [`Rejection`] depends only on the command and the state, so every replica gives the same reply and keeps running. A [`StorageFault`]
-//! concerns one machine, which must stop so that it does not diverge from the others. Network errors belong to other crates.
+//! A [`Rejection`] depends only on the command and the state, so every replica gives the same reply
+//! and keeps running. A [`StorageFault`] concerns one machine, which must stop so that it does not
+//! diverge from the others. Network errors belong to other crates.
+
+use serde::{Deserialize, Serialize};
 
 use crate::ids::{AttemptToken, RunId, SessionId, TaskId, TaskRef};
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
-/// The reason why a command was rejected. Every replica computes the same rejection, and a rejected command changes nothing.
+/// The reason why a command was rejected. Every replica computes the same rejection, and a rejected
+/// command changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
     /// The task, run, calendar or worker does not exist.
@@ -43,7 +46,10 @@ pub enum Rejection {
         problem: String,
     },
     /// The request expired before it was applied, so it was not carried out.
-    #[error("the request expired at {expired_at}, now is {now}; if its outcome is unknown, check before you repeat it")]
+    #[error(
+        "the request expired at {expired_at}, now is {now}; if its outcome is unknown, check \
+         before you repeat it"
+    )]
     RequestExpired {
         /// When the request expired.
         expired_at: Timestamp,
@@ -72,9 +78,11 @@ pub enum Rejection {
         /// Session.
         session: SessionId,
     },
-    /// The worker's journal contradicts what its session has recorded, which means that the journal was restored or copied.
+    /// The worker's journal contradicts what its session has recorded, which means that the journal
+    /// was restored or copied.
     #[error(
-        "the journal of worker {worker:?} {problem}: it was restored or copied, and cannot be used; join with a new journal"
+        "the journal of worker {worker:?} {problem}: it was restored or copied, and cannot be \
+         used; join with a new journal"
     )]
     OtherJournal {
         /// Worker name.
@@ -83,7 +91,10 @@ pub enum Rejection {
         problem: String,
     },
     /// The attempt was assigned to another worker.
-    #[error("attempt {token} of run {run} was never assigned to worker {worker:?}; only its own worker can report it")]
+    #[error(
+        "attempt {token} of run {run} was never assigned to worker {worker:?}; only its own \
+         worker can report it"
+    )]
     NotYours {
         /// Run.
         run: RunId,
@@ -92,7 +103,8 @@ pub enum Rejection {
         /// Name of the calling worker.
         worker: String,
     },
-    /// The leader of an earlier term proposed the entry. Nothing was done; retry with the same request id.
+    /// The leader of an earlier term proposed the entry. Nothing was done; retry with the same
+    /// request id.
     #[error("proposed in term {proposed}, committed in term {committed}")]
     WrongTerm {
         /// Term of the proposer.
@@ -105,7 +117,8 @@ pub enum Rejection {
     Changed {
         /// Description of the affected record, for example `calendar "holidays"`.
         what: String,
-        /// Generation that the caller expected, or 0 if the caller expected the record not to exist.
+        /// Generation that the caller expected, or 0 if the caller expected the record not to
+        /// exist.
         expected: u64,
         /// Current generation, or 0 if the record does not exist.
         actual: u64,
@@ -142,8 +155,13 @@ pub enum Rejection {
     },
 }
 
-/// Rejects a field if `is_invalid`. With `format_args!` as the problem, a valid field costs no allocation.
-pub(crate) fn reject_if(is_invalid: bool, field: &str, problem: impl ToString) -> Result<(), Rejection> {
+/// Rejects a field if `is_invalid`. With `format_args!` as the problem, a valid field costs no
+/// allocation.
+pub(crate) fn reject_if(
+    is_invalid: bool,
+    field: &str,
+    problem: impl ToString,
+) -> Result<(), Rejection> {
     if is_invalid { Err(Rejection::invalid(field, problem.to_string())) } else { Ok(()) }
 }
 
@@ -153,11 +171,14 @@ impl Rejection {
         Rejection::Invalid { field: field.into(), problem: problem.into() }
     }
 
-    /// Prefixes the name of an invalid field with the position of its item in a list, as in `[3].name`.
+    /// Prefixes the name of an invalid field with the position of its item in a list, as in
+    /// `[3].name`.
     #[must_use]
     pub fn at_index(self, index: usize) -> Self {
         match self {
-            Rejection::Invalid { field, problem } => Self::invalid(format!("[{index}].{field}"), problem),
+            Rejection::Invalid { field, problem } => {
+                Self::invalid(format!("[{index}].{field}"), problem)
+            }
             other => other,
         }
     }
@@ -176,7 +197,11 @@ impl Rejection {
     }
 
     /// Builds the rejection for a call whose target, such as a task or run, is in the wrong state.
-    pub fn wrong_state(what: impl Into<String>, state: impl Into<String>, expected: impl Into<String>) -> Self {
+    pub fn wrong_state(
+        what: impl Into<String>,
+        state: impl Into<String>,
+        expected: impl Into<String>,
+    ) -> Self {
         Rejection::WrongState { what: what.into(), state: state.into(), expected: expected.into() }
     }
 
@@ -186,8 +211,8 @@ impl Rejection {
     }
 }
 
-/// Damaged data or a disk error in the storage that `apply` uses. The fault is local: it stops this node, and never becomes the reply to a
-/// command.
+/// Damaged data or a disk error in the storage that `apply` uses. The fault is local: it stops this
+/// node, and never becomes the reply to a command.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StorageFault {
     /// The tables cannot be read or written.
@@ -208,7 +233,8 @@ pub enum StorageFault {
     Inconsistent(String),
     /// The cluster uses features that this release does not know.
     #[error(
-        "the cluster was upgraded to feature level {used}, this release knows level {known}: start the newer release on this node"
+        "the cluster was upgraded to feature level {used}, this release knows level {known}: \
+         start the newer release on this node"
     )]
     Release {
         /// Feature level that the cluster uses.

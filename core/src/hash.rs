@@ -1,10 +1,12 @@
-//! Hashes that are the same on every node and in every release. They are used for keys on disk, for jitter, and for `H` in cron
-//! expressions.
+//! Hashes that are the same on every node and in every release. They are used for keys on disk, for
+//! jitter, and for `H` in cron expressions.
 //!
-//! The hasher of the standard library may change between releases, so stored data must not depend on it.
+//! The hasher of the standard library may change between releases, so stored data must not depend
+//! on it.
+
+use std::cell::RefCell;
 
 use sha2::{Digest, Sha256};
-use std::cell::RefCell;
 
 /// The finalizer of SplitMix64 (Steele, Lea, Flood 2014): every input bit affects all output bits.
 pub(crate) fn splitmix64_finalize(bits: u64) -> u64 {
@@ -14,10 +16,11 @@ pub(crate) fn splitmix64_finalize(bits: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Returns the first 64 bits of the SHA-256 hash of `bytes`. The result can serve as an id for the input, because it is hard to find a
-/// second input with the same hash.
+/// Returns the first 64 bits of the SHA-256 hash of `bytes`. The result can serve as an id for the
+/// input, because it is hard to find a second input with the same hash.
 pub fn identity_hash(bytes: &[u8]) -> u64 {
-    /// The calls of a job hash the same few names again and again, and SHA-256 takes a microsecond without help from the processor.
+    /// The calls of a job hash the same few names again and again, and SHA-256 takes a microsecond
+    /// without help from the processor.
     const RECENT: usize = 64;
     type Entry = Option<(Vec<u8>, u64)>;
     thread_local!(static HASHES: RefCell<[Entry; RECENT]> = const { RefCell::new([const { None }; RECENT]) });
@@ -25,18 +28,26 @@ pub fn identity_hash(bytes: &[u8]) -> u64 {
         Some((input, hash)) if input == bytes => *hash,
         place => {
             let digest = Sha256::digest(bytes);
-            place.insert((bytes.to_vec(), u64::from_be_bytes(std::array::from_fn(|index| digest[index])))).1
+            place
+                .insert((
+                    bytes.to_vec(),
+                    u64::from_be_bytes(std::array::from_fn(|index| digest[index])),
+                ))
+                .1
         }
     })
 }
 
-/// Returns the FNV-1a hash of some bytes. The hash is not secure: anyone can compute a collision in seconds.
+/// Returns the FNV-1a hash of some bytes. The hash is not secure: anyone can compute a collision in
+/// seconds.
 pub fn stable_hash(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
-/// Returns the checksum of a request, which detects a request key that is reused with other content. FNV-1a covers the first 4 KiB, and the
-/// faster CRC-32C covers the rest.
+/// Returns the checksum of a request, which detects a request key that is reused with other
+/// content. FNV-1a covers the first 4 KiB, and the faster CRC-32C covers the rest.
 pub fn content_hash(bytes: &[u8]) -> u64 {
     let (head, rest) = bytes.split_at(bytes.len().min(4096));
     stable_hash(head) ^ u64::from(crc32c::crc32c(rest))

@@ -1,15 +1,20 @@
 //! Identifiers: serial numbers, log positions and request keys.
 //!
-//! Replicas must create the same ids without randomness, so tasks and runs get serial numbers, and attempts and sessions are named by their
-//! position in the log. Each kind of id has its own type, so that different kinds cannot be mixed up.
+//! Replicas must create the same ids without randomness, so tasks and runs get serial numbers, and
+//! attempts and sessions are named by their position in the log. Each kind of id has its own type,
+//! so that different kinds cannot be mixed up.
 
-use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
+
+use crate::time::Timestamp;
+
 /// A task's serial number, assigned on acceptance and never reused.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
 pub struct TaskId(pub u64);
 
 impl fmt::Display for TaskId {
@@ -18,7 +23,8 @@ impl fmt::Display for TaskId {
     }
 }
 
-/// The namespace that is used if a task does not specify a namespace. Its rules also apply to every namespace that has no rules of its own.
+/// The namespace that is used if a task does not specify a namespace. Its rules also apply to every
+/// namespace that has no rules of its own.
 pub const DEFAULT_NAMESPACE: &str = "default";
 
 /// How a caller names a task.
@@ -36,7 +42,8 @@ pub enum TaskRef {
 }
 
 impl TaskRef {
-    /// Parses a task reference that a user has typed. A number is taken as an id, and anything else as a name.
+    /// Parses a task reference that a user has typed. A number is taken as an id, and anything else
+    /// as a name.
     pub fn parse(word: &str, namespace: &str) -> Self {
         match word.parse() {
             Ok(id) => TaskRef::Id(TaskId(id)),
@@ -45,7 +52,8 @@ impl TaskRef {
     }
 }
 
-/// Writes the task's id or name. A name is prefixed with its namespace, unless the namespace is `default`.
+/// Writes the task's id or name. A name is prefixed with its namespace, unless the namespace is
+/// `default`.
 impl fmt::Display for TaskRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -56,8 +64,11 @@ impl fmt::Display for TaskRef {
     }
 }
 
-/// Identifies a run of a task. Its string form is `task:number`, such as `42:3`. Run numbers start at 1.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+/// Identifies a run of a task. Its string form is `task:number`, such as `42:3`. Run numbers start
+/// at 1.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
 pub struct RunId {
     /// The task.
     pub task: TaskId,
@@ -71,8 +82,8 @@ impl RunId {
         Self { task, number }
     }
 
-    /// Returns the id under which a worker starts an occurrence without the cluster. Its number is the due time in milliseconds since 1970,
-    /// which is far beyond all serial numbers.
+    /// Returns the id under which a worker starts an occurrence without the cluster. Its number is
+    /// the due time in milliseconds since 1970, which is far beyond all serial numbers.
     pub fn provisional(task: TaskId, at: Timestamp) -> Self {
         Self::new(task, at.as_millis().unsigned_abs())
     }
@@ -109,7 +120,9 @@ impl FromStr for RunId {
 /// The log position of a command: unique in the cluster and strictly increasing.
 ///
 /// One log entry holds many commands, so the index alone is not unique.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
 pub struct AttemptToken {
     /// The index of the log entry.
     pub index: u64,
@@ -118,8 +131,8 @@ pub struct AttemptToken {
 }
 
 impl AttemptToken {
-    /// Whether a worker has made this token, for an attempt that it started without the cluster. Such a token has the index 0, which no
-    /// command has, and is unique only on that worker.
+    /// Whether a worker has made this token, for an attempt that it started without the cluster.
+    /// Such a token has the index 0, which no command has, and is unique only on that worker.
     pub fn is_offline(self) -> bool {
         self.index == 0 && self.position > 0
     }
@@ -131,9 +144,11 @@ impl fmt::Display for AttemptToken {
     }
 }
 
-/// Identifies a worker's session by the log position of the `SessionOpen` that created it. The id stays the same across reconnects and
-/// leader changes.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+/// Identifies a worker's session by the log position of the `SessionOpen` that created it. The id
+/// stays the same across reconnects and leader changes.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
 pub struct SessionId(pub AttemptToken);
 
 impl fmt::Display for SessionId {
@@ -155,15 +170,17 @@ impl fmt::Display for NodeId {
 /// Identifies a call, so that a retry is not executed twice.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum RequestKey {
-    /// A key that the client library generates. It contains an expiry time, after which retries are rejected.
+    /// A key that the client library generates. It contains an expiry time, after which retries are
+    /// rejected.
     Client {
-        /// The request is rejected after this time, according to the leader's clock. The time may be at most
-        /// [`crate::limits::REQUEST_TTL_MS`] in the future.
+        /// The request is rejected after this time, according to the leader's clock. The time may
+        /// be at most [`crate::limits::REQUEST_TTL_MS`] in the future.
         expires_at: Timestamp,
         /// Random number that makes the key unique.
         nonce: u128,
     },
-    /// A key that the caller chooses. The cluster remembers it for [`crate::limits::CALLER_KEY_TTL_MS`].
+    /// A key that the caller chooses. The cluster remembers it for
+    /// [`crate::limits::CALLER_KEY_TTL_MS`].
     Caller {
         /// The namespace in which the key is unique.
         namespace: String,

@@ -1,10 +1,12 @@
-//! The scheduler's deterministic state machine: tasks, recurrence, commands, `apply`, `plan`, invariants.
+//! The scheduler's deterministic state machine: tasks, recurrence, commands, `apply`, `plan`,
+//! invariants.
 //!
 //! It has no I/O, clock, runtime or randomness: time and zone data are inputs.
 //!
-//! So every replica that applies the same log has the same state, and tests can replay any history. Start with [`command`], which lists all
-//! changes. [`apply`] carries them out on the [`tables`], and [`plan`] computes what the leader proposes next. Consensus, storage and the
-//! execution of runs are in other crates.
+//! So every replica that applies the same log has the same state, and tests can replay any history.
+//! Start with [`command`], which lists all changes. [`apply`] carries them out on the [`tables`],
+//! and [`plan`] computes what the leader proposes next. Consensus, storage and the execution of
+//! runs are in other crates.
 #![forbid(unsafe_code)]
 
 pub mod access;

@@ -1,24 +1,31 @@
 //! Validation of strings, and how error messages quote them.
 //!
-//! Names, URLs and output come from users and end up in terminals, mails and chats. All crates share these helpers, so that they all accept
-//! the same strings and display them in the same way.
+//! Names, URLs and output come from users and end up in terminals, mails and chats. All crates
+//! share these helpers, so that they all accept the same strings and display them in the same way.
 
-use crate::limits;
 use std::borrow::Cow;
 use std::error::Error;
 use std::fmt::Display;
 
-/// Whether a string is a valid name. A name is neither empty nor too long, contains no control characters, and does not begin or end with a
-/// space.
+use crate::limits;
+
+/// Whether a string is a valid name. A name is neither empty nor too long, contains no control
+/// characters, and does not begin or end with a space.
 pub fn is_valid_name(text: &str) -> bool {
-    (1..=limits::NAME_BYTES_MAX).contains(&text.len()) && !text.chars().any(char::is_control) && text.trim() == text
+    (1..=limits::NAME_BYTES_MAX).contains(&text.len())
+        && !text.chars().any(char::is_control)
+        && text.trim() == text
 }
 
-/// Whether a string is a plain mail address, `local@domain`, which every relay accepts. Display names, quotes and comments are rejected, so
-/// that the mail is sent to exactly the address that was checked.
+/// Whether a string is a plain mail address, `local@domain`, which every relay accepts. Display
+/// names, quotes and comments are rejected, so that the mail is sent to exactly the address that
+/// was checked.
 pub fn is_mail_address(text: &str) -> bool {
     let atom = |atom: &str| {
-        !atom.is_empty() && atom.bytes().all(|b| b.is_ascii_alphanumeric() || b"!#$%&'*+-/=?^_`{|}~".contains(&b))
+        !atom.is_empty()
+            && atom
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b"!#$%&'*+-/=?^_`{|}~".contains(&b))
     };
     let label = |label: &str| {
         (1..=63).contains(&label.len())
@@ -39,11 +46,15 @@ pub fn is_http_url(text: &str) -> bool {
     has_host && !text.chars().any(|c| c.is_control() || c == ' ')
 }
 
-/// Whether a character is safe to display. Unsafe characters are control characters, bidirectional controls (which reorder text), line and
-/// paragraph separators (which break lines), and zero-width characters (which are invisible).
+/// Whether a character is safe to display. Unsafe characters are control characters, bidirectional
+/// controls (which reorder text), line and paragraph separators (which break lines), and zero-width
+/// characters (which are invisible).
 pub fn is_safe_to_display(c: char) -> bool {
     !(c.is_control()
-        || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'))
+        || matches!(
+            c,
+            '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
+        ))
 }
 
 /// Placeholder that is shown instead of a password.
@@ -58,7 +69,9 @@ pub fn mask_passwords(text: &str) -> String {
         shown.push_str(scheme);
         let is_end = |c: char| c.is_whitespace() || "/?#\"'".contains(c);
         let (authority, path) = address.split_at(address.find(is_end).unwrap_or(address.len()));
-        let secret = authority.rsplit_once('@').and_then(|(login, host)| Some((login.split_once(':')?.0, host)));
+        let secret = authority
+            .rsplit_once('@')
+            .and_then(|(login, host)| Some((login.split_once(':')?.0, host)));
         match secret {
             Some((user, host)) => shown.extend([user, ":", MASK, "@", host]),
             None => shown.push_str(authority),
@@ -69,12 +82,13 @@ pub fn mask_passwords(text: &str) -> String {
     shown
 }
 
-/// Converts UTF-16 text to UTF-8, and removes a byte order mark. Editors and shells on Windows write such files. Text in other encodings is
-/// returned unchanged.
+/// Converts UTF-16 text to UTF-8, and removes a byte order mark. Editors and shells on Windows
+/// write such files. Text in other encodings is returned unchanged.
 pub fn decode_text_with_bom(bytes: &[u8]) -> Cow<'_, [u8]> {
     let wide = |unit: fn([u8; 2]) -> u16| {
         let units = bytes[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
-        let text: String = char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect();
+        let text: String =
+            char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect();
         text.into_bytes()
     };
     match bytes {
@@ -108,7 +122,8 @@ pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Formats an error and its causes as one string. A cause is left out if the string already contains its text.
+/// Formats an error and its causes as one string. A cause is left out if the string already
+/// contains its text.
 pub fn format_error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
@@ -122,19 +137,25 @@ pub fn format_error_chain(error: &dyn Error) -> String {
     text
 }
 
-/// Returns the entry of `known` that is closest to a misspelled word. Returns `None` if that entry is too different from `word`. The
-/// allowed difference is two letters or a third of the entry's length, whichever is more.
+/// Returns the entry of `known` that is closest to a misspelled word. Returns `None` if that entry
+/// is too different from `word`. The allowed difference is two letters or a third of the entry's
+/// length, whichever is more.
 pub fn closest_match<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
-    // Give up on a word that is longer than any known word, because the cost of a comparison is the product of both lengths.
+    // Give up on a word that is longer than any known word, because the cost of a comparison is the
+    // product of both lengths.
     if word.len() > 2 * limits::NAME_BYTES_MAX {
         return None;
     }
     let word = word.to_ascii_lowercase().replace('-', "_");
-    let near = known.iter().map(|other| (edit_distance(&word, &other.to_ascii_lowercase()), *other)).min()?;
+    let near = known
+        .iter()
+        .map(|other| (edit_distance(&word, &other.to_ascii_lowercase()), *other))
+        .min()?;
     (near.0 <= (near.1.len() / 3).max(2)).then_some(near.1)
 }
 
-/// Returns the Levenshtein distance: the number of letters to insert, delete or replace to turn `a` into `b`.
+/// Returns the Levenshtein distance: the number of letters to insert, delete or replace to turn `a`
+/// into `b`.
 fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
@@ -163,8 +184,8 @@ pub fn strip_escape_sequences(line: &str) -> String {
     String::from_utf8_lossy(&plain).into_owned()
 }
 
-/// Parses the escape sequence at the start of `text`. Returns the bytes after the ESC character, and the length of the sequence including
-/// ESC.
+/// Parses the escape sequence at the start of `text`. Returns the bytes after the ESC character,
+/// and the length of the sequence including ESC.
 pub fn parse_escape_sequence(text: &[u8]) -> Option<(&[u8], usize)> {
     let after = text.strip_prefix(b"\x1b")?;
     let end = match after.first()? {

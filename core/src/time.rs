@@ -1,15 +1,18 @@
 //! Instants in milliseconds.
 //!
-//! An instant is a plain number in UTC, so it sorts in keys and means the same on every replica. Arithmetic saturates instead of
-//! overflowing. Time zones belong to [`crate::schedule`].
+//! An instant is a plain number in UTC, so it sorts in keys and means the same on every replica.
+//! Arithmetic saturates instead of overflowing. Time zones belong to [`crate::schedule`].
+
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use std::fmt;
 
 /// An instant in milliseconds since 1970-01-01T00:00:00Z, without leap seconds.
 ///
 /// `core` never reads a clock: the current time arrives with each log entry.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
 pub struct Timestamp(i64);
 
 impl Timestamp {
@@ -20,7 +23,8 @@ impl Timestamp {
     /// The last instant a task may name: 9999-12-31T23:59:59.999Z.
     pub const MAX: Self = Self(253_402_300_799_999);
 
-    /// Returns the instant `ms` milliseconds after the epoch, clamped to [`MIN`](Self::MIN) and [`MAX`](Self::MAX).
+    /// Returns the instant `ms` milliseconds after the epoch, clamped to [`MIN`](Self::MIN) and
+    /// [`MAX`](Self::MAX).
     pub const fn from_millis(ms: i64) -> Self {
         if ms < Self::MIN.0 {
             Self::MIN
@@ -71,10 +75,11 @@ impl std::str::FromStr for Timestamp {
     }
 }
 
-/// Finds the timestamps in `text` and reformats each with `write`. It recognizes the format that the cluster uses: RFC 3339 in UTC, with or
-/// without milliseconds.
+/// Finds the timestamps in `text` and reformats each with `write`. It recognizes the format that
+/// the cluster uses: RFC 3339 in UTC, with or without milliseconds.
 pub fn rewrite_instants(text: &str, write: impl Fn(Timestamp) -> String) -> String {
-    const INSTANT_LENGTHS: [usize; 2] = ["2026-12-18T02:00:00.000Z".len(), "2026-12-18T02:00:00Z".len()];
+    const INSTANT_LENGTHS: [usize; 2] =
+        ["2026-12-18T02:00:00.000Z".len(), "2026-12-18T02:00:00Z".len()];
     let mut rewritten = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(end) = rest.find('Z') {

@@ -1,25 +1,32 @@
-//! Changes some fields of a stored task, for `schedcli update` and for merge patches. The task is converted to a document, and the document
-//! is changed and parsed again. This way, a change passes the same checks as a new task.
+//! Changes some fields of a stored task, for `schedcli update` and for merge patches. The task is
+//! converted to a document, and the document is changed and parsed again. This way, a change passes
+//! the same checks as a new task.
 
-use crate::document::{self, Document};
-use crate::field::{ACTION_FIELDS, Field, SCHEDULE_FIELDS, ValueKind, field, fields, is_within, name};
-use crate::task::{Context, Task};
 use sched_core::Rejection;
 use sched_core::task::TaskSpec;
 use serde_json::{Map, Value};
 
+use crate::document::{self, Document};
+use crate::field::{
+    ACTION_FIELDS, Field, SCHEDULE_FIELDS, ValueKind, field, fields, is_within, name,
+};
+use crate::task::{Context, Task};
+
 impl Document {
-    /// Whether the document sets any field of the task itself. `late_ok` and `request_id` concern only the request.
+    /// Whether the document sets any field of the task itself. `late_ok` and `request_id` concern
+    /// only the request.
     pub fn has_definition_fields(&self) -> bool {
         let mut names = fields().iter().map(|field| field.name.as_str());
         names.any(|given| self.has(given) && ![name::LATE_OK, name::REQUEST_ID].contains(&given))
     }
 }
 
-/// Returns a copy of the stored task in which the fields in `given` are set and the fields in `unset` are removed.
+/// Returns a copy of the stored task in which the fields in `given` are set and the fields in
+/// `unset` are removed.
 ///
-/// The task is converted to a document, the given fields are merged into it, and the result is parsed like any other document. If no field
-/// of the schedule changes, the stored schedule is kept. The same applies to the action.
+/// The task is converted to a document, the given fields are merged into it, and the result is
+/// parsed like any other document. If no field of the schedule changes, the stored schedule is
+/// kept. The same applies to the action.
 ///
 /// # Errors
 /// The error names the invalid field and says what would be accepted.
@@ -44,23 +51,29 @@ pub fn apply_changes(
     for name in unset {
         merged.unset(name)?;
     }
-    let changes = |part: &str| given.has_section(part) || unset.iter().any(|name| is_within(name, part));
+    let changes =
+        |part: &str| given.has_section(part) || unset.iter().any(|name| is_within(name, part));
     rebuild_task(stored, &merged, changes, context)
 }
 
-/// Applies a JSON merge patch (RFC 7396) to the stored task's document and returns the resulting task. `null` removes a field, objects are
-/// merged, and everything else is replaced. If the patch sets another kind of schedule or action, the fields of the old kind are removed
-/// automatically.
+/// Applies a JSON merge patch (RFC 7396) to the stored task's document and returns the resulting
+/// task. `null` removes a field, objects are merged, and everything else is replaced. If the patch
+/// sets another kind of schedule or action, the fields of the old kind are removed automatically.
 ///
 /// # Errors
 /// The error names the invalid field and says what would be accepted.
-pub fn apply_merge_patch(stored: &TaskSpec, patch: &Value, context: &Context<'_>) -> Result<Task, Rejection> {
+pub fn apply_merge_patch(
+    stored: &TaskSpec,
+    patch: &Value,
+    context: &Context<'_>,
+) -> Result<Task, Rejection> {
     let before = Document::from_spec(stored);
     let mut merged = before.clone();
     let given = document_from_json(&strip_removals(patch, "", &mut merged)?)?;
     remove_incompatible_fields(&mut merged, &given);
     merged.remove_overridden_values(&given);
-    let mut json = serde_json::to_value(&merged).map_err(|error| Rejection::invalid("task", error.to_string()))?;
+    let mut json = serde_json::to_value(&merged)
+        .map_err(|error| Rejection::invalid("task", error.to_string()))?;
     merge_json(&mut json, patch);
     let mut merged = document_from_json(&json)?;
     merged.restore_binary_fields(&before);
@@ -75,8 +88,9 @@ fn document_from_json(json: &Value) -> Result<Document, Rejection> {
     })
 }
 
-/// Returns a patch without its `null` entries, after checking that each of them names a known field.
-/// Fields that have another key in the JSON form are removed from `merged` here, because `merge_json` would miss them.
+/// Returns a patch without its `null` entries, after checking that each of them names a known
+/// field. Fields that have another key in the JSON form are removed from `merged` here, because
+/// `merge_json` would miss them.
 fn strip_removals(patch: &Value, place: &str, merged: &mut Document) -> Result<Value, Rejection> {
     let Value::Object(entries) = patch else {
         return Ok(patch.clone());
@@ -92,7 +106,8 @@ fn strip_removals(patch: &Value, place: &str, merged: &mut Document) -> Result<V
                 merged.unset(name::SCHEDULE_CALENDARS)?;
             }
         } else if field(&place).is_some_and(|field| field.form == ValueKind::Json) {
-            // The keys inside a JSON value are not fields of the task document, so they are not checked.
+            // The keys inside a JSON value are not fields of the task document, so they are not
+            // checked.
             given.insert(key.clone(), value.clone());
         } else {
             given.insert(key.clone(), strip_removals(value, &place, merged)?);
@@ -101,7 +116,8 @@ fn strip_removals(patch: &Value, place: &str, merged: &mut Document) -> Result<V
     Ok(Value::Object(given))
 }
 
-/// Checks the path of a field that the caller wants to remove. An unknown path is rejected as a typo.
+/// Checks the path of a field that the caller wants to remove. An unknown path is rejected as a
+/// typo.
 fn check_field_path(place: &str) -> Result<(), Rejection> {
     // Keys that a document accepts as other names for fields.
     const ALIAS_PATHS: [&str; 3] = ["action.headers", "action.input", "schedule.calendar"];
@@ -110,7 +126,10 @@ fn check_field_path(place: &str) -> Result<(), Rejection> {
             || is_within(&field.name, place)
             || (field.form == ValueKind::Map && is_within(place, &field.name))
     };
-    if ALIAS_PATHS.contains(&place) || is_within(place, ALIAS_PATHS[0]) || fields().iter().any(is_known) {
+    if ALIAS_PATHS.contains(&place)
+        || is_within(place, ALIAS_PATHS[0])
+        || fields().iter().any(is_known)
+    {
         return Ok(());
     }
     let (prefix, key) = match place.rsplit_once('.') {
@@ -139,7 +158,8 @@ fn merge_json(target: &mut Value, patch: &Value) {
     }
 }
 
-/// Parses a changed document into a task. If no field of the schedule changes, the stored schedule is kept. The same applies to the action.
+/// Parses a changed document into a task. If no field of the schedule changes, the stored schedule
+/// is kept. The same applies to the action.
 fn rebuild_task(
     stored: &TaskSpec,
     merged: &Document,
@@ -160,11 +180,14 @@ fn rebuild_task(
     Ok(task)
 }
 
-/// Removes every field of `merged` that conflicts with `given`. If `given` sets a kind of schedule, such as `cron`, the schedule fields
-/// that do not apply to that kind are removed. If `given` changes the kind of action, all fields of the old action are removed.
+/// Removes every field of `merged` that conflicts with `given`. If `given` sets a kind of schedule,
+/// such as `cron`, the schedule fields that do not apply to that kind are removed. If `given`
+/// changes the kind of action, all fields of the old action are removed.
 fn remove_incompatible_fields(merged: &mut Document, given: &Document) {
     if let Some(form) = SCHEDULE_FIELDS.into_iter().find(|form| given.has(form)) {
-        merged.retain(|field| !field.name.starts_with("schedule.") || field.name == form || field.with.contains(&form));
+        merged.retain(|field| {
+            !field.name.starts_with("schedule.") || field.name == form || field.with.contains(&form)
+        });
     }
     if let Some(kind) = ACTION_FIELDS.into_iter().find(|kind| given.has(kind))
         && !merged.has(kind)

@@ -2,31 +2,39 @@
 //!
 //! `sched-core`, not this module, decides which occurrences a calendar blocks.
 
-use crate::parse_instant;
+use std::ops::RangeInclusive;
+
 use jiff::tz::TimeZone;
 use sched_core::schedule::{Interval, Zones, day_bounds};
 use sched_proto::show::parse_epoch_day;
-use std::ops::RangeInclusive;
 
-/// Maximum number of days in a range. This is more than a calendar can hold. The limit only keeps a mistyped range from using too much
-/// memory.
+use crate::parse_instant;
+
+/// Maximum number of days in a range. This is more than a calendar can hold. The limit only keeps a
+/// mistyped range from using too much memory.
 const RANGE_DAYS_MAX: i32 = 10_000;
 
-/// Parses a single day, or a range such as `2027-12-24..2027-12-26`. The result is in days since 1970-01-01.
+/// Parses a single day, or a range such as `2027-12-24..2027-12-26`. The result is in days since
+/// 1970-01-01.
 ///
 /// # Errors
 /// The error describes the problem and gives an example.
 pub fn parse_day_range(text: &str) -> Result<RangeInclusive<i32>, String> {
     let problem = |what: &str| format!("{text:?} {what}");
     let (first, last) = text.split_once("..").unwrap_or((text, text));
-    let (Some(first), Some(last)) = (parse_epoch_day(first.trim()), parse_epoch_day(last.trim())) else {
-        return Err(problem("is not a day; expected for example 2027-01-01, or 2027-12-24..2027-12-26"));
+    let (Some(first), Some(last)) = (parse_epoch_day(first.trim()), parse_epoch_day(last.trim()))
+    else {
+        return Err(problem(
+            "is not a day; expected for example 2027-01-01, or 2027-12-24..2027-12-26",
+        ));
     };
     if first > last {
         return Err(problem("ends before it begins; expected for example 2027-12-24..2027-12-26"));
     }
     if last - first >= RANGE_DAYS_MAX {
-        return Err(problem("is longer than a calendar may be; expected for example 2027-12-24..2027-12-26"));
+        return Err(problem(
+            "is longer than a calendar may be; expected for example 2027-12-24..2027-12-26",
+        ));
     }
     Ok(first..=last)
 }
@@ -36,11 +44,13 @@ pub fn parse_day_range(text: &str) -> Result<RangeInclusive<i32>, String> {
 /// # Errors
 /// The error describes the problem and gives an example.
 pub fn parse_interval(text: &str, zone: &TimeZone) -> Result<Interval, String> {
-    let problem =
-        |what: &str| format!("{text:?} {what}; expected for example 2027-03-01T18:00:00Z/2027-03-02T06:00:00Z");
+    let problem = |what: &str| {
+        format!("{text:?} {what}; expected for example 2027-03-01T18:00:00Z/2027-03-02T06:00:00Z")
+    };
     let (from, to) = text.split_once('/').ok_or_else(|| problem("is not FROM/TO"))?;
-    let instant =
-        |text: &str| parse_instant(text, Some(zone)).map_err(|what| problem(&format!("does not read: {what}")));
+    let instant = |text: &str| {
+        parse_instant(text, Some(zone)).map_err(|what| problem(&format!("does not read: {what}")))
+    };
     let (from, to) = (instant(from)?, instant(to)?);
     if from >= to {
         return Err(problem("ends before it begins"));
@@ -48,11 +58,16 @@ pub fn parse_interval(text: &str, zone: &TimeZone) -> Result<Interval, String> {
     Ok(Interval { from, to })
 }
 
-/// Parses the days and intervals in which tasks may run even if the calendar's source file blocks them.
+/// Parses the days and intervals in which tasks may run even if the calendar's source file blocks
+/// them.
 ///
 /// # Errors
 /// Fails if a string is neither a day range nor an interval, or if the time zone is unknown.
-pub fn parse_open_times(texts: &[String], zone: &str, zones: &dyn Zones) -> Result<Vec<Interval>, String> {
+pub fn parse_open_times(
+    texts: &[String],
+    zone: &str,
+    zones: &dyn Zones,
+) -> Result<Vec<Interval>, String> {
     let local = zones.zone(zone).ok_or_else(|| format!("{zone:?} is not a known time zone"))?;
     let mut open = Vec::new();
     for text in texts {

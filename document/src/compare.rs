@@ -1,23 +1,25 @@
-//! Compares a stored task with a task document. If the document relies on the cluster's default for a policy, that policy never counts as a
-//! difference, even if the default has changed.
+//! Compares a stored task with a task document. If the document relies on the cluster's default for
+//! a policy, that policy never counts as a difference, even if the default has changed.
 
 use sched_core::Timestamp;
 use sched_core::schedule::{Bounds, Schedule};
 use sched_core::task::TaskSpec;
 
-/// The leader first converts a task's relative start time to an absolute time, and accepts the task a little later. This is the longest
-/// delay that is tolerated between the two steps.
+/// The leader first converts a task's relative start time to an absolute time, and accepts the task
+/// a little later. This is the longest delay that is tolerated between the two steps.
 const RELATIVE_START_TOLERANCE_MS: i64 = 60_000;
 
-/// Returns the names of the parts in which `stored` differs from `wanted`. For `starts_when_accepted`, see [`crate::Task`]. `accepted_at`
-/// is the time at which the stored schedule was set.
+/// Returns the names of the parts in which `stored` differs from `wanted`. For
+/// `starts_when_accepted`, see [`crate::Task`]. `accepted_at` is the time at which the stored
+/// schedule was set.
 pub fn differences(
     wanted: &TaskSpec,
     starts_when_accepted: bool,
     stored: &TaskSpec,
     accepted_at: Timestamp,
 ) -> Vec<&'static str> {
-    let is_same_schedule = is_same_schedule(wanted, starts_when_accepted, &stored.schedule, accepted_at);
+    let is_same_schedule =
+        is_same_schedule(wanted, starts_when_accepted, &stored.schedule, accepted_at);
     let parts = [
         ("name", wanted.name == stored.name),
         ("labels", wanted.labels == stored.labels),
@@ -44,14 +46,23 @@ fn is_same_bounds(wanted: &Bounds, stored: &Bounds) -> bool {
     plain(wanted) == plain(stored)
 }
 
-/// Whether the stored schedule matches the requested schedule. A delay or a default start in the request is compared as if it had been
-/// submitted at `accepted_at`.
-fn is_same_schedule(wanted: &TaskSpec, starts_when_accepted: bool, stored: &Schedule, accepted_at: Timestamp) -> bool {
+/// Whether the stored schedule matches the requested schedule. A delay or a default start in the
+/// request is compared as if it had been submitted at `accepted_at`.
+fn is_same_schedule(
+    wanted: &TaskSpec,
+    starts_when_accepted: bool,
+    stored: &Schedule,
+    accepted_at: Timestamp,
+) -> bool {
     match (&wanted.schedule, stored) {
-        (Schedule::In { .. }, Schedule::At(at)) => match wanted.schedule.clone().resolve_delay(accepted_at) {
-            Schedule::At(expected) => at.millis_since(expected).abs() <= RELATIVE_START_TOLERANCE_MS,
-            _ => false,
-        },
+        (Schedule::In { .. }, Schedule::At(at)) => {
+            match wanted.schedule.clone().resolve_delay(accepted_at) {
+                Schedule::At(expected) => {
+                    at.millis_since(expected).abs() <= RELATIVE_START_TOLERANCE_MS
+                }
+                _ => false,
+            }
+        }
         (Schedule::Rrule { .. }, Schedule::Rrule { dtstart, .. }) if starts_when_accepted => {
             let mut expected = wanted.schedule.clone();
             if let Schedule::Rrule { dtstart: begins, .. } = &mut expected {

@@ -1,21 +1,25 @@
 //! A task document in memory, and its conversion from and to JSON and YAML.
 //!
-//! Values stay strings here, keyed by field name, so that flags and files fill the same structure and can be merged. The serde code is
-//! written by hand, so that it can use the table of known fields and suggest corrections for misspelled names. The module `task` interprets
-//! the values later.
+//! Values stay strings here, keyed by field name, so that flags and files fill the same structure
+//! and can be merged. The serde code is written by hand, so that it can use the table of known
+//! fields and suggest corrections for misspelled names. The module `task` interprets the values
+//! later.
 
-use crate::field::{Field, ValueKind, field, fields, is_within, name};
-use crate::secret::{self, SecretOrText};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::marker::PhantomData;
+
 use sched_core::Rejection;
 use sched_core::text::{closest_match, format_pairs};
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde::ser::{SerializeMap as _, Serializer};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::fmt;
-use std::marker::PhantomData;
 
-/// A task as the user wrote it, before the values are parsed. Each field holds one string per item. Defaults apply to absent fields.
+use crate::field::{Field, ValueKind, field, fields, is_within, name};
+use crate::secret::{self, SecretOrText};
+
+/// A task as the user wrote it, before the values are parsed. Each field holds one string per item.
+/// Defaults apply to absent fields.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Document {
     texts: BTreeMap<&'static str, Vec<String>>,
@@ -52,7 +56,8 @@ impl Document {
         self.texts.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the total size of the document's strings in bytes, counting one separator byte per string.
+    /// Returns the total size of the document's strings in bytes, counting one separator byte per
+    /// string.
     pub(crate) fn text_bytes(&self) -> usize {
         self.texts.values().flatten().map(|text| 1 + text.len()).sum()
     }
@@ -62,7 +67,8 @@ impl Document {
         self.bytes.get(name).map(Vec::as_slice)
     }
 
-    /// Returns the name of the first field whose binary content cannot be represented in YAML or JSON.
+    /// Returns the name of the first field whose binary content cannot be represented in YAML or
+    /// JSON.
     pub fn find_binary_field(&self) -> Option<&'static str> {
         let is_held = |name: &str, bytes: &[u8]| {
             let is_json = field(name).is_some_and(|field| field.form == ValueKind::Json);
@@ -91,16 +97,21 @@ impl Document {
     pub fn set_bytes(&mut self, field: &'static Field, bytes: Vec<u8>) {
         self.texts.remove(field.name.as_str());
         match String::from_utf8(bytes) {
-            Ok(text) if field.form == ValueKind::Content => drop(self.texts.insert(&field.name, vec![text])),
+            Ok(text) if field.form == ValueKind::Content => {
+                drop(self.texts.insert(&field.name, vec![text]))
+            }
             Ok(text) => drop(self.bytes.insert(&field.name, text.into_bytes())),
             Err(error) => drop(self.bytes.insert(&field.name, error.into_bytes())),
         }
     }
 
-    /// Merges `over` into this document. Mappings and headers are merged key by key. Any other field is replaced.
+    /// Merges `over` into this document. Mappings and headers are merged key by key. Any other
+    /// field is replaced.
     pub(crate) fn merge(&mut self, over: &Document) {
         for (name, items) in &over.texts {
-            if *name == name::ACTION_HEADER || field(name).is_some_and(|field| field.form == ValueKind::Map) {
+            if *name == name::ACTION_HEADER
+                || field(name).is_some_and(|field| field.form == ValueKind::Map)
+            {
                 self.remove_keys(name, items);
                 self.texts.entry(name).or_default().extend_from_slice(items);
             } else {
@@ -129,7 +140,8 @@ impl Document {
         self.write_field(name, kept);
     }
 
-    /// Removes each plain variable, header or input that the document `over` sets as a secret, and the other way round.
+    /// Removes each plain variable, header or input that the document `over` sets as a secret, and
+    /// the other way round.
     pub(crate) fn remove_overridden_values(&mut self, over: &Document) {
         for (plain, secret) in [
             (name::ACTION_ENV, name::ACTION_SECRET_ENV),
@@ -147,8 +159,8 @@ impl Document {
         }
     }
 
-    /// Copies the binary fields back from `original`, because a round trip through JSON turns them into strings. A field whose value was
-    /// changed in between is left alone.
+    /// Copies the binary fields back from `original`, because a round trip through JSON turns them
+    /// into strings. A field whose value was changed in between is left alone.
     pub(crate) fn restore_binary_fields(&mut self, original: &Document) {
         for (name, bytes) in &original.bytes {
             let Some(field) = field(name) else { continue };
@@ -171,19 +183,24 @@ impl Document {
         self.bytes.retain(|name, _| is_kept(name));
     }
 
-    /// Removes a field such as `policy.tries`, or one key of a mapping, such as `labels.team`. A policy needs no prefix.
+    /// Removes a field such as `policy.tries`, or one key of a mapping, such as `labels.team`. A
+    /// policy needs no prefix.
     pub(crate) fn unset(&mut self, name: &str) -> Result<(), Rejection> {
-        if let Some(field) = field(name).or_else(|| field(&format!("policy.{}", name.replace('-', "_")))) {
+        if let Some(field) =
+            field(name).or_else(|| field(&format!("policy.{}", name.replace('-', "_"))))
+        {
             self.set(field, Vec::new());
             return Ok(());
         }
         let map = fields().iter().filter(|field| field.form == ValueKind::Map);
-        let mut found = map.filter_map(|field| Some((field, name.strip_prefix(&field.name)?.strip_prefix('.')?)));
+        let mut found = map
+            .filter_map(|field| Some((field, name.strip_prefix(&field.name)?.strip_prefix('.')?)));
         let Some((field, key)) = found.next() else {
             return Err(Rejection::invalid(
                 "unset",
                 format!(
-                    "{name:.100?} is not a field of a task document; expected for example policy.tries, schedule.until, action.dir, owner or labels.team"
+                    "{name:.100?} is not a field of a task document; expected for example \
+                     policy.tries, schedule.until, action.dir, owner or labels.team"
                 ),
             ));
         };
@@ -214,8 +231,10 @@ impl Serialize for Section<'_> {
                 continue;
             };
             match rest.split_once('.') {
-                // Skip the plain environment variables here. They are written later, in the same `env` mapping as the secret variables.
-                None if field.name == name::ACTION_ENV && document.has(name::ACTION_SECRET_ENV) => {}
+                // Skip the plain environment variables here. They are written later, in the same
+                // `env` mapping as the secret variables.
+                None if field.name == name::ACTION_ENV && document.has(name::ACTION_SECRET_ENV) => {
+                }
                 None if document.has(&field.name) => {
                     let key = match rest {
                         "secret_env" => "env",
@@ -250,7 +269,8 @@ struct FieldValue<'a> {
 impl Serialize for FieldValue<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let name = &self.field.name;
-        let (items, text) = (self.document.list(name), self.document.text(name).unwrap_or_default());
+        let (items, text) =
+            (self.document.list(name), self.document.text(name).unwrap_or_default());
         match name.as_str() {
             name::ACTION_SECRET_INPUT => return secret::to_value(text).serialize(serializer),
             name::ACTION_SECRET_HEADER => return serializer.collect_map(secret_entries(items)),
@@ -262,25 +282,28 @@ impl Serialize for FieldValue<'_> {
             }
             _ => {}
         }
-        let number =
-            |text: &String| serde_json::from_str(text).unwrap_or_else(|_| serde_json::Value::from(text.as_str()));
+        let number = |text: &String| {
+            serde_json::from_str(text).unwrap_or_else(|_| serde_json::Value::from(text.as_str()))
+        };
         if let Some(bytes) = self.document.bytes(name) {
             return bytes_as_json(self.field, bytes).serialize(serializer);
         }
         match self.field.form {
-            ValueKind::Text | ValueKind::Content | ValueKind::Word(_) => serializer.serialize_str(text),
+            ValueKind::Text | ValueKind::Content | ValueKind::Word(_) => {
+                serializer.serialize_str(text)
+            }
             ValueKind::Json | ValueKind::Number => number(&text.to_owned()).serialize(serializer),
             ValueKind::Flag => serializer.serialize_bool(true),
             ValueKind::Texts | ValueKind::Command => items.serialize(serializer),
             ValueKind::Numbers => serializer.collect_seq(items.iter().map(number)),
-            ValueKind::Map => {
-                serializer.collect_map(items.iter().map(|item| item.split_once('=').unwrap_or((item, ""))))
-            }
+            ValueKind::Map => serializer
+                .collect_map(items.iter().map(|item| item.split_once('=').unwrap_or((item, "")))),
         }
     }
 }
 
-/// Converts `KEY=SECRET` items into map entries for a task document. Each entry maps the key to a secret reference.
+/// Converts `KEY=SECRET` items into map entries for a task document. Each entry maps the key to a
+/// secret reference.
 fn secret_entries(items: &[String]) -> impl Iterator<Item = (&str, serde_json::Value)> {
     let pairs = items.iter().filter_map(|item| item.split_once('='));
     pairs.map(|(key, text)| (key, secret::to_value(text)))
@@ -305,7 +328,8 @@ pub(crate) const TASKS_KEY: &str = "tasks";
 pub(crate) struct SectionVisitor<'a> {
     pub(crate) document: &'a mut Document,
     pub(crate) prefix: &'a str,
-    /// Receives the list under the key `tasks`. It is `Some` only when the top level of a file is being read.
+    /// Receives the list under the key `tasks`. It is `Some` only when the top level of a file is
+    /// being read.
     pub(crate) tasks: Option<&'a mut Option<Vec<Document>>>,
 }
 
@@ -331,10 +355,18 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.prefix {
-            "schedule." => "a mapping with the form of the schedule, for example schedule: {cron: \"*/5 * * * *\"}",
-            "action." => "a mapping with what to do, for example action: {command: [/usr/bin/report, --daily]}",
+            "schedule." => {
+                "a mapping with the form of the schedule, for example schedule: {cron: \"*/5 * * \
+                 * *\"}"
+            }
+            "action." => {
+                "a mapping with what to do, for example action: {command: [/usr/bin/report, \
+                 --daily]}"
+            }
             "policy." => "a mapping, for example policy: {tries: 3}",
-            "action.mail." => "a mapping, for example mail: {to: ann@example.org, subject: Backup is due}",
+            "action.mail." => {
+                "a mapping, for example mail: {to: ann@example.org, subject: Backup is due}"
+            }
             _ => "a task",
         })
     }
@@ -353,26 +385,34 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
             if seen.contains(&key) {
                 return Err(de::Error::custom(format!("duplicate field `{key}`")));
             }
-            let key_name = if self.prefix == "schedule." && key == "calendar" { "calendars" } else { &key };
+            let key_name =
+                if self.prefix == "schedule." && key == "calendar" { "calendars" } else { &key };
             let name = format!("{}{key_name}", self.prefix);
             let prefix = format!("{name}.");
             if self.visit_secrets(&name, &mut map)? {
-                // Nothing is left to do, because `visit_secrets` has read the value. This branch must come first, because the next branch
-                // would also match `env`.
+                // Nothing is left to do, because `visit_secrets` has read the value. This branch
+                // must come first, because the next branch would also match `env`.
             } else if let Some(field) = field(&name) {
                 if self.document.has(&name) && !field.form.is_list() {
                     return Err(de::Error::custom(format!("`{key}` is given twice, in two ways")));
                 }
-                for item in map.next_value_seed(FieldValueVisitor { form: &field.form, in_list: false })? {
+                for item in
+                    map.next_value_seed(FieldValueVisitor { form: &field.form, in_list: false })?
+                {
                     self.document.push(&field.name, item);
                 }
             } else if fields().iter().any(|field| field.name.starts_with(&prefix)) {
-                map.next_value_seed(SectionVisitor { document: self.document, prefix: &prefix, tasks: None })?;
+                map.next_value_seed(SectionVisitor {
+                    document: self.document,
+                    prefix: &prefix,
+                    tasks: None,
+                })?;
             } else if let Some(tasks) = self.tasks.as_mut().filter(|_| key == TASKS_KEY) {
                 **tasks = Some(map.next_value()?);
             } else if is_previous_field_cron(&seen) && is_part_of_cron(&key) {
                 return Err(de::Error::custom(format!(
-                    "`{key}` is cut off from the expression before it; quote the expression: cron: \"0 3 * * 1,2\""
+                    "`{key}` is cut off from the expression before it; quote the expression: \
+                     cron: \"0 3 * * 1,2\""
                 )));
             } else {
                 return Err(de::Error::custom(unknown_field_message(self.prefix, &key)));
@@ -384,15 +424,21 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
 }
 
 impl SectionVisitor<'_> {
-    /// If `name` is an action field that can contain secrets, reads the field's value from `map`. Otherwise reads nothing and returns
-    /// `false`.
-    fn visit_secrets<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<bool, A::Error> {
+    /// If `name` is an action field that can contain secrets, reads the field's value from `map`.
+    /// Otherwise reads nothing and returns `false`.
+    fn visit_secrets<'de, A: MapAccess<'de>>(
+        &mut self,
+        name: &str,
+        map: &mut A,
+    ) -> Result<bool, A::Error> {
         let (texts, separator, secrets) = match name {
             name::ACTION_ENV => (name::ACTION_ENV, "=", name::ACTION_SECRET_ENV),
             "action.headers" => (name::ACTION_HEADER, ": ", name::ACTION_SECRET_HEADER),
             "action.input" => {
                 let SecretOrText::Secret(secret) = map.next_value()? else {
-                    return Err(de::Error::custom("found a text, expected a secret, for example {secret: api}"));
+                    return Err(de::Error::custom(
+                        "found a text, expected a secret, for example {secret: api}",
+                    ));
                 };
                 if self.document.has(name::ACTION_SECRET_INPUT) {
                     return Err(de::Error::custom("`input` is given twice, in two ways"));
@@ -404,8 +450,12 @@ impl SectionVisitor<'_> {
         };
         for (key, value) in map.next_value_seed(SecretMapVisitor)? {
             match value {
-                SecretOrText::Text(text) => self.document.push(texts, format!("{key}{separator}{text}")),
-                SecretOrText::Secret(secret) => self.document.push(secrets, format!("{key}={secret}")),
+                SecretOrText::Text(text) => {
+                    self.document.push(texts, format!("{key}{separator}{text}"))
+                }
+                SecretOrText::Secret(secret) => {
+                    self.document.push(secrets, format!("{key}={secret}"))
+                }
             }
         }
         Ok(true)
@@ -441,15 +491,17 @@ impl<'de> Visitor<'de> for SecretMapVisitor {
     }
 }
 
-/// Whether the previous key was `cron`. If so, the current key may be the rest of the expression, because YAML ends an unquoted value at a
-/// comma, as in `{cron: 0 3 * * 1,2}`.
+/// Whether the previous key was `cron`. If so, the current key may be the rest of the expression,
+/// because YAML ends an unquoted value at a comma, as in `{cron: 0 3 * * 1,2}`.
 fn is_previous_field_cron(seen: &[String]) -> bool {
     seen.last().is_some_and(|last| last == "cron")
 }
 
-/// Whether a key looks like the text after a comma in a cron expression, such as `2`, `4-6` or `TUE`.
+/// Whether a key looks like the text after a comma in a cron expression, such as `2`, `4-6` or
+/// `TUE`.
 fn is_part_of_cron(key: &str) -> bool {
-    const WEEKDAY_AND_MONTH_NAMES: &str = "sun mon tue wed thu fri sat jan feb mar apr may jun jul aug sep oct nov dec";
+    const WEEKDAY_AND_MONTH_NAMES: &str =
+        "sun mon tue wed thu fri sat jan feb mar apr may jun jul aug sep oct nov dec";
     let first = key.split(['-', ' ', '#']).next().unwrap_or_default().to_ascii_lowercase();
     first.starts_with(|c: char| c.is_ascii_digit() || c == '*')
         || WEEKDAY_AND_MONTH_NAMES.split(' ').any(|name| name == first)
@@ -464,7 +516,9 @@ pub(crate) fn unknown_field_message(prefix: &str, key: &str) -> String {
             known.push(first);
         }
     }
-    let elsewhere = FIELD_NAMES_OF_OTHER_TOOLS.iter().find(|(theirs, ours)| *theirs == key && known.contains(ours));
+    let elsewhere = FIELD_NAMES_OF_OTHER_TOOLS
+        .iter()
+        .find(|(theirs, ours)| *theirs == key && known.contains(ours));
     match elsewhere.map(|(_, ours)| *ours).or_else(|| closest_match(key, &known)) {
         Some(meant) => format!("unknown field `{key}`; did you mean `{meant}`?"),
         None => format!("unknown field `{key}`, expected one of `{}`", known.join("`, `")),
@@ -483,8 +537,11 @@ impl<'de> DeserializeSeed<'de> for FieldValueVisitor<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Vec<String>, D::Error> {
         match self.form {
-            // Do not let the parser guess the type here, so that text which looks like a number stays a string.
-            ValueKind::Text | ValueKind::Content | ValueKind::Word(_) => deserializer.deserialize_option(self),
+            // Do not let the parser guess the type here, so that text which looks like a number
+            // stays a string.
+            ValueKind::Text | ValueKind::Content | ValueKind::Word(_) => {
+                deserializer.deserialize_option(self)
+            }
             ValueKind::Json => Ok(vec![serde_json::Value::deserialize(deserializer)?.to_string()]),
             _ => deserializer.deserialize_any(self),
         }
@@ -503,7 +560,8 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
             ValueKind::Numbers => "a number or a list of numbers, for example [0, 3]",
             ValueKind::Flag => "true or false",
             ValueKind::Command => {
-                "a list of words such as [find, /tmp, -delete]; for a shell line [/bin/sh, -c, \"…\"]"
+                "a list of words such as [find, /tmp, -delete]; for a shell line [/bin/sh, -c, \
+                 \"…\"]"
             }
             ValueKind::Map => "a mapping of texts to texts",
             _ => "a text or a list of texts",
@@ -513,7 +571,9 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Vec<String>, E> {
         match self.form {
             ValueKind::Text | ValueKind::Content | ValueKind::Texts => Ok(vec![text.to_owned()]),
-            ValueKind::Word(_) => self.form.check(text).map(|()| vec![text.to_owned()]).map_err(E::custom),
+            ValueKind::Word(_) => {
+                self.form.check(text).map(|()| vec![text.to_owned()]).map_err(E::custom)
+            }
             _ => Err(E::invalid_type(de::Unexpected::Str(text), &self)),
         }
     }
@@ -521,7 +581,9 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
     fn visit_u64<E: de::Error>(self, number: u64) -> Result<Vec<String>, E> {
         match self.form {
             // A list of strings accepts numbers, because they can be task ids.
-            ValueKind::Number | ValueKind::Numbers | ValueKind::Texts => Ok(vec![number.to_string()]),
+            ValueKind::Number | ValueKind::Numbers | ValueKind::Texts => {
+                Ok(vec![number.to_string()])
+            }
             _ => Err(E::invalid_type(de::Unexpected::Unsigned(number), &self)),
         }
     }
@@ -552,7 +614,11 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
     }
 
     fn visit_unit<E: de::Error>(self) -> Result<Vec<String>, E> {
-        if self.in_list { Err(E::invalid_type(de::Unexpected::Other("nothing"), &self)) } else { Ok(Vec::new()) }
+        if self.in_list {
+            Err(E::invalid_type(de::Unexpected::Other("nothing"), &self))
+        } else {
+            Ok(Vec::new())
+        }
     }
 
     fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<Vec<String>, D::Error> {
@@ -568,7 +634,9 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
                 }
             }
             ValueKind::Texts | ValueKind::Numbers if !self.in_list => {
-                while let Some(item) = list.next_element_seed(FieldValueVisitor { form: self.form, in_list: true })? {
+                while let Some(item) =
+                    list.next_element_seed(FieldValueVisitor { form: self.form, in_list: true })?
+                {
                     items.extend(item);
                 }
             }
@@ -626,8 +694,8 @@ fn read_unique_entries<'de, A: MapAccess<'de>, S: DeserializeSeed<'de> + Copy>(
     Ok(entries)
 }
 
-/// Converts a field's bytes to JSON. If the field has the JSON type and the bytes are valid JSON, they are parsed. Otherwise they become a
-/// string, with invalid UTF-8 replaced.
+/// Converts a field's bytes to JSON. If the field has the JSON type and the bytes are valid JSON,
+/// they are parsed. Otherwise they become a string, with invalid UTF-8 replaced.
 fn bytes_as_json(field: &Field, bytes: &[u8]) -> serde_json::Value {
     match serde_json::from_slice(bytes) {
         Ok(value) if field.form == ValueKind::Json => value,

@@ -1,14 +1,15 @@
 //! The table of fields that a task document can have. Each is also a flag of `schedcli enqueue`.
 //!
-//! Parsing, flags, help texts and the JSON schema are all derived from this table, so a new field is mostly a new row. The rows of policies
-//! come from `sched-core`.
+//! Parsing, flags, help texts and the JSON schema are all derived from this table, so a new field
+//! is mostly a new row. The rows of policies come from `sched-core`.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use sched_core::task::{POLICIES, PolicyValueKind};
 use sched_core::text::truncate_for_message;
 use sched_proto::action::{Action, Header, SecretRef, Volume};
-use std::collections::BTreeMap;
-use std::sync::LazyLock;
 
 /// A field of a task document.
 #[derive(Debug)]
@@ -19,17 +20,18 @@ pub struct Field {
     pub value: &'static str,
     /// How the value is written.
     pub form: ValueKind,
-    /// This field is allowed only together with one of the listed fields. An empty list means no restriction. The entry `now` stands for a
-    /// task without a schedule.
+    /// This field is allowed only together with one of the listed fields. An empty list means no
+    /// restriction. The entry `now` stands for a task without a schedule.
     pub with: &'static [&'static str],
     /// Help text. It puts the names of other fields in backticks.
     pub help: String,
-    /// Returns a reference to the member of `Action` that stores this field. Returns `None` for fields that have their own conversion code,
-    /// such as `action.http`.
+    /// Returns a reference to the member of `Action` that stores this field. Returns `None` for
+    /// fields that have their own conversion code, such as `action.http`.
     pub(crate) slot: fn(&mut Action) -> Option<ActionFieldRef<'_>>,
 }
 
-/// A reference to one field of an action. The variant decides how the field's value is parsed and written.
+/// A reference to one field of an action. The variant decides how the field's value is parsed and
+/// written.
 pub(crate) enum ActionFieldRef<'a> {
     Text(&'a mut String),
     Optional(&'a mut Option<String>),
@@ -112,7 +114,8 @@ pub const SCHEDULE_FIELDS: [&str; 8] = [
     name::SCHEDULE_AFTER_EACH,
 ];
 
-/// Fields that select the kind of an action. They exclude each other, except that `action.command` can be combined with `action.image`.
+/// Fields that select the kind of an action. They exclude each other, except that `action.command`
+/// can be combined with `action.image`.
 pub const ACTION_FIELDS: [&str; 7] = [
     name::ACTION_IMAGE,
     name::ACTION_COMMAND,
@@ -126,7 +129,8 @@ pub const ACTION_FIELDS: [&str; 7] = [
 const INTERVAL_SCHEDULE_FIELDS: &[&str] = &[name::SCHEDULE_EVERY];
 const RRULE: &[&str] = &[name::SCHEDULE_RRULE];
 const WALL_CLOCK_SCHEDULE_FIELDS: &[&str] = &[name::SCHEDULE_CRON, name::SCHEDULE_RRULE];
-const RECURRING_SCHEDULE_FIELDS: &[&str] = &[name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE];
+const RECURRING_SCHEDULE_FIELDS: &[&str] =
+    &[name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE];
 const COMMAND: &[&str] = &[name::ACTION_COMMAND];
 const COMMAND_OR_IMAGE: &[&str] = &[name::ACTION_COMMAND, name::ACTION_IMAGE];
 const IMAGE: &[&str] = &[name::ACTION_IMAGE];
@@ -135,9 +139,11 @@ const MAIL: &[&str] = &[name::ACTION_MAIL_TO];
 const QUEUE: &[&str] = &[name::ACTION_QUEUE];
 const COMMAND_OR_HTTP: &[&str] = &[name::ACTION_COMMAND, name::ACTION_HTTP];
 
-/// Declares all fields except the policies, which `sched-core` declares. Each row declares one field, and starts with a constant, a name, a
-/// placeholder and a value kind. An optional `of` clause lists other fields, and the declared field may only be set together with one of
-/// them. An optional `=>` gives the field's [`ActionFieldRef`] for each kind of action. The help text comes last.
+/// Declares all fields except the policies, which `sched-core` declares. Each row declares one
+/// field, and starts with a constant, a name, a placeholder and a value kind. An optional `of`
+/// clause lists other fields, and the declared field may only be set together with one of them. An
+/// optional `=>` gives the field's [`ActionFieldRef`] for each kind of action. The help text comes
+/// last.
 macro_rules! rows {
     ($($constant:ident $name:literal $value:literal $form:ident $(($words:expr))? $(of $with:expr)?
         $(=> $slot:ident($($kind:ident.$member:ident$(.$inner:ident)?),+))?, $help:literal;)*) => {
@@ -175,15 +181,21 @@ const DST_POLICY_CHOICES: [(&str, &str); 11] = [
     ("skip-second", "Skipped times do not run, repeated ones run the second time"),
     ("skip-both", "Skipped times do not run, repeated ones run both times"),
 ];
-const PARENT_OUTCOME_CHOICES: [(&str, &str); 3] =
-    [("success", "They finished (default)"), ("failure", "They failed, were missed or cancelled"), ("any", "Either")];
+const PARENT_OUTCOME_CHOICES: [(&str, &str); 3] = [
+    ("success", "They finished (default)"),
+    ("failure", "They failed, were missed or cancelled"),
+    ("any", "Either"),
+];
 const CLOSED_DAY_POLICY_CHOICES: [(&str, &str); 3] = [
     ("skip", "It is skipped (default)"),
     ("before", "It moves to the same time of the last open day before"),
     ("after", "It moves to the same time of the next open day"),
 ];
-const IMAGE_PULL_POLICY_CHOICES: [(&str, &str); 3] =
-    [("missing", "When the machine does not have it (default)"), ("always", "Before each run"), ("never", "Never")];
+const IMAGE_PULL_POLICY_CHOICES: [(&str, &str); 3] = [
+    ("missing", "When the machine does not have it (default)"),
+    ("always", "Before each run"),
+    ("never", "Never"),
+];
 
 rows! {
     NAME "name" "N" Text, "A name, unique in its namespace";
@@ -344,7 +356,8 @@ pub fn field(name: &str) -> Option<&'static Field> {
     fields().iter().find(|field| field.name == name)
 }
 
-/// Whether the field `name` belongs to `section`. For example, `schedule.cron` belongs to `schedule`.
+/// Whether the field `name` belongs to `section`. For example, `schedule.cron` belongs to
+/// `schedule`.
 pub(crate) fn is_within(name: &str, section: &str) -> bool {
     name.strip_prefix(section).is_some_and(|rest| rest.starts_with('.'))
 }
@@ -355,6 +368,9 @@ mod tests {
 
     #[test]
     fn every_dst_policy_is_a_choice() {
-        assert_eq!(super::DST_POLICY_CHOICES.map(|(word, _)| word), DstPolicy::ALL.map(|(_, word)| word));
+        assert_eq!(
+            super::DST_POLICY_CHOICES.map(|(word, _)| word),
+            DstPolicy::ALL.map(|(_, word)| word)
+        );
     }
 }

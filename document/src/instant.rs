@@ -1,16 +1,18 @@
 //! Parses the dates and times that users enter.
 //!
-//! A local time needs an explicit time zone, because user, node and worker may all be in different zones.
+//! A local time needs an explicit time zone, because user, node and worker may all be in different
+//! zones.
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use sched_core::text::truncate_for_message;
 
-/// Parses an RFC 3339 timestamp with an offset, or a local date with an optional time. Local values are interpreted in `zone`.
+/// Parses an RFC 3339 timestamp with an offset, or a local date with an optional time. Local values
+/// are interpreted in `zone`.
 ///
-/// Clock changes are handled as in schedules. A local time that the clock skips is moved past the gap. For a local time that occurs twice,
-/// the earlier instant is used.
+/// Clock changes are handled as in schedules. A local time that the clock skips is moved past the
+/// gap. For a local time that occurs twice, the earlier instant is used.
 ///
 /// # Errors
 /// The error describes the problem and gives an example.
@@ -23,26 +25,37 @@ pub fn parse_instant(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, S
         Err(_) => {
             let local: DateTime = trimmed.parse().map_err(|_| invalid_instant_message(text))?;
             let zone = zone.ok_or_else(|| missing_zone_message(trimmed))?;
-            let zoned = zone.to_ambiguous_zoned(local).compatible().map_err(|_| invalid_instant_message(text))?;
+            let zoned = zone
+                .to_ambiguous_zoned(local)
+                .compatible()
+                .map_err(|_| invalid_instant_message(text))?;
             zoned.timestamp().as_millisecond()
         }
     };
     let instant = Timestamp::from_millis(at);
-    if instant.as_millis() == at { Ok(instant) } else { Err(format!("{text:?} is outside the years 1 to 9999")) }
+    if instant.as_millis() == at {
+        Ok(instant)
+    } else {
+        Err(format!("{text:?} is outside the years 1 to 9999"))
+    }
 }
 
 fn invalid_instant_message(text: &str) -> String {
     format!(
-        "invalid time {:?}; expected RFC 3339 such as 2027-03-01T09:00:00Z, or a local 2027-03-01T09:00 with a zone",
+        "invalid time {:?}; expected RFC 3339 such as 2027-03-01T09:00:00Z, or a local \
+         2027-03-01T09:00 with a zone",
         truncate_for_message(text)
     )
 }
 
-/// Returns the error for a local time without a zone. The zone is not guessed, because a wrong guess would silently start the task hours
-/// early or late.
+/// Returns the error for a local time without a zone. The zone is not guessed, because a wrong
+/// guess would silently start the task hours early or late.
 fn missing_zone_message(text: &str) -> String {
     let own = TimeZone::system();
-    let example = own.iana_name().filter(|name| *name != "UTC" && *name != "Etc/UTC").unwrap_or("Europe/Zurich");
+    let example = own
+        .iana_name()
+        .filter(|name| *name != "UTC" && *name != "Etc/UTC")
+        .unwrap_or("Europe/Zurich");
     let time = if text.contains(':') { "" } else { "T00:00" };
     format!("{text} has no time zone; add `schedule.tz` {example}, or write {text}{time}Z for UTC")
 }
@@ -64,7 +77,11 @@ mod tests {
             ("2027-03-28T02:30", "2027-03-28T01:30:00.000Z"),
             ("2027-10-31T02:30", "2027-10-31T00:30:00.000Z"),
         ] {
-            assert_eq!(parse_instant(text, Some(&zurich)).expect(text).to_string(), expected, "{text}");
+            assert_eq!(
+                parse_instant(text, Some(&zurich)).expect(text).to_string(),
+                expected,
+                "{text}"
+            );
         }
     }
 
@@ -83,6 +100,9 @@ mod tests {
             assert!(problem.contains("2027-03-01T09:00:00Z"), "{problem}");
         }
         let problem = parse_instant("2027-03-01T09:00", None).expect_err("no zone");
-        assert!(problem.starts_with("2027-03-01T09:00 has no time zone; add `schedule.tz` "), "{problem}");
+        assert!(
+            problem.starts_with("2027-03-01T09:00 has no time zone; add `schedule.tz` "),
+            "{problem}"
+        );
     }
 }

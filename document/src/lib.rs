@@ -1,11 +1,12 @@
 //! Converts flags, YAML and JSON into a task, and back.
 //!
-//! A [`Document`] maps field names ([`fields()`]) to string values. [`Document::to_task`] parses a document into a task, and
-//! [`Document::from_spec`] does the reverse. Errors name fields by their path, such as `schedule.cron`. Inside a message the path is in
-//! backticks, so that the command line can replace it by a flag.
+//! A [`Document`] maps field names ([`fields()`]) to string values. [`Document::to_task`] parses a
+//! document into a task, and [`Document::from_spec`] does the reverse. Errors name fields by their
+//! path, such as `schedule.cron`. Inside a message the path is in backticks, so that the command
+//! line can replace it by a flag.
 //!
-//! [`request`] builds all other requests. [`view`] builds output that combines several messages. The crate prints nothing, and reads no
-//! files.
+//! [`request`] builds all other requests. [`view`] builds output that combines several messages.
+//! The crate prints nothing, and reads no files.
 #![forbid(unsafe_code)]
 
 mod change;

@@ -1,6 +1,7 @@
 //! Lists the next occurrences of a schedule, and describes the schedule in words.
 //!
-//! This previews a schedule without creating a task. It uses the search in `sched-core`, so the preview agrees with the scheduler.
+//! This previews a schedule without creating a task. It uses the search in `sched-core`, so the
+//! preview agrees with the scheduler.
 
 use sched_core::Timestamp;
 use sched_core::schedule::{ClockBehavior, NextOccurrence, Occurrences, Recurrence, Schedule};
@@ -16,8 +17,8 @@ const CLOCK_CHANGES_HORIZON_MS: i64 = 2 * 366 * 86_400_000;
 pub struct ScheduleExplanation {
     /// The schedule, described in words.
     pub meaning: String,
-    /// How clock changes affect the schedule: `untouched` (no effect), `wall` (it follows the local clock) or `absolute` (it follows
-    /// elapsed time).
+    /// How clock changes affect the schedule: `untouched` (no effect), `wall` (it follows the local
+    /// clock) or `absolute` (it follows elapsed time).
     pub clock: &'static str,
     /// The next occurrences.
     pub times: Vec<Instant>,
@@ -39,7 +40,8 @@ pub struct ClockChange {
 }
 
 impl ScheduleExplanation {
-    /// Builds the explanation of a schedule. `times` holds the next occurrences after the instant `after`.
+    /// Builds the explanation of a schedule. `times` holds the next occurrences after the instant
+    /// `after`.
     pub fn new(
         schedule: &Schedule,
         recurrence: &Recurrence,
@@ -73,8 +75,13 @@ impl ScheduleExplanation {
     }
 }
 
-/// Returns up to `most` occurrences after an instant. If the search gave up early, also returns how far it got.
-pub fn next_occurrences(open: &Occurrences<'_>, after: Timestamp, most: u32) -> (Vec<Instant>, Option<Timestamp>) {
+/// Returns up to `most` occurrences after an instant. If the search gave up early, also returns how
+/// far it got.
+pub fn next_occurrences(
+    open: &Occurrences<'_>,
+    after: Timestamp,
+    most: u32,
+) -> (Vec<Instant>, Option<Timestamp>) {
     let mut after = after;
     let mut times = Vec::new();
     for _ in 0..most {

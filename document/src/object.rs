@@ -1,16 +1,19 @@
 //! Structs that must be written as JSON objects.
 //!
-//! A derived `Deserialize` also accepts a JSON array for a struct, and fills the fields in order. The field order would then become part of
-//! the API, and a list that was sent by mistake would be accepted. To prevent both problems, structs that are parsed from users' JSON are
-//! wrapped in [`Object`].
+//! A derived `Deserialize` also accepts a JSON array for a struct, and fills the fields in order.
+//! The field order would then become part of the API, and a list that was sent by mistake would be
+//! accepted. To prevent both problems, structs that are parsed from users' JSON are wrapped in
+//! [`Object`].
+
+use std::fmt;
+use std::marker::PhantomData;
 
 use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
-use std::fmt;
-use std::marker::PhantomData;
 
-// This struct has no doc comment, because a doc comment would replace the description of `T` in the JSON schema.
+// This struct has no doc comment, because a doc comment would replace the description of `T` in the
+// JSON schema.
 #[allow(missing_docs, reason = "the module explains it")]
 #[derive(JsonSchema, Default, Debug)]
 #[schemars(transparent)]

@@ -1,13 +1,16 @@
 //! Parameter declarations, in the form that users write in task documents.
 //!
-//! This module only converts them from and to JSON. `sched_proto::params` checks declarations and values.
+//! This module only converts them from and to JSON. `sched_proto::params` checks declarations and
+//! values.
 
-use crate::object::Object;
+use std::collections::BTreeMap;
+
 use sched_core::Rejection;
 use sched_core::task::{ParamSpec, ParamSpecs};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+
+use crate::object::Object;
 
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -26,7 +29,8 @@ pub(crate) struct Declaration {
     pattern: Option<String>,
 }
 
-/// Value of the field `params`. An entry `NAME:` with no value declares a required string parameter.
+/// Value of the field `params`. An entry `NAME:` with no value declares a required string
+/// parameter.
 pub(crate) type Declarations = Option<BTreeMap<String, Option<Object<Declaration>>>>;
 
 /// Parses the field `params` from JSON. `json` is empty if the field is absent.
@@ -38,7 +42,10 @@ pub(crate) fn read(json: &[u8]) -> Result<ParamSpecs, Rejection> {
     let json: serde_json::Value = serde_json::from_slice(json).map_err(|error| {
         Rejection::invalid(
             "params",
-            format!("{:.80} is not JSON ({error}); expected {example}", String::from_utf8_lossy(json)),
+            format!(
+                "{:.80} is not JSON ({error}); expected {example}",
+                String::from_utf8_lossy(json)
+            ),
         )
     })?;
     let declared: Declarations = serde_path_to_error::deserialize(json).map_err(|error| {
@@ -52,7 +59,8 @@ pub(crate) fn read(json: &[u8]) -> Result<ParamSpecs, Rejection> {
     Ok(specs.collect())
 }
 
-/// Converts the declarations to JSON for the field `params`. Returns `None` if there are no parameters.
+/// Converts the declarations to JSON for the field `params`. Returns `None` if there are no
+/// parameters.
 pub(crate) fn write(specs: &ParamSpecs) -> Option<serde_json::Value> {
     let declared = specs.iter().map(|(name, spec)| {
         let ParamSpec { help, default, choices, pattern } = spec.clone();

@@ -1,20 +1,25 @@
 //! Task files: one or many tasks in YAML or JSON.
 //!
-//! A file holds a task, a list of tasks, a list under `tasks`, or several YAML documents of any of these. An error names the file, the
-//! number of the task in it, the line and the field.
+//! A file holds a task, a list of tasks, a list under `tasks`, or several YAML documents of any of
+//! these. An error names the file, the number of the task in it, the line and the field.
 //!
-//! A document that arrives over the network is JSON. Its errors report the field's path separately from the message.
+//! A document that arrives over the network is JSON. Its errors report the field's path separately
+//! from the message.
 
-use crate::document::{Document, SectionVisitor, TASKS_KEY};
-use crate::yaml::{self, AliasPolicy};
+use std::fmt;
+
 use sched_core::Rejection;
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{self, DeserializeOwned, DeserializeSeed as _, Deserializer, MapAccess, SeqAccess, Visitor};
-use std::fmt;
+use serde::de::{
+    self, DeserializeOwned, DeserializeSeed as _, Deserializer, MapAccess, SeqAccess, Visitor,
+};
 
-/// Parses all tasks in a file. The extension of `name` decides between JSON and YAML. Without a known extension, the text is read as JSON
-/// if it begins with `{` or `[` and parses as JSON.
+use crate::document::{Document, SectionVisitor, TASKS_KEY};
+use crate::yaml::{self, AliasPolicy};
+
+/// Parses all tasks in a file. The extension of `name` decides between JSON and YAML. Without a
+/// known extension, the text is read as JSON if it begins with `{` or `[` and parses as JSON.
 ///
 /// # Errors
 /// The error names the invalid part and its position.
@@ -22,7 +27,8 @@ pub fn read(name: &str, text: &str) -> Result<Vec<Document>, String> {
     read_with_alias_policy(name, text, AliasPolicy::Allowed)
 }
 
-/// Like [`read`], but rejects YAML aliases, because they would let input from the network expand to a huge size.
+/// Like [`read`], but rejects YAML aliases, because they would let input from the network expand to
+/// a huge size.
 ///
 /// # Errors
 /// The error names the invalid part and its position.
@@ -30,9 +36,13 @@ pub fn read_without_aliases(name: &str, text: &str) -> Result<Vec<Document>, Str
     read_with_alias_policy(name, text, AliasPolicy::Refused)
 }
 
-fn read_with_alias_policy(name: &str, text: &str, aliases: AliasPolicy) -> Result<Vec<Document>, String> {
-    // Remove the byte order mark that some editors put at the start of a file. If files were concatenated, a mark can also appear at the
-    // start of a line.
+fn read_with_alias_policy(
+    name: &str,
+    text: &str,
+    aliases: AliasPolicy,
+) -> Result<Vec<Document>, String> {
+    // Remove the byte order mark that some editors put at the start of a file. If files were
+    // concatenated, a mark can also appear at the start of a line.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let joined = text.contains("\n\u{feff}").then(|| text.replace("\n\u{feff}", "\n"));
     let text = joined.as_deref().unwrap_or(text);
@@ -50,7 +60,9 @@ fn read_with_alias_policy(name: &str, text: &str, aliases: AliasPolicy) -> Resul
     let documents = yaml::parse_documents::<Tasks>(text, aliases).into_iter();
     collect_tasks(
         name,
-        documents.map(|read| read.map_err(|error| format!("{error}{}", cron_quoting_hint(text, &error)))),
+        documents.map(|read| {
+            read.map_err(|error| format!("{error}{}", cron_quoting_hint(text, &error)))
+        }),
     )
 }
 
@@ -61,7 +73,8 @@ fn read_json(name: &str, text: &str) -> Result<Vec<Document>, String> {
 /// Error for JSON from the network that is not a valid task document.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ParseError {
-    /// Path of the invalid field, for example `[3].policy.tries`. It is empty if the error concerns the whole input.
+    /// Path of the invalid field, for example `[3].policy.tries`. It is empty if the error concerns
+    /// the whole input.
     pub field: String,
     /// Message that says what is wrong and what would be accepted.
     pub problem: String,
@@ -109,16 +122,21 @@ pub fn parse_one(json: &[u8]) -> Result<Document, ParseError> {
     Err(ParseError { field: String::new(), problem, is_malformed: false })
 }
 
-/// Maximum size of a JSON patch inside a protobuf message. The limit for a task's payload is much lower.
+/// Maximum size of a JSON patch inside a protobuf message. The limit for a task's payload is much
+/// lower.
 const MESSAGE_JSON_BYTES_MAX: usize = 1024 * 1024;
 
 /// Parses the JSON string in a field of a protobuf message.
 ///
 /// # Errors
-/// The error names the invalid part of the JSON. If the string is invalid as a whole, the error names `field`.
+/// The error names the invalid part of the JSON. If the string is invalid as a whole, the error
+/// names `field`.
 pub fn parse_field<T: DeserializeOwned>(field: &str, json: &str) -> Result<T, Rejection> {
     if json.len() > MESSAGE_JSON_BYTES_MAX {
-        return Err(Rejection::invalid(field, format!("is larger than {MESSAGE_JSON_BYTES_MAX} bytes")));
+        return Err(Rejection::invalid(
+            field,
+            format!("is larger than {MESSAGE_JSON_BYTES_MAX} bytes"),
+        ));
     }
     from_json(json.as_bytes()).map_err(|error| {
         let field = if error.field.is_empty() { field } else { &error.field };
@@ -146,8 +164,8 @@ fn reword_parser_error(error: &dyn fmt::Display) -> String {
         .replace("invalid type: sequence,", "found a list,")
 }
 
-/// Joins the documents of a file. An error gets the file name and the number of tasks read so far. The parser's own message already has
-/// the line and, for YAML, the field.
+/// Joins the documents of a file. An error gets the file name and the number of tasks read so far.
+/// The parser's own message already has the line and, for YAML, the field.
 fn collect_tasks<E: fmt::Display>(
     name: &str,
     documents: impl Iterator<Item = Result<Tasks, E>>,
@@ -161,16 +179,23 @@ fn collect_tasks<E: fmt::Display>(
         }
     }
     if tasks.is_empty() {
-        return Err(format!("{name}: holds no task; expected a mapping with schedule and action, or a list of them"));
+        return Err(format!(
+            "{name}: holds no task; expected a mapping with schedule and action, or a list of them"
+        ));
     }
     Ok(tasks)
 }
 
-/// Returns a hint if an unquoted cron expression begins with `*` or `@`, which are special characters in YAML.
+/// Returns a hint if an unquoted cron expression begins with `*` or `@`, which are special
+/// characters in YAML.
 fn cron_quoting_hint(text: &str, problem: &str) -> &'static str {
-    let is_bare =
-        |line: &str| line.split_once("cron:").is_some_and(|(_, value)| value.trim_start().starts_with(['*', '@']));
-    if (["alias", "anchor", "unknown value", "unexpected character"].iter().any(|word| problem.contains(word)))
+    let is_bare = |line: &str| {
+        line.split_once("cron:")
+            .is_some_and(|(_, value)| value.trim_start().starts_with(['*', '@']))
+    };
+    if (["alias", "anchor", "unknown value", "unexpected character"]
+        .iter()
+        .any(|word| problem.contains(word)))
         && text.lines().any(is_bare)
     {
         "; quote the expression: cron: \"*/5 * * * *\""
@@ -179,7 +204,8 @@ fn cron_quoting_hint(text: &str, problem: &str) -> &'static str {
     }
 }
 
-/// One task, or a list of tasks. It is deserialized in a single pass, so that errors can name the line and the field.
+/// One task, or a list of tasks. It is deserialized in a single pass, so that errors can name the
+/// line and the field.
 struct Tasks(Vec<Document>);
 
 impl<'de> Deserialize<'de> for Tasks {
@@ -204,9 +230,9 @@ impl<'de> Visitor<'de> for OneOrMany {
         match tasks {
             None => Ok(Tasks(vec![task])),
             Some(tasks) if task.is_empty() => Ok(Tasks(tasks)),
-            Some(_) => {
-                Err(de::Error::custom(format!("`{TASKS_KEY}` stands alone; put the other fields into the tasks")))
-            }
+            Some(_) => Err(de::Error::custom(format!(
+                "`{TASKS_KEY}` stands alone; put the other fields into the tasks"
+            ))),
         }
     }
 

@@ -1,20 +1,21 @@
-//! Request options that the command line and the HTTP API share. Each struct defines the flags of a subcommand, the parameters of a route,
-//! and their description in OpenAPI. The struct's doc comments are the help texts. A request has such a struct only if it contains values
-//! that need conversion, such as local times or ages. Routes parse all other requests directly into protobuf messages.
+//! Request options that the command line and the HTTP API share. Each struct defines the flags of a
+//! subcommand, the parameters of a route, and their description in OpenAPI. The struct's doc
+//! comments are the help texts. A request has such a struct only if it contains values that need
+//! conversion, such as local times or ages. Routes parse all other requests directly into protobuf
+//! messages.
 
 mod runs;
 mod tasks;
 mod value;
 
-pub use runs::{CallFilter, ListRuns, ResolveLostRun};
-pub use tasks::{Backfill, DeleteHistory, ListOutcomes, ListTasks, MoveTask, Pause};
-pub use value::{Duration, InstantOrAge, Label, Time};
-
 use jiff::tz::TimeZone;
+pub use runs::{CallFilter, ListRuns, ResolveLostRun};
 use sched_core::Timestamp;
 use sched_core::ids::TaskRef;
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
+pub use tasks::{Backfill, DeleteHistory, ListOutcomes, ListTasks, MoveTask, Pause};
+pub use value::{Duration, InstantOrAge, Label, Time};
 
 /// The namespace, current time and time zone that are needed to interpret the values in a request.
 #[derive(Clone, Debug)]
@@ -33,8 +34,8 @@ impl RequestScope<'_> {
         Some(to_wire::task_ref(&TaskRef::parse(word, self.namespace.unwrap_or("default"))))
     }
 
-    /// Returns the namespace by which to filter a list. Returns `None` if `task` is given, because the namespace is then used only to look
-    /// up that task by name.
+    /// Returns the namespace by which to filter a list. Returns `None` if `task` is given, because
+    /// the namespace is then used only to look up that task by name.
     pub fn namespace_filter(&self, task: Option<&str>) -> Option<String> {
         self.namespace.filter(|_| task.is_none()).map(str::to_owned)
     }

@@ -1,15 +1,18 @@
 //! Generates the JSON schema of a task document from the table of fields.
 //!
-//! Text editors and the OpenAPI document use this schema. It describes only the fields' names and types. Values such as schedules and
-//! durations are validated later, when the task document is parsed.
+//! Text editors and the OpenAPI document use this schema. It describes only the fields' names and
+//! types. Values such as schedules and durations are validated later, when the task document is
+//! parsed.
+
+use std::borrow::Cow;
+
+use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde_json::{Map, Value, json};
 
 use crate::document::{Document, TASKS_KEY};
 use crate::field::{Field, ValueKind, fields, name};
 use crate::params::Declarations;
-use schemars::generate::SchemaSettings;
-use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
-use serde_json::{Map, Value, json};
-use std::borrow::Cow;
 
 impl JsonSchema for Document {
     fn schema_name() -> Cow<'static, str> {
@@ -18,19 +21,21 @@ impl JsonSchema for Document {
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         let mut schema = section_schema("");
-        let text = "A task, as in the files of `schedcli enqueue -f`. docs/reference/tasks.md explains the fields.";
+        let text = "A task, as in the files of `schedcli enqueue -f`. docs/reference/tasks.md \
+                    explains the fields.";
         schema.insert("description".to_owned(), text.into());
         schema.insert("required".to_owned(), json!(["action"]));
         schema
     }
 }
 
-/// Returns the JSON Schema (draft 7) of a task file, for editors. It checks names and types, but not the syntax of schedules or durations.
+/// Returns the JSON Schema (draft 7) of a task file, for editors. It checks names and types, but
+/// not the syntax of schedules or durations.
 pub fn file_schema() -> Value {
     let task = json!({ "$ref": "#/definitions/task" });
     let list = json!({ "type": "array", "items": task });
-    // Use `if` and `then` instead of `anyOf`. With `anyOf`, editors would report a misspelt field as an error in the structure of the whole
-    // file.
+    // Use `if` and `then` instead of `anyOf`. With `anyOf`, editors would report a misspelt field
+    // as an error in the structure of the whole file.
     json!({
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "Tasks of sched",
@@ -55,7 +60,11 @@ fn section_schema(prefix: &str) -> Schema {
         };
         match rest.split_once('.') {
             None => {
-                let mut schema = if field.name == name::PARAMS { params_schema() } else { value_schema(&field.form) };
+                let mut schema = if field.name == name::PARAMS {
+                    params_schema()
+                } else {
+                    value_schema(&field.form)
+                };
                 schema["description"] = description(field).into();
                 properties.insert(rest.to_owned(), schema);
             }
@@ -92,9 +101,13 @@ fn value_schema(form: &ValueKind) -> Value {
             "type": ["string", "integer", "array", "null"],
             "items": { "type": ["string", "integer"] },
         }),
-        ValueKind::Numbers => json!({ "type": ["integer", "array", "null"], "items": { "type": "integer" } }),
+        ValueKind::Numbers => {
+            json!({ "type": ["integer", "array", "null"], "items": { "type": "integer" } })
+        }
         ValueKind::Command => json!({ "type": ["array", "null"], "items": { "type": "string" } }),
-        ValueKind::Map => json!({ "type": ["object", "null"], "additionalProperties": { "type": "string" } }),
+        ValueKind::Map => {
+            json!({ "type": ["object", "null"], "additionalProperties": { "type": "string" } })
+        }
     }
 }
 
@@ -109,14 +122,20 @@ fn add_secret_properties(properties: &mut Map<String, Value>) {
         "type": "object",
         "properties": {
             "secret": { "type": "string", "description": "Name of the secret" },
-            "prefix": { "type": "string", "description": "Text before its value, for example \"Bearer \"" },
+            "prefix": {
+                "type": "string",
+                "description": "Text before its value, for example \"Bearer \"",
+            },
         },
         "required": ["secret"],
         "additionalProperties": false,
     });
     let values = json!({ "anyOf": [{ "type": "string" }, secret] });
-    for (name, text) in [("env", "Environment variables of the command"), ("headers", "Headers of the request")] {
-        let schema = json!({ "type": "object", "additionalProperties": values, "description": text });
+    for (name, text) in
+        [("env", "Environment variables of the command"), ("headers", "Headers of the request")]
+    {
+        let schema =
+            json!({ "type": "object", "additionalProperties": values, "description": text });
         properties.insert(name.to_owned(), schema);
     }
     let text = "A secret on the command's standard input, or as body of the request";
@@ -128,8 +147,9 @@ fn add_secret_properties(properties: &mut Map<String, Value>) {
 /// Returns the help text of a field without the parts that concern only a command line.
 fn description(field: &Field) -> String {
     let help = field.help.split(", or @FILE").next().unwrap_or_default();
-    let is_general =
-        |part: &&str| !["@FILE", "repeat the flag", "may be repeated"].iter().any(|flag| part.contains(flag));
+    let is_general = |part: &&str| {
+        !["@FILE", "repeat the flag", "may be repeated"].iter().any(|flag| part.contains(flag))
+    };
     help.split("; ").filter(is_general).collect::<Vec<_>>().join("; ")
 }
 
@@ -141,7 +161,8 @@ mod tests {
     fn each_field_has_a_place_in_the_schema() {
         let schema = Value::from(section_schema(""));
         for field in fields() {
-            let pointer: String = field.name.split('.').map(|part| format!("/properties/{part}")).collect();
+            let pointer: String =
+                field.name.split('.').map(|part| format!("/properties/{part}")).collect();
             let found = schema.pointer(&pointer).unwrap_or_else(|| panic!("{pointer}"));
             let text = found["description"].as_str().unwrap_or_default();
             assert!(!text.is_empty() && !text.contains("@FILE"), "{}: {text:?}", field.name);

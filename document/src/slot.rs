@@ -1,18 +1,20 @@
 //! Converts between an action's struct members and the fields of a task document.
 //!
-//! In the table of document fields, each row refers to one struct member and says what kind of value it holds. All fields of the same kind
-//! share one parser and one writer.
+//! In the table of document fields, each row refers to one struct member and says what kind of
+//! value it holds. All fields of the same kind share one parser and one writer.
 
-use crate::document::Document;
-use crate::field::{ActionFieldRef, name};
-use crate::secret;
 use sched_core::Rejection;
 use sched_core::schedule::parse_duration;
 use sched_core::text::truncate_for_message;
 use sched_proto::action::{Header, PullPolicy, Volume};
 
+use crate::document::Document;
+use crate::field::{ActionFieldRef, name};
+use crate::secret;
+
 impl ActionFieldRef<'_> {
-    /// Parses the document's field `name`, and stores the value in the action field that `self` refers to.
+    /// Parses the document's field `name`, and stores the value in the action field that `self`
+    /// refers to.
     pub(crate) fn read(self, document: &Document, name: &str) -> Result<(), Rejection> {
         let (text, items) = (document.text(name), document.list(name));
         let invalid = |problem| Rejection::invalid(name, problem);
@@ -30,7 +32,9 @@ impl ActionFieldRef<'_> {
             ActionFieldRef::Seconds(value) => *value = document.read(name, parse_whole_seconds)?,
             ActionFieldRef::Size(value) => *value = document.read(name, parse_size)?,
             ActionFieldRef::Cpus(value) => *value = document.read(name, parse_millicpus)?,
-            ActionFieldRef::Secret(value) => *value = text.map(|text| secret::read(name, text)).transpose()?,
+            ActionFieldRef::Secret(value) => {
+                *value = text.map(|text| secret::read(name, text)).transpose()?
+            }
             ActionFieldRef::Secrets(value) => {
                 for (key, text) in document.parse_key_value_field(name)? {
                     value.insert(key, secret::read(name, &text)?);
@@ -72,9 +76,12 @@ impl ActionFieldRef<'_> {
                 document.write_duration(name, value.map(|seconds| seconds.saturating_mul(1000)))
             }
             ActionFieldRef::Cpus(value) => document.write_field(name, value.map(format_millicpus)),
-            ActionFieldRef::Secret(value) => document.write_field(name, value.as_ref().map(secret::write)),
+            ActionFieldRef::Secret(value) => {
+                document.write_field(name, value.as_ref().map(secret::write))
+            }
             ActionFieldRef::Secrets(value) => {
-                let pairs = value.iter().map(|(key, secret)| format!("{key}={}", secret::write(secret)));
+                let pairs =
+                    value.iter().map(|(key, secret)| format!("{key}={}", secret::write(secret)));
                 document.write_field(name, pairs);
             }
             ActionFieldRef::Headers(value) => {
@@ -83,7 +90,9 @@ impl ActionFieldRef<'_> {
             }
             ActionFieldRef::Volumes(value) => {
                 let mode = |volume: &Volume| if volume.read_only { ":ro" } else { "" };
-                let text = |volume: &Volume| format!("{}:{}{}", volume.source, volume.target, mode(volume));
+                let text = |volume: &Volume| {
+                    format!("{}:{}{}", volume.source, volume.target, mode(volume))
+                };
                 document.write_field(name, value.iter().map(text));
             }
             ActionFieldRef::Pull(value) => {
@@ -95,7 +104,8 @@ impl ActionFieldRef<'_> {
 }
 
 /// The image pull policies other than the default, each with the keyword that documents use.
-const PULL_POLICIES: [(&str, PullPolicy); 2] = [("always", PullPolicy::Always), ("never", PullPolicy::Never)];
+const PULL_POLICIES: [(&str, PullPolicy); 2] =
+    [("always", PullPolicy::Always), ("never", PullPolicy::Never)];
 
 fn parse_header(field: &str, text: &str) -> Result<Header, String> {
     match text.split_once(':') {
@@ -109,7 +119,8 @@ fn parse_header(field: &str, text: &str) -> Result<Header, String> {
     }
 }
 
-/// Parses a duration that must be a whole number of seconds, because the kernel limits processor time in whole seconds.
+/// Parses a duration that must be a whole number of seconds, because the kernel limits processor
+/// time in whole seconds.
 fn parse_whole_seconds(text: &str) -> Result<u64, String> {
     match parse_duration(text).map_err(|error| error.to_string())? {
         ms if ms > 0 && ms % 1000 == 0 => Ok(ms / 1000),
@@ -122,7 +133,8 @@ fn parse_whole_seconds(text: &str) -> Result<u64, String> {
 /// # Errors
 /// Fails if the text is not a size.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let (digits, unit) =
+        text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let shift = match unit {
         "" => Some(0),
         "K" | "KiB" => Some(10),
@@ -144,7 +156,9 @@ fn parse_millicpus(text: &str) -> Result<u32, String> {
         whole.parse::<u32>().ok()?.checked_mul(1000)?.checked_add(part)
     };
     let read = thousandths().filter(|_| is_number(whole) && is_number(part) && part.len() <= 3);
-    read.ok_or_else(|| format!("{text:?} is not a number of processors; expected for example 0.5 or 2"))
+    read.ok_or_else(|| {
+        format!("{text:?} is not a number of processors; expected for example 0.5 or 2")
+    })
 }
 
 fn parse_volume(text: &str) -> Result<Volume, String> {
@@ -155,7 +169,8 @@ fn parse_volume(text: &str) -> Result<Volume, String> {
         _ => {
             let text = truncate_for_message(text);
             return Err(format!(
-                "{text:?} is not a volume; expected for example /srv/backup:/backup, or /etc/app:/etc/app:ro"
+                "{text:?} is not a volume; expected for example /srv/backup:/backup, or \
+                 /etc/app:/etc/app:ro"
             ));
         }
     };

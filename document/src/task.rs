@@ -1,24 +1,30 @@
-//! Turns a document into a task. Every value is parsed and checked here, and each error names its field. A field that would have no effect
-//! is rejected instead of ignored. Checks that need the cluster's state are left to the node.
+//! Turns a document into a task. Every value is parsed and checked here, and each error names its
+//! field. A field that would have no effect is rejected instead of ignored. Checks that need the
+//! cluster's state are left to the node.
+
+use std::collections::BTreeMap;
+use std::path::{Component, Path, PathBuf};
+use std::str::FromStr;
+
+use jiff::tz::TimeZone;
+use sched_core::ids::TaskRef;
+use sched_core::schedule::{
+    Bounds, ClosedTimePolicy, DstPolicy, Jitter, Recurrence, RequiredOutcome, Schedule, Zones,
+    parse_duration,
+};
+use sched_core::task::{Policy, PolicySpec, TaskSpec, validate};
+use sched_core::{Rejection, Timestamp};
+use sched_proto::action::{
+    Action, HttpAction, KubernetesAction, MailAction, SampleAction, WorkerAction,
+};
+use sched_proto::convert::from_wire::ceil_to_second;
+use sched_proto::convert::{from_wire, to_wire};
+use sched_proto::{params, redact, v1};
 
 use crate::document::Document;
 use crate::field::{ACTION_FIELDS, Field, NO_SCHEDULE, SCHEDULE_FIELDS, fields, name};
 use crate::instant::parse_instant;
 use crate::yaml::{self, AliasPolicy};
-use jiff::tz::TimeZone;
-use sched_core::ids::TaskRef;
-use sched_core::schedule::{
-    Bounds, ClosedTimePolicy, DstPolicy, Jitter, Recurrence, RequiredOutcome, Schedule, Zones, parse_duration,
-};
-use sched_core::task::{Policy, PolicySpec, TaskSpec, validate};
-use sched_core::{Rejection, Timestamp};
-use sched_proto::action::{Action, HttpAction, KubernetesAction, MailAction, SampleAction, WorkerAction};
-use sched_proto::convert::from_wire::ceil_to_second;
-use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::{params, redact, v1};
-use std::collections::BTreeMap;
-use std::path::{Component, Path, PathBuf};
-use std::str::FromStr;
 
 /// Size limit for `is_quick_to_read`. A document of this size is parsed within microseconds.
 const QUICK_BYTES_MAX: usize = 4096;
@@ -36,7 +42,8 @@ pub struct Context<'a> {
 }
 
 impl<'a> Context<'a> {
-    /// Returns the context for a document that arrived over the network. It has no base folder for relative paths.
+    /// Returns the context for a document that arrived over the network. It has no base folder for
+    /// relative paths.
     pub fn for_network_document(zones: &'a dyn Zones, now: Timestamp, namespace: &'a str) -> Self {
         let folder = Path::new("");
         Self { zones, now, namespace, folder }
@@ -52,19 +59,24 @@ pub struct Task {
     pub late_ok: bool,
     /// The caller's own request id.
     pub request_id: Option<String>,
-    /// Whether the recurrence rules start at the time when the task is accepted. If so, the `dtstart` in `spec` is only a placeholder.
+    /// Whether the recurrence rules start at the time when the task is accepted. If so, the
+    /// `dtstart` in `spec` is only a placeholder.
     pub starts_when_accepted: bool,
 }
 
 impl Task {
-    /// Converts a task definition from its protobuf message. Recurrence rules without a `dtstart` get `now` as a placeholder.
+    /// Converts a task definition from its protobuf message. Recurrence rules without a `dtstart`
+    /// get `now` as a placeholder.
     ///
     /// # Errors
     /// The error names the invalid field.
     pub fn from_message(message: v1::TaskSpec, now: Timestamp) -> Result<Self, Rejection> {
         let form = message.schedule.as_ref().and_then(|schedule| schedule.form.as_ref());
         Ok(Self {
-            starts_when_accepted: matches!(form, Some(v1::schedule::Form::Rrule(rule)) if rule.dtstart_unix_ms.is_none()),
+            starts_when_accepted: matches!(
+                form,
+                Some(v1::schedule::Form::Rrule(rule)) if rule.dtstart_unix_ms.is_none()
+            ),
             spec: from_wire::task_spec(message, now)?,
             late_ok: false,
             request_id: None,
@@ -94,7 +106,8 @@ impl Document {
             policy: self.policy()?,
             params: crate::params::read(&self.field_bytes(name::PARAMS))?,
             bounds: self.bounds(context)?,
-            // Set this field only for `at` and `every` schedules. A cron or rrule schedule contains its own time zone.
+            // Set this field only for `at` and `every` schedules. A cron or rrule schedule contains
+            // its own time zone.
             zone: self
                 .text(name::SCHEDULE_TZ)
                 .filter(|_| self.has(name::SCHEDULE_AT) || self.has(name::SCHEDULE_EVERY))
@@ -108,27 +121,34 @@ impl Document {
             spec,
             late_ok: self.has(name::LATE_OK),
             request_id: self.text(name::REQUEST_ID).map(str::to_owned),
-            starts_when_accepted: self.has(name::SCHEDULE_RRULE) && !self.has(name::SCHEDULE_DTSTART),
+            starts_when_accepted: self.has(name::SCHEDULE_RRULE)
+                && !self.has(name::SCHEDULE_DTSTART),
         })
     }
 
-    /// Whether the document is small and describes a simple task in a queue. For such a document, calling [`to_task`](Self::to_task)
-    /// directly is faster than handing the work to another thread.
+    /// Whether the document is small and describes a simple task in a queue. For such a document,
+    /// calling [`to_task`](Self::to_task) directly is faster than handing the work to another
+    /// thread.
     pub fn is_quick_to_read(&self) -> bool {
         let slow = [name::SCHEDULE_CRON, name::SCHEDULE_RRULE, name::SCHEDULE_TZ, name::PARAMS];
-        self.has(name::ACTION_QUEUE) && !slow.iter().any(|name| self.has(name)) && self.text_bytes() <= QUICK_BYTES_MAX
+        self.has(name::ACTION_QUEUE)
+            && !slow.iter().any(|name| self.has(name))
+            && self.text_bytes() <= QUICK_BYTES_MAX
     }
 
     /// Returns the policies that the document sets.
     pub(crate) fn policy(&self) -> Result<PolicySpec, Rejection> {
-        let policies = fields().iter().filter_map(|field| Some((field, field.name.strip_prefix("policy.")?)));
+        let policies =
+            fields().iter().filter_map(|field| Some((field, field.name.strip_prefix("policy.")?)));
         PolicySpec::parse(
-            policies.flat_map(|(field, name)| self.list(&field.name).iter().map(move |text| (name, text))),
+            policies.flat_map(|(field, name)| {
+                self.list(&field.name).iter().map(move |text| (name, text))
+            }),
         )
     }
 
-    /// Rejects input that would otherwise be silently ignored: an unknown keyword, a second schedule or action, or a field that does not
-    /// apply to the chosen schedule or action.
+    /// Rejects input that would otherwise be silently ignored: an unknown keyword, a second
+    /// schedule or action, or a field that does not apply to the chosen schedule or action.
     ///
     /// # Errors
     /// The error names the field.
@@ -148,16 +168,22 @@ impl Document {
         }
         let has = |name: &&&str| match **name {
             NO_SCHEDULE => !SCHEDULE_FIELDS.iter().any(|form| self.has(form)),
-            // If the document also names an image, the command runs in that container, so it does not count as a separate command action.
+            // If the document also names an image, the command runs in that container, so it does
+            // not count as a separate command action.
             name::ACTION_COMMAND => self.has(name::ACTION_COMMAND) && !self.has(name::ACTION_IMAGE),
             name => self.has(name),
         };
-        // Allow the mail fields in a document that names no action, so that the error is about the missing `action.mail.to`.
-        let is_mail =
-            |with: &[&str]| with == [name::ACTION_MAIL_TO] && !ACTION_FIELDS.iter().any(|kind| self.has(kind));
+        // Allow the mail fields in a document that names no action, so that the error is about the
+        // missing `action.mail.to`.
+        let is_mail = |with: &[&str]| {
+            with == [name::ACTION_MAIL_TO] && !ACTION_FIELDS.iter().any(|kind| self.has(kind))
+        };
         let stray = |field: &&Field| {
             let with = field.with;
-            self.has(&field.name) && !with.is_empty() && !with.iter().any(|name| has(&name)) && !is_mail(with)
+            self.has(&field.name)
+                && !with.is_empty()
+                && !with.iter().any(|name| has(&name))
+                && !is_mail(with)
         };
         match fields().iter().find(stray) {
             None => Ok(()),
@@ -171,7 +197,11 @@ impl Document {
     }
 
     /// Parses the field `name` with the function `read`. Returns `None` if the field is absent.
-    pub(crate) fn read<T>(&self, name: &str, read: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Rejection> {
+    pub(crate) fn read<T>(
+        &self,
+        name: &str,
+        read: impl Fn(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, Rejection> {
         let read = self.text(name).map(read).transpose();
         read.map_err(|problem| Rejection::invalid(name, problem))
     }
@@ -183,13 +213,17 @@ impl Document {
     /// Reads whole numbers.
     pub(crate) fn numbers<T: FromStr>(&self, name: &str) -> Result<Vec<T>, Rejection> {
         let number = |text: &String| {
-            let problem = || format!("{text:?} is not a whole number in range; expected for example 10");
+            let problem =
+                || format!("{text:?} is not a whole number in range; expected for example 10");
             text.parse().map_err(|_| Rejection::invalid(name, problem()))
         };
         self.list(name).iter().map(number).collect()
     }
 
-    pub(crate) fn parse_key_value_field(&self, name: &str) -> Result<BTreeMap<String, String>, Rejection> {
+    pub(crate) fn parse_key_value_field(
+        &self,
+        name: &str,
+    ) -> Result<BTreeMap<String, String>, Rejection> {
         let mut map = BTreeMap::new();
         for item in self.list(name) {
             let pair = item.split_once('=').filter(|(key, _)| !key.is_empty());
@@ -209,15 +243,21 @@ impl Document {
 
     fn zone(&self, context: &Context<'_>) -> Result<Option<TimeZone>, Rejection> {
         self.read(name::SCHEDULE_TZ, |name| {
-            let problem = || format!("{name:?} is not a known time zone; expected an IANA name such as Europe/Zurich");
+            let problem = || {
+                format!(
+                    "{name:?} is not a known time zone; expected an IANA name such as \
+                     Europe/Zurich"
+                )
+            };
             context.zones.zone(name).ok_or_else(problem)
         })
     }
 
     fn instants(&self, name: &str, context: &Context<'_>) -> Result<Vec<Timestamp>, Rejection> {
         let zone = self.zone(context)?;
-        let read =
-            |text: &String| parse_instant(text, zone.as_ref()).map_err(|problem| Rejection::invalid(name, problem));
+        let read = |text: &String| {
+            parse_instant(text, zone.as_ref()).map_err(|problem| Rejection::invalid(name, problem))
+        };
         self.list(name).iter().map(read).collect()
     }
 
@@ -225,7 +265,8 @@ impl Document {
         Ok(self.instants(name, context)?.pop())
     }
 
-    /// Parses the schedule. It is also compiled, so that a schedule without any occurrence is rejected here.
+    /// Parses the schedule. It is also compiled, so that a schedule without any occurrence is
+    /// rejected here.
     pub fn schedule(&self, context: &Context<'_>) -> Result<Schedule, Rejection> {
         let form = SCHEDULE_FIELDS.into_iter().find(|form| self.has(form));
         let text = |name: &str| self.text(name).unwrap_or_default().to_owned();
@@ -238,15 +279,21 @@ impl Document {
                 Some(before_ms) => Schedule::Before { event: at, before_ms },
                 None => Schedule::At(at),
             },
-            Some(name::SCHEDULE_IN) => Schedule::In { delay_ms: self.duration(name::SCHEDULE_IN)?.unwrap_or(0) },
+            Some(name::SCHEDULE_IN) => {
+                Schedule::In { delay_ms: self.duration(name::SCHEDULE_IN)?.unwrap_or(0) }
+            }
             Some(name::SCHEDULE_EVERY) => Schedule::Every {
                 every_ms: self.duration(name::SCHEDULE_EVERY)?.unwrap_or(0),
                 anchor: self.instant(name::SCHEDULE_ANCHOR, context)?.unwrap_or(Timestamp::EPOCH),
             },
-            Some(name::SCHEDULE_CRON) => Schedule::Cron { expr: text(name::SCHEDULE_CRON), zone: zone(), dst },
+            Some(name::SCHEDULE_CRON) => {
+                Schedule::Cron { expr: text(name::SCHEDULE_CRON), zone: zone(), dst }
+            }
             Some(name::SCHEDULE_RRULE) => Schedule::Rrule {
                 rules: self.list(name::SCHEDULE_RRULE).to_vec(),
-                dtstart: self.instant(name::SCHEDULE_DTSTART, context)?.unwrap_or_else(|| ceil_to_second(context.now)),
+                dtstart: self
+                    .instant(name::SCHEDULE_DTSTART, context)?
+                    .unwrap_or_else(|| ceil_to_second(context.now)),
                 rdates: self.instants(name::SCHEDULE_RDATE, context)?,
                 exdates: self.instants(name::SCHEDULE_EXDATE, context)?,
                 zone: zone(),
@@ -270,14 +317,18 @@ impl Document {
         Ok(schedule)
     }
 
-    /// Parses the ids and names of the upstream tasks. Each string may list several tasks, separated by commas.
+    /// Parses the ids and names of the upstream tasks. Each string may list several tasks,
+    /// separated by commas.
     fn parents(&self, field: &str, context: &Context<'_>) -> Result<Vec<TaskRef>, Rejection> {
         let parent = |text: &str| match text.trim() {
             "" => {
-                let problem = "names no task; expected ids or names separated by commas, for example 42,nightly";
+                let problem = "names no task; expected ids or names separated by commas, for \
+                               example 42,nightly";
                 Err(Rejection::invalid(field, problem))
             }
-            text => Ok(TaskRef::parse(text, self.text(name::NAMESPACE).unwrap_or(context.namespace))),
+            text => {
+                Ok(TaskRef::parse(text, self.text(name::NAMESPACE).unwrap_or(context.namespace)))
+            }
         };
         self.list(field).iter().flat_map(|texts| texts.split(',')).map(parent).collect()
     }
@@ -305,34 +356,41 @@ impl Document {
     pub(crate) fn action(&self, context: &Context<'_>) -> Result<Action, Rejection> {
         let mut action = match ACTION_FIELDS.into_iter().find(|kind| self.has(kind)) {
             Some(name::ACTION_IMAGE) => Action::Container(Default::default()),
-            Some(name::ACTION_KUBERNETES) => Action::Kubernetes(KubernetesAction { job: self.job_template()?.into() }),
+            Some(name::ACTION_KUBERNETES) => {
+                Action::Kubernetes(KubernetesAction { job: self.job_template()?.into() })
+            }
             Some(name::ACTION_COMMAND) => Action::Command(Default::default()),
             Some(name::ACTION_HTTP) => {
                 let request = self.text(name::ACTION_HTTP).unwrap_or_default().trim();
-                let (method, url) = request.split_once(char::is_whitespace).unwrap_or(("GET", request));
+                let (method, url) =
+                    request.split_once(char::is_whitespace).unwrap_or(("GET", request));
                 Action::Http(HttpAction {
                     method: method.to_ascii_uppercase(),
                     url: url.trim().to_owned(),
                     ..Default::default()
                 })
             }
-            Some(name::ACTION_QUEUE) => {
-                Action::Worker(WorkerAction { payload: self.payload()?.into(), ..Default::default() })
-            }
-            Some(name::ACTION_SAMPLE) => {
-                Action::Sample(self.read(name::ACTION_SAMPLE, parse_sample_action)?.unwrap_or_default())
-            }
+            Some(name::ACTION_QUEUE) => Action::Worker(WorkerAction {
+                payload: self.payload()?.into(),
+                ..Default::default()
+            }),
+            Some(name::ACTION_SAMPLE) => Action::Sample(
+                self.read(name::ACTION_SAMPLE, parse_sample_action)?.unwrap_or_default(),
+            ),
             _ if self.has_section("action.mail") => Action::Mail(MailAction {
-                subject: self.text(name::ACTION_MAIL_SUBJECT).map(str::to_owned).ok_or_else(|| {
-                    let problem = "is missing; a mail has one, for example \"Backup is due\"";
-                    Rejection::invalid(name::ACTION_MAIL_SUBJECT, problem)
-                })?,
+                subject: self.text(name::ACTION_MAIL_SUBJECT).map(str::to_owned).ok_or_else(
+                    || {
+                        let problem = "is missing; a mail has one, for example \"Backup is due\"";
+                        Rejection::invalid(name::ACTION_MAIL_SUBJECT, problem)
+                    },
+                )?,
                 text: String::from_utf8(self.field_bytes(name::ACTION_MAIL_TEXT))
                     .map_err(|_| Rejection::invalid(name::ACTION_MAIL_TEXT, "is not UTF-8"))?,
                 ..Default::default()
             }),
             _ => {
-                let problem = "is missing; expected one of command, http, image, kubernetes, mail, queue, sample";
+                let problem = "is missing; expected one of command, http, image, kubernetes, \
+                               mail, queue, sample";
                 return Err(Rejection::invalid("action", problem));
             }
         };
@@ -342,27 +400,35 @@ impl Document {
             }
         }
         if let Action::Command(command) = &mut action {
-            command.dir = self.read(name::ACTION_DIR, |dir| to_absolute_dir(context.folder, dir))?;
+            command.dir =
+                self.read(name::ACTION_DIR, |dir| to_absolute_dir(context.folder, dir))?;
         }
         Ok(action)
     }
 
-    /// Reads the template of a Kubernetes Job from YAML or JSON. A full manifest is accepted if its `kind` is `Job`.
+    /// Reads the template of a Kubernetes Job from YAML or JSON. A full manifest is accepted if its
+    /// `kind` is `Job`.
     fn job_template(&self) -> Result<Vec<u8>, Rejection> {
         let name = name::ACTION_KUBERNETES;
-        let text = String::from_utf8(self.field_bytes(name)).map_err(|_| Rejection::invalid(name, "is not UTF-8"))?;
-        let mut documents = yaml::parse_documents::<serde_json::Value>(&text, AliasPolicy::Refused).into_iter();
+        let text = String::from_utf8(self.field_bytes(name))
+            .map_err(|_| Rejection::invalid(name, "is not UTF-8"))?;
+        let mut documents =
+            yaml::parse_documents::<serde_json::Value>(&text, AliasPolicy::Refused).into_iter();
         let read = match (documents.next(), documents.next()) {
             (Some(read), None) | (Some(read @ Err(_)), _) => read,
             _ => Err("it is not one document".to_owned()),
         };
         let mut job = read.map_err(|error| {
-            let problem = format!("is neither YAML nor JSON ({error}); expected the template of a Job, or @FILE");
+            let problem = format!(
+                "is neither YAML nor JSON ({error}); expected the template of a Job, or @FILE"
+            );
             Rejection::invalid(name, problem)
         })?;
         if let Some(parts) = job.as_object_mut() {
             if let Some(kind) = parts.get("kind").filter(|kind| *kind != "Job") {
-                let problem = format!("is a {kind}; expected a Job (`schedcli import kubernetes` reads CronJobs)");
+                let problem = format!(
+                    "is a {kind}; expected a Job (`schedcli import kubernetes` reads CronJobs)"
+                );
                 return Err(Rejection::invalid(name, problem));
             }
             for part in ["apiVersion", "kind", "status"] {
@@ -377,13 +443,17 @@ impl Document {
         self.bytes(name).unwrap_or_else(text).to_vec()
     }
 
-    /// Returns the payload. JSON is normalized, so that its formatting does not make two tasks differ.
+    /// Returns the payload. JSON is normalized, so that its formatting does not make two tasks
+    /// differ.
     fn payload(&self) -> Result<Vec<u8>, Rejection> {
         let json = self.read(name::ACTION_PAYLOAD, |text| {
             let value = serde_json::from_str::<serde_json::Value>(text);
             let shown: String = text.chars().take(80).collect();
             value.map_err(|error| {
-                format!("{shown} is not JSON ({error}); expected for example '{{\"width\": 640}}', or @FILE")
+                format!(
+                    "{shown} is not JSON ({error}); expected for example '{{\"width\": 640}}', \
+                     or @FILE"
+                )
             })
         })?;
         Ok(match json {
@@ -393,8 +463,8 @@ impl Document {
     }
 }
 
-/// Resolves a relative `dir` against the caller's folder. A task without `dir` does not default to the caller's folder, because the worker
-/// may not see the same files.
+/// Resolves a relative `dir` against the caller's folder. A task without `dir` does not default to
+/// the caller's folder, because the worker may not see the same files.
 fn to_absolute_dir(folder: &Path, dir: &str) -> Result<String, String> {
     // Leave `..` in the path. It may come after a symbolic link, which only the worker can resolve.
     let parts = folder.join(dir);
@@ -409,11 +479,12 @@ fn parse_sample_action(text: &str) -> Result<SampleAction, String> {
         "fail" => Some(false),
         _ => None,
     };
-    let action = succeed.zip(duration.trim().parse().ok()).map(|(succeed, duration_ms)| SampleAction {
-        succeed,
-        duration_ms,
-        ..SampleAction::default()
+    let action = succeed.zip(duration.trim().parse().ok()).map(|(succeed, duration_ms)| {
+        SampleAction { succeed, duration_ms, ..SampleAction::default() }
     });
-    action
-        .ok_or_else(|| format!("{text:?} is not ok or fail, with a number of milliseconds if any, for example ok,500"))
+    action.ok_or_else(|| {
+        format!(
+            "{text:?} is not ok or fail, with a number of milliseconds if any, for example ok,500"
+        )
+    })
 }

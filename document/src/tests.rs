@@ -1,4 +1,5 @@
-use super::*;
+use std::path::Path;
+
 use jiff::tz::TimeZone;
 use sched_core::schedule::{DstPolicy, Schedule, Zones};
 use sched_core::task::{POLICIES, Policy, TaskSpec};
@@ -6,7 +7,8 @@ use sched_core::{Rejection, Timestamp};
 use sched_proto::action::{Action, CommandAction, ProcessLimits};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::redact;
-use std::path::Path;
+
+use super::*;
 
 struct BundledZones;
 
@@ -107,7 +109,10 @@ fn every_field_of_a_document_reaches_the_task() {
     assert!(task.late_ok && !task.starts_when_accepted);
     assert_eq!(task.request_id.as_deref(), Some("r-1"));
     assert_eq!((spec.namespace.as_str(), spec.name.as_deref()), ("billing", Some("report")));
-    assert_eq!((spec.owner.as_str(), spec.description.as_str(), spec.labels.len()), ("ann", "the daily report", 2));
+    assert_eq!(
+        (spec.owner.as_str(), spec.description.as_str(), spec.labels.len()),
+        ("ann", "the daily report", 2)
+    );
     let Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } = &spec.schedule else {
         panic!("{:?}", spec.schedule);
     };
@@ -161,27 +166,42 @@ fn a_task_written_as_a_document_is_read_as_the_same_task() {
         FULL_DOCUMENT,
         "action: {sample: 'fail,20'}",
         "schedule: {at: 2027-03-01T00:00:00Z}\naction: {sample: ok}",
-        "schedule: {in: 90s}\naction: {http: 'post http://localhost/x', header: 'A: b', body: x, http_status: [200, 404], http_timeout: 5s, expect: 'ok|done', expect_header: ['A: ^b$', 'C-D: e']}",
+        "schedule: {in: 90s}\n\
+         action: {http: 'post http://localhost/x', header: 'A: b', body: x, http_status: [200, \
+         404], http_timeout: 5s, expect: 'ok|done', expect_header: ['A: ^b$', 'C-D: e']}",
         "schedule: {every: 5m, anchor: 2027-03-01T00:00:00Z}\naction: {sample: ok}",
-        "schedule: {cron: 0 9 * * 1-5, tz: Europe/Zurich}\naction: {sample: ok}\npolicy: {missed: skip}",
-        "schedule: {at: 2027-03-01T00:00:00Z, before: 15m}\naction: {mail: {to: a@x.org, cc: [b@x.org], from: c@x.org, subject: s, text: t}}",
+        "schedule: {cron: 0 9 * * 1-5, tz: Europe/Zurich}\n\
+         action: {sample: ok}\n\
+         policy: {missed: skip}",
+        "schedule: {at: 2027-03-01T00:00:00Z, before: 15m}\n\
+         action: {mail: {to: a@x.org, cc: [b@x.org], from: c@x.org, subject: s, text: t}}",
         "action: {mail: {to: [a@x.org, b@x.org], subject: s}}",
         "schedule: {manual: true}\naction: {command: [ls]}",
-        "schedule: {after: [42, fetch], on: failure, expires: 2027-03-01T00:00:00Z}\naction: {sample: ok}",
-        "schedule: {every: 5m, not_before: 2027-01-01T00:00:00Z, until: 2027-03-01T00:00:00Z, count: 9, jitter: 30s}\naction: {sample: ok}",
+        "schedule: {after: [42, fetch], on: failure, expires: 2027-03-01T00:00:00Z}\n\
+         action: {sample: ok}",
+        "schedule: {every: 5m, not_before: 2027-01-01T00:00:00Z, until: 2027-03-01T00:00:00Z, \
+         count: 9, jitter: 30s}\n\
+         action: {sample: ok}",
         "action: {sample: ok}\npolicy: {delivery: at-most-once, lease: 10m}",
         "action: {sample: ok}\npolicy: {tries: 1, time_limit: none, keep_for: 7d, priority: 0}",
         "action: {queue: images, payload: {b: [1, 2.5, null, true, '@x'], a: {z: 'ä'}}}",
         "action: {queue: images, payload: text, progress_timeout: 30s}",
         "action: {queue: images}",
-        "action: {command: [ls], env: {A: b, C: {secret: db}, D: {secret: db, prefix: 'x='}}, input: {secret: in}}",
-        "action: {http: 'http://x', header: ['A: b', 'A: c'], headers: {D: e, F: {secret: api, prefix: 'Bearer '}}}",
+        "action: {command: [ls], env: {A: b, C: {secret: db}, D: {secret: db, prefix: 'x='}}, \
+         input: {secret: in}}",
+        "action: {http: 'http://x', header: ['A: b', 'A: c'], headers: {D: e, F: {secret: api, \
+         prefix: 'Bearer '}}}",
         "action: {http: 'put http://x', input: {secret: '1'}}",
         "action: {image: alpine}",
-        "action: {image: 'ghcr.io/acme/backup:1.4', command: [/backup, --all], entrypoint: [/bin/sh, -c], env: {DB: prod, PW: {secret: db}}, dir: /work, user: '1000', volume: ['/srv:/srv:ro', 'cache:/cache'], limit_memory: 512M, cpus: 0.25, pull: always, network: none, privileged: true, success_code: [0, 3]}",
+        "action: {image: 'ghcr.io/acme/backup:1.4', command: [/backup, --all], entrypoint: \
+         [/bin/sh, -c], env: {DB: prod, PW: {secret: db}}, dir: /work, user: '1000', volume: \
+         ['/srv:/srv:ro', 'cache:/cache'], limit_memory: 512M, cpus: 0.25, pull: always, \
+         network: none, privileged: true, success_code: [0, 3]}",
         "action: {image: alpine, cpus: 2, pull: missing}",
-        "action: {kubernetes: {metadata: {namespace: shop}, spec: {template: {spec: {containers: [{name: a, image: alpine, args: ['1']}]}}}}}",
-        "action: {sample: ok}\npolicy: {group: 'reports:2', require: {gpu: 'yes'}, prefer: {zone: x, disk: ssd}}",
+        "action: {kubernetes: {metadata: {namespace: shop}, spec: {template: {spec: {containers: \
+         [{name: a, image: alpine, args: ['1']}]}}}}}",
+        "action: {sample: ok}\n\
+         policy: {group: 'reports:2', require: {gpu: 'yes'}, prefer: {zone: x, disk: ssd}}",
     ] {
         let spec = parse_single_task(text).spec;
         let written = yaml::to_string(&Document::from_spec(&spec)).expect("writes");
@@ -203,7 +223,8 @@ fn document_with_redacted_values_is_refused() {
         ("action: {queue: images, payload: {width: 640}}", "action.payload"),
         ("action: {image: alpine, env: {A: b}}", "action.env"),
         (
-            "action: {kubernetes: {spec: {template: {spec: {containers: [{name: a, image: alpine}]}}}}}",
+            "action: {kubernetes: {spec: {template: {spec: {containers: [{name: a, image: \
+             alpine}]}}}}}",
             "action.kubernetes",
         ),
         ("action: {sample: ok}\npolicy: {notify: 'end=https://x/hook'}", "policy.notify"),
@@ -216,7 +237,10 @@ fn document_with_redacted_values_is_refused() {
         let copy = read("x.yaml", &written).expect("reads");
         let reject = copy[0].to_task(&context()).expect_err(&written);
         assert!(
-            matches!(&reject, Rejection::Invalid { field: named, problem } if named == field && problem.contains("is hidden")),
+            matches!(
+                &reject,
+                Rejection::Invalid { field: named, problem } if named == field && problem.contains("is hidden")
+            ),
             "{written}: {reject}"
         );
     }
@@ -231,8 +255,16 @@ fn files_hold_one_task_or_many() {
         ("a.yml", format!("---\n{task}\n---\n{task}\n---\n- {task}"), 3),
         ("a.yaml", format!("---\n---\n{task}\n"), 1),
         ("a.json", r#"{"action":{"sample":"ok"}}"#.to_owned(), 1),
-        ("a.json", r#"[{"action":{"sample":"ok"}},{"action":{"sample":"\ud83d\ude00"}}]"#.to_owned(), 2),
-        ("standard input", r#"{"action":{"sample":"ok"}} {"action":{"sample":"ok"}}"#.to_owned(), 2),
+        (
+            "a.json",
+            r#"[{"action":{"sample":"ok"}},{"action":{"sample":"\ud83d\ude00"}}]"#.to_owned(),
+            2,
+        ),
+        (
+            "standard input",
+            r#"{"action":{"sample":"ok"}} {"action":{"sample":"ok"}}"#.to_owned(),
+            2,
+        ),
         ("standard input", "{action: {sample: ok}}".to_owned(), 1),
         ("standard input", task.to_owned(), 1),
     ] {
@@ -254,8 +286,14 @@ fn file_errors_name_the_location_and_field() {
         ("[]", &["holds no task"]),
         ("just text", &["x.yaml", "a task or a list of tasks"]),
         ("acton: {sample: ok}", &["x.yaml", "unknown field `acton`", "`action`"]),
-        ("action: {sample: ok}\n---\naction: {sampel: ok}", &["after task 1", "action", "unknown field `sampel`"]),
-        ("- action: {sample: ok}\n- action: {http_status: [x]}", &["[1].action.http_status", "line 2"]),
+        (
+            "action: {sample: ok}\n---\naction: {sampel: ok}",
+            &["after task 1", "action", "unknown field `sampel`"],
+        ),
+        (
+            "- action: {sample: ok}\n- action: {http_status: [x]}",
+            &["[1].action.http_status", "line 2"],
+        ),
         ("action: {sample: ok, env: {A: b, A: c}}", &["\"A\" is given twice"]),
         ("action: {sample: ok}\naction: {sample: ok}", &["duplicate"]),
         ("policy: {overlap: maybe}", &["policy.overlap", "\"maybe\"", "queue-one"]),
@@ -264,7 +302,10 @@ fn file_errors_name_the_location_and_field() {
         assert_unreadable(text, parts);
     }
     let error = read("x.json", r#"[{"action":{"sampel":"ok"}}]"#).expect_err("unknown field");
-    assert!(error.contains("x.json") && error.contains("sampel") && error.contains("line 1"), "{error}");
+    assert!(
+        error.contains("x.json") && error.contains("sampel") && error.contains("line 1"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -273,11 +314,18 @@ fn task_errors_name_the_field() {
         let documents = read("x.yaml", text).unwrap_or_else(|error| panic!("{text}: {error}"));
         let reject = documents[0].to_task(&context()).expect_err(text);
         assert!(
-            matches!(&reject, Rejection::Invalid { field: named, problem } if named.starts_with(field) && problem.contains(part)),
+            matches!(
+                &reject,
+                Rejection::Invalid { field: named, problem } if named.starts_with(field) && problem.contains(part)
+            ),
             "{text}: {reject}"
         );
     };
-    assert_refused("name: x", "action", "one of command, http, image, kubernetes, mail, queue, sample");
+    assert_refused(
+        "name: x",
+        "action",
+        "one of command, http, image, kubernetes, mail, queue, sample",
+    );
     for (action, field, part) in [
         ("mail: {subject: s}", "mail.to", "ann@example.org"),
         ("mail: {to: ann, subject: s}", "mail.to", "\"ann\""),
@@ -353,8 +401,23 @@ fn damaged_files_are_refused_or_read_but_never_panic() {
         state ^= state << 17;
         (state % bound as u64) as usize
     };
-    let pieces =
-        ["{", "}", "[", "]", "- ", ": ", "&a ", "*a", "!x ", "\n---\n", "\"", "9999999999", "\u{202e}", "|\n", ","];
+    let pieces = [
+        "{",
+        "}",
+        "[",
+        "]",
+        "- ",
+        ": ",
+        "&a ",
+        "*a",
+        "!x ",
+        "\n---\n",
+        "\"",
+        "9999999999",
+        "\u{202e}",
+        "|\n",
+        ",",
+    ];
     for _ in 0..3_000 {
         let mut text = FULL_DOCUMENT.to_owned();
         for _ in 0..=below(3) {
@@ -391,16 +454,22 @@ fn yaml_aliases_are_detected() {
     for (text, expected) in [
         ("- &a {action: {sample: ok}}\n- *a", true),
         ("- &a-1 {action: {sample: ok}}\n- [*a-1, *a-1]", true),
-        ("schedule: {cron: \"*/5 * * * *\"}\naction: {command: [sh, -c, \"a && b *.txt 2>&1 | grep *1\"]}", false),
+        (
+            "schedule: {cron: \"*/5 * * * *\"}\n\
+             action: {command: [sh, -c, \"a && b *.txt 2>&1 | grep *1\"]}",
+            false,
+        ),
         ("action: {http: \"https://example.org/?a=1&b=2\"}", false),
         ("", false),
     ] {
-        let is_refused = read_without_aliases("x.yaml", text).is_err_and(|problem| problem.contains("&NAME and *NAME"));
+        let is_refused = read_without_aliases("x.yaml", text)
+            .is_err_and(|problem| problem.contains("&NAME and *NAME"));
         assert_eq!(is_refused, expected, "{text}");
     }
 }
 
-/// Whatever a file holds is read or refused; what is read and accepted is written as a document that means the same.
+/// Whatever a file holds is read or refused; what is read and accepted is written as a document
+/// that means the same.
 // Tier: ci.
 #[test]
 fn fuzz_document() {
@@ -449,10 +518,11 @@ fn fuzz_document() {
         let text = String::from_utf8_lossy(input);
         let outcome = |name: &str| match read(name, &text) {
             Ok(documents) => {
-                let built = documents.iter().take(20).map(|document| match document.to_task(&context()) {
-                    Ok(_) => "task".to_owned(),
-                    Err(reject) => reject.to_string(),
-                });
+                let built =
+                    documents.iter().take(20).map(|document| match document.to_task(&context()) {
+                        Ok(_) => "task".to_owned(),
+                        Err(reject) => reject.to_string(),
+                    });
                 built.collect::<Vec<_>>().join(", ")
             }
             Err(error) => error,
@@ -496,8 +566,10 @@ fn nested_lists_and_null_items_are_refused() {
 #[test]
 fn secret_references_can_replace_plain_values() {
     let written = [
-        "action: {command: [psql], env: {PGPASSWORD: {secret: db}, PGUSER: ann}, input: {secret: sql}}",
-        "action: {command: [psql], env: {PGUSER: ann}, secret_env: {PGPASSWORD: db}, secret_input: sql}",
+        "action: {command: [psql], env: {PGPASSWORD: {secret: db}, PGUSER: ann}, input: {secret: \
+         sql}}",
+        "action: {command: [psql], env: {PGUSER: ann}, secret_env: {PGPASSWORD: db}, \
+         secret_input: sql}",
     ];
     let [nested, flat] = written.map(|text| parse_single_task(text).spec);
     assert_eq!(nested, flat);
@@ -508,7 +580,10 @@ fn secret_references_can_replace_plain_values() {
 
     // An update replaces the text by the secret, and back.
     let json = serde_json::to_value(Document::from_spec(&nested)).expect("writes");
-    assert_eq!(json["action"]["env"], serde_json::json!({"PGPASSWORD": {"secret": "db"}, "PGUSER": "ann"}));
+    assert_eq!(
+        json["action"]["env"],
+        serde_json::json!({"PGPASSWORD": {"secret": "db"}, "PGUSER": "ann"})
+    );
     for (name, item, expected) in
         [("action.secret_env", "PGUSER=user", (0, 2)), ("action.env", "PGPASSWORD=plain", (2, 0))]
     {
@@ -522,18 +597,25 @@ fn secret_references_can_replace_plain_values() {
 #[test]
 fn update_replaces_only_the_given_headers() {
     let stored = parse_single_task("action: {http: 'http://x', header: ['A: a', 'B: b']}").spec;
-    let task = apply_changes(&stored, &document_with("action.header", &["b: c"]), &[], &context()).expect("a task");
-    assert_eq!(task.spec, parse_single_task("action: {http: 'http://x', header: ['A: a', 'b: c']}").spec);
+    let task = apply_changes(&stored, &document_with("action.header", &["b: c"]), &[], &context())
+        .expect("a task");
+    assert_eq!(
+        task.spec,
+        parse_single_task("action: {http: 'http://x', header: ['A: a', 'b: c']}").spec
+    );
 }
 
 #[test]
 fn a_container_can_get_a_command_and_a_command_can_become_a_container() {
     let change = |text: &str, name: &str, items: &[&str]| {
         let given = document_with(name, items);
-        let task = apply_changes(&parse_single_task(text).spec, &given, &[], &context()).expect("a task");
+        let task =
+            apply_changes(&parse_single_task(text).spec, &given, &[], &context()).expect("a task");
         Action::decode(&task.spec.action.bytes).expect("an action")
     };
-    let Action::Container(container) = change("action: {image: alpine, env: {A: b}}", "action.command", &["ls"]) else {
+    let Action::Container(container) =
+        change("action: {image: alpine, env: {A: b}}", "action.command", &["ls"])
+    else {
         panic!("the container is gone");
     };
     assert_eq!((container.command.len(), container.env.len()), (1, 1));
@@ -547,7 +629,8 @@ fn kubernetes_job_manifest_is_accepted_as_a_template() {
     let mut document = Document::default();
     document.set_bytes(field("action.kubernetes").expect("a field"), text.to_vec());
     let spec = document.to_task(&context()).expect("a task").spec;
-    let nested = "action: {kubernetes: {spec: {template: {spec: {containers: [{image: alpine, name: a}]}}}}}";
+    let nested = "action: {kubernetes: {spec: {template: {spec: {containers: [{image: alpine, \
+                  name: a}]}}}}}";
     assert_eq!(spec.action, parse_single_task(nested).spec.action);
 }
 
@@ -569,7 +652,8 @@ fn invalid_secret_references_get_specific_errors() {
 
 #[test]
 fn network_documents_must_be_json_and_errors_name_the_field() {
-    let documents = parse(br#"[{"action":{"sample":"ok"}},{"action":{"sample":"ok"}}]"#).expect("reads");
+    let documents =
+        parse(br#"[{"action":{"sample":"ok"}},{"action":{"sample":"ok"}}]"#).expect("reads");
     assert_eq!(documents.len(), 2);
     for (json, field, part, is_malformed) in [
         ("", "", "EOF", true),
@@ -585,7 +669,11 @@ fn network_documents_must_be_json_and_errors_name_the_field() {
         (r#"{"action":{"command":"ls"}}"#, "action.command", "a list of words", false),
     ] {
         let error = parse(json.as_bytes()).expect_err(json);
-        assert_eq!((error.field.as_str(), error.is_malformed), (field, is_malformed), "{json}: {error:?}");
+        assert_eq!(
+            (error.field.as_str(), error.is_malformed),
+            (field, is_malformed),
+            "{json}: {error:?}"
+        );
         assert!(error.problem.contains(part), "{json}: {error:?}");
     }
 }
@@ -594,7 +682,8 @@ fn network_documents_must_be_json_and_errors_name_the_field() {
 fn without_base_folder_relative_dir_is_refused_and_no_file_is_read() {
     let context = Context { folder: Path::new(""), ..context() };
     let task = |json: &str| parse(json.as_bytes()).expect(json)[0].to_task(&context);
-    let reject = task(r#"{"action":{"command":["ls"],"dir":"reports"}}"#).expect_err("a relative folder");
+    let reject =
+        task(r#"{"action":{"command":["ls"],"dir":"reports"}}"#).expect_err("a relative folder");
     assert!(reject.to_string().starts_with("action.dir: "), "{reject}");
     let task = task(r#"{"action":{"command":["cat"],"stdin":"@/etc/passwd"}}"#).expect("a task");
     let command = decode_command(&task.spec);
@@ -604,15 +693,36 @@ fn without_base_folder_relative_dir_is_refused_and_no_file_is_read() {
 #[test]
 fn merge_patch_removes_fields_that_are_exported_under_another_key() {
     for (text, removed, patch) in [
-        ("action: {command: [ls], env: {B: b}%}", ", secret_env: {A: a}", r#"{"action":{"secret_env":null}}"#),
-        ("action: {command: [ls], secret_env: {B: b%}}", ", A: a", r#"{"action":{"secret_env":{"A":null}}}"#),
+        (
+            "action: {command: [ls], env: {B: b}%}",
+            ", secret_env: {A: a}",
+            r#"{"action":{"secret_env":null}}"#,
+        ),
+        (
+            "action: {command: [ls], secret_env: {B: b%}}",
+            ", A: a",
+            r#"{"action":{"secret_env":{"A":null}}}"#,
+        ),
         ("action: {command: [ls]%}", ", secret_input: a", r#"{"action":{"secret_input":null}}"#),
-        ("action: {http: 'http://x'%}", ", secret_header: {A: a}", r#"{"action":{"secret_header":null}}"#),
-        ("action: {sample: ok}\nschedule: {every: 5m%}", ", calendar: a", r#"{"schedule":{"calendar":null}}"#),
+        (
+            "action: {http: 'http://x'%}",
+            ", secret_header: {A: a}",
+            r#"{"action":{"secret_header":null}}"#,
+        ),
+        (
+            "action: {sample: ok}\nschedule: {every: 5m%}",
+            ", calendar: a",
+            r#"{"schedule":{"calendar":null}}"#,
+        ),
     ] {
-        let [stored, expected] = [removed, ""].map(|part| parse_single_task(&text.replace('%', part)).spec);
+        let [stored, expected] =
+            [removed, ""].map(|part| parse_single_task(&text.replace('%', part)).spec);
         let json: serde_json::Value = serde_json::from_str(patch).expect("JSON");
-        assert_eq!(apply_merge_patch(&stored, &json, &context()).expect(patch).spec, expected, "{patch}");
+        assert_eq!(
+            apply_merge_patch(&stored, &json, &context()).expect(patch).spec,
+            expected,
+            "{patch}"
+        );
     }
 }
 
@@ -626,10 +736,16 @@ policy: {tries: 3, time_limit: 1m}
 ";
     for (patch, expected) in [
         ("{}", stored.to_owned()),
-        (r#"{"labels":{"team":null,"new":"y"}}"#, stored.replace("{team: ops, tier: gold}", "{tier: gold, new: y}")),
+        (
+            r#"{"labels":{"team":null,"new":"y"}}"#,
+            stored.replace("{team: ops, tier: gold}", "{tier: gold, new: y}"),
+        ),
         (r#"{"labels":null}"#, stored.replace("{team: ops, tier: gold}", "{}")),
         (r#"{"policy":null}"#, stored.replace("policy: {tries: 3, time_limit: 1m}\n", "")),
-        (r#"{"policy":{"tries":5,"time_limit":null}}"#, stored.replace("{tries: 3, time_limit: 1m}", "{tries: 5}")),
+        (
+            r#"{"policy":{"tries":5,"time_limit":null}}"#,
+            stored.replace("{tries: 3, time_limit: 1m}", "{tries: 5}"),
+        ),
         (r#"{"schedule":{"cron":"@daily"}}"#, stored.replace("every: 5m", "cron: '@daily'")),
         (
             r#"{"action":{"payload":{"size":{"w":null,"h":3}}}}"#,
@@ -637,7 +753,8 @@ policy: {tries: 3, time_limit: 1m}
         ),
         (
             r#"{"action":{"sample":"ok"}}"#,
-            stored.replace("{queue: images, payload: {size: {w: 1, h: 2}, tag: x}}", "{sample: ok}"),
+            stored
+                .replace("{queue: images, payload: {size: {w: 1, h: 2}, tag: x}}", "{sample: ok}"),
         ),
     ] {
         let patch: serde_json::Value = serde_json::from_str(patch).expect("JSON");
@@ -653,8 +770,12 @@ policy: {tries: 3, time_limit: 1m}
         ("7", "task"),
     ] {
         let json: serde_json::Value = serde_json::from_str(patch).expect("JSON");
-        let reject = apply_merge_patch(&parse_single_task(stored).spec, &json, &context()).expect_err(patch);
-        assert!(matches!(&reject, Rejection::Invalid { field: named, .. } if named == field), "{patch}: {reject}");
+        let reject =
+            apply_merge_patch(&parse_single_task(stored).spec, &json, &context()).expect_err(patch);
+        assert!(
+            matches!(&reject, Rejection::Invalid { field: named, .. } if named == field),
+            "{patch}: {reject}"
+        );
     }
 }
 
@@ -672,9 +793,12 @@ fn merge_patch_keeps_binary_content() {
 
 #[test]
 fn unset_removes_a_secret_variable_by_its_exported_path() {
-    let stored = parse_single_task("action: {command: [psql], env: {A: {secret: a}, B: {secret: b}, C: c}}").spec;
+    let stored =
+        parse_single_task("action: {command: [psql], env: {A: {secret: a}, B: {secret: b}, C: c}}")
+            .spec;
     for (path, expected) in [("action.env.A", (1, 1)), ("action.env.C", (0, 2))] {
-        let task = apply_changes(&stored, &Document::default(), &[path.to_owned()], &context()).expect("a task");
+        let task = apply_changes(&stored, &Document::default(), &[path.to_owned()], &context())
+            .expect("a task");
         let command = decode_command(&task.spec);
         assert_eq!((command.env.len(), command.secret_env.len()), expected, "{path}");
     }

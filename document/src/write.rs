@@ -1,15 +1,20 @@
 //! Writes a task as a document. Reading that document back gives the same task.
 //!
-//! Exports and updates rely on that round trip. Most values that equal their default are left out, to keep documents short.
+//! Exports and updates rely on that round trip. Most values that equal their default are left out,
+//! to keep documents short.
+
+use std::collections::BTreeMap;
+
+use sched_core::Timestamp;
+use sched_core::ids::TaskRef;
+use sched_core::schedule::{
+    Bounds, ClosedTimePolicy, DstPolicy, RequiredOutcome, Schedule, format_duration,
+};
+use sched_core::task::TaskSpec;
+use sched_proto::action::Action;
 
 use crate::document::Document;
 use crate::field::{ValueKind, field, fields, name};
-use sched_core::Timestamp;
-use sched_core::ids::TaskRef;
-use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, RequiredOutcome, Schedule, format_duration};
-use sched_core::task::TaskSpec;
-use sched_proto::action::Action;
-use std::collections::BTreeMap;
 
 impl Document {
     /// Converts a task to a document. The action is omitted if only a newer release can decode it.
@@ -21,10 +26,14 @@ impl Document {
         document.write_field(name::NAME, &task.name);
         document.write_map(name::LABELS, &task.labels);
         document.write_field(name::OWNER, Some(&task.owner).filter(|owner| !owner.is_empty()));
-        document.write_field(name::DESCRIPTION, Some(&task.description).filter(|text| !text.is_empty()));
+        document.write_field(
+            name::DESCRIPTION,
+            Some(&task.description).filter(|text| !text.is_empty()),
+        );
         document.write_field(name::PARAMS, crate::params::write(&task.params));
-        // Omit the time zone of a cron or rrule schedule if it is UTC, because these schedules store UTC even if the user gave no zone.
-        // Other schedules store a zone only if the user stated it, so their zone is always written.
+        // Omit the time zone of a cron or rrule schedule if it is UTC, because these schedules
+        // store UTC even if the user gave no zone. Other schedules store a zone only if the user
+        // stated it, so their zone is always written.
         let zone = task.time_zone().filter(|zone| *zone != "UTC" || task.zone.is_some());
         document.write_field(name::SCHEDULE_TZ, zone);
         document.write_schedule(&task.schedule);
@@ -43,7 +52,11 @@ impl Document {
     }
 
     /// Sets a field. If `items` is empty, the field is omitted.
-    pub(crate) fn write_field<T: ToString>(&mut self, name: &str, items: impl IntoIterator<Item = T>) {
+    pub(crate) fn write_field<T: ToString>(
+        &mut self,
+        name: &str,
+        items: impl IntoIterator<Item = T>,
+    ) {
         let field = field(name);
         debug_assert!(field.is_some(), "{name} is a field");
         if let Some(field) = field {
@@ -62,11 +75,14 @@ impl Document {
     /// Writes a field from bytes, which need not be UTF-8.
     pub(crate) fn write_content(&mut self, name: &str, bytes: &[u8]) {
         if let Some(field) = field(name).filter(|_| !bytes.is_empty()) {
-            let json = serde_json::from_slice::<serde_json::Value>(bytes).map(|value| value.to_string());
+            let json =
+                serde_json::from_slice::<serde_json::Value>(bytes).map(|value| value.to_string());
             match json {
-                // Store the content as JSON text only if it is already normalized. JSON text that is not normalized would yield different
-                // bytes when the document is parsed again.
-                Ok(text) if field.form == ValueKind::Json && text.as_bytes() == bytes => self.set(field, vec![text]),
+                // Store the content as JSON text only if it is already normalized. JSON text that
+                // is not normalized would yield different bytes when the document is parsed again.
+                Ok(text) if field.form == ValueKind::Json && text.as_bytes() == bytes => {
+                    self.set(field, vec![text])
+                }
                 _ => self.set_bytes(field, bytes.to_vec()),
             }
         }
@@ -83,7 +99,10 @@ impl Document {
             Schedule::In { delay_ms } => self.write_duration(name::SCHEDULE_IN, Some(*delay_ms)),
             Schedule::Every { every_ms, anchor } => {
                 self.write_duration(name::SCHEDULE_EVERY, Some(*every_ms));
-                self.write_field(name::SCHEDULE_ANCHOR, Some(anchor).filter(|anchor| **anchor != Timestamp::EPOCH));
+                self.write_field(
+                    name::SCHEDULE_ANCHOR,
+                    Some(anchor).filter(|anchor| **anchor != Timestamp::EPOCH),
+                );
             }
             Schedule::Cron { expr, zone: _, dst } => {
                 write_dst(*dst);
@@ -104,7 +123,10 @@ impl Document {
                 };
                 let form = if *each { name::SCHEDULE_AFTER_EACH } else { name::SCHEDULE_AFTER };
                 self.write_field(form, parents.iter().map(name));
-                self.write_field(name::SCHEDULE_ON, Some(on.as_str()).filter(|_| *on != RequiredOutcome::Success));
+                self.write_field(
+                    name::SCHEDULE_ON,
+                    Some(on.as_str()).filter(|_| *on != RequiredOutcome::Success),
+                );
             }
             Schedule::Before { event, before_ms } => {
                 self.write_field(name::SCHEDULE_AT, [event]);
@@ -135,8 +157,12 @@ impl Document {
         }
         match action {
             Action::Command(_) | Action::Container(_) => {}
-            Action::Http(http) => self.write_field(name::ACTION_HTTP, [format!("{} {}", http.method, http.url)]),
-            Action::Kubernetes(kubernetes) => self.write_content(name::ACTION_KUBERNETES, &kubernetes.job),
+            Action::Http(http) => {
+                self.write_field(name::ACTION_HTTP, [format!("{} {}", http.method, http.url)])
+            }
+            Action::Kubernetes(kubernetes) => {
+                self.write_content(name::ACTION_KUBERNETES, &kubernetes.job)
+            }
             Action::Sample(sample) => {
                 let word = if sample.succeed { "ok" } else { "fail" };
                 let text = match sample.duration_ms {

@@ -1,5 +1,9 @@
-//! Reads YAML 1.2, and writes YAML. This module has its own writer, because every string value must be quoted. Without quotes, a YAML 1.1
-//! parser would read the run id `1:2` as the number 62, and `NO` as false.
+//! Reads YAML 1.2, and writes YAML. This module has its own writer, because every string value must
+//! be quoted. Without quotes, a YAML 1.1 parser would read the run id `1:2` as the number 62, and
+//! `NO` as false.
+
+use std::cell::Cell;
+use std::fmt::Write as _;
 
 use indexmap::IndexMap;
 use sched_core::text::is_safe_to_display;
@@ -7,32 +11,35 @@ use serde::de::{DeserializeOwned, Deserializer};
 use serde::{Deserialize, Serialize};
 use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::{DuplicateKeyPolicy, Error, Options, UserMessageFormatter};
-use std::cell::Cell;
-use std::fmt::Write as _;
 
 /// Whether YAML input may repeat parts of itself with `&NAME` and `*NAME`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AliasPolicy {
     /// Aliases are allowed. This policy is used for the user's own files.
     Allowed,
-    /// Aliases are rejected. This is used for input from the network, because aliases could expand it to a much larger size.
+    /// Aliases are rejected. This is used for input from the network, because aliases could expand
+    /// it to a much larger size.
     Refused,
 }
 
 /// Parses all non-empty documents in a YAML text. Each error names the field and the line.
-pub(crate) fn parse_documents<T: DeserializeOwned>(text: &str, aliases: AliasPolicy) -> Vec<Result<T, String>> {
+pub(crate) fn parse_documents<T: DeserializeOwned>(
+    text: &str,
+    aliases: AliasPolicy,
+) -> Vec<Result<T, String>> {
     let mut options = Options::default();
     // Follow YAML 1.2, and read `no`, `0700` and `1_000` as strings.
     options.strict_booleans = true;
     options.leading_zero_numbers_as_strings = true;
     options.underscored_numbers_as_strings = true;
     options.null_as_string = true;
-    // Tell the YAML parser to accept duplicate keys. Our serde visitors reject them instead, so that YAML and JSON give the same error
-    // message.
+    // Tell the YAML parser to accept duplicate keys. Our serde visitors reject them instead, so
+    // that YAML and JSON give the same error message.
     options.duplicate_keys = DuplicateKeyPolicy::LastWins;
     options.with_snippet = false;
     if let Some(budget) = &mut options.budget {
-        // Raise the parser's limits, because a file may contain any number of tasks, and each task may use an alias.
+        // Raise the parser's limits, because a file may contain any number of tasks, and each task
+        // may use an alias.
         budget.max_documents = usize::MAX;
         budget.max_nodes = budget.max_nodes.max(text.len());
         budget.max_events = budget.max_events.max(2 * text.len());
@@ -44,19 +51,26 @@ pub(crate) fn parse_documents<T: DeserializeOwned>(text: &str, aliases: AliasPol
     }
     let mut bytes = text.as_bytes();
     let documents = serde_saphyr::read_with_options(&mut bytes, options);
-    documents.map(|document| document.map(|ValueWithFieldPath(value)| value).map_err(describe_error)).collect()
+    documents
+        .map(|document| document.map(|ValueWithFieldPath(value)| value).map_err(describe_error))
+        .collect()
 }
 
 fn describe_error(error: Error) -> String {
     let path = FAILED_PATH.take();
     let problem = match error {
-        Error::Budget { breach: BudgetBreach::Aliases { .. } | BudgetBreach::Anchors { .. }, .. } => {
+        Error::Budget {
+            breach: BudgetBreach::Aliases { .. } | BudgetBreach::Anchors { .. },
+            ..
+        } => {
             return "repeats parts of itself with &NAME and *NAME; write them out".to_owned();
         }
-        // Suggest quotes, because YAML reads an unquoted `a: b` as a mapping. The visitor's `expecting` text has the same advice, but the
-        // parser does not use that text for this error.
+        // Suggest quotes, because YAML reads an unquoted `a: b` as a mapping. The visitor's
+        // `expecting` text has the same advice, but the parser does not use that text for this
+        // error.
         Error::Unexpected { expected: "string scalar", location } => format!(
-            "found a list or a mapping at line {}, expected a text; quote one that has a colon, for example \"Name: value\"",
+            "found a list or a mapping at line {}, expected a text; quote one that has a colon, \
+             for example \"Name: value\"",
             location.line()
         ),
         error => error.render_with_formatter(&UserMessageFormatter),
@@ -68,12 +82,13 @@ fn describe_error(error: Error) -> String {
 }
 
 thread_local! {
-    /// Path of the field that [`ValueWithFieldPath`] failed to deserialize. It is a thread-local because the parser's error type cannot
-    /// carry the path.
+    /// Path of the field that [`ValueWithFieldPath`] failed to deserialize. It is a thread-local
+    /// because the parser's error type cannot carry the path.
     static FAILED_PATH: Cell<String> = const { Cell::new(String::new()) };
 }
 
-/// Wrapper that deserializes a `T`. On failure, it stores the path of the invalid field in `FAILED_PATH`.
+/// Wrapper that deserializes a `T`. On failure, it stores the path of the invalid field in
+/// `FAILED_PATH`.
 struct ValueWithFieldPath<T>(T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for ValueWithFieldPath<T> {
@@ -116,7 +131,8 @@ fn write_block(text: &mut String, value: &Value, depth: usize) {
         Value::Mapping(map) => {
             for (key, value) in map {
                 indent(text, depth);
-                let is_plain = !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c));
+                let is_plain = !key.is_empty()
+                    && key.chars().all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c));
                 let key = if is_plain { key.clone() } else { quote_string(key) };
                 if key.len() < IMPLICIT_KEY_CHARS_MAX {
                     text.push_str(&key);
@@ -140,7 +156,8 @@ fn write_block(text: &mut String, value: &Value, depth: usize) {
     }
 }
 
-/// Writes the value that follows a key or a dash. A non-empty mapping or list starts on a new line. Any other value stays on the same line.
+/// Writes the value that follows a key or a dash. A non-empty mapping or list starts on a new line.
+/// Any other value stays on the same line.
 fn write_nested_value(text: &mut String, value: &Value, depth: usize) {
     text.push(match value {
         Value::Mapping(map) if !map.is_empty() => '\n',
@@ -167,7 +184,8 @@ fn quote_string(text: &str) -> String {
             '\n' => shown.push_str("\\n"),
             '\t' => shown.push_str("\\t"),
             c if is_safe_to_display(c) && !matches!(c, '\u{fffe}' | '\u{ffff}') => shown.push(c),
-            // Every character that reaches this arm has a code point of at most four hex digits. Writing into a `String` cannot fail.
+            // Every character that reaches this arm has a code point of at most four hex digits.
+            // Writing into a `String` cannot fail.
             c => {
                 let _ = write!(shown, "\\u{:04x}", u32::from(c));
             }
@@ -179,13 +197,22 @@ fn quote_string(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn written_yaml_parses_to_the_same_value() {
         for value in [
-            json!({"run": "1:2", "no": "NO", "at": "2027-01-15T08:00:00.000Z", "n": -3, "f": 1.5, "b": true, "z": null}),
+            json!({
+                "run": "1:2",
+                "no": "NO",
+                "at": "2027-01-15T08:00:00.000Z",
+                "n": -3,
+                "f": 1.5,
+                "b": true,
+                "z": null,
+            }),
             json!([{"a": [], "b": {}, "c": [1, [2, {"d": "x"}]]}, "x", []]),
             json!({"text": "two\nlines \"quoted\" \\ \u{1b}[31m \u{202e} ä 漢 😀 # no: comment"}),
             json!({"a: b": "key", "": "", "# c": 1}),

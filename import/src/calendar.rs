@@ -1,14 +1,17 @@
-//! Reads the event times from iCalendar files (RFC 5545). A calendar can then be closed during these times, or open only during them.
+//! Reads the event times from iCalendar files (RFC 5545). A calendar can then be closed during
+//! these times, or open only during them.
 //!
-//! Real files often break the standard, with Windows zone names, dates without a type, or events without an end. Where possible, such input
-//! is interpreted as libical, ical.js and recurring-ical-events interpret it. An unreadable event is skipped and reported in
-//! [`Events::left_out`]. A whole file is rejected only if it is incomplete, not a calendar, or too large.
+//! Real files often break the standard, with Windows zone names, dates without a type, or events
+//! without an end. Where possible, such input is interpreted as libical, ical.js and
+//! recurring-ical-events interpret it. An unreadable event is skipped and reported in
+//! [`Events::left_out`]. A whole file is rejected only if it is incomplete, not a calendar, or too
+//! large.
 //!
-//! The cluster stores closed times, not rules, so recurring events are expanded up to [`Options::until`]. `schedcli check` warns before the
-//! expanded times run out.
+//! The cluster stores closed times, not rules, so recurring events are expanded up to
+//! [`Options::until`]. `schedcli check` warns before the expanded times run out.
 //!
-//! The crate `calcard` also reads such files, but it reports no line numbers, and expands rules without a limit. Recurrence rules are
-//! evaluated by `core`.
+//! The crate `calcard` also reads such files, but it reports no line numbers, and expands rules
+//! without a limit. Recurrence rules are evaluated by `core`.
 
 mod closed;
 mod event;
@@ -16,8 +19,12 @@ mod line;
 mod times;
 mod zone;
 
-use crate::clock::from_jiff;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub use closed::{EventEffect, Events};
 use event::{Event, File};
+pub use event::{Options, SkippedEntry};
 use jiff::civil::{Date, Time};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Span, Unit};
@@ -25,39 +32,45 @@ use line::{DateOrTimeKind, Line, Problem};
 use sched_core::Timestamp;
 use sched_core::schedule::Interval;
 use sched_core::text::truncate_for_message;
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 use times::{
-    DAY_MS, EVENT_OCCURRENCES_MAX, Failure, Series, StepBudget, epoch_day, local_to_instant, to_jiff_timestamp,
-    too_many_times_error,
+    DAY_MS, EVENT_OCCURRENCES_MAX, Failure, Series, StepBudget, epoch_day, local_to_instant,
+    to_jiff_timestamp, too_many_times_error,
 };
 use zone::ZoneResolver;
 
-pub use closed::{EventEffect, Events};
-pub use event::{Options, SkippedEntry};
+use crate::clock::from_jiff;
 
-/// Maximum file size in bytes. It is enough for about ten thousand events, including some with embedded pictures.
+/// Maximum file size in bytes. It is enough for about ten thousand events, including some with
+/// embedded pictures.
 pub const FILE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Step limit for all recurrence rules of a file: a few seconds of work. An ordinary rule takes a few thousand steps.
+/// Step limit for all recurrence rules of a file: a few seconds of work. An ordinary rule takes a
+/// few thousand steps.
 pub const RECURRENCE_STEPS_MAX: u64 = 50_000_000;
-/// How far ahead recurring events are expanded by default: two years. Files rarely list movable holidays beyond that.
+/// How far ahead recurring events are expanded by default: two years. Files rarely list movable
+/// holidays beyond that.
 pub const HORIZON_MS: i64 = 2 * 366 * DAY_MS;
-/// How long a calendar keeps past closed times by default. It is a year, because backfills need these times.
+/// How long a calendar keeps past closed times by default. It is a year, because backfills need
+/// these times.
 pub const RETENTION_MS: i64 = 366 * DAY_MS;
-/// Cost of comparing a recurring event with an event that overrides one of its occurrences. Each comparison takes this many steps from the
-/// file's step budget.
+/// Cost of comparing a recurring event with an event that overrides one of its occurrences. Each
+/// comparison takes this many steps from the file's step budget.
 const STEPS_PER_OVERRIDE_COMPARISON: u64 = 20;
-/// To decide whether an unreadable event is already over, the importer assumes that the event lasts at most a year.
+/// To decide whether an unreadable event is already over, the importer assumes that the event lasts
+/// at most a year.
 const ASSUMED_EVENT_LENGTH_MAX_MS: i64 = 366 * DAY_MS;
 
 /// Reads the events of a file.
 ///
 /// # Errors
-/// Fails if the file is not a calendar, is incomplete, or is too large. Also fails if no event can be read, or if no event matches the
-/// filter `options.only`. The message begins with the line number.
+/// Fails if the file is not a calendar, is incomplete, or is too large. Also fails if no event can
+/// be read, or if no event matches the filter `options.only`. The message begins with the line
+/// number.
 pub fn read(bytes: &[u8], options: &Options<'_>) -> Result<Events, String> {
     if bytes.len() > FILE_BYTES_MAX {
-        return Err(format!("line 1: the file is larger than {FILE_BYTES_MAX} bytes; split it into several calendars"));
+        return Err(format!(
+            "line 1: the file is larger than {FILE_BYTES_MAX} bytes; split it into several \
+             calendars"
+        ));
     }
     read_events(bytes, options).map_err(|problem| problem.to_string())
 }
@@ -89,7 +102,10 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
             until: options.until,
         },
     };
-    if reader.events.count == 0 && file.events.iter().any(|event| !event.counts) && !options.only.is_empty() {
+    if reader.events.count == 0
+        && file.events.iter().any(|event| !event.counts)
+        && !options.only.is_empty()
+    {
         let texts = options.only.join("\", \"");
         let what = format!("no event has \"{texts}\" in its summary, categories or description");
         return Err(Problem::new(1, what));
@@ -98,8 +114,8 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
     let mut events = reader.events;
     events.assumes_utc = is_unknown && reader.uses_clock;
     events.left_out.sort_by_key(|left_out| left_out.line);
-    // A file without events is valid. A file with only unreadable events is rejected, because importing it would remove all of the
-    // calendar's closed times.
+    // A file without events is valid. A file with only unreadable events is rejected, because
+    // importing it would remove all of the calendar's closed times.
     match events.left_out.first() {
         Some(first) if unread > 0 && unread == events.count => {
             let what = format!("{}; the file has no event that can be read", first.reason);
@@ -109,8 +125,9 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
     }
 }
 
-/// Returns the calendar's zone. In order of preference: the caller's zone, X-WR-TIMEZONE, the file's only VTIMEZONE, or UTC. The returned
-/// flag is true if no zone was found and UTC was assumed.
+/// Returns the calendar's zone. In order of preference: the caller's zone, X-WR-TIMEZONE, the
+/// file's only VTIMEZONE, or UTC. The returned flag is true if no zone was found and UTC was
+/// assumed.
 fn resolve_calendar_zone(
     names: &ZoneResolver<'_>,
     given: Option<&str>,
@@ -122,7 +139,9 @@ fn resolve_calendar_zone(
     let defined = names.definitions.keys().next().filter(|_| names.definitions.len() == 1);
     for name in of_file.into_iter().chain(defined.map(String::as_str)) {
         match names.find(name) {
-            Ok(Some(zone)) if zone.name.is_some() => return Ok((zone.name.unwrap_or_default(), false)),
+            Ok(Some(zone)) if zone.name.is_some() => {
+                return Ok((zone.name.unwrap_or_default(), false));
+            }
             Err(Failure::File(problem)) => return Err(problem),
             _ => {}
         }
@@ -134,8 +153,9 @@ fn resolve_calendar_zone(
 enum EventLength {
     /// Whole days.
     Days(i32),
-    /// Length given by DTEND. The first value is the end of the first occurrence. The second is the length of later occurrences in
-    /// wall-clock time, so an event from 22:00 to 06:00 ends at 06:00 even across a clock change.
+    /// Length given by DTEND. The first value is the end of the first occurrence. The second is the
+    /// length of later occurrences in wall-clock time, so an event from 22:00 to 06:00 ends at
+    /// 06:00 even across a clock change.
     To(Timestamp, SignedDuration),
     /// Length given by the DURATION property.
     For(Span),
@@ -168,7 +188,8 @@ enum ExcludedOccurrence {
     At(Timestamp),
 }
 
-/// Describes how an event with `RANGE=THISANDFUTURE` reschedules the later occurrences of its series.
+/// Describes how an event with `RANGE=THISANDFUTURE` reschedules the later occurrences of its
+/// series.
 struct SeriesMove {
     /// How far the occurrences move, in local time.
     shift: SignedDuration,
@@ -176,8 +197,8 @@ struct SeriesMove {
     length: EventLength,
 }
 
-/// All `THISANDFUTURE` changes to a series, keyed by the first occurrence that each change affects. A value of `None` drops the affected
-/// occurrences, for example because they were cancelled.
+/// All `THISANDFUTURE` changes to a series, keyed by the first occurrence that each change affects.
+/// A value of `None` drops the affected occurrences, for example because they were cancelled.
 type SeriesMoves = BTreeMap<Timestamp, Option<SeriesMove>>;
 
 struct Reader<'a> {
@@ -186,7 +207,8 @@ struct Reader<'a> {
     clock: TimeZone,
     /// Whether any event depends on the zone in `clock`.
     uses_clock: bool,
-    /// Line numbers of overriding events that are ignored, because EXDATE removes the occurrence they override.
+    /// Line numbers of overriding events that are ignored, because EXDATE removes the occurrence
+    /// they override.
     replaced: BTreeSet<usize>,
     events: Events,
 }
@@ -196,18 +218,22 @@ impl Reader<'_> {
     fn read(&mut self, events: &[Event]) -> Result<usize, Problem> {
         let mut unread = 0;
         let mut instances: BTreeMap<&str, Vec<&Event>> = BTreeMap::new();
-        for event in events.iter().filter(|event| !event.uid.is_empty() && event.instance.is_some()) {
+        for event in events.iter().filter(|event| !event.uid.is_empty() && event.instance.is_some())
+        {
             instances.entry(&event.uid).or_default().push(event);
         }
-        // Find the recurring events (series) that are rescheduled by an overriding event. If the overriding event passed the filters, its
-        // series must be read too, even if the filters exclude the series.
+        // Find the recurring events (series) that are rescheduled by an overriding event. If the
+        // overriding event passed the filters, its series must be read too, even if the filters
+        // exclude the series.
         let moving = events.iter().filter(|event| event.counts && event.future_range().is_some());
         let moved: BTreeSet<&str> = moving.map(|event| event.uid.as_str()).collect();
-        // Read each recurring event (a series) before the events that override its occurrences, because the series' excluded dates (EXDATE)
-        // make some overrides obsolete.
+        // Read each recurring event (a series) before the events that override its occurrences,
+        // because the series' excluded dates (EXDATE) make some overrides obsolete.
         let (single, series): (Vec<&Event>, Vec<&Event>) = events
             .iter()
-            .filter(|event| event.counts || event.instance.is_none() && moved.contains(event.uid.as_str()))
+            .filter(|event| {
+                event.counts || event.instance.is_none() && moved.contains(event.uid.as_str())
+            })
             .partition(|event| event.instance.is_some());
         for event in series.into_iter().chain(single) {
             let instances = match event.instance {
@@ -216,8 +242,8 @@ impl Reader<'_> {
             };
             match self.add(event, instances) {
                 Ok(()) => {}
-                // Do not report unreadable events that are already over. Old calendars have many of them, and they do not affect future
-                // runs.
+                // Do not report unreadable events that are already over. Old calendars have many of
+                // them, and they do not affect future runs.
                 Err(Failure::Event(_)) if self.is_over(event) => {}
                 Err(Failure::Event(problem)) => {
                     unread += usize::from(event.counts);
@@ -236,35 +262,52 @@ impl Reader<'_> {
         if self.replaced.contains(&event.line) {
             return Ok(());
         }
-        let start = event.start.as_ref().ok_or_else(|| Problem::new(event.line, "the event has no DTSTART"))?;
+        let start = event
+            .start
+            .as_ref()
+            .ok_or_else(|| Problem::new(event.line, "the event has no DTSTART"))?;
         let series = self.parse_series(start)?;
         let length = self.parse_length(event, start, &series)?;
         let exceptions = self.collect_exceptions(event, instances, &series)?;
         let moves = self.collect_moves(instances, &series)?;
-        let repeats = event.instance.is_none() && !(event.rules.is_empty() && event.dates.is_empty());
+        let repeats =
+            event.instance.is_none() && !(event.rules.is_empty() && event.dates.is_empty());
         let (times, periods) = if repeats {
-            // Expand the series over a wider range than requested. An occurrence that begins before `from` can end after `from`, and a
-            // rescheduled occurrence can enter the range from either side.
-            let (mut reach, mut ahead) = (length.end_time(series.first, &series).millis_since(series.first), 0);
+            // Expand the series over a wider range than requested. An occurrence that begins before
+            // `from` can end after `from`, and a rescheduled occurrence can enter the range from
+            // either side.
+            let (mut reach, mut ahead) =
+                (length.end_time(series.first, &series).millis_since(series.first), 0);
             for (at, moved) in moves.iter().filter_map(|(at, moved)| Some((*at, moved.as_ref()?))) {
-                reach = reach.max(moved.length.end_time(moved.series.first, &moved.series).millis_since(at));
+                reach = reach
+                    .max(moved.length.end_time(moved.series.first, &moved.series).millis_since(at));
                 ahead = at.plus_millis(DAY_MS).millis_since(moved.series.first).max(ahead);
             }
             let read = |line: &Line, text: &str| self.parse_instant(line, text, &series);
             let from = self.events.from.plus_millis(-reach - DAY_MS);
             let until = self.events.until.plus_millis(ahead);
-            let times = self.names.work.expand_series(&series, &event.rules, &event.dates, &read, from, until)?;
+            let times = self.names.work.expand_series(
+                &series,
+                &event.rules,
+                &event.dates,
+                &read,
+                from,
+                until,
+            )?;
             (times, self.parse_periods(event, &series)?)
         } else {
             (vec![series.first], Vec::new())
         };
         let times = times.into_iter().map(|at| (at, length.end_time(at, &series), series.is_day));
-        for (at, end, is_day) in times.chain(periods.into_iter().map(|period| (period.from, period.to, false))) {
+        for (at, end, is_day) in
+            times.chain(periods.into_iter().map(|period| (period.from, period.to, false)))
+        {
             let (from, to, is_day) = match moves.range(..=at).next_back() {
                 None if event.counts => (at, end, is_day),
                 Some((_, Some(moved))) => {
                     let local = series.to_local(at).saturating_add(moved.shift);
-                    let from = local_to_instant(local, &moved.series.clock).unwrap_or(Timestamp::MAX);
+                    let from =
+                        local_to_instant(local, &moved.series.clock).unwrap_or(Timestamp::MAX);
                     (from, moved.length.end_time(from, &moved.series), moved.series.is_day)
                 }
                 _ => continue,
@@ -280,7 +323,8 @@ impl Reader<'_> {
         if let Some(line) = event.instance.as_ref().filter(|line| line.parameter("RANGE").is_some())
             && event.future_range().is_none()
         {
-            let what = "has a RANGE other than THISANDFUTURE; only this time of the series is moved";
+            let what =
+                "has a RANGE other than THISANDFUTURE; only this time of the series is moved";
             self.skip_event(event, line.problem_at_line(what));
         }
         Ok(())
@@ -288,7 +332,8 @@ impl Reader<'_> {
 
     /// Reads the RDATEs that have an end or a duration of their own.
     fn parse_periods(&self, event: &Event, series: &Series) -> Result<Vec<Interval>, Failure> {
-        // An RDATE period always has a time of day, even if it belongs to a series of all-day events.
+        // An RDATE period always has a time of day, even if it belongs to a series of all-day
+        // events.
         let timed = Series {
             first: series.first,
             clock: if series.is_day { &self.clock } else { &series.clock }.clone(),
@@ -312,14 +357,20 @@ impl Reader<'_> {
         Ok(periods)
     }
 
-    /// Parses the events with `RANGE=THISANDFUTURE`, each of which overrides all later occurrences of `series`.
-    fn collect_moves(&mut self, instances: &[&Event], series: &Series) -> Result<SeriesMoves, Failure> {
+    /// Parses the events with `RANGE=THISANDFUTURE`, each of which overrides all later occurrences
+    /// of `series`.
+    fn collect_moves(
+        &mut self,
+        instances: &[&Event],
+        series: &Series,
+    ) -> Result<SeriesMoves, Failure> {
         let mut moves = SeriesMoves::new();
         for event in instances.iter().filter(|event| event.problem.is_none()) {
             let Some(line) = event.future_range() else { continue };
             match self.parse_move(event, line, series) {
                 Ok((at, moved)) => drop(moves.insert(at, moved)),
-                // Ignore this unreadable override here. It is reported later, when it is read as an event of its own.
+                // Ignore this unreadable override here. It is reported later, when it is read as an
+                // event of its own.
                 Err(Failure::Event(_)) => {}
                 Err(rejected) => return Err(rejected),
             }
@@ -343,11 +394,12 @@ impl Reader<'_> {
         if !event.counts {
             return Ok((at, None));
         }
-        let start = event.start.as_ref().ok_or_else(|| line.problem_at_line("has no DTSTART beside it"))?;
+        let start =
+            event.start.as_ref().ok_or_else(|| line.problem_at_line("has no DTSTART beside it"))?;
         let mut series = self.parse_series(start)?;
         let length = self.parse_length(event, start, &series)?;
-        // Keep the time zone of the original series. When a series is moved, calendar programs give its new start time in UTC, although the
-        // series still repeats in its original zone.
+        // Keep the time zone of the original series. When a series is moved, calendar programs give
+        // its new start time in UTC, although the series still repeats in its original zone.
         if !series.is_day && !old.is_day {
             series.clock = old.clock.clone();
         }
@@ -360,7 +412,10 @@ impl Reader<'_> {
         let start = event.start.as_ref().and_then(|line| line.parse_date_or_time(&line.value).ok());
         let first = start.and_then(|moment| local_to_instant(moment.local, &TimeZone::UTC));
         let repeats = !(event.rules.is_empty() && event.dates.is_empty());
-        !repeats && first.is_some_and(|first| first.plus_millis(ASSUMED_EVENT_LENGTH_MAX_MS) < self.events.from)
+        !repeats
+            && first.is_some_and(|first| {
+                first.plus_millis(ASSUMED_EVENT_LENGTH_MAX_MS) < self.events.from
+            })
     }
 
     fn skip_event(&mut self, event: &Event, problem: Problem) {
@@ -373,8 +428,8 @@ impl Reader<'_> {
 
     /// Adds an occurrence, unless it is already over.
     fn add_event_time(&mut self, from: Timestamp, to: Timestamp, is_day: bool) {
-        // Keep all-day events one day longer. Their bounds are stored as UTC midnights, but in the calendar's zone the day can end up to a
-        // day later.
+        // Keep all-day events one day longer. Their bounds are stored as UTC midnights, but in the
+        // calendar's zone the day can end up to a day later.
         let over = to.plus_millis(if is_day { DAY_MS } else { 0 });
         if over <= self.events.from || to <= from {
             return;
@@ -394,7 +449,8 @@ impl Reader<'_> {
         };
         self.uses_clock |= moment.form == DateOrTimeKind::Day || named.is_none();
         let clock = named.unwrap_or_else(|| self.clock.clone());
-        let mut series = Series { first: Timestamp::EPOCH, clock, is_day: moment.form == DateOrTimeKind::Day };
+        let mut series =
+            Series { first: Timestamp::EPOCH, clock, is_day: moment.form == DateOrTimeKind::Day };
         series.first = series.to_instant(moment).ok_or_else(|| out_of_range_error(start))?;
         Ok(series)
     }
@@ -408,14 +464,20 @@ impl Reader<'_> {
             Some(zone) => Ok(Some(zone.rules)),
             None => {
                 let name = truncate_for_message(name);
-                let what = "which the file does not define; expected an IANA or Windows name such as Europe/Zurich";
+                let what = "which the file does not define; expected an IANA or Windows name \
+                            such as Europe/Zurich";
                 Err(line.problem_at_line(format!("names time zone {name:?}, {what}")).into())
             }
         }
     }
 
     /// Parses a date or time of a series. A time without a zone is in the zone of the series.
-    fn parse_instant(&self, line: &Line, text: &str, series: &Series) -> Result<Timestamp, Failure> {
+    fn parse_instant(
+        &self,
+        line: &Line,
+        text: &str,
+        series: &Series,
+    ) -> Result<Timestamp, Failure> {
         let moment = line.parse_date_or_time(text)?;
         let clock = match moment.form {
             DateOrTimeKind::Local if !series.is_day => self.resolve_line_zone(line)?,
@@ -428,18 +490,31 @@ impl Reader<'_> {
         at.ok_or_else(|| out_of_range_error(line).into())
     }
 
-    fn parse_length(&self, event: &Event, start: &Line, series: &Series) -> Result<EventLength, Failure> {
+    fn parse_length(
+        &self,
+        event: &Event,
+        start: &Line,
+        series: &Series,
+    ) -> Result<EventLength, Failure> {
         if series.is_day {
             return all_day_length(event, start, series).map_err(Failure::Event);
         }
         let (line, length) = match (&event.end, &event.duration) {
             (Some(line), _) => {
                 let end = self.parse_instant(line, &line.value, series)?;
-                (line, EventLength::To(end, series.to_local(end).duration_since(series.to_local(series.first))))
+                (
+                    line,
+                    EventLength::To(
+                        end,
+                        series.to_local(end).duration_since(series.to_local(series.first)),
+                    ),
+                )
             }
             (None, Some(line)) => (line, EventLength::For(parse_duration(line, &line.value)?)),
             (None, None) => {
-                return Err(start.problem_at_line("has no DTEND or DURATION beside it, so it takes no time").into());
+                return Err(start
+                    .problem_at_line("has no DTEND or DURATION beside it, so it takes no time")
+                    .into());
             }
         };
         let end = length.end_time(series.first, series);
@@ -478,8 +553,8 @@ impl Reader<'_> {
                     }
                     moved.push(exception);
                 }
-                // The RECURRENCE-ID is unreadable, so report it. Both the overriding event and the original occurrence stay in the
-                // calendar.
+                // The RECURRENCE-ID is unreadable, so report it. Both the overriding event and the
+                // original occurrence stay in the calendar.
                 Err(Failure::Event(problem)) => self.skip_event(instance, problem),
                 Err(rejected) => return Err(rejected),
             }
@@ -488,7 +563,12 @@ impl Reader<'_> {
         Ok(exceptions)
     }
 
-    fn parse_exception(&self, line: &Line, text: &str, series: &Series) -> Result<ExcludedOccurrence, Failure> {
+    fn parse_exception(
+        &self,
+        line: &Line,
+        text: &str,
+        series: &Series,
+    ) -> Result<ExcludedOccurrence, Failure> {
         let moment = line.parse_date_or_time(text)?;
         if moment.form == DateOrTimeKind::Day && !series.is_day {
             return Ok(ExcludedOccurrence::Day(moment.local.date()));
@@ -502,7 +582,8 @@ fn is_exception(exceptions: &BTreeSet<ExcludedOccurrence>, at: Timestamp, series
         return false;
     }
     let day = series.to_local(at).date();
-    exceptions.contains(&ExcludedOccurrence::At(at)) || exceptions.contains(&ExcludedOccurrence::Day(day))
+    exceptions.contains(&ExcludedOccurrence::At(at))
+        || exceptions.contains(&ExcludedOccurrence::Day(day))
 }
 
 fn out_of_range_error(line: &Line) -> Problem {
@@ -522,7 +603,8 @@ fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventL
             let span = parse_duration(line, &line.value)?;
             let hours = span.get_hours();
             if hours % 24 != 0 || span.get_minutes() != 0 || span.get_seconds() != 0 {
-                let what = "is not a number of whole days, but DTSTART is a day; expected for example P1D";
+                let what =
+                    "is not a number of whole days, but DTSTART is a day; expected for example P1D";
                 return Err(line.problem_at_line(what));
             }
             (line, span.get_weeks() * 7 + span.get_days() + hours / 24)
@@ -530,7 +612,8 @@ fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventL
         (None, None) => (start, 1),
     };
     match days {
-        // DTEND should be the day after the event, but some programs give a one-day event the same start and end.
+        // DTEND should be the day after the event, but some programs give a one-day event the same
+        // start and end.
         0 => Ok(EventLength::Days(1)),
         1.. => Ok(EventLength::Days(days)),
         _ => Err(line.problem_at_line("ends the event before it begins")),
@@ -541,13 +624,17 @@ fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventL
 fn parse_duration(line: &Line, text: &str) -> Result<Span, Problem> {
     let text = text.trim_start_matches('+');
     // `Span` also parses years, months and negative durations, which are not valid here.
-    let span = text
-        .parse::<Span>()
-        .ok()
-        .filter(|span| text.starts_with('P') && !span.is_negative() && span.get_years() == 0 && span.get_months() == 0);
+    let span = text.parse::<Span>().ok().filter(|span| {
+        text.starts_with('P')
+            && !span.is_negative()
+            && span.get_years() == 0
+            && span.get_months() == 0
+    });
     span.ok_or_else(|| {
         let text = truncate_for_message(text);
-        line.problem_at_line(format!("{text:?} is not a duration; expected for example P1D or PT2H30M"))
+        line.problem_at_line(format!(
+            "{text:?} is not a duration; expected for example P1D or PT2H30M"
+        ))
     })
 }
 

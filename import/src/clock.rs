@@ -1,7 +1,8 @@
 //! Local time and clock changes of a zone.
 //!
-//! Schedulers disagree about times that the clock skips (a gap) or repeats (a fold), so the importer for each cron dialect inspects the
-//! upcoming clock changes to choose a matching DST policy.
+//! Schedulers disagree about times that the clock skips (a gap) or repeats (a fold), so the
+//! importer for each cron dialect inspects the upcoming clock changes to choose a matching DST
+//! policy.
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -45,8 +46,12 @@ pub(crate) fn next_offset_changes(zone: &TimeZone, after: Timestamp) -> Vec<Offs
 }
 
 /// Returns the next time that the clock is set back, if it ever is.
-pub(crate) fn next_backward_clock_change(zone: &TimeZone, after: Timestamp) -> Option<OffsetChange> {
-    // Start the search a day earlier, because `after` may lie in the repeated hour of a clock change that has just happened.
+pub(crate) fn next_backward_clock_change(
+    zone: &TimeZone,
+    after: Timestamp,
+) -> Option<OffsetChange> {
+    // Start the search a day earlier, because `after` may lie in the repeated hour of a clock
+    // change that has just happened.
     let from = after.plus_millis(-86_400_000);
     next_offset_changes(zone, from).into_iter().find(|change| change.after < change.before)
 }
@@ -59,8 +64,9 @@ pub(crate) fn next_forward_clock_change(zone: &TimeZone, after: Timestamp) -> Op
 
 /// Whether the local time at `at` occurs for the second time, because the clock was set back.
 pub(crate) fn is_repeated_local_time(zone: &TimeZone, at: Timestamp) -> bool {
-    next_backward_clock_change(zone, at)
-        .is_some_and(|fold| (fold.at..fold.at + fold.before - fold.after).contains(&to_unix_seconds(at)))
+    next_backward_clock_change(zone, at).is_some_and(|fold| {
+        (fold.at..fold.at + fold.before - fold.after).contains(&to_unix_seconds(at))
+    })
 }
 
 /// Converts an instant from jiff's type.

@@ -1,36 +1,45 @@
-//! Matches the scheduled occurrences of imported jobs with the job starts that cron or systemd has logged.
+//! Matches the scheduled occurrences of imported jobs with the job starts that cron or systemd has
+//! logged.
 //!
-//! The log is read line by line, and only the start times are kept. They are sorted afterwards, so rotated log files may come in any order.
-//! A logged start matches the latest occurrence before it, if the delay is within what the job allows. The comparison covers one host and
-//! one month. Log lines from other hosts or outside that month are only counted.
+//! The log is read line by line, and only the start times are kept. They are sorted afterwards, so
+//! rotated log files may come in any order. A logged start matches the latest occurrence before it,
+//! if the delay is within what the job allows. The comparison covers one host and one month. Log
+//! lines from other hosts or outside that month are only counted.
 
-use crate::expression::Context;
-use crate::log::{Event, LineParser, logged_command};
-use crate::origin::Origin;
-use crate::plan::Job;
+use std::collections::{BTreeMap, BTreeSet};
+
 use sched_core::Timestamp;
 use sched_core::schedule::{Recurrence, Schedule};
 use sched_core::task::TaskSpec;
 use sched_core::text::shortened_to;
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of logged events (job starts and machine boots) to store. The same limit applies to the number of occurrences that are
-/// examined. It is enough for a hundred jobs that run every minute for a month.
+use crate::expression::Context;
+use crate::log::{Event, LineParser, logged_command};
+use crate::origin::Origin;
+use crate::plan::Job;
+
+/// Maximum number of logged events (job starts and machine boots) to store. The same limit applies
+/// to the number of occurrences that are examined. It is enough for a hundred jobs that run every
+/// minute for a month.
 const EVENTS_MAX: usize = 5_000_000;
-/// The log can name commands or units that match no imported job. At most this many such names are tracked.
+/// The log can name commands or units that match no imported job. At most this many such names are
+/// tracked.
 const OTHER_JOBS_MAX: usize = 1000;
-/// Maximum length of the name of a logged command or unit that matches no imported job. Longer names are truncated.
+/// Maximum length of the name of a logged command or unit that matches no imported job. Longer
+/// names are truncated.
 const OTHER_JOB_CHARS_MAX: usize = 200;
 /// Time that a busy machine may take to start a job.
 const START_DELAY_MS_MAX: i64 = 60_000;
-/// Margin before and after a reboot. During this time a machine might not start any jobs, even though it writes log lines.
+/// Margin before and after a reboot. During this time a machine might not start any jobs, even
+/// though it writes log lines.
 const BOOT_MS_MAX: i64 = 120_000;
-/// How far before the beginning of the log to search for a job's previous occurrence. That occurrence may have started late, and so may
-/// appear in the log.
+/// How far before the beginning of the log to search for a job's previous occurrence. That
+/// occurrence may have started late, and so may appear in the log.
 const LOOK_BACK_MS_MAX: i64 = 366 * 86_400_000;
 const DAY_MS: i64 = 86_400_000;
-/// Only one month of log lines is compared with the schedules. That period begins this many days before its last day.
+/// Only one month of log lines is compared with the schedules. That period begins this many days
+/// before its last day.
 const MONTH_DAYS: i64 = 31;
 
 /// The result of a comparison. Instants are RFC 3339.
@@ -75,11 +84,13 @@ pub struct JobComparison {
     pub first_extra_at: Option<String>,
 }
 
-/// The logged start times of one command or service. Several jobs may run the same command or service.
+/// The logged start times of one command or service. Several jobs may run the same command or
+/// service.
 #[derive(Default)]
 struct Starts {
     times: Vec<Timestamp>,
-    /// Times of systemd's `Started` lines. They are used instead of `times` if the service has no `Starting` line.
+    /// Times of systemd's `Started` lines. They are used instead of `times` if the service has no
+    /// `Starting` line.
     completed: Vec<Timestamp>,
 }
 
@@ -94,21 +105,24 @@ struct Day {
 /// Reads a log line by line, and then compares the logged job starts with the imported schedules.
 pub struct LogComparer<'a> {
     jobs: &'a [Job],
-    /// The host to compare if the log has lines from several hosts. Until a line from this host appears, the first host in the log is used.
+    /// The host to compare if the log has lines from several hosts. Until a line from this host
+    /// appears, the first host in the log is used.
     wanted_host: &'a str,
     context: &'a Context<'a>,
     parser: LineParser,
     /// Logged starts of the imported jobs, keyed by [`log_key`].
     starts: BTreeMap<String, Starts>,
-    /// Maps the description of each systemd service to the service's key in `starts`. It is empty when cron jobs are compared.
+    /// Maps the description of each systemd service to the service's key in `starts`. It is empty
+    /// when cron jobs are compared.
     aliases: BTreeMap<String, String>,
     /// Start times of the logged commands and units that match no imported job.
     others: BTreeMap<String, Vec<Timestamp>>,
     /// Days that have log lines, keyed by days since 1970.
     days: BTreeMap<i64, Day>,
     previous: Option<Timestamp>,
-    /// The longest recent gap between two log lines. When a boot is detected, this gap counts as the downtime. The gap is stored because
-    /// the line that reveals a boot is not always the first line after the gap.
+    /// The longest recent gap between two log lines. When a boot is detected, this gap counts as
+    /// the downtime. The gap is stored because the line that reveals a boot is not always the first
+    /// line after the gap.
     silence: (Timestamp, Timestamp),
     is_booting: bool,
     downtimes: Vec<(Timestamp, Timestamp)>,
@@ -127,8 +141,9 @@ fn log_key(job: &Job) -> Option<String> {
     })
 }
 
-/// Selects the month-long period of the log to compare. It picks the latest period that has more than half as many lines as the busiest
-/// period. Periods with fewer lines are ignored, because those lines may have wrong dates.
+/// Selects the month-long period of the log to compare. It picks the latest period that has more
+/// than half as many lines as the busiest period. Periods with fewer lines are ignored, because
+/// those lines may have wrong dates.
 fn select_month(days: &BTreeMap<i64, Day>) -> Option<Day> {
     let months = days.keys().filter_map(|last| {
         let month = days.range(last - MONTH_DAYS..=*last).map(|(_, day)| *day);
@@ -143,8 +158,9 @@ fn select_month(days: &BTreeMap<i64, Day>) -> Option<Day> {
 }
 
 impl<'a> LogComparer<'a> {
-    /// Begins a comparison. Log timestamps without a UTC offset are read in the time zone `context.zone`. If the log has lines from several
-    /// hosts, only the lines from `wanted_host` are compared.
+    /// Begins a comparison. Log timestamps without a UTC offset are read in the time zone
+    /// `context.zone`. If the log has lines from several hosts, only the lines from `wanted_host`
+    /// are compared.
     pub fn new(jobs: &'a [Job], wanted_host: &'a str, context: &'a Context<'a>) -> Self {
         let zone = context.zones.zone(context.zone).unwrap_or(jiff::tz::TimeZone::UTC);
         let alias = |job: &Job| match &job.origin {
@@ -176,7 +192,8 @@ impl<'a> LogComparer<'a> {
 
     /// Reads the next line of the log.
     pub fn read_line(&mut self, line: &str) {
-        // Parse with a copy of the parser, because a line from another host must not change the parser's state.
+        // Parse with a copy of the parser, because a line from another host must not change the
+        // parser's state.
         let mut parser = self.parser.clone();
         let Some((at, event)) = parser.parse(line.trim_end()) else {
             self.lines_not_understood += 1;
@@ -203,7 +220,9 @@ impl<'a> LogComparer<'a> {
         self.advance_to(at);
         let is_cron = self.aliases.is_empty();
         match event {
-            Event::Command { user, command } if is_cron => self.add_start(format!("({user}) {command}"), at, false),
+            Event::Command { user, command } if is_cron => {
+                self.add_start(format!("({user}) {command}"), at, false)
+            }
             Event::Starting(unit) if !is_cron => self.add_start(unit, at, false),
             Event::Started(unit) if !is_cron => self.add_start(unit, at, true),
             _ => {}
@@ -219,10 +238,14 @@ impl<'a> LogComparer<'a> {
         self.days.values().map(|day| day.lines).sum()
     }
 
-    /// Counts a log line in the daily statistics. `at` is the line's timestamp. If the line shows that the machine has booted, also records
-    /// the downtime before the boot.
+    /// Counts a log line in the daily statistics. `at` is the line's timestamp. If the line shows
+    /// that the machine has booted, also records the downtime before the boot.
     fn advance_to(&mut self, at: Timestamp) {
-        let day = self.days.entry(at.as_millis() / DAY_MS).or_insert(Day { oldest: at, newest: at, lines: 0 });
+        let day = self.days.entry(at.as_millis() / DAY_MS).or_insert(Day {
+            oldest: at,
+            newest: at,
+            lines: 0,
+        });
         day.oldest = day.oldest.min(at);
         day.newest = day.newest.max(at);
         day.lines += 1;
@@ -248,7 +271,10 @@ impl<'a> LogComparer<'a> {
         if let Some(starts) = self.starts.get_mut(key) {
             self.events += 1;
             if is_completed { starts.completed.push(at) } else { starts.times.push(at) }
-        } else if key.starts_with('(') || key.ends_with(".timer") || key.ends_with(".service") && !is_completed {
+        } else if key.starts_with('(')
+            || key.ends_with(".timer")
+            || key.ends_with(".service") && !is_completed
+        {
             let key = shortened_to(key, OTHER_JOB_CHARS_MAX);
             if self.others.len() < OTHER_JOBS_MAX || self.others.contains_key(&key) {
                 self.events += 1;
@@ -257,23 +283,27 @@ impl<'a> LogComparer<'a> {
         }
     }
 
-    /// Matches the logged job starts with the scheduled occurrences, for the latest month in the log.
+    /// Matches the logged job starts with the scheduled occurrences, for the latest month in the
+    /// log.
     ///
     /// # Errors
-    /// Fails if no line has a timestamp, if the log has lines from several hosts but none from `wanted_host`, or if there are too many
-    /// starts or occurrences.
+    /// Fails if no line has a timestamp, if the log has lines from several hosts but none from
+    /// `wanted_host`, or if there are too many starts or occurrences.
     pub fn finish(mut self) -> Result<Comparison, String> {
-        let expected = "has no line of syslog, or of journalctl with --output short, short-iso or json";
+        let expected =
+            "has no line of syslog, or of journalctl with --output short, short-iso or json";
         let month = select_month(&self.days).ok_or(expected)?;
         if self.lines_of_other_hosts > 0 && !self.is_wanted(&self.parser.host) {
-            let [one, other] =
-                [&self.parser.host, &self.other_host].map(|host| shortened_to(host, OTHER_JOB_CHARS_MAX));
+            let [one, other] = [&self.parser.host, &self.other_host]
+                .map(|host| shortened_to(host, OTHER_JOB_CHARS_MAX));
             return Err(format!(
-                "has lines of several hosts, such as {one:?} and {other:?}, but none of {:?}; select one with --require host=HOST",
+                "has lines of several hosts, such as {one:?} and {other:?}, but none of {:?}; \
+                 select one with --require host=HOST",
                 self.wanted_host
             ));
         }
-        let (from, until, lines_outside_month) = (month.oldest, month.newest, self.lines_read() - month.lines);
+        let (from, until, lines_outside_month) =
+            (month.oldest, month.newest, self.lines_read() - month.lines);
         let is_in_month = |at: &Timestamp| (from..=until).contains(at);
         self.downtimes.sort_unstable();
         let take_times = |(key, starts): (String, Starts)| {
@@ -282,7 +312,8 @@ impl<'a> LogComparer<'a> {
             times.sort_unstable();
             (key, times)
         };
-        let mut unpaired: BTreeMap<String, Vec<Timestamp>> = self.starts.into_iter().map(take_times).collect();
+        let mut unpaired: BTreeMap<String, Vec<Timestamp>> =
+            self.starts.into_iter().map(take_times).collect();
         let mut pairing = Pairing {
             from,
             until,
@@ -312,13 +343,16 @@ impl<'a> LogComparer<'a> {
             result.first_extra_at = extra.first().map(Timestamp::to_string);
             jobs.push(result);
         }
-        // Report a service only if the log also shows its timer: most services are not scheduled jobs.
-        let is_job = |key: &str| match key.strip_suffix(".service").filter(|_| !key.starts_with('(')) {
-            Some(stem) => self.others.contains_key(&format!("{stem}.timer")),
-            None => key.starts_with('('),
-        };
+        // Report a service only if the log also shows its timer: most services are not scheduled
+        // jobs.
+        let is_job =
+            |key: &str| match key.strip_suffix(".service").filter(|_| !key.starts_with('(')) {
+                Some(stem) => self.others.contains_key(&format!("{stem}.timer")),
+                None => key.starts_with('('),
+            };
         let others = self.others.iter().filter(|(key, _)| is_job(key));
-        let others = others.map(|(key, times)| (key.clone(), times.iter().copied().filter(is_in_month).count()));
+        let others = others
+            .map(|(key, times)| (key.clone(), times.iter().copied().filter(is_in_month).count()));
         let skipped = unpaired.into_iter().map(|(key, times)| (key, times.len()));
         Ok(Comparison {
             host: self.parser.host.clone(),
@@ -346,7 +380,8 @@ struct Pairing {
 }
 
 impl Pairing {
-    /// Matches each occurrence of a job with a logged start, and counts matches and misses. Matched times are removed from `starts`.
+    /// Matches each occurrence of a job with a logged start, and counts matches and misses. Matched
+    /// times are removed from `starts`.
     fn pair_job(
         &mut self,
         job: &Job,
@@ -356,7 +391,8 @@ impl Pairing {
     ) -> JobComparison {
         let mut result = JobComparison { name: job.name.clone(), ..JobComparison::default() };
         let delay_ms = delay_ms_max(job, task);
-        // A persistent systemd timer runs a missed occurrence at the next boot, so accept any start before the next occurrence.
+        // A persistent systemd timer runs a missed occurrence at the next boot, so accept any start
+        // before the next occurrence.
         let is_persistent = task.policy.get("missed") == Some("latest");
         let mut logged = std::mem::take(starts).into_iter().peekable();
         let before = recurrence.latest_in(self.from.plus_millis(-LOOK_BACK_MS_MAX), self.from);
@@ -374,7 +410,9 @@ impl Pairing {
                 result.missed += 1;
                 result.first_missed_at.get_or_insert_with(|| at.to_string());
                 let begun = self.downtimes.partition_point(|(began, _)| *began < deadline);
-                if let Some(last) = begun.checked_sub(1).filter(|last| self.downtimes[*last].1 >= at) {
+                if let Some(last) =
+                    begun.checked_sub(1).filter(|last| self.downtimes[*last].1 >= at)
+                {
                     result.missed_during_reboots += 1;
                     self.has_missed[last] = true;
                 }
@@ -385,11 +423,12 @@ impl Pairing {
     }
 }
 
-/// Returns the longest delay with which cron or systemd may start the job after an occurrence, in milliseconds.
+/// Returns the longest delay with which cron or systemd may start the job after an occurrence, in
+/// milliseconds.
 fn delay_ms_max(job: &Job, task: &TaskSpec) -> i64 {
     let accuracy_ms = match (&job.origin, &task.schedule) {
-        // Allow a delay of up to one whole interval (`every_ms`), because the original scheduler counts the interval from the job's last
-        // run.
+        // Allow a delay of up to one whole interval (`every_ms`), because the original scheduler
+        // counts the interval from the job's last run.
         (_, Schedule::Every { every_ms, .. }) => *every_ms,
         (Some(Origin::Timer { accuracy_ms, .. }), _) => *accuracy_ms,
         _ => 0,

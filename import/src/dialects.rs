@@ -1,7 +1,8 @@
 //! Parses the schedule expressions of other systems, each by its own rules.
 //!
-//! The same five fields mean different times in different systems, so each dialect has its own parser, which copies the quirks of the
-//! original. The result is a schedule in our own (native) syntax. Commands and policies are left to the importers.
+//! The same five fields mean different times in different systems, so each dialect has its own
+//! parser, which copies the quirks of the original. The result is a schedule in our own (native)
+//! syntax. Commands and policies are left to the importers.
 
 mod javascript;
 mod python;
@@ -50,19 +51,23 @@ impl Dialect {
 /// Translates a schedule expression from another system, following that system's rules.
 ///
 /// # Errors
-/// Fails if that system would reject the expression or never run it, or if our schedules cannot express it.
+/// Fails if that system would reject the expression or never run it, or if our schedules cannot
+/// express it.
 pub fn translate_expression(
     dialect: Dialect,
     text: &str,
     context: &Context<'_>,
 ) -> Result<Expression, TranslationError> {
     let text = text.trim();
-    // Allow only one time zone prefix. This also limits recursion, because the parsers call themselves on the text after a prefix.
+    // Allow only one time zone prefix. This also limits recursion, because the parsers call
+    // themselves on the text after a prefix.
     if text.matches("TZ=").count() > 1 {
         return Err(TranslationError::Refused("it has more than one time zone".to_owned()));
     }
     let translation = match dialect {
-        Dialect::Debian | Dialect::Cronie => unix::translate_vixie(text, dialect == Dialect::Debian),
+        Dialect::Debian | Dialect::Cronie => {
+            unix::translate_vixie(text, dialect == Dialect::Debian)
+        }
         Dialect::Busybox => unix::translate_busybox(text),
         Dialect::Systemd => systemd::translate_on_calendar(text, context),
         Dialect::Kubernetes => return robfig::translate(text, context),

@@ -1,6 +1,7 @@
 //! The error type for a schedule that cannot be translated.
 //!
-//! Its variants separate jobs that are broken in the other system from valid jobs that cannot be imported.
+//! Its variants separate jobs that are broken in the other system from valid jobs that cannot be
+//! imported.
 
 /// The reason why a schedule from another system cannot be translated.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

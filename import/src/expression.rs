@@ -1,18 +1,21 @@
-//! Computes the run times of a translated schedule, both in this scheduler and in the system from which the schedule was imported.
+//! Computes the run times of a translated schedule, both in this scheduler and in the system from
+//! which the schedule was imported.
 //!
-//! Around clock changes, some systems find different runs depending on when they start to search for the next run. No native schedule can
-//! express this behaviour, so this module imitates those searches and reports the runs that differ.
+//! Around clock changes, some systems find different runs depending on when they start to search
+//! for the next run. No native schedule can express this behaviour, so this module imitates those
+//! searches and reports the runs that differ.
+
+use jiff::tz::TimeZone;
+use sched_core::Timestamp;
+use sched_core::schedule::{
+    Recurrence, RepeatedTimePolicy, Schedule, ScheduleError, SkippedTimePolicy, Zones, explain,
+    format_instant, from_unix_seconds, to_unix_seconds,
+};
 
 use crate::apscheduler::Trigger;
 use crate::clock::{self, is_repeated_local_time};
 use crate::error::TranslationError;
 use crate::fields::{Fields, NativeCron, cron_schedule};
-use jiff::tz::TimeZone;
-use sched_core::Timestamp;
-use sched_core::schedule::{
-    Recurrence, RepeatedTimePolicy, Schedule, ScheduleError, SkippedTimePolicy, Zones, explain, format_instant,
-    from_unix_seconds, to_unix_seconds,
-};
 
 /// Context for reading an expression.
 pub struct Context<'a> {
@@ -34,22 +37,24 @@ pub(crate) struct Translation {
     pub(crate) search: SearchBehavior,
 }
 
-/// Describes how the original scheduler searches for a job's next run. In some schedulers, the runs that are found depend on when the
-/// search starts.
+/// Describes how the original scheduler searches for a job's next run. In some schedulers, the runs
+/// that are found depend on when the search starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum SearchBehavior {
     /// The run times are the same no matter when the search starts.
     Fixed,
-    /// When the clock is set back, one hour occurs twice. The search finds runs in the second of these hours only if the search itself
-    /// starts during that hour.
+    /// When the clock is set back, one hour occurs twice. The search finds runs in the second of
+    /// these hours only if the search itself starts during that hour.
     SamePass,
-    /// If a clock change skips a run's local time, the run starts this many seconds after the change.
+    /// If a clock change skips a run's local time, the run starts this many seconds after the
+    /// change.
     SecondsAfterGap(i64),
     /// See [`Trigger`].
     Trigger(Box<Trigger>),
 }
 
-/// A search gives up after it has rejected this many candidate times in a row. That covers two hours of a schedule that runs every second.
+/// A search gives up after it has rejected this many candidate times in a row. That covers two
+/// hours of a schedule that runs every second.
 const SKIPPED_RUNS_MAX: usize = 2 * 3600;
 
 /// A schedule of another system.
@@ -66,31 +71,51 @@ pub struct Expression {
 }
 
 impl Expression {
-    /// Compiles cron expressions of one dialect into a schedule that runs whenever any of them does.
-    pub(crate) fn new(parts: &[Translation], context: &Context<'_>) -> Result<Self, TranslationError> {
+    /// Compiles cron expressions of one dialect into a schedule that runs whenever any of them
+    /// does.
+    pub(crate) fn new(
+        parts: &[Translation],
+        context: &Context<'_>,
+    ) -> Result<Self, TranslationError> {
         let first = parts.first().ok_or(TranslationError::Never)?;
         let zone = first.zone.as_deref().unwrap_or(context.zone);
         if parts.iter().any(|part| part.zone.as_deref().unwrap_or(context.zone) != zone) {
-            return Err(TranslationError::Unsupported("its schedules are in different time zones".to_owned()));
+            return Err(TranslationError::Unsupported(
+                "its schedules are in different time zones".to_owned(),
+            ));
         }
         let written = Vec::from_iter(parts.iter().map(|part| part.cron.clone()));
-        let mut expression =
-            Self::from_schedule(cron_schedule(&written, zone, first.clock), &Context { zone, ..*context })?;
+        let mut expression = Self::from_schedule(
+            cron_schedule(&written, zone, first.clock),
+            &Context { zone, ..*context },
+        )?;
         expression.search = first.search.clone();
         if first.search == SearchBehavior::SamePass {
-            let both_passes = cron_schedule(&written, zone, (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both));
-            expression.candidates =
-                Recurrence::compile(&both_passes, "", context.zones).map_err(to_translation_error)?;
+            let both_passes =
+                cron_schedule(&written, zone, (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both));
+            expression.candidates = Recurrence::compile(&both_passes, "", context.zones)
+                .map_err(to_translation_error)?;
         }
         Ok(expression)
     }
 
     /// Compiles a schedule that has the same run times in both systems.
-    pub(crate) fn from_schedule(schedule: Schedule, context: &Context<'_>) -> Result<Self, TranslationError> {
-        let here = Recurrence::compile(&schedule, "", context.zones).map_err(to_translation_error)?;
+    pub(crate) fn from_schedule(
+        schedule: Schedule,
+        context: &Context<'_>,
+    ) -> Result<Self, TranslationError> {
+        let here =
+            Recurrence::compile(&schedule, "", context.zones).map_err(to_translation_error)?;
         let words = explain(&schedule, "", context.zones).map_err(to_translation_error)?;
         let zone = context.zones.zone(context.zone).unwrap_or(TimeZone::UTC);
-        Ok(Self { schedule, words, candidates: here.clone(), here, search: SearchBehavior::Fixed, zone })
+        Ok(Self {
+            schedule,
+            words,
+            candidates: here.clone(),
+            here,
+            search: SearchBehavior::Fixed,
+            zone,
+        })
     }
 
     fn next_in_source(&self, after: Timestamp) -> Option<Timestamp> {
@@ -105,7 +130,8 @@ impl Expression {
         for _ in 0..SKIPPED_RUNS_MAX {
             at = self.candidates.next_after(at).at()?;
             let is_moved = delay != 0
-                && clock::next_forward_clock_change(&self.zone, at).is_some_and(|gap| gap.at == to_unix_seconds(at));
+                && clock::next_forward_clock_change(&self.zone, at)
+                    .is_some_and(|gap| gap.at == to_unix_seconds(at));
             let starts = if is_moved { at.plus_millis(delay * 1000) } else { at };
             let is_overlooked = self.search == SearchBehavior::SamePass
                 && is_repeated_local_time(&self.zone, at)
@@ -117,7 +143,8 @@ impl Expression {
         None
     }
 
-    /// Returns the next run times after `after`, as this scheduler computes them for the imported task.
+    /// Returns the next run times after `after`, as this scheduler computes them for the imported
+    /// task.
     pub fn next_runs_after_import(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
         collect_runs(after, most, |after| self.here.next_after(after).at())
     }
@@ -127,18 +154,22 @@ impl Expression {
         collect_runs(after, most, |after| self.next_in_source(after))
     }
 
-    /// Compares the run times in both systems, starting at `now` and at each of the next clock changes. Each returned line describes runs
-    /// that happen in only one of the two systems.
+    /// Compares the run times in both systems, starting at `now` and at each of the next clock
+    /// changes. Each returned line describes runs that happen in only one of the two systems.
     pub fn differences(&self, now: Timestamp) -> Vec<String> {
         let why = match self.search {
             SearchBehavior::Fixed => return Vec::new(),
             SearchBehavior::SamePass => {
                 "it is asked while the clock repeats its times, and finds those of the second pass"
             }
-            SearchBehavior::SecondsAfterGap(_) => "it keeps the second of a time that the clock skips",
+            SearchBehavior::SecondsAfterGap(_) => {
+                "it keeps the second of a time that the clock skips"
+            }
             SearchBehavior::Trigger(_) => "it loses runs when the clock is set forward",
         };
-        let changes = clock::next_offset_changes(&self.zone, now).into_iter().take(COMPARED_CLOCK_CHANGES_MAX);
+        let changes = clock::next_offset_changes(&self.zone, now)
+            .into_iter()
+            .take(COMPARED_CLOCK_CHANGES_MAX);
         let starts = changes.map(|change| from_unix_seconds(change.at - 1));
         let mut told: Vec<String> = Vec::new();
         for start in std::iter::once(now).chain(starts) {
@@ -146,7 +177,8 @@ impl Expression {
                 self.next_runs_after_import(start, COMPARED_RUNS_MAX),
                 self.next_runs_in_source(start, COMPARED_RUNS_MAX),
             );
-            // Both lists of runs are truncated, so compare them only over the time range that both cover.
+            // Both lists of runs are truncated, so compare them only over the time range that both
+            // cover.
             let end = match (here.last(), there.last()) {
                 (Some(here), Some(there)) => *here.min(there),
                 _ => Timestamp::MAX,
@@ -171,11 +203,12 @@ impl Expression {
     }
 }
 
-/// Run times are also compared at upcoming clock changes, such as the start of daylight saving time. This is the maximum number of changes
-/// to check. Three changes cover about a year.
+/// Run times are also compared at upcoming clock changes, such as the start of daylight saving
+/// time. This is the maximum number of changes to check. Three changes cover about a year.
 const COMPARED_CLOCK_CHANGES_MAX: usize = 3;
-/// Number of consecutive run times that are compared between the original scheduler and ours. One comparison starts now, and another starts
-/// at each clock change. For a job that runs every minute, one comparison covers more than an hour.
+/// Number of consecutive run times that are compared between the original scheduler and ours. One
+/// comparison starts now, and another starts at each clock change. For a job that runs every
+/// minute, one comparison covers more than an hour.
 const COMPARED_RUNS_MAX: usize = 100;
 
 pub(crate) fn collect_runs(
@@ -194,11 +227,17 @@ fn to_translation_error(error: ScheduleError) -> TranslationError {
 }
 
 impl Fields {
-    /// Converts these fields into a `Translation`. `clock` holds the policies for times that a clock change skips or repeats.
+    /// Converts these fields into a `Translation`. `clock` holds the policies for times that a
+    /// clock change skips or repeats.
     pub(crate) fn to_translation(
         &self,
         clock: (SkippedTimePolicy, RepeatedTimePolicy),
     ) -> Result<Translation, TranslationError> {
-        Ok(Translation { cron: self.to_native_cron()?, clock, zone: None, search: SearchBehavior::Fixed })
+        Ok(Translation {
+            cron: self.to_native_cron()?,
+            clock,
+            zone: None,
+            search: SearchBehavior::Fixed,
+        })
     }
 }

@@ -1,43 +1,59 @@
 //! Parses the fields of another system's cron expression, and writes them in native syntax.
 //!
-//! A field becomes a set of numbers, so each dialect only has to define how it parses one list item. The original spelling is kept wherever
-//! it means the same in native syntax.
+//! A field becomes a set of numbers, so each dialect only has to define how it parses one list
+//! item. The original spelling is kept wherever it means the same in native syntax.
 
-use crate::error::TranslationError;
 use sched_core::schedule::{
-    CRON_MONTH_NAMES, DstPolicy, RepeatedTimePolicy, Schedule, SkippedTimePolicy, bit_ranges, range_bits,
+    CRON_MONTH_NAMES, DstPolicy, RepeatedTimePolicy, Schedule, SkippedTimePolicy, bit_ranges,
+    range_bits,
 };
 
-/// Describes one field of a cron expression, such as the hour: its name and its range of valid numbers.
+use crate::error::TranslationError;
+
+/// Describes one field of a cron expression, such as the hour: its name and its range of valid
+/// numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct FieldSpec {
     pub(crate) name: &'static str,
     pub(crate) least: u8,
     pub(crate) most: u8,
-    /// The highest number that a wildcard covers. An open-ended step such as `5/15` also stops at this number.
+    /// The highest number that a wildcard covers. An open-ended step such as `5/15` also stops at
+    /// this number.
     pub(crate) end: u8,
-    /// Names that can be used instead of numbers, such as `jan`. The first name stands for the lowest valid number, `least`.
+    /// Names that can be used instead of numbers, such as `jan`. The first name stands for the
+    /// lowest valid number, `least`.
     pub(crate) names: &'static [&'static str],
 }
 
-pub(crate) const SECOND: FieldSpec = FieldSpec { name: "second", least: 0, most: 59, end: 59, names: &[] };
+pub(crate) const SECOND: FieldSpec =
+    FieldSpec { name: "second", least: 0, most: 59, end: 59, names: &[] };
 pub(crate) const MINUTE: FieldSpec = FieldSpec { name: "minute", ..SECOND };
 pub(crate) const HOUR: FieldSpec = FieldSpec { name: "hour", most: 23, end: 23, ..SECOND };
-pub(crate) const MONTH_DAY: FieldSpec = FieldSpec { name: "day", least: 1, most: 31, end: 31, names: &[] };
-pub(crate) const MONTH: FieldSpec = FieldSpec { name: "month", least: 1, most: 12, end: 12, names: &CRON_MONTH_NAMES };
+pub(crate) const MONTH_DAY: FieldSpec =
+    FieldSpec { name: "day", least: 1, most: 31, end: 31, names: &[] };
+pub(crate) const MONTH: FieldSpec =
+    FieldSpec { name: "month", least: 1, most: 12, end: 12, names: &CRON_MONTH_NAMES };
 /// Sunday is 0.
-pub(crate) const WEEKDAY: FieldSpec =
-    FieldSpec { name: "weekday", least: 0, most: 6, end: 6, names: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"] };
+pub(crate) const WEEKDAY: FieldSpec = FieldSpec {
+    name: "weekday",
+    least: 0,
+    most: 6,
+    end: 6,
+    names: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"],
+};
 /// Weekday field in which both 0 and 7 mean Sunday. A wildcard covers 0 to 6.
 pub(crate) const WEEKDAY_SUNDAY_0_OR_7: FieldSpec = FieldSpec { most: 7, ..WEEKDAY };
-/// Weekday field in which both 0 and 7 mean Sunday. Wildcards and open-ended steps such as `1/2` extend to 7.
-pub(crate) const WEEKDAY_WILDCARD_INCLUDES_7: FieldSpec = FieldSpec { end: 7, ..WEEKDAY_SUNDAY_0_OR_7 };
+/// Weekday field in which both 0 and 7 mean Sunday. Wildcards and open-ended steps such as `1/2`
+/// extend to 7.
+pub(crate) const WEEKDAY_WILDCARD_INCLUDES_7: FieldSpec =
+    FieldSpec { end: 7, ..WEEKDAY_SUNDAY_0_OR_7 };
 
 /// Full names of the weekdays, from Monday.
 pub(crate) const WEEKDAY_NAMES: [&str; 7] =
     ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
-/// Cron implementations interpret some syntax differently. These rules say how one dialect interprets it.
+/// Cron implementations interpret some syntax differently. These rules say how one dialect
+/// interprets it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SyntaxRules {
     /// The characters that act as a wildcard.
@@ -97,7 +113,11 @@ impl FieldSpec {
     }
 
     /// Reads one item of a list: a wildcard, a number or a range, each with or without a step.
-    pub(crate) fn parse_item(&self, text: &str, forms: SyntaxRules) -> Result<u64, TranslationError> {
+    pub(crate) fn parse_item(
+        &self,
+        text: &str,
+        forms: SyntaxRules,
+    ) -> Result<u64, TranslationError> {
         let (range, step) = match text.split_once('/') {
             Some((range, step)) => (range, Some(self.parse_step(step, text)?)),
             None => (text, None),
@@ -113,7 +133,9 @@ impl FieldSpec {
             match (step, forms.start) {
                 (None, _) | (_, StepWithoutEndRule::Alone) => (first, first),
                 (Some(_), StepWithoutEndRule::ToEnd) => (first, self.end.max(first)),
-                (Some(_), StepWithoutEndRule::Rejected) => return Err(self.invalid_value_error(text)),
+                (Some(_), StepWithoutEndRule::Rejected) => {
+                    return Err(self.invalid_value_error(text));
+                }
             }
         };
         match forms.reversed {
@@ -122,14 +144,16 @@ impl FieldSpec {
             ReversedRange::Empty => Ok(0),
             ReversedRange::Round => {
                 let size = usize::from(self.end - self.least) + 1;
-                let steps = (usize::from(first)..=usize::from(last) + size).step_by(usize::from(by));
+                let steps =
+                    (usize::from(first)..=usize::from(last) + size).step_by(usize::from(by));
                 let least = usize::from(self.least);
                 Ok(steps.fold(0, |bits, number| bits | 1 << (least + (number - least) % size)))
             }
         }
     }
 
-    /// Parses the step after a `/`. The step is capped at 255, which is so large that only the first number of the range matches.
+    /// Parses the step after a `/`. The step is capped at 255, which is so large that only the
+    /// first number of the range matches.
     pub(crate) fn parse_step(&self, step: &str, item: &str) -> Result<u8, TranslationError> {
         let number = step.parse::<u32>().ok().filter(|step| *step > 0);
         let number = number.ok_or_else(|| self.invalid_value_error(item))?;
@@ -142,13 +166,18 @@ impl FieldSpec {
         text: &str,
         parse_item: impl Fn(&Self, &str) -> Result<u64, TranslationError>,
     ) -> Result<Field, TranslationError> {
-        let numbers = text.split(',').try_fold(0, |bits, item| Ok(bits | parse_item(self, item)?))?;
+        let numbers =
+            text.split(',').try_fold(0, |bits, item| Ok(bits | parse_item(self, item)?))?;
         Ok(self.field_from_bits(text, numbers))
     }
 
-    /// Parses the number after `#`, such as the 2 in `MON#2` (the second Monday of the month). An error quotes `item`.
+    /// Parses the number after `#`, such as the 2 in `MON#2` (the second Monday of the month). An
+    /// error quotes `item`.
     pub(crate) fn parse_nth(&self, nth: &str, item: &str) -> Result<u8, TranslationError> {
-        nth.parse().ok().filter(|nth| (1..=5).contains(nth)).ok_or_else(|| self.invalid_value_error(item))
+        nth.parse()
+            .ok()
+            .filter(|nth| (1..=5).contains(nth))
+            .ok_or_else(|| self.invalid_value_error(item))
     }
 
     /// Returns the field `*`.
@@ -157,18 +186,28 @@ impl FieldSpec {
     }
 
     /// Parses a comma-separated list into a `Field`, using the syntax rules in `forms`.
-    pub(crate) fn parse_field(&self, text: &str, forms: SyntaxRules) -> Result<Field, TranslationError> {
+    pub(crate) fn parse_field(
+        &self,
+        text: &str,
+        forms: SyntaxRules,
+    ) -> Result<Field, TranslationError> {
         self.parse_list(text, |unit, item| unit.parse_item(item, forms))
     }
 
-    /// Creates a `Field` from the bit set `numbers`. `text` is the field's original spelling in the other system.
+    /// Creates a `Field` from the bit set `numbers`. `text` is the field's original spelling in the
+    /// other system.
     pub(crate) fn field_from_bits(&self, text: &str, numbers: u64) -> Field {
         // Map weekday 7 to 0, because both mean Sunday.
-        let numbers = if self.name == "weekday" { (numbers | numbers >> 7) & WEEKDAY.wildcard_bits() } else { numbers };
+        let numbers = if self.name == "weekday" {
+            (numbers | numbers >> 7) & WEEKDAY.wildcard_bits()
+        } else {
+            numbers
+        };
         Field { numbers, special: Vec::new(), text: text.to_owned() }
     }
 
-    /// Formats a set of numbers in our cron syntax. The original `text` is kept if it has the same meaning in our syntax.
+    /// Formats a set of numbers in our cron syntax. The original `text` is kept if it has the same
+    /// meaning in our syntax.
     fn write(&self, text: &str, numbers: u64) -> String {
         let here = if self.most == 6 { &WEEKDAY_SUNDAY_0_OR_7 } else { self };
         if numbers == self.wildcard_bits() {
@@ -176,10 +215,13 @@ impl FieldSpec {
         }
         // Our own cron syntax accepts only numbers with one or two digits.
         let is_short = text.split(|c: char| !c.is_ascii_digit()).all(|number| number.len() <= 2);
-        if is_short && here.parse_field(text, NATIVE_SYNTAX).is_ok_and(|same| same.numbers == numbers) {
+        if is_short
+            && here.parse_field(text, NATIVE_SYNTAX).is_ok_and(|same| same.numbers == numbers)
+        {
             return text.to_owned();
         }
-        let in_steps = (2..=self.end / 2).find(|step| range_bits(self.least, self.end, *step) == numbers);
+        let in_steps =
+            (2..=self.end / 2).find(|step| range_bits(self.least, self.end, *step) == numbers);
         if let Some(step) = in_steps {
             return format!("*/{step}");
         }
@@ -204,7 +246,8 @@ impl Field {
         Self { numbers: 0, special: vec![form.into()], text: String::new() }
     }
 
-    /// Merges the numbers and special forms of `other`, another item in the same comma-separated list, into this field.
+    /// Merges the numbers and special forms of `other`, another item in the same comma-separated
+    /// list, into this field.
     pub(crate) fn add(&mut self, other: Field) {
         self.numbers |= other.numbers;
         self.special.extend(other.special);
@@ -244,7 +287,8 @@ pub(crate) struct Fields {
     pub(crate) weekdays: Field,
     /// The year field in native syntax; `None` for every year.
     pub(crate) years: Option<String>,
-    /// Whether a date must match both `days` and `weekdays`. If false, a match in either field is enough.
+    /// Whether a date must match both `days` and `weekdays`. If false, a match in either field is
+    /// enough.
     pub(crate) both: bool,
 }
 
@@ -252,12 +296,14 @@ pub(crate) struct Fields {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct NativeCron {
     text: String,
-    /// Whether the hour field has no wildcard. The DST policies `shift` and `skip` apply only to such expressions.
+    /// Whether the hour field has no wildcard. The DST policies `shift` and `skip` apply only to
+    /// such expressions.
     fixed_hours: bool,
 }
 
 impl Fields {
-    /// Parses the six fields of a cron expression by calling `parse` on each field. `weekdays` says how the dialect numbers the weekdays.
+    /// Parses the six fields of a cron expression by calling `parse` on each field. `weekdays` says
+    /// how the dialect numbers the weekdays.
     pub(crate) fn parse(
         [second, minute, hour, day, month, weekday]: [&str; 6],
         weekdays: &FieldSpec,
@@ -281,12 +327,20 @@ impl Fields {
     /// Fails if a field matches no value, because the expression would never run.
     pub(crate) fn to_native_cron(&self) -> Result<NativeCron, TranslationError> {
         let (day, weekday) = self.day_fields();
-        let never = [&self.seconds, &self.minutes, &self.hours, &self.months].into_iter().any(Field::is_empty);
+        let never = [&self.seconds, &self.minutes, &self.hours, &self.months]
+            .into_iter()
+            .any(Field::is_empty);
         if never || day.is_empty() || weekday.is_empty() {
             return Err(TranslationError::Never);
         }
         let hour = self.hours.write(&HOUR);
-        let mut fields = vec![self.minutes.write(&MINUTE), hour.clone(), day, self.months.write(&MONTH), weekday];
+        let mut fields = vec![
+            self.minutes.write(&MINUTE),
+            hour.clone(),
+            day,
+            self.months.write(&MONTH),
+            weekday,
+        ];
         if self.years.is_some() || self.seconds.numbers != 1 || !self.seconds.special.is_empty() {
             fields.insert(0, self.seconds.write(&SECOND));
         }
@@ -298,10 +352,12 @@ impl Fields {
     pub(crate) fn runs_on_day(&self, date: jiff::civil::Date) -> bool {
         let day = self.days.numbers >> date.day() & 1 == 1;
         let weekday = self.weekdays.numbers >> date.weekday().to_sunday_zero_offset() & 1 == 1;
-        self.months.numbers >> date.month() & 1 == 1 && if self.both { day && weekday } else { day || weekday }
+        self.months.numbers >> date.month() & 1 == 1
+            && if self.both { day && weekday } else { day || weekday }
     }
 
-    /// Formats the day-of-month field and the weekday field. If either returned string is empty, the expression matches no day at all.
+    /// Formats the day-of-month field and the weekday field. If either returned string is empty,
+    /// the expression matches no day at all.
     fn day_fields(&self) -> (String, String) {
         let (days, weekdays) = (self.days.write(&MONTH_DAY), self.weekdays.write(&WEEKDAY));
         let open = "*".to_owned();
@@ -318,8 +374,9 @@ impl Fields {
     }
 }
 
-/// Joins cron expressions into one schedule. `gap` says how to handle local times that a clock change skips, and `fold` how to handle
-/// repeated local times. The schedule gets the simplest DST policy with that behaviour.
+/// Joins cron expressions into one schedule. `gap` says how to handle local times that a clock
+/// change skips, and `fold` how to handle repeated local times. The schedule gets the simplest DST
+/// policy with that behaviour.
 pub(crate) fn cron_schedule(
     written: &[NativeCron],
     zone: &str,
@@ -343,7 +400,8 @@ pub(crate) fn is_wildcard(text: &str) -> bool {
     matches!(text, "*" | "?")
 }
 
-/// Returns the name or range of names at the start of an item. For example, `MON-FRI/2` gives `MON-FRI`, and `MON-5` gives `MON-`.
+/// Returns the name or range of names at the start of an item. For example, `MON-FRI/2` gives
+/// `MON-FRI`, and `MON-5` gives `MON-`.
 pub(crate) fn leading_names(item: &str) -> &str {
     let is_letter = |c: char| c.is_ascii_alphabetic();
     let rest = item.trim_start_matches(is_letter);

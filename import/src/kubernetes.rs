@@ -1,22 +1,26 @@
 //! Imports Kubernetes CronJobs, from manifests or the output of `kubectl get -o yaml`.
 //!
-//! An imported task either creates the same Kubernetes Job as the CronJob did, or runs that Job's container on a worker. Manifests are read
-//! as plain JSON values, so that every unknown field can be reported. Objects other than CronJobs are ignored.
+//! An imported task either creates the same Kubernetes Job as the CronJob did, or runs that Job's
+//! container on a worker. Manifests are read as plain JSON values, so that every unknown field can
+//! be reported. Objects other than CronJobs are ignored.
 
 mod container;
 
-use crate::dialects::{Dialect, translate_expression};
-use crate::expression::Context;
-use crate::plan::{File, Job, check_names};
+use std::collections::BTreeMap;
+
 use container::parse_flag;
 use sched_core::Timestamp;
 use sched_core::schedule::parse_duration;
 use sched_proto::action::{Action, KubernetesAction};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 
-/// Metadata keys of a CronJob that cause no warning, because they are either imported or internal to Kubernetes.
+use crate::dialects::{Dialect, translate_expression};
+use crate::expression::Context;
+use crate::plan::{File, Job, check_names};
+
+/// Metadata keys of a CronJob that cause no warning, because they are either imported or internal
+/// to Kubernetes.
 const KNOWN_METADATA: [&str; 10] = [
     "name",
     "namespace",
@@ -29,12 +33,14 @@ const KNOWN_METADATA: [&str; 10] = [
     "managedFields",
     "selfLink",
 ];
-/// Annotations of a CronJob that cause no warning. All other annotations are reported as not imported.
-const KNOWN_ANNOTATIONS: [&str; 2] = ["description", "kubectl.kubernetes.io/last-applied-configuration"];
+/// Annotations of a CronJob that cause no warning. All other annotations are reported as not
+/// imported.
+const KNOWN_ANNOTATIONS: [&str; 2] =
+    ["description", "kubectl.kubernetes.io/last-applied-configuration"];
 /// Kubernetes' default for a Job's `backoffLimit`.
 const BACKOFF_LIMIT_DEFAULT: u64 = 6;
-/// Initial and maximum delay between the tries of a Kubernetes Job. The importer does not set how fast the delay grows, so the task uses
-/// the default `retry_factor`.
+/// Initial and maximum delay between the tries of a Kubernetes Job. The importer does not set how
+/// fast the delay grows, so the task uses the default `retry_factor`.
 const RETRY_DELAY: (&str, &str) = ("10s", "6m");
 
 /// The kind of action that a CronJob becomes.
@@ -64,7 +70,8 @@ struct Spec {
 
 fn deserialize_yaml_bool<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
     let value = Value::deserialize(from)?;
-    parse_flag(&value).ok_or_else(|| serde::de::Error::custom(format!("{value} is neither true nor false")))
+    parse_flag(&value)
+        .ok_or_else(|| serde::de::Error::custom(format!("{value} is neither true nor false")))
 }
 
 /// Reads the CronJobs in Kubernetes manifest files, and ignores all other objects.
@@ -72,7 +79,11 @@ fn deserialize_yaml_bool<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::
 /// # Errors
 ///
 /// Fails if a file is neither YAML nor JSON.
-pub fn import_kubernetes(files: &[File], carrier: CronJobAction, context: &Context<'_>) -> Result<Vec<Job>, String> {
+pub fn import_kubernetes(
+    files: &[File],
+    carrier: CronJobAction,
+    context: &Context<'_>,
+) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
     for file in files {
         let options = serde_saphyr::options! {
@@ -81,11 +92,14 @@ pub fn import_kubernetes(files: &[File], carrier: CronJobAction, context: &Conte
             with_snippet: false,
             budget: serde_saphyr::budget! { max_documents: usize::MAX, max_nodes: usize::MAX, max_events: usize::MAX },
         };
-        for object in serde_saphyr::read_with_options::<_, Value>(&mut file.text.as_bytes(), options) {
+        for object in
+            serde_saphyr::read_with_options::<_, Value>(&mut file.text.as_bytes(), options)
+        {
             let object = object.map_err(|error| format!("{}: {error}", file.path))?;
             // The items of a `CronJobList` have no `kind`.
             let items = object["items"].as_array().into_iter().flatten();
-            let items = items.filter(|item| item["kind"] == "CronJob" || object["kind"] == "CronJobList");
+            let items =
+                items.filter(|item| item["kind"] == "CronJob" || object["kind"] == "CronJobList");
             for object in items.chain((object["kind"] == "CronJob").then_some(&object)) {
                 jobs.push(convert_cron_job(file, object, carrier, context));
             }
@@ -94,9 +108,15 @@ pub fn import_kubernetes(files: &[File], carrier: CronJobAction, context: &Conte
     Ok(check_names(jobs, context))
 }
 
-fn convert_cron_job(file: &File, object: &Value, carrier: CronJobAction, context: &Context<'_>) -> Job {
+fn convert_cron_job(
+    file: &File,
+    object: &Value,
+    carrier: CronJobAction,
+    context: &Context<'_>,
+) -> Job {
     let metadata = &object["metadata"];
-    let (name, namespace) = (metadata["name"].as_str().unwrap_or_default(), metadata["namespace"].as_str());
+    let (name, namespace) =
+        (metadata["name"].as_str().unwrap_or_default(), metadata["namespace"].as_str());
     let mut draft = Job {
         source: format!("{}: {}/{name}", file.path, namespace.unwrap_or("default")),
         name: name.to_owned(),
@@ -112,19 +132,27 @@ fn convert_cron_job(file: &File, object: &Value, carrier: CronJobAction, context
     if spec.suspend {
         return draft.into_skipped_job("is suspended there");
     }
-    if let Some(version) = object["apiVersion"].as_str().filter(|version| !version.starts_with("batch/")) {
-        return draft.into_skipped_job(format!("has the apiVersion {version}, which is not understood"));
+    if let Some(version) =
+        object["apiVersion"].as_str().filter(|version| !version.starts_with("batch/"))
+    {
+        return draft
+            .into_skipped_job(format!("has the apiVersion {version}, which is not understood"));
     }
     report_other_fields(object, &spec, &mut draft);
     let overlap = match spec.concurrency_policy.as_deref() {
-        // `Forbid` maps to `queue-one`, because Kubernetes starts the blocked Job when the previous Job ends.
+        // `Forbid` maps to `queue-one`, because Kubernetes starts the blocked Job when the previous
+        // Job ends.
         Some("Forbid") => "queue-one",
         Some("Replace") => "replace",
         None | Some("Allow") => "allow",
-        Some(other) => return draft.into_invalid_job(format!("concurrencyPolicy {other:?} is not valid there")),
+        Some(other) => {
+            return draft
+                .into_invalid_job(format!("concurrencyPolicy {other:?} is not valid there"));
+        }
     };
     draft.set_policy("overlap", overlap);
-    // After an outage, Kubernetes starts the latest missed run, unless it is older than `startingDeadlineSeconds`.
+    // After an outage, Kubernetes starts the latest missed run, unless it is older than
+    // `startingDeadlineSeconds`.
     match spec.starting_deadline_seconds {
         Some(seconds) => {
             draft.set_policy("missed", "latest");
@@ -150,11 +178,17 @@ fn convert_cron_job(file: &File, object: &Value, carrier: CronJobAction, context
         CronJobAction::Job => "needs a worker that runs Jobs (--kubernetes)",
         CronJobAction::Container => "needs a worker that runs containers (--containers)",
     };
-    draft.report_difference(format!("{what}; delete the CronJob when its task is here, or both run"));
+    draft.report_difference(format!(
+        "{what}; delete the CronJob when its task is here, or both run"
+    ));
     if carrier == CronJobAction::Job
-        && spec.job_template["spec"]["ttlSecondsAfterFinished"].as_u64().is_none_or(|kept| kept < 600)
+        && spec.job_template["spec"]["ttlSecondsAfterFinished"]
+            .as_u64()
+            .is_none_or(|kept| kept < 600)
     {
-        draft.report_difference("ended Jobs stay for 10 to 60 minutes, and count against a quota of Jobs");
+        draft.report_difference(
+            "ended Jobs stay for 10 to 60 minutes, and count against a quota of Jobs",
+        );
     }
     let action = match carrier {
         CronJobAction::Job => Ok(action_from_template(&spec.job_template, namespace)),
@@ -176,16 +210,22 @@ fn report_other_fields(object: &Value, spec: &Spec, draft: &mut Job) {
         ("annotation ", &metadata["annotations"], &KNOWN_ANNOTATIONS),
         ("spec.", &spec.others, &[]),
         ("jobTemplate.", template, &["metadata", "spec"]),
-        // Do not report the template's `name`, because the CronJob controller ignores it and names each Job itself.
-        ("jobTemplate.metadata.", &template["metadata"], &["name", "labels", "annotations", "creationTimestamp"]),
+        // Do not report the template's `name`, because the CronJob controller ignores it and names
+        // each Job itself.
+        (
+            "jobTemplate.metadata.",
+            &template["metadata"],
+            &["name", "labels", "annotations", "creationTimestamp"],
+        ),
     ];
     for (prefix, object, understood) in levels {
         draft.report_other_fields(prefix, object, understood);
     }
 }
 
-/// Returns the anchor of an `@every` schedule. Kubernetes counts the interval from the last run. The anchor is the time of that run modulo
-/// the interval, so that a later import gives the same anchor.
+/// Returns the anchor of an `@every` schedule. Kubernetes counts the interval from the last run.
+/// The anchor is the time of that run modulo the interval, so that a later import gives the same
+/// anchor.
 fn interval_anchor(schedule: &str, object: &Value, draft: &mut Job) -> Timestamp {
     let every_ms = schedule.split_once("@every ").and_then(|(_, every)| parse_duration(every).ok());
     let Some(every_ms @ 1..) = every_ms.and_then(|ms| i64::try_from(ms / 1000 * 1000).ok()) else {
@@ -199,8 +239,9 @@ fn interval_anchor(schedule: &str, object: &Value, draft: &mut Job) -> Timestamp
     Timestamp::from_millis(known.map_or(0, |at| at.as_millis().rem_euclid(every_ms)))
 }
 
-/// Returns the schedule that a CronJob really follows: an interval below one minute becomes `@every 1m`. Kubernetes names each Job after
-/// its scheduled minute, so it starts at most one Job per minute.
+/// Returns the schedule that a CronJob really follows: an interval below one minute becomes
+/// `@every 1m`. Kubernetes names each Job after its scheduled minute, so it starts at most one Job
+/// per minute.
 fn effective_schedule<'a>(given: &'a str, draft: &mut Job) -> &'a str {
     let every_ms = given.strip_prefix("@every ").and_then(|every| parse_duration(every).ok());
     if every_ms.is_none_or(|every_ms| every_ms >= 60_000) {
@@ -210,7 +251,8 @@ fn effective_schedule<'a>(given: &'a str, draft: &mut Job) -> &'a str {
     "@every 1m"
 }
 
-/// Converts a Job's `backoffLimit` and `activeDeadlineSeconds` into the task's retry policy and time limit.
+/// Converts a Job's `backoffLimit` and `activeDeadlineSeconds` into the task's retry policy and
+/// time limit.
 fn convert_retry_policy(job: &Value, draft: &mut Job) {
     let pod = &job["template"]["spec"];
     let retries = job["backoffLimit"].as_u64().unwrap_or(BACKOFF_LIMIT_DEFAULT);
@@ -220,17 +262,22 @@ fn convert_retry_policy(job: &Value, draft: &mut Job) {
         draft.set_policy("retry_delay", delay);
         draft.set_policy("retry_delay_max", longest);
         if pod["restartPolicy"] == "OnFailure" {
-            draft.report_difference("each try has a new pod here; there, the container starts again in the same one");
+            draft.report_difference(
+                "each try has a new pod here; there, the container starts again in the same one",
+            );
         }
     }
     if job["podFailurePolicy"].is_object() {
-        draft.report_difference("podFailurePolicy is left out: every failure of the pod uses a try");
+        draft
+            .report_difference("podFailurePolicy is left out: every failure of the pod uses a try");
     }
     let limits = [job, pod].map(|of| of["activeDeadlineSeconds"].as_u64());
     if let Some(limit) = limits.into_iter().flatten().min() {
         draft.set_policy("time_limit", &format!("{limit}s"));
         if retries > 0 {
-            draft.report_difference(format!("each try has {limit}s here; there, all tries have them together"));
+            draft.report_difference(format!(
+                "each try has {limit}s here; there, all tries have them together"
+            ));
         }
     }
 }
@@ -255,7 +302,8 @@ mod tests {
 
     #[test]
     fn an_interval_below_a_minute_becomes_a_minute() {
-        for (given, expected) in [("@every 20s", "@every 1m"), ("@every 90s", "@every 90s"), ("* * * * *", "* * * * *")]
+        for (given, expected) in
+            [("@every 20s", "@every 1m"), ("@every 90s", "@every 90s"), ("* * * * *", "* * * * *")]
         {
             let mut draft = Job::default();
             assert_eq!(effective_schedule(given, &mut draft), expected);

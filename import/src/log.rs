@@ -1,18 +1,25 @@
-//! Parses lines from syslog and `journalctl`. It extracts each line's time, and detects job starts and machine boots.
+//! Parses lines from syslog and `journalctl`. It extracts each line's time, and detects job starts
+//! and machine boots.
 //!
-//! Classic syslog lines have neither a year nor a UTC offset, so the parser infers both from the current time and the previous line.
+//! Classic syslog lines have neither a year nor a UTC offset, so the parser infers both from the
+//! current time and the previous line.
 
-use crate::clock::from_jiff;
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use serde_json::Value;
 
-const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-/// When the year of a log line is inferred, the resulting time may lie this far in the future. This tolerates a wrong time zone or clock.
+use crate::clock::from_jiff;
+
+const MONTHS: [&str; 12] =
+    ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
+/// When the year of a log line is inferred, the resulting time may lie this far in the future. This
+/// tolerates a wrong time zone or clock.
 const FUTURE_MS_MAX: i64 = 86_400_000;
-/// Lines may be out of order by this much. A larger step backwards means that the clock was set back.
+/// Lines may be out of order by this much. A larger step backwards means that the clock was set
+/// back.
 const DISORDER_MS_MAX: i64 = 5000;
-/// Start of the year 2000. Lines with an earlier time are rejected, because they come from a machine that booted without a valid clock.
+/// Start of the year 2000. Lines with an earlier time are rejected, because they come from a
+/// machine that booted without a valid clock.
 const EARLIEST: Timestamp = Timestamp::from_millis(946_684_800_000);
 
 /// The event that a log line reports.
@@ -23,9 +30,11 @@ pub(crate) enum Event {
         user: String,
         command: String,
     },
-    /// systemd is starting a unit. The string is the unit's name, or its description if the line has no name.
+    /// systemd is starting a unit. The string is the unit's name, or its description if the line
+    /// has no name.
     Starting(String),
-    /// systemd has started a unit. A service with `Type=simple` logs only this event, and no `Starting`.
+    /// systemd has started a unit. A service with `Type=simple` logs only this event, and no
+    /// `Starting`.
     Started(String),
     /// The machine has booted.
     Boot,
@@ -48,16 +57,19 @@ impl LineParser {
         Self { zone, now, previous: Timestamp::MIN, boot_id: None, host: String::new() }
     }
 
-    /// Returns the time of a line, if it has one, and its event. Returns `None` if the line is not understood.
+    /// Returns the time of a line, if it has one, and its event. Returns `None` if the line is not
+    /// understood.
     pub(crate) fn parse(&mut self, line: &str) -> Option<(Option<Timestamp>, Event)> {
         if line.starts_with("-- Boot ") || line.starts_with("-- Reboot ") {
             return Some((None, Event::Boot));
         }
-        // Ignore empty lines, `journalctl`'s own `-- ` notes, and the continuation lines of multi-line messages.
+        // Ignore empty lines, `journalctl`'s own `-- ` notes, and the continuation lines of
+        // multi-line messages.
         if line.is_empty() || line.starts_with("-- ") || line.starts_with(' ') {
             return Some((None, Event::Other));
         }
-        let (at, event) = if line.starts_with('{') { self.parse_json(line)? } else { self.parse_text(line)? };
+        let (at, event) =
+            if line.starts_with('{') { self.parse_json(line)? } else { self.parse_text(line)? };
         self.previous = at;
         (at >= EARLIEST).then_some((Some(at), event))
     }
@@ -96,8 +108,9 @@ impl LineParser {
         Some((at, parse_message(program, pid, message)))
     }
 
-    /// Infers the year: returns the most recent instant with this local date and time. If a clock change makes the local time ambiguous,
-    /// the time of the previous line decides which instant is meant.
+    /// Infers the year: returns the most recent instant with this local date and time. If a clock
+    /// change makes the local time ambiguous, the time of the previous line decides which instant
+    /// is meant.
     fn latest_instant(&self, month: i8, day: i8, time: jiff::civil::Time) -> Option<Timestamp> {
         let this_year = crate::clock::to_local_time(&self.zone, self.now).year();
         // Search four years back, because the last 29 February can be that long ago.
@@ -123,7 +136,8 @@ fn parse_message(program: &str, pid: &str, message: &str) -> Event {
     let event = match program.to_ascii_lowercase().trim_start_matches("/usr/sbin/") {
         "cron" | "crond" if message == "(CRON) INFO (Running @reboot jobs)" => Some(Event::Boot),
         "cron" | "crond" => parse_cron_message(message),
-        // Accept only PID 1, because other `systemd` processes manage the units of individual users.
+        // Accept only PID 1, because other `systemd` processes manage the units of individual
+        // users.
         "systemd" if pid == "1" => parse_systemd_message(message),
         "kernel" if message.contains("Linux version ") => Some(Event::Boot),
         _ => None,
@@ -131,7 +145,8 @@ fn parse_message(program: &str, pid: &str, message: &str) -> Event {
     event.unwrap_or(Event::Other)
 }
 
-/// Parses a cron log message, `(USER) CMD (COMMAND)`. With `cron -L 8`, the command has the prefix `[PID] `, which is removed.
+/// Parses a cron log message, `(USER) CMD (COMMAND)`. With `cron -L 8`, the command has the prefix
+/// `[PID] `, which is removed.
 fn parse_cron_message(message: &str) -> Option<Event> {
     let (user, rest) = split_word(message);
     let command = rest.strip_prefix("CMD (")?.strip_suffix(')')?;
@@ -143,7 +158,8 @@ fn parse_cron_message(message: &str) -> Option<Event> {
     })
 }
 
-/// Reads `Starting NAME - DESCRIPTION...` and `Started NAME - DESCRIPTION.`. Either `NAME` or `DESCRIPTION` may be absent.
+/// Reads `Starting NAME - DESCRIPTION...` and `Started NAME - DESCRIPTION.`. Either `NAME` or
+/// `DESCRIPTION` may be absent.
 fn parse_systemd_message(message: &str) -> Option<Event> {
     let (verb, rest) = split_word(message);
     let rest = rest.trim_end_matches('.');
@@ -157,7 +173,8 @@ fn parse_systemd_message(message: &str) -> Option<Event> {
     }
 }
 
-/// Converts a command from a crontab into the form that [`Event::Command`] holds. Cron logs a command only up to its first unescaped `%`.
+/// Converts a command from a crontab into the form that [`Event::Command`] holds. Cron logs a
+/// command only up to its first unescaped `%`.
 pub(crate) fn logged_command(written: &str) -> String {
     let mut is_escaped = false;
     let end = written.chars().take_while(|c| {
@@ -168,8 +185,8 @@ pub(crate) fn logged_command(written: &str) -> String {
     normalize_command(&end.collect::<String>())
 }
 
-/// Escapes unprintable bytes as cron does in its log. All backslashes are removed, because cron versions differ in which backslashes they
-/// log.
+/// Escapes unprintable bytes as cron does in its log. All backslashes are removed, because cron
+/// versions differ in which backslashes they log.
 fn normalize_command(command: &str) -> String {
     let mut text = String::new();
     for byte in command.bytes() {

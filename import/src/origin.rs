@@ -1,13 +1,16 @@
-//! Records where an imported job comes from, and disables the original job when this scheduler takes it over.
+//! Records where an imported job comes from, and disables the original job when this scheduler
+//! takes it over.
 //!
-//! To disable a crontab line, this module comments it out and adds a marker with the task's name. With the marker, the line can be restored
-//! even after other edits to the crontab. The caller reads and writes the files.
+//! To disable a crontab line, this module comments it out and adds a marker with the task's name.
+//! With the marker, the line can be restored even after other edits to the crontab. The caller
+//! reads and writes the files.
 
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// File name of the systemd drop-in that disables a timer after its job was taken over. The name sorts last, so that no other drop-in can
-/// reset the condition that this file sets.
+use serde::{Deserialize, Serialize};
+
+/// File name of the systemd drop-in that disables a timer after its job was taken over. The name
+/// sorts last, so that no other drop-in can reset the condition that this file sets.
 pub const TAKE_OVER_DROP_IN: &str = "zz-sched-take-over.conf";
 
 /// The line of a crontab, or the timer, that a job comes from.
@@ -22,18 +25,21 @@ pub enum Origin {
         number: usize,
         /// The user that runs the command.
         user: String,
-        /// The command exactly as in the crontab, including any `%` and the standard input after it.
+        /// The command exactly as in the crontab, including any `%` and the standard input after
+        /// it.
         command: String,
     },
     /// A timer of systemd.
     Timer {
-        /// Path of the timer's unit file. For an instance of a template, this is the template's file.
+        /// Path of the timer's unit file. For an instance of a template, this is the template's
+        /// file.
         path: String,
         /// The timer's name, such as `logrotate.timer`.
         unit: String,
         /// The service that the timer starts.
         service: String,
-        /// The service's description. Some versions of systemd log the description instead of the service's name.
+        /// The service's description. Some versions of systemd log the description instead of the
+        /// service's name.
         description: String,
         /// The timer's `AccuracySec` setting, in milliseconds.
         accuracy_ms: u64,
@@ -48,7 +54,8 @@ pub fn take_over_marker(task: &str) -> String {
 /// The beginning of every take-over marker.
 pub(crate) const MARKER_START: &str = "# taken over by sched as ";
 
-/// Splits a crontab into lines, keeping the line endings. It works on bytes, because comments may have any encoding.
+/// Splits a crontab into lines, keeping the line endings. It works on bytes, because comments may
+/// have any encoding.
 fn split_lines(crontab: &[u8]) -> impl Iterator<Item = &[u8]> {
     crontab.split_inclusive(|byte| *byte == b'\n')
 }
@@ -72,7 +79,8 @@ pub fn has_marked_line(crontab: &[u8], marker: &str) -> bool {
     split_lines(crontab).any(|line| line.starts_with(marker.as_bytes()))
 }
 
-/// Returns the crontab with `marker` inserted at the start of line `number`. Returns `None` if that line does not run `command`.
+/// Returns the crontab with `marker` inserted at the start of line `number`. Returns `None` if that
+/// line does not run `command`.
 pub fn mark_line(crontab: &[u8], number: usize, command: &str, marker: &str) -> Option<Vec<u8>> {
     let mut lines: Vec<&[u8]> = split_lines(crontab).collect();
     let place = number.checked_sub(1)?;
@@ -81,20 +89,23 @@ pub fn mark_line(crontab: &[u8], number: usize, command: &str, marker: &str) -> 
     Some(lines.concat())
 }
 
-/// Returns the crontab with `marker` removed from every line that starts with it. This works even if the line has moved since it was
-/// marked. A line that was added and taken over several times is restored once.
+/// Returns the crontab with `marker` removed from every line that starts with it. This works even
+/// if the line has moved since it was marked. A line that was added and taken over several times is
+/// restored once.
 pub fn unmark_line(crontab: &[u8], marker: &str) -> Vec<u8> {
     let mut seen = BTreeSet::new();
-    let lines =
-        split_lines(crontab).filter(|line| !line.starts_with(marker.as_bytes()) || seen.insert(split_words(line)));
+    let lines = split_lines(crontab)
+        .filter(|line| !line.starts_with(marker.as_bytes()) || seen.insert(split_words(line)));
     lines.flat_map(|line| line.strip_prefix(marker.as_bytes()).unwrap_or(line)).copied().collect()
 }
 
-/// Returns the crontab without the marked lines that someone has added again, so that an undo does not double them.
+/// Returns the crontab without the marked lines that someone has added again, so that an undo does
+/// not double them.
 pub fn drop_restored_lines(crontab: &[u8], marker: &str) -> Vec<u8> {
     let all: BTreeSet<_> = split_lines(crontab).map(split_words).collect();
     let is_kept = |line: &&[u8]| {
-        line.strip_prefix(marker.as_bytes()).is_none_or(|original| !all.contains(&split_words(original)))
+        line.strip_prefix(marker.as_bytes())
+            .is_none_or(|original| !all.contains(&split_words(original)))
     };
     split_lines(crontab).filter(is_kept).flatten().copied().collect()
 }

@@ -1,13 +1,12 @@
-//! The plan that an import produces. For each job, the plan holds the resulting task, and lists how that task behaves differently from the
-//! original job.
+//! The plan that an import produces. For each job, the plan holds the resulting task, and lists how
+//! that task behaves differently from the original job.
 //!
-//! Every importer fills in a [`Job`], so all importers share the code that validates tasks and previews their runs. A job that cannot
-//! be imported stays in the plan, together with an explanation. Nothing here talks to a cluster.
+//! Every importer fills in a [`Job`], so all importers share the code that validates tasks and
+//! previews their runs. A job that cannot be imported stays in the plan, together with an
+//! explanation. Nothing here talks to a cluster.
 
-use crate::error::TranslationError;
-use crate::expression::{Context, Expression, collect_runs};
-use crate::origin::Origin;
-use crate::shell;
+use std::collections::BTreeMap;
+
 use sched_core::Timestamp;
 use sched_core::schedule::{Jitter, Recurrence, Schedule, explain};
 use sched_core::task::validate::validate_task_spec;
@@ -16,12 +15,17 @@ use sched_proto::action::Action;
 use sched_proto::params::check_declarations;
 use sched_proto::show::shell_quote;
 use serde_json::Value;
-use std::collections::BTreeMap;
 
-/// Name of the label that marks imported tasks. The label's value is the system from which the task was imported.
+use crate::error::TranslationError;
+use crate::expression::{Context, Expression, collect_runs};
+use crate::origin::Origin;
+use crate::shell;
+
+/// Name of the label that marks imported tasks. The label's value is the system from which the task
+/// was imported.
 pub const IMPORT_LABEL: &str = "imported";
-/// Label of the tasks that a take-over creates, with the host name as its value. They get it instead of [`IMPORT_LABEL`], so that `--prune`
-/// does not dequeue them.
+/// Label of the tasks that a take-over creates, with the host name as its value. They get it
+/// instead of [`IMPORT_LABEL`], so that `--prune` does not dequeue them.
 pub const TAKE_OVER_LABEL: &str = "taken-over";
 
 /// Whether a task was a job of cron or systemd.
@@ -32,10 +36,12 @@ pub fn is_from_machine(task: &TaskSpec) -> bool {
 
 /// Number of upcoming run times that an import plan shows for each job.
 const PREVIEW_RUNS: usize = 3;
-/// The largest allowed value of the policy `grace`. It is used for jobs that catch up on a missed run, however old that run is.
+/// The largest allowed value of the policy `grace`. It is used for jobs that catch up on a missed
+/// run, however old that run is.
 const MISSED_RUN_GRACE_MAX: &str = "3650d";
-/// Value of `snooze_max` for jobs that must start only once. A command that exits with code 75 is normally snoozed, and starts again after
-/// one minute. Because this limit is shorter than a minute, the run fails instead.
+/// Value of `snooze_max` for jobs that must start only once. A command that exits with code 75 is
+/// normally snoozed, and starts again after one minute. Because this limit is shorter than a
+/// minute, the run fails instead.
 const SINGLE_START_SNOOZE_MAX: &str = "59s";
 /// If several jobs have the same name, the warning lists at most this many of the other jobs.
 const NAMED_SOURCES_MAX: usize = 5;
@@ -47,12 +53,14 @@ pub struct File {
     pub path: String,
     /// The file's content. Bytes that are not valid UTF-8 are replaced with U+FFFD.
     pub text: String,
-    /// The user who owns this crontab or unit, as given by the operator. If this is `None`, the user is derived from the path.
+    /// The user who owns this crontab or unit, as given by the operator. If this is `None`, the
+    /// user is derived from the path.
     pub owner: Option<String>,
-    /// Whether the operator declared the file to be a system crontab or unit. In such a file, each job names the user that it runs as.
+    /// Whether the operator declared the file to be a system crontab or unit. In such a file, each
+    /// job names the user that it runs as.
     pub is_of_system: bool,
-    /// The reason why none of the file's jobs is imported, for example that cron rejects the file's owner. `None` if the file can be
-    /// imported.
+    /// The reason why none of the file's jobs is imported, for example that cron rejects the file's
+    /// owner. `None` if the file can be imported.
     pub refusal: Option<String>,
     /// Whether a byte order mark was removed from the file's content.
     pub has_bom: bool,
@@ -87,33 +95,39 @@ pub struct Job {
     pub name: String,
     /// The namespace that the source names.
     pub(crate) namespace: Option<String>,
-    /// Whether the job is invalid even in the scheduler that it is imported from. If so, `name` is only a guess.
+    /// Whether the job is invalid even in the scheduler that it is imported from. If so, `name` is
+    /// only a guess.
     pub is_invalid: bool,
     /// A description of the job's schedule in words.
     pub words: String,
     /// The user and the command, formatted for display. It is empty if the action is not a command.
     pub action_words: String,
-    /// The job's next run times in the scheduler that it is imported from. Empty if they cannot be determined.
+    /// The job's next run times in the scheduler that it is imported from. Empty if they cannot be
+    /// determined.
     pub there: Vec<Timestamp>,
     /// The next runs of the imported task.
     pub here: Vec<Timestamp>,
     /// The ways in which the imported task behaves differently from the original job.
     pub differences: Vec<String>,
-    /// Settings that could not be imported. If `task` is `None`, this holds the reason why the job was skipped.
+    /// Settings that could not be imported. If `task` is `None`, this holds the reason why the job
+    /// was skipped.
     pub left_out: Vec<String>,
-    /// Whether the job may not run at all in its own system, so that its task could start an unexpected command. `differences` says why.
+    /// Whether the job may not run at all in its own system, so that its task could start an
+    /// unexpected command. `differences` says why.
     pub may_be_idle: bool,
     /// The task, if there is one.
     pub task: Option<TaskSpec>,
     pub(crate) description: String,
-    /// Whether the job's run times in the original scheduler depend on information that is not in the imported files.
+    /// Whether the job's run times in the original scheduler depend on information that is not in
+    /// the imported files.
     pub(crate) has_unknown_times: bool,
     pub(crate) jitter_ms: u64,
     pub(crate) policy: PolicySpec,
 }
 
 impl Job {
-    /// Sets a policy, using the syntax of a task document. An invalid value is added to `left_out` instead.
+    /// Sets a policy, using the syntax of a task document. An invalid value is added to `left_out`
+    /// instead.
     pub(crate) fn set_policy(&mut self, name: &str, text: &str) {
         if self.policy.set(name, text).is_err() {
             self.left_out.push(format!("{name}: {text}"));
@@ -131,23 +145,32 @@ impl Job {
         self.set_policy("snooze_max", SINGLE_START_SNOOZE_MAX);
     }
 
-    /// Sets the policies so that the task catches up on its latest missed run, however old that run is.
+    /// Sets the policies so that the task catches up on its latest missed run, however old that run
+    /// is.
     pub(crate) fn catch_up(&mut self) {
         self.set_policy("missed", "latest");
         self.set_policy("grace", MISSED_RUN_GRACE_MAX);
     }
 
-    /// Warns that the import shifts the job's run times. The original scheduler counts the job's interval from `event`. The imported task
-    /// counts the interval from 1970 instead, so that every import produces the same task.
+    /// Warns that the import shifts the job's run times. The original scheduler counts the job's
+    /// interval from `event`. The imported task counts the interval from 1970 instead, so that
+    /// every import produces the same task.
     pub(crate) fn report_moved_interval(&mut self, event: &str) {
         self.has_unknown_times = true;
         self.differences.push(format!(
-            "its interval counts from {event} there; here it starts at fixed times with the same distance"
+            "its interval counts from {event} there; here it starts at fixed times with the same \
+             distance"
         ));
     }
 
-    /// Reports each non-empty field of `object` as not imported, unless it is listed in `understood`.
-    pub(crate) fn report_other_fields(&mut self, prefix: &str, object: &Value, understood: &[&str]) {
+    /// Reports each non-empty field of `object` as not imported, unless it is listed in
+    /// `understood`.
+    pub(crate) fn report_other_fields(
+        &mut self,
+        prefix: &str,
+        object: &Value,
+        understood: &[&str],
+    ) {
         for (name, value) in object.as_object().into_iter().flatten() {
             let is_empty = value.is_null() || value.as_array().is_some_and(Vec::is_empty);
             if !is_empty && !understood.contains(&name.as_str()) {
@@ -165,7 +188,8 @@ impl Job {
         self.left_out = vec![why];
     }
 
-    /// Converts the draft to a skipped job, and marks that job as invalid. This means that even the original scheduler would not accept it.
+    /// Converts the draft to a skipped job, and marks that job as invalid. This means that even the
+    /// original scheduler would not accept it.
     pub(crate) fn into_invalid_job(self, why: impl Into<String>) -> Job {
         Job { is_invalid: true, ..self.into_skipped_job(why) }
     }
@@ -186,25 +210,35 @@ impl Job {
     ) -> Job {
         let expression = match expression {
             Ok(expression) => expression,
-            Err(problem @ TranslationError::Refused(_)) => return self.into_invalid_job(problem.to_string()),
+            Err(problem @ TranslationError::Refused(_)) => {
+                return self.into_invalid_job(problem.to_string());
+            }
             Err(problem) => return self.into_skipped_job(problem.to_string()),
         };
         if let Action::Command(command) = &action {
             let user = command.user.as_deref().unwrap_or("the worker's user");
             let text = match &command.argv[..] {
-                [.., service, _] if system == "systemd" => format!("systemctl start --wait {service}"),
-                [program, flag, script] if flag == "-c" && shell::is_shell(program) => script.clone(),
+                [.., service, _] if system == "systemd" => {
+                    format!("systemctl start --wait {service}")
+                }
+                [program, flag, script] if flag == "-c" && shell::is_shell(program) => {
+                    script.clone()
+                }
                 words => words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" "),
             };
             self.action_words = format!("as {user}: {}", text.replace('\n', "\\n"));
             let redirects_errors = text.contains("2>") || text.contains("&>");
-            let is_silent = redirects_errors || command.env.get("MAILTO").is_some_and(String::is_empty);
+            let is_silent =
+                redirects_errors || command.env.get("MAILTO").is_some_and(String::is_empty);
             if is_silent && text.replace("||", "").contains('|') {
-                self.report_difference("can fail unnoticed before its |; fix: call a script that has set -o pipefail");
+                self.report_difference(
+                    "can fail unnoticed before its |; fix: call a script that has set -o pipefail",
+                );
             }
             if command.like_cron && redirects_errors {
                 self.report_difference(
-                    "redirects errors, so it can fail unnoticed; fix: schedcli update TASK --unset action.like_cron",
+                    "redirects errors, so it can fail unnoticed; fix: schedcli update TASK \
+                     --unset action.like_cron",
                 );
             }
         }
@@ -216,8 +250,11 @@ impl Job {
             return self.into_skipped_job("has bytes that are not UTF-8 in what it runs");
         }
         let here = expression.next_runs_after_import(context.now, PREVIEW_RUNS);
-        let there =
-            if self.has_unknown_times { Vec::new() } else { expression.next_runs_in_source(context.now, PREVIEW_RUNS) };
+        let there = if self.has_unknown_times {
+            Vec::new()
+        } else {
+            expression.next_runs_in_source(context.now, PREVIEW_RUNS)
+        };
         if here.is_empty() {
             return self.into_skipped_job("never runs again");
         }
@@ -231,10 +268,12 @@ impl Job {
             ..TaskSpec::new(expression.schedule, action)
         };
         task.bounds.jitter = (self.jitter_ms > 0).then_some(Jitter { ms: self.jitter_ms, seed: 0 });
-        let validate =
-            |task: &TaskSpec| validate_task_spec(task, &Policy::default()).and_then(|_| check_declarations(task));
-        // If the task is invalid, retry with the full unit name: `123` is not a valid task name, but `123.timer` is. Do not do this for a
-        // user's timer, because its name must keep the suffix `~USER`.
+        let validate = |task: &TaskSpec| {
+            validate_task_spec(task, &Policy::default()).and_then(|_| check_declarations(task))
+        };
+        // If the task is invalid, retry with the full unit name: `123` is not a valid task name,
+        // but `123.timer` is. Do not do this for a user's timer, because its name must keep the
+        // suffix `~USER`.
         if let (Err(_), Some(Origin::Timer { unit, .. })) = (validate(&task), &self.origin)
             && !self.name.contains('~')
         {
@@ -254,9 +293,10 @@ pub(crate) fn short_hash(text: &str) -> String {
     format!("{:06x}", (hash ^ (hash >> 24) ^ (hash >> 48)) & 0xff_ffff)
 }
 
-/// Resolves name conflicts. Identical jobs with the same name share one task. If jobs with the same name differ, they are all skipped.
-/// Numbering such jobs by order or path would be unsafe: a later import could number them differently, and one job would inherit another
-/// job's task, pause and history.
+/// Resolves name conflicts. Identical jobs with the same name share one task. If jobs with the same
+/// name differ, they are all skipped. Numbering such jobs by order or path would be unsafe: a later
+/// import could number them differently, and one job would inherit another job's task, pause and
+/// history.
 pub(crate) fn check_names(mut jobs: Vec<Job>, context: &Context<'_>) -> Vec<Job> {
     let mut namesakes = BTreeMap::<_, Vec<usize>>::new();
     for (index, job) in jobs.iter().enumerate() {
@@ -271,27 +311,30 @@ pub(crate) fn check_names(mut jobs: Vec<Job>, context: &Context<'_>) -> Vec<Job>
             let others = others.map(|other| jobs[*other].source.as_str()).collect::<Vec<_>>();
             let (others, job) = (others.join(", "), &mut jobs[*index]);
             if are_equal {
-                job.differences
-                    .push(format!("shares its task with {others}; it starts once when their times coincide"));
+                job.differences.push(format!(
+                    "shares its task with {others}; it starts once when their times coincide"
+                ));
             } else {
                 job.is_invalid = true;
                 job.skip(format!(
-                    "has the name of a different job, at {others}; import each into a namespace of its own"
+                    "has the name of a different job, at {others}; import each into a namespace \
+                     of its own"
                 ));
             }
         }
     }
     for job in &mut jobs {
         let Some(task) = &job.task else { continue };
-        // Compute the preview again with the task's name. cronie's random `~` was translated to `H`, whose value depends on a hash of that
-        // name.
+        // Compute the preview again with the task's name. cronie's random `~` was translated to
+        // `H`, whose value depends on a hash of that name.
         if matches!(&task.schedule, Schedule::Cron { expr, .. } if expr.contains("H("))
             && let Ok(recurrence) = Recurrence::compile(&task.schedule, &job.name, context.zones)
             && let Ok(words) = explain(&task.schedule, &job.name, context.zones)
         {
             job.words = words;
             job.there.clear();
-            job.here = collect_runs(context.now, PREVIEW_RUNS, |after| recurrence.next_after(after).at());
+            job.here =
+                collect_runs(context.now, PREVIEW_RUNS, |after| recurrence.next_after(after).at());
         }
     }
     jobs

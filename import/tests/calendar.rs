@@ -1,9 +1,10 @@
 //! iCalendar files: the closed times that they lead to, and what is left out or refused.
 
+use std::path::Path;
+
 use sched_core::Timestamp;
 use sched_core::schedule::{ClosedTimes, Interval};
 use sched_import::calendar::{self, EventEffect, Events, Options, RECURRENCE_STEPS_MAX};
-use std::path::Path;
 use zones::BundledZones;
 
 mod zones;
@@ -68,7 +69,8 @@ fn single_event_calendar(lines: &str) -> String {
 }
 
 fn closed_times_for_event(lines: &str) -> Vec<String> {
-    let events = read(&single_event_calendar(lines)).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
+    let events =
+        read(&single_event_calendar(lines)).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
     assert!(events.left_out.is_empty(), "{lines}: {:?}", events.left_out);
     closed_times(&events)
 }
@@ -77,8 +79,14 @@ fn closed_times_for_event(lines: &str) -> Vec<String> {
 const FIXTURE_CASES: &[(&str, &[&str])] = &[
     ("date_without_type", &["2027-05-05T22:00Z/2027-05-06T22:00Z"]),
     ("end_is_the_start", &["2027-10-31T23:00Z/2027-11-01T23:00Z"]),
-    ("exdate_is_a_date", &["2027-01-05T01:00Z/2027-01-05T03:00Z", "2027-01-07T01:00Z/2027-01-07T03:00Z"]),
-    ("instance_cancelled", &["2027-02-28T23:00Z/2027-03-01T23:00Z", "2027-04-30T22:00Z/2027-05-01T22:00Z"]),
+    (
+        "exdate_is_a_date",
+        &["2027-01-05T01:00Z/2027-01-05T03:00Z", "2027-01-07T01:00Z/2027-01-07T03:00Z"],
+    ),
+    (
+        "instance_cancelled",
+        &["2027-02-28T23:00Z/2027-03-01T23:00Z", "2027-04-30T22:00Z/2027-05-01T22:00Z"],
+    ),
     (
         "instance_moved",
         &[
@@ -103,7 +111,10 @@ const FIXTURE_CASES: &[(&str, &[&str])] = &[
     ("unknown_properties", &["2027-09-12T22:00Z/2027-09-14T22:00Z"]),
     ("until_before_start", &["2027-05-16T22:00Z/2027-05-17T22:00Z"]),
     ("windows_zone", &["2027-07-01T09:00Z/2027-07-01T21:00Z"]),
-    ("zone_defined_in_the_file", &["2027-03-14T02:30Z/2027-03-14T03:00Z", "2027-03-28T01:30Z/2027-03-28T02:00Z"]),
+    (
+        "zone_defined_in_the_file",
+        &["2027-03-14T02:30Z/2027-03-14T03:00Z", "2027-03-28T01:30Z/2027-03-28T02:00Z"],
+    ),
     ("zone_with_prefix", &["2027-01-31T22:00Z/2027-02-01T06:00Z"]),
 ];
 
@@ -115,7 +126,8 @@ fn read_fixture(name: &str) -> Vec<u8> {
 #[test]
 fn fixture_files_give_the_expected_closed_times() {
     for (name, expected) in FIXTURE_CASES {
-        let events = read_with(&read_fixture(name), |_| {}).unwrap_or_else(|problem| panic!("{name}: {problem}"));
+        let events = read_with(&read_fixture(name), |_| {})
+            .unwrap_or_else(|problem| panic!("{name}: {problem}"));
         assert_eq!(closed_times(&events), *expected, "{name}");
         // An event without an end is a moment.
         assert_eq!(events.left_out.len(), usize::from(*name == "no_end"), "{name}");
@@ -124,10 +136,13 @@ fn fixture_files_give_the_expected_closed_times() {
 
 #[test]
 fn periods_of_an_event_are_closed() {
-    let periods = "RDATE;VALUE=PERIOD:20270105T100000Z/20270105T120000Z,20270106T100000Z/PT30M,20270107T100000Z/PT1H\n\
+    let periods = "RDATE;VALUE=PERIOD:20270105T100000Z/20270105T120000Z,20270106T100000Z/PT30M,\
+                   20270107T100000Z/PT1H\n\
                    RDATE;VALUE=PERIOD;TZID=Asia/Tokyo:20270108T100000/20270108T110000";
     assert_eq!(
-        closed_times_for_event(&format!("DTSTART:20270104T090000Z\nDURATION:PT1H\nEXDATE:20270107T100000Z\n{periods}")),
+        closed_times_for_event(&format!(
+            "DTSTART:20270104T090000Z\nDURATION:PT1H\nEXDATE:20270107T100000Z\n{periods}"
+        )),
         [
             "2027-01-04T09:00Z/2027-01-04T10:00Z",
             "2027-01-05T10:00Z/2027-01-05T12:00Z",
@@ -144,8 +159,13 @@ fn periods_of_an_event_are_closed() {
 #[test]
 fn this_and_future_moves_or_cancels_the_rest_of_a_series() {
     let events = [
-        "DTSTART;TZID=Europe/Zurich:20270309T090000\nDURATION:PT1H\nRRULE:FREQ=WEEKLY\nEXDATE:20270323T080000Z",
-        "RECURRENCE-ID;RANGE=THISANDFUTURE:20270316T080000Z\nDTSTART:20270317T130000Z\nDTEND:20270317T150000Z",
+        "DTSTART;TZID=Europe/Zurich:20270309T090000\n\
+         DURATION:PT1H\n\
+         RRULE:FREQ=WEEKLY\n\
+         EXDATE:20270323T080000Z",
+        "RECURRENCE-ID;RANGE=THISANDFUTURE:20270316T080000Z\n\
+         DTSTART:20270317T130000Z\n\
+         DTEND:20270317T150000Z",
         "RECURRENCE-ID:20270406T070000Z\nDTSTART:20270409T070000Z\nDURATION:PT1H",
         "RECURRENCE-ID;RANGE=THISANDFUTURE:20270420T070000Z\nSTATUS:CANCELLED",
     ];
@@ -207,9 +227,19 @@ fn whole_days_are_stored_as_days() {
         ("DTSTART;VALUE=DATE:20270301\nDURATION:P1W", 7),
         ("DTSTART;VALUE=DATE:20270301\nDURATION:PT24H", 1),
         ("DTSTART;VALUE=DATE:20260801\nRRULE:FREQ=YEARLY", 3),
-        ("DTSTART;VALUE=DATE:20270101\nRRULE:FREQ=DAILY;UNTIL=20270104\nEXDATE;VALUE=DATE:20270102,20270103", 2),
+        (
+            "DTSTART;VALUE=DATE:20270101\n\
+             RRULE:FREQ=DAILY;UNTIL=20270104\n\
+             EXDATE;VALUE=DATE:20270102,20270103",
+            2,
+        ),
         // Times of a series of days are those days, whatever their zone is.
-        ("DTSTART;VALUE=DATE:20270101\nRRULE:FREQ=DAILY;UNTIL=20270104T230000Z\nEXDATE:20270102T000000Z", 3),
+        (
+            "DTSTART;VALUE=DATE:20270101\n\
+             RRULE:FREQ=DAILY;UNTIL=20270104T230000Z\n\
+             EXDATE:20270102T000000Z",
+            3,
+        ),
         // A number of both ends, and none.
         ("DTSTART:20270101\nRRULE:FREQ=DAILY;COUNT=9;UNTIL=20270103", 3),
         ("DTSTART:20281229\nRRULE:FREQ=DAILY;COUNT=-1", 3),
@@ -220,7 +250,8 @@ fn whole_days_are_stored_as_days() {
         ("DTSTART:20270102\nDTEND:99991231", 0),
         ("DTSTART:20200101\nRRULE:FREQ=DAILY", 0),
     ] {
-        let events = read(&single_event_calendar(lines)).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
+        let events = read(&single_event_calendar(lines))
+            .unwrap_or_else(|problem| panic!("{lines}: {problem}"));
         let spec = events
             .to_calendar(EventEffect::Close, &[], &BundledZones)
             .unwrap_or_else(|problem| panic!("{lines}: {problem}"));
@@ -231,9 +262,15 @@ fn whole_days_are_stored_as_days() {
 #[test]
 fn event_times_use_the_zone_of_the_event() {
     for (lines, expected) in [
-        ("DTSTART:20270101T090000Z\nDTEND:20270101T100000Z", &["2027-01-01T09:00Z/2027-01-01T10:00Z"][..]),
+        (
+            "DTSTART:20270101T090000Z\nDTEND:20270101T100000Z",
+            &["2027-01-01T09:00Z/2027-01-01T10:00Z"][..],
+        ),
         // Without a zone, in that of the calendar.
-        ("DTSTART:20270101T090000\nDTEND:20270101T100000", &["2027-01-01T08:00Z/2027-01-01T09:00Z"]),
+        (
+            "DTSTART:20270101T090000\nDTEND:20270101T100000",
+            &["2027-01-01T08:00Z/2027-01-01T09:00Z"],
+        ),
         (
             "DTSTART;TZID=\"Europe/London\":20270701T090000\nDTEND:20270701T090000Z",
             &["2027-07-01T08:00Z/2027-07-01T09:00Z"],
@@ -254,7 +291,10 @@ fn event_times_use_the_zone_of_the_event() {
         ),
         // Exceptions without a zone are by the clock of the event.
         (
-            "DTSTART;TZID=Asia/Tokyo:20270701T090000\nDURATION:PT1H\nRRULE:FREQ=DAILY;COUNT=2\nEXDATE:20270701T090000",
+            "DTSTART;TZID=Asia/Tokyo:20270701T090000\n\
+             DURATION:PT1H\n\
+             RRULE:FREQ=DAILY;COUNT=2\n\
+             EXDATE:20270701T090000",
             &["2027-07-02T00:00Z/2027-07-02T01:00Z"],
         ),
     ] {
@@ -264,9 +304,20 @@ fn event_times_use_the_zone_of_the_event() {
 
 #[test]
 fn folded_lines_parse_with_any_line_ending_and_encoding() {
-    let text = "BEGIN:VCALENDAR\r\nBEGIN:VEVENT\r\nSUMMARY:New\r\n  Year\\, folded:with colons\r\nDTSTART;VAL\r\n UE=DATE:2027\r\n\t0101\r\n\
-        DESCRIPTION:First line\r\nsecond line, not folded\r\nX-A;B=\"c;d:e\":f\r\nBEGIN:VALARM\r\nDTSTART:never\r\nEND:VALARM\r\nEND:VEVENT\r\n\
-        END:VCALENDAR\r\n\r\n";
+    let text = "BEGIN:VCALENDAR\r\n\
+                BEGIN:VEVENT\r\n\
+                SUMMARY:New\r\n  Year\\, folded:with colons\r\n\
+                DTSTART;VAL\r\n UE=DATE:2027\r\n\
+                \t0101\r\n\
+                DESCRIPTION:First line\r\n\
+                second line, not folded\r\n\
+                X-A;B=\"c;d:e\":f\r\n\
+                BEGIN:VALARM\r\n\
+                DTSTART:never\r\n\
+                END:VALARM\r\n\
+                END:VEVENT\r\n\
+                END:VCALENDAR\r\n\
+                \r\n";
     let expected = ["2026-12-31T23:00Z/2027-01-01T23:00Z"];
     let wide = |text: &str| -> Vec<u8> { text.encode_utf16().flat_map(u16::to_le_bytes).collect() };
     for bytes in [
@@ -285,11 +336,25 @@ fn folded_lines_parse_with_any_line_ending_and_encoding() {
 #[test]
 fn include_and_exclude_filters_select_events_by_text() {
     let text = "BEGIN:VCALENDAR\n\
-        BEGIN:VEVENT\nSUMMARY:Neujahr\nCATEGORIES:Feiertag\\, CH\nDTSTART:20270101\nEND:VEVENT\n\
-        BEGIN:VEVENT\nSUMMARY:Sechseläuten\nDESCRIPTION:FEIERTAG am Nachmittag\nDTSTART:20270419\nEND:VEVENT\n\
-        BEGIN:VEVENT\nSUMMARY:Sitzung\nDTSTART:20270601\nEND:VEVENT\nEND:VCALENDAR\n";
+                BEGIN:VEVENT\n\
+                SUMMARY:Neujahr\n\
+                CATEGORIES:Feiertag\\, CH\n\
+                DTSTART:20270101\n\
+                END:VEVENT\n\
+                BEGIN:VEVENT\n\
+                SUMMARY:Sechseläuten\n\
+                DESCRIPTION:FEIERTAG am Nachmittag\n\
+                DTSTART:20270419\n\
+                END:VEVENT\n\
+                BEGIN:VEVENT\n\
+                SUMMARY:Sitzung\n\
+                DTSTART:20270601\n\
+                END:VEVENT\n\
+                END:VCALENDAR\n";
     let days = |only: &[&str], except: &[&str]| {
-        let owned = |texts: &[&str]| -> Vec<String> { texts.iter().map(|text| (*text).to_owned()).collect() };
+        let owned = |texts: &[&str]| -> Vec<String> {
+            texts.iter().map(|text| (*text).to_owned()).collect()
+        };
         let (only, except) = (owned(only), owned(except));
         let options = Options { only: &only, except: &except, ..default_options() };
         calendar::read(text.as_bytes(), &options).map(|events| closed_times(&events).len())
@@ -305,14 +370,24 @@ fn include_and_exclude_filters_select_events_by_text() {
 
 #[test]
 fn events_as_open_times_close_all_other_time() {
-    let text = "BEGIN:VCALENDAR\nBEGIN:VEVENT\nDTSTART:20270105T200000Z\nDURATION:PT4H\nRRULE:FREQ=WEEKLY;COUNT=2\nEND:VEVENT\n\
-        BEGIN:VEVENT\nDTSTART:20270120\nEND:VEVENT\nEND:VCALENDAR\n";
+    let text = "BEGIN:VCALENDAR\n\
+                BEGIN:VEVENT\n\
+                DTSTART:20270105T200000Z\n\
+                DURATION:PT4H\n\
+                RRULE:FREQ=WEEKLY;COUNT=2\n\
+                END:VEVENT\n\
+                BEGIN:VEVENT\n\
+                DTSTART:20270120\n\
+                END:VEVENT\n\
+                END:VCALENDAR\n";
     let events = read_with(text.as_bytes(), |options| {
         options.zone = Some("UTC");
-        (options.from, options.until) = (timestamp("2027-01-01T00:00:00Z"), timestamp("2027-02-01T00:00:00Z"));
+        (options.from, options.until) =
+            (timestamp("2027-01-01T00:00:00Z"), timestamp("2027-02-01T00:00:00Z"));
     })
     .expect("reads");
-    let noon = Interval { from: timestamp("2027-01-20T12:00:00Z"), to: timestamp("2027-01-21T12:00:00Z") };
+    let noon =
+        Interval { from: timestamp("2027-01-20T12:00:00Z"), to: timestamp("2027-01-21T12:00:00Z") };
     assert_eq!(
         closed_times_with(&events, EventEffect::Open, &[noon]),
         [
@@ -323,7 +398,10 @@ fn events_as_open_times_close_all_other_time() {
         ]
     );
     // Half of a closed day.
-    assert_eq!(closed_times_with(&events, EventEffect::Close, &[noon])[2..], ["2027-01-20T00:00Z/2027-01-20T12:00Z"]);
+    assert_eq!(
+        closed_times_with(&events, EventEffect::Close, &[noon])[2..],
+        ["2027-01-20T00:00Z/2027-01-20T12:00Z"]
+    );
 }
 
 #[test]
@@ -334,11 +412,19 @@ fn invalid_events_are_skipped_and_reported() {
         ("DTSTART;VALUE=DATE:20270230", 6, &["DTSTART", "20270230", "20270101"]),
         ("DTSTART:20270101T250000Z\nDURATION:PT1H", 6, &["T250000Z"]),
         ("DTSTART;20270101", 6, &["DTSTART;20270101", "NAME:VALUE"]),
-        ("DTSTART;TZID=Plant 7:20270101T090000\nDURATION:PT1H", 6, &["\"Plant 7\"", "Europe/Zurich"]),
+        (
+            "DTSTART;TZID=Plant 7:20270101T090000\nDURATION:PT1H",
+            6,
+            &["\"Plant 7\"", "Europe/Zurich"],
+        ),
         ("DTSTART:20270101T090000Z", 6, &["no DTEND or DURATION"]),
         ("DTSTART:20270101T090000Z\nDURATION:1h", 7, &["1h", "PT2H30M"]),
         ("DTSTART:20270101T090000Z\nDURATION:-PT1H", 7, &["-PT1H"]),
-        ("DTSTART:20270101T090000Z\nDTEND:20270101T080000Z", 7, &["DTEND ends the event before it begins"]),
+        (
+            "DTSTART:20270101T090000Z\nDTEND:20270101T080000Z",
+            7,
+            &["DTEND ends the event before it begins"],
+        ),
         ("DTSTART:20270102\nDTEND:20270101", 7, &["before it begins"]),
         ("DTSTART:20270101\nDURATION:PT1H", 7, &["P1D"]),
         ("DTSTART:20270101\nDTSTART:20270102", 7, &["twice", "line 6"]),
@@ -348,8 +434,10 @@ fn invalid_events_are_skipped_and_reported() {
         ("DTSTART:20270101\nEXDATE:tomorrow", 7, &["EXDATE", "tomorrow"]),
         ("DTSTART:20270101\nRECURRENCE-ID;RANGE=THISANDPRIOR:20270102", 7, &["RANGE"]),
     ] {
-        let text =
-            format!("BEGIN:VCALENDAR\n{good}{}", &single_event_calendar(&format!("{lines}\nSUMMARY:Lunch"))[16..]);
+        let text = format!(
+            "BEGIN:VCALENDAR\n{good}{}",
+            &single_event_calendar(&format!("{lines}\nSUMMARY:Lunch"))[16..]
+        );
         let events = read(&text).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
         let said: Vec<String> = events.left_out.iter().map(ToString::to_string).collect();
         assert_eq!(said.len(), 1, "{lines}: {said:?}");
@@ -373,7 +461,10 @@ fn non_calendar_files_are_refused() {
         ("", &["line 1", "empty", "BEGIN:VCALENDAR"][..]),
         ("<html>login</html>", &["line 1", "<html>", "BEGIN:VCALENDAR"]),
         ("\nBEGIN:VCARD\nEND:VCARD", &["line 2", "BEGIN:VCARD"]),
-        ("BEGIN:VCALENDAR\nBEGIN:VEVENT\nDTSTART:20270101\nEND:VEVENT\n", &["line 1", "VCALENDAR", "cut off"]),
+        (
+            "BEGIN:VCALENDAR\nBEGIN:VEVENT\nDTSTART:20270101\nEND:VEVENT\n",
+            &["line 1", "VCALENDAR", "cut off"],
+        ),
     ] {
         let problem = read(text).expect_err(text);
         for part in parts {
@@ -385,10 +476,15 @@ fn non_calendar_files_are_refused() {
 /// Small files that expand to huge calendars, or take long to read.
 #[test]
 fn hostile_files_are_refused_within_limits() {
-    let many = |count: usize, text: &str| format!("BEGIN:VCALENDAR\n{}END:VCALENDAR\n", text.repeat(count));
-    let seconds = single_event_calendar("DTSTART:20270101T000000Z\nDURATION:PT1S\nRRULE:FREQ=SECONDLY");
-    let costly =
-        "BEGIN:VEVENT\nDTSTART:20270101\nRRULE:FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=29;BYDAY=MO;INTERVAL=7\nEND:VEVENT\n";
+    let many = |count: usize, text: &str| {
+        format!("BEGIN:VCALENDAR\n{}END:VCALENDAR\n", text.repeat(count))
+    };
+    let seconds =
+        single_event_calendar("DTSTART:20270101T000000Z\nDURATION:PT1S\nRRULE:FREQ=SECONDLY");
+    let costly = "BEGIN:VEVENT\n\
+                  DTSTART:20270101\n\
+                  RRULE:FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=29;BYDAY=MO;INTERVAL=7\n\
+                  END:VEVENT\n";
     // Each date would look at all parameters.
     let (parameters, dates) = (";A=1".repeat(10_000), "20270101,".repeat(10_000));
     let product = single_event_calendar(&format!("DTSTART:20270101\nEXDATE{parameters}:{dates}"));
@@ -400,14 +496,17 @@ fn hostile_files_are_refused_within_limits() {
         (product, "is not NAME:VALUE"),
         (" ".repeat(calendar::FILE_BYTES_MAX + 1), "larger than"),
     ] {
-        let problem = read_with(text.as_bytes(), |options| options.steps = 2_000_000).expect_err(part);
+        let problem =
+            read_with(text.as_bytes(), |options| options.steps = 2_000_000).expect_err(part);
         assert!(problem.starts_with("line "), "{problem}");
         assert!(problem.contains(part), "{problem} lacks {part:?}");
     }
     // Every other day closes too much for one calendar.
     let every_other = single_event_calendar("DTSTART:20270101\nRRULE:FREQ=DAILY;INTERVAL=2");
-    let events =
-        read_with(every_other.as_bytes(), |options| options.until = timestamp("2060-01-01T00:00:00Z")).expect("reads");
+    let events = read_with(every_other.as_bytes(), |options| {
+        options.until = timestamp("2060-01-01T00:00:00Z")
+    })
+    .expect("reads");
     let problem = events.to_calendar(EventEffect::Close, &[], &BundledZones).expect_err("too much");
     assert!(problem.contains("at most 2000"), "{problem}");
 }
@@ -426,7 +525,11 @@ fn closed_times_of_test_calendars_match_other_libraries() {
         let instant = |value: &serde_json::Value| timestamp(value.as_str().expect("an instant"));
         let (from, to) = (instant(&case["from"]), instant(&case["to"]));
         let bytes = std::fs::read(&path).expect("readable");
-        let options = Options { zone: case["zone"].as_str(), until: instant(&case["until"]), ..default_options() };
+        let options = Options {
+            zone: case["zone"].as_str(),
+            until: instant(&case["until"]),
+            ..default_options()
+        };
         let events = calendar::read(&bytes, &options);
         let found = events.map(|events| {
             let found = closed_intervals(&events, EventEffect::Close, &[]).into_iter();

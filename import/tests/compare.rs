@@ -1,11 +1,17 @@
 //! Schedules against the logs of cron and systemd.
 
-use sched_import::{Comparison, Context, Dialect, File, Job, LogComparer, import_crontabs, import_systemd};
+use sched_import::{
+    Comparison, Context, Dialect, File, Job, LogComparer, import_crontabs, import_systemd,
+};
 
 mod zones;
 
 fn context() -> Context<'static> {
-    Context { zones: &zones::BundledZones, zone: "UTC", now: "2026-12-20T00:00:00Z".parse().expect("an instant") }
+    Context {
+        zones: &zones::BundledZones,
+        zone: "UTC",
+        now: "2026-12-20T00:00:00Z".parse().expect("an instant"),
+    }
 }
 
 fn file(path: &str, text: &str) -> File {
@@ -13,13 +19,16 @@ fn file(path: &str, text: &str) -> File {
 }
 
 fn cron_jobs(crontab: &str) -> Vec<Job> {
-    import_crontabs(&[file("/etc/crontab", crontab)], Dialect::Debian, &context()).expect("a known place")
+    import_crontabs(&[file("/etc/crontab", crontab)], Dialect::Debian, &context())
+        .expect("a known place")
 }
 
 fn timer_jobs(settings: &str) -> Vec<Job> {
     let service = "[Unit]\nDescription=Clean up\n[Service]\nExecStart=/bin/true\n";
-    let files =
-        [file("systemd/system/a.timer", &format!("[Timer]\n{settings}\n")), file("systemd/system/a.service", service)];
+    let files = [
+        file("systemd/system/a.timer", &format!("[Timer]\n{settings}\n")),
+        file("systemd/system/a.service", service),
+    ];
     import_systemd(&files, &context()).expect("a known place")
 }
 
@@ -65,7 +74,8 @@ Dec  1 05:00:00 web1 sshd[7]: the log ends before the start at 05:00
 #[test]
 fn lines_with_one_command_both_start_when_their_times_coincide() {
     let jobs = cron_jobs("0 * * * * ann sync\n0 1 * * * ann sync\n");
-    let log = ["02", "00", "01", "01"].map(|hour| format!("Dec  1 {hour}:00:01 web1 CRON[1]: (ann) CMD (sync)\n"));
+    let log = ["02", "00", "01", "01"]
+        .map(|hour| format!("Dec  1 {hour}:00:01 web1 CRON[1]: (ann) CMD (sync)\n"));
     assert_eq!(counts(&compare(&jobs, &log.concat()).expect("a log")), (4, 0, 0));
 }
 
@@ -77,7 +87,9 @@ fn late_start_of_a_timer_counts_if_its_settings_allow_the_delay() {
         &["Starting Clean up...", "Finished Clean up."],
     ] {
         let mut log = vec!["2026-12-01T05:00:00+0000 web1 a: first".to_owned()];
-        log.extend(lines.iter().map(|line| format!("2026-12-01T06:30:00+0000 web1 systemd[1]: {line}")));
+        log.extend(
+            lines.iter().map(|line| format!("2026-12-01T06:30:00+0000 web1 systemd[1]: {line}")),
+        );
         log.push("2026-12-01T12:00:00+0000 web1 a: last".to_owned());
         for (setting, expected) in [
             ("", (0, 1, 1)),
@@ -86,7 +98,8 @@ fn late_start_of_a_timer_counts_if_its_settings_allow_the_delay() {
             ("AccuracySec=1h", (1, 0, 0)),
             ("Persistent=true", (1, 0, 0)),
         ] {
-            let found = compare(&timer_jobs(&format!("OnCalendar=06:00\n{setting}")), &log.join("\n"));
+            let found =
+                compare(&timer_jobs(&format!("OnCalendar=06:00\n{setting}")), &log.join("\n"));
             assert_eq!(counts(&found.expect("a log")), expected, "{setting} {lines:?}");
         }
     }
@@ -104,16 +117,28 @@ fn unknown_service_is_reported_only_if_it_has_a_timer() {
 fn log_of_several_hosts_counts_only_for_the_wanted_one() {
     let jobs = cron_jobs("0 * * * * ann sync\n");
     let log = |hosts: &[&str]| {
-        let lines =
-            |hour| hosts.iter().map(move |host| format!("Dec  1 0{hour}:00:01 {host} CRON[1]: (ann) CMD (sync)\n"));
+        let lines = |hour| {
+            hosts
+                .iter()
+                .map(move |host| format!("Dec  1 0{hour}:00:01 {host} CRON[1]: (ann) CMD (sync)\n"))
+        };
         (0..3).flat_map(lines).collect::<String>()
     };
-    for (hosts, left_out) in [(&["db"][..], 0), (&["web1", "db"], 3), (&["db", "web10", "web1.example.org"], 6)] {
+    for (hosts, left_out) in
+        [(&["db"][..], 0), (&["web1", "db"], 3), (&["db", "web10", "web1.example.org"], 6)]
+    {
         let found = compare(&jobs, &log(hosts)).expect("a log");
-        assert_eq!((counts(&found), found.lines_of_other_hosts), ((3, 0, 0), left_out), "{hosts:?}");
+        assert_eq!(
+            (counts(&found), found.lines_of_other_hosts),
+            ((3, 0, 0), left_out),
+            "{hosts:?}"
+        );
     }
     let problem = compare(&jobs, &log(&["db", "web2"])).expect_err("no host");
-    assert!(problem.contains(r#""db" and "web2""#) && problem.contains("--require host="), "{problem}");
+    assert!(
+        problem.contains(r#""db" and "web2""#) && problem.contains("--require host="),
+        "{problem}"
+    );
 }
 
 #[test]
@@ -134,8 +159,9 @@ fn lines_outside_the_latest_month_are_left_out() {
     let found = compare(&jobs, &wild.concat()).expect("a log");
     assert_eq!((counts(&found), found.lines_outside_month), ((3, 0, 0), 2));
 
-    let long =
-        ["07", "08"].map(|month| (1..=31).map(|day| line(&format!("2026-{month}-{day:02}"))).collect::<String>());
+    let long = ["07", "08"].map(|month| {
+        (1..=31).map(|day| line(&format!("2026-{month}-{day:02}"))).collect::<String>()
+    });
     let found = compare(&jobs, &long.concat()).expect("a log");
     assert_eq!((counts(&found), found.lines_outside_month), ((32, 0, 0), 30));
     assert_eq!(found.until, "2026-08-31T00:00:01.000Z");
@@ -143,7 +169,8 @@ fn lines_outside_the_latest_month_are_left_out() {
 
 #[test]
 fn text_without_times_is_refused() {
-    let problem = compare(&cron_jobs("@daily ann sync\n"), "-- No entries --\nhello\n").expect_err("no log");
+    let problem =
+        compare(&cron_jobs("@daily ann sync\n"), "-- No entries --\nhello\n").expect_err("no log");
     assert!(problem.contains("has no line of syslog"), "{problem}");
 }
 
@@ -153,8 +180,10 @@ fn text_without_times_is_refused() {
 fn fuzz_log() {
     let jobs = cron_jobs("0 0 1 1 * ann sync\n");
     let words = ["-- Boot ", "Feb 29 ", "CMD (", "systemd[1]: Starting ", "+0100", "\n"];
-    sched_fuzz::run("log", &[], &words, |input| match compare(&jobs, &String::from_utf8_lossy(input)) {
-        Ok(found) => format!("{} {}", found.reboots, found.not_imported.len()),
-        Err(problem) => problem,
+    sched_fuzz::run("log", &[], &words, |input| {
+        match compare(&jobs, &String::from_utf8_lossy(input)) {
+            Ok(found) => format!("{} {}", found.reboots, found.not_imported.len()),
+            Err(problem) => problem,
+        }
     });
 }

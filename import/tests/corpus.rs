@@ -1,13 +1,16 @@
-//! Every expression of a corpus runs at the instants at which the other systems ran it, or the import says what differs.
+//! Every expression of a corpus runs at the instants at which the other systems ran it, or the
+//! import says what differs.
 //!
-//! The systems themselves gave the answers. `data/schedules-elsewhere.jsonl.gz` has one [`Row`] on each line, with the version that answered;
-//! its zones are those of 2026f. `data/expressions.txt` has further cases, written by hand.
+//! The systems themselves gave the answers. `data/schedules-elsewhere.jsonl.gz` has one [`Row`] on
+//! each line, with the version that answered; its zones are those of 2026f. `data/expressions.txt`
+//! has further cases, written by hand.
+
+use std::io::Read as _;
 
 use flate2::read::GzDecoder;
 use sched_core::Timestamp;
 use sched_import::{Context, Dialect, TranslationError, translate_expression};
 use serde::Deserialize;
-use std::io::Read as _;
 use zones::BundledZones;
 
 mod zones;
@@ -48,7 +51,8 @@ impl Row {
     fn expression(&self) -> String {
         match &self.text {
             serde_json::Value::Object(arguments) => {
-                let arguments: Vec<String> = arguments.iter().map(|(name, value)| format!("{name}={value}")).collect();
+                let arguments: Vec<String> =
+                    arguments.iter().map(|(name, value)| format!("{name}={value}")).collect();
                 format!("crontab({})", arguments.join(", "))
             }
             text => {
@@ -79,7 +83,10 @@ impl Row {
             runs.retain(|at| *at <= until);
             runs
         };
-        let (here, there) = (within(read.next_runs_after_import(after, 6)), within(read.next_runs_in_source(after, 6)));
+        let (here, there) = (
+            within(read.next_runs_after_import(after, 6)),
+            within(read.next_runs_in_source(after, 6)),
+        );
         if there != expected {
             return Err(format!("{} there {there:?}, expected {expected:?}", read.schedule));
         }
@@ -149,6 +156,7 @@ fn corpus_expressions_run_at_the_same_times_as_in_their_source() {
     let file = &include_bytes!("data/schedules-elsewhere.jsonl.gz")[..];
     let mut rows = String::new();
     GzDecoder::new(file).read_to_string(&mut rows).expect("readable");
-    let row = |line: &str| serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"));
+    let row =
+        |line: &str| serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"));
     check_all(rows.lines().map(row));
 }

@@ -9,7 +9,8 @@ const TIMER: &str = "[Timer]\nOnCalendar=daily\n";
 const SERVICE: &str = "[Service]\nExecStart=/bin/a\n";
 
 fn import_at(now: &str, files: &[(&str, &str)]) -> Vec<Job> {
-    let context = Context { zones: &zones::BundledZones, zone: "UTC", now: now.parse().expect("an instant") };
+    let context =
+        Context { zones: &zones::BundledZones, zone: "UTC", now: now.parse().expect("an instant") };
     let file = |(path, text): &(&str, &str)| File {
         path: (*path).to_owned(),
         text: (*text).to_owned(),
@@ -49,7 +50,19 @@ fn command(job: &Job) -> CommandAction {
 
 #[test]
 fn unknown_parts_of_timers_are_reported() {
-    let timer = "K1=a\n[Unit]\nK2=a\n[Timer]\nOnCalendar=daily\nK3=\nPersistent=K4\nOnBootSec=5\nK5\n[Install]\nK6=a\n[K7]\nUser=a\n";
+    let timer = "K1=a\n\
+                 [Unit]\n\
+                 K2=a\n\
+                 [Timer]\n\
+                 OnCalendar=daily\n\
+                 K3=\n\
+                 Persistent=K4\n\
+                 OnBootSec=5\n\
+                 K5\n\
+                 [Install]\n\
+                 K6=a\n\
+                 [K7]\n\
+                 User=a\n";
     let files = [
         ("u/a-b.timer", timer),
         ("u/a-b.service", SERVICE),
@@ -79,7 +92,10 @@ fn timers_that_do_not_run_have_a_reason_and_no_task() {
 
 #[test]
 fn service_is_started_through_systemd_and_loses_no_setting() {
-    let jobs = import(&[("a.timer", TIMER), ("a.service", &format!("{SERVICE}EnvironmentFile=/a\nProtectHome=yes\n"))]);
+    let jobs = import(&[
+        ("a.timer", TIMER),
+        ("a.service", &format!("{SERVICE}EnvironmentFile=/a\nProtectHome=yes\n")),
+    ]);
     assert_eq!(
         (jobs[0].action_words.as_str(), jobs[0].left_out.len()),
         ("as root: systemctl start --wait a.service", 0)
@@ -119,7 +135,11 @@ fn user_cannot_give_a_job_the_name_of_another() {
 fn variable_or_input_in_a_comment_is_not_part_of_the_description() {
     let jobs = import(&[(
         "crontabs/ann",
-        "# taken over by sched as a.b: @daily b%old\n# Backup\n# PGPASSWORD=old\n#@daily mysql%old\n@daily pg_dump\n",
+        "# taken over by sched as a.b: @daily b%old\n\
+         # Backup\n\
+         # PGPASSWORD=old\n\
+         #@daily mysql%old\n\
+         @daily pg_dump\n",
     )]);
     assert_eq!(jobs[0].task.as_ref().expect("a task").description, "Backup");
 }
@@ -185,14 +205,18 @@ fn cron_jobs_that_behave_differently_are_reported() {
 fn anacron_period_starts_at_local_time() {
     let now = "2027-03-27T12:00:00Z".parse().expect("an instant");
     let context = Context { zones: &zones::BundledZones, zone: "Asia/Singapore", now };
-    let file = File { path: "etc/anacrontab".to_owned(), text: "3 0 a b\n".to_owned(), ..File::default() };
-    let job = sched_import::import_crontabs(&[file], Dialect::Debian, &context).expect("readable").remove(0);
+    let file =
+        File { path: "etc/anacrontab".to_owned(), text: "3 0 a b\n".to_owned(), ..File::default() };
+    let job = sched_import::import_crontabs(&[file], Dialect::Debian, &context)
+        .expect("readable")
+        .remove(0);
     assert!(job.here[0].to_string().ends_with("T23:30:00.000Z"), "{job:?}");
 }
 
 #[test]
 fn anacrontab_becomes_tasks_that_catch_up() {
-    let jobs = import(&[("etc/anacrontab", "A=1\n1 5 day a\n@monthly 45 month \\\n b\n3\t0 some c\n")]);
+    let jobs =
+        import(&[("etc/anacrontab", "A=1\n1 5 day a\n@monthly 45 month \\\n b\n3\t0 some c\n")]);
     let describe = |job: &Job| format!("{} {} {}", job.name, job.here[0], job.action_words);
     let expected = [
         "anacrontab-day 2027-03-28T07:35:00.000Z as root: a",
@@ -203,9 +227,12 @@ fn anacrontab_becomes_tasks_that_catch_up() {
     assert_eq!(jobs[0].task.as_ref().and_then(|task| task.policy.get("missed")), Some("latest"));
 }
 
-const CRON_JOB: &str = "kind: CronJob\nK1: &a {image: a, K2: false}\nmetadata: {name: a, K3: a, labels: {K4: a}}\n\
-    spec: {schedule: '@every 1h', K5: a, jobTemplate: {K6: a, spec: {K7: a, template: {K8: a, spec: {K9: a, containers: [\n  \
-    {<<: *a, env: [{name: A, L1: a}], resources: {L2: a}}]}}}}}\n";
+const CRON_JOB: &str = "kind: CronJob\n\
+                        K1: &a {image: a, K2: false}\n\
+                        metadata: {name: a, K3: a, labels: {K4: a}}\n\
+                        spec: {schedule: '@every 1h', K5: a, jobTemplate: {K6: a, spec: {K7: a, \
+                        template: {K8: a, spec: {K9: a, containers: [\n  {<<: *a, env: [{name: \
+                        A, L1: a}], resources: {L2: a}}]}}}}}\n";
 
 #[test]
 fn unknown_fields_of_a_cron_job_are_reported() {
@@ -238,8 +265,11 @@ fn different_jobs_with_the_same_name_get_no_task() {
 
 #[test]
 fn refused_crontab_has_no_task_and_a_bom_is_reported() {
-    let context =
-        Context { zones: &zones::BundledZones, zone: "UTC", now: "2027-03-27T12:00:00Z".parse().expect("an instant") };
+    let context = Context {
+        zones: &zones::BundledZones,
+        zone: "UTC",
+        now: "2027-03-27T12:00:00Z".parse().expect("an instant"),
+    };
     for (refusal, word) in [(Some("its mode"), "its mode"), (None, "byte order mark")] {
         let file = File {
             path: "/etc/crontab".to_owned(),
@@ -248,7 +278,9 @@ fn refused_crontab_has_no_task_and_a_bom_is_reported() {
             has_bom: true,
             ..File::default()
         };
-        let job = sched_import::import_crontabs(&[file], Dialect::Debian, &context).expect("a known place").remove(0);
+        let job = sched_import::import_crontabs(&[file], Dialect::Debian, &context)
+            .expect("a known place")
+            .remove(0);
         assert_eq!(job.task.is_none(), refusal.is_some());
         assert!([job.differences, job.left_out].concat().concat().contains(word), "{word}");
     }
@@ -256,14 +288,17 @@ fn refused_crontab_has_no_task_and_a_bom_is_reported() {
 
 #[test]
 fn random_range_of_cronie_may_omit_its_ends() {
-    let context = Context { zones: &zones::BundledZones, zone: "UTC", now: sched_core::Timestamp::EPOCH };
-    let read = sched_import::translate_expression(Dialect::Cronie, "~ ~5 * * 4~", &context).expect("valid");
+    let context =
+        Context { zones: &zones::BundledZones, zone: "UTC", now: sched_core::Timestamp::EPOCH };
+    let read = sched_import::translate_expression(Dialect::Cronie, "~ ~5 * * 4~", &context)
+        .expect("valid");
     assert_eq!(read.schedule.to_string(), "cron H(0-59) H(0-5) * * H(4-6)");
 }
 
 #[test]
 fn timer_with_only_an_interval_is_reported_and_does_not_catch_up() {
-    let files = [("a.timer", "[Timer]\nOnUnitActiveSec=1h\nPersistent=true\n"), ("a.service", SERVICE)];
+    let files =
+        [("a.timer", "[Timer]\nOnUnitActiveSec=1h\nPersistent=true\n"), ("a.service", SERVICE)];
     assert_reported(&files, "itself Persistent");
     let task = import(&files).remove(0).task.expect("a task");
     assert_eq!(task.policy.get("missed"), Some("skip"));

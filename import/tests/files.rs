@@ -1,11 +1,14 @@
 //! Files of each system, and the plans that they become.
 
-use sched_core::Timestamp;
-use sched_core::task::{Policy, TaskSpec, validate};
-use sched_import::{Context, CronJobAction, Dialect, File, Job, import_crontabs, import_kubernetes, import_systemd};
-use sched_proto::action::Action;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
+
+use sched_core::Timestamp;
+use sched_core::task::{Policy, TaskSpec, validate};
+use sched_import::{
+    Context, CronJobAction, Dialect, File, Job, import_crontabs, import_kubernetes, import_systemd,
+};
+use sched_proto::action::Action;
 
 mod zones;
 
@@ -14,8 +17,10 @@ const DATA_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data");
 /// Returns the files below a folder, in the order of their names, as if the folder were `/etc`.
 fn read_fixture_files(folder: &str) -> Vec<File> {
     fn walk(folder: &Path, found: &mut Vec<PathBuf>) {
-        let entries = std::fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
-        let mut entries: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry").path()).collect();
+        let entries = std::fs::read_dir(folder)
+            .unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+        let mut entries: Vec<PathBuf> =
+            entries.map(|entry| entry.expect("an entry").path()).collect();
         entries.sort();
         for path in entries {
             if path.is_dir() { walk(&path, found) } else { found.push(path) }
@@ -33,7 +38,8 @@ fn read_fixture_files(folder: &str) -> Vec<File> {
 }
 
 fn format_times(times: &[Timestamp]) -> String {
-    let times: Vec<String> = times.iter().map(|at| at.to_string().replace(":00.000Z", "Z")).collect();
+    let times: Vec<String> =
+        times.iter().map(|at| at.to_string().replace(":00.000Z", "Z")).collect();
     times.join(" ")
 }
 
@@ -50,19 +56,26 @@ fn format_plan(jobs: &[Job]) -> String {
         }
         let Some(task) = &job.task else { continue };
         let _ = writeln!(text, "  {} = {}", job.words, task.schedule);
-        let _ = writeln!(text, "  there {}\n  here  {}", format_times(&job.there), format_times(&job.here));
+        let _ = writeln!(
+            text,
+            "  there {}\n  here  {}",
+            format_times(&job.there),
+            format_times(&job.here)
+        );
         text.push_str(&format_task(task));
     }
     text
 }
 
 fn format_task(task: &TaskSpec) -> String {
-    validate::validate_task_spec(task, &Policy::default()).unwrap_or_else(|error| panic!("{:?}: {error}", task.name));
+    validate::validate_task_spec(task, &Policy::default())
+        .unwrap_or_else(|error| panic!("{:?}: {error}", task.name));
     let mut text = String::new();
     match Action::decode(&task.action.bytes).expect("an action") {
         Action::Command(command) => {
             let argv = command.argv.iter();
-            let argv: Vec<&str> = argv.map(|word| word.lines().next().unwrap_or_default()).collect();
+            let argv: Vec<&str> =
+                argv.map(|word| word.lines().next().unwrap_or_default()).collect();
             let (user, dir, env) = (&command.user, &command.dir, &command.env);
             let _ = writeln!(text, "  runs {argv:?} as {user:?} in {dir:?} with {env:?}");
             let (stdin, codes) = (String::from_utf8_lossy(&command.stdin), &command.success_codes);
@@ -102,18 +115,23 @@ fn context() -> Context<'static> {
 #[test]
 fn crontabs_become_tasks() {
     for (name, dialect) in [("debian", Dialect::Debian), ("busybox", Dialect::Busybox)] {
-        let jobs = import_crontabs(&read_fixture_files(name), dialect, &context()).expect("known places");
+        let jobs =
+            import_crontabs(&read_fixture_files(name), dialect, &context()).expect("known places");
         check_golden(name, &jobs);
     }
     let mut files = read_fixture_files("cronie");
     files[0].path = "/var/spool/cron/ann".to_owned();
-    check_golden("cronie", &import_crontabs(&files, Dialect::Cronie, &context()).expect("a known place"));
+    check_golden(
+        "cronie",
+        &import_crontabs(&files, Dialect::Cronie, &context()).expect("a known place"),
+    );
 }
 
 #[test]
 fn names_of_jobs_get_a_hash_only_if_they_collide() {
     let names = |lines: &[&str]| -> Vec<String> {
-        let file = File { path: "cron.d/shop".to_owned(), text: lines.join("\n"), ..File::default() };
+        let file =
+            File { path: "cron.d/shop".to_owned(), text: lines.join("\n"), ..File::default() };
         let jobs = import_crontabs(&[file], Dialect::Debian, &context()).expect("a known place");
         jobs.into_iter().map(|job| job.name).collect()
     };
@@ -130,7 +148,12 @@ fn names_of_jobs_get_a_hash_only_if_they_collide() {
     assert_eq!(names(&lines[2..]), names(&lines)[2..]);
     assert_eq!(names(&["30 5 * * 1  root  php  app send-invoices"]), alone[..1]);
     // Lines with the same command are numbered.
-    let twins = ["@reboot root php app send-invoices", "0 9 * * * root php app send-invoices", lines[0], lines[0]];
+    let twins = [
+        "@reboot root php app send-invoices",
+        "0 9 * * * root php app send-invoices",
+        lines[0],
+        lines[0],
+    ];
     let name = alone[0].as_str();
     assert_eq!(names(&twins), [name, name, &format!("{name}-2"), &format!("{name}-3")]);
 }
@@ -146,7 +169,9 @@ fn timers_become_tasks() {
 #[test]
 fn cron_jobs_of_kubernetes_become_tasks() {
     let context = context();
-    for (name, carrier) in [("kubernetes", CronJobAction::Job), ("containers", CronJobAction::Container)] {
+    for (name, carrier) in
+        [("kubernetes", CronJobAction::Job), ("containers", CronJobAction::Container)]
+    {
         let jobs = import_kubernetes(&read_fixture_files("kubernetes"), carrier, &context);
         check_golden(name, &jobs.expect("readable"));
     }

@@ -22,9 +22,11 @@ fn context() -> Context<'static> {
 #[test]
 fn fuzz_expression() {
     let lines = include_str!("data/expressions.txt").lines().filter(|line| !line.starts_with('#'));
-    let seeds: Vec<Vec<u8>> =
-        lines.map(|line| line.split(" | ").take(2).collect::<Vec<_>>().join(" ").into_bytes()).collect();
-    let words = ["*", "L", "W", "#", "~", "/", "-", "..", "sun", "@every 1s", "CRON_TZ=", "+", "?", "2199"];
+    let seeds: Vec<Vec<u8>> = lines
+        .map(|line| line.split(" | ").take(2).collect::<Vec<_>>().join(" ").into_bytes())
+        .collect();
+    let words =
+        ["*", "L", "W", "#", "~", "/", "-", "..", "sun", "@every 1s", "CRON_TZ=", "+", "?", "2199"];
     sched_fuzz::run("expression", &seeds, &words, |input| {
         let text = String::from_utf8_lossy(input);
         let (system, text) = text.split_once(' ').unwrap_or(("debian", &text));
@@ -44,8 +46,10 @@ fn fuzz_expression() {
 #[test]
 fn second_time_zone_is_rejected() {
     for dialect in [Dialect::Cronie, Dialect::Kubernetes] {
-        let is_read =
-            |zones| translate_expression(dialect, &("CRON_TZ=UTC ".repeat(zones) + "@daily"), &context()).is_ok();
+        let is_read = |zones| {
+            translate_expression(dialect, &("CRON_TZ=UTC ".repeat(zones) + "@daily"), &context())
+                .is_ok()
+        };
         assert_eq!([1, 2, 100_000].map(is_read), [true, false, false]);
     }
 }
@@ -53,28 +57,50 @@ fn second_time_zone_is_rejected() {
 /// The first line is the path, the rest the text of a file.
 #[test]
 fn fuzz_jobs() {
-    let words =
-        ["[Timer]\n", "OnCalendar=", "ExecStart=", "%", "\\", "\"", "&a ", "*a", "@reboot", "items:\n", "{", "["];
+    let words = [
+        "[Timer]\n",
+        "OnCalendar=",
+        "ExecStart=",
+        "%",
+        "\\",
+        "\"",
+        "&a ",
+        "*a",
+        "@reboot",
+        "items:\n",
+        "{",
+        "[",
+    ];
     sched_fuzz::run("jobs", &[], &words, |input| {
         let text = String::from_utf8_lossy(input);
         let (path, text) = text.split_once('\n').unwrap_or(("crontab", &text));
         let files = [File {
             path: path.to_owned(),
             text: text.to_owned(),
-            is_of_system: path == "crontab" || path.ends_with(".timer") || path.ends_with(".service"),
+            is_of_system: path == "crontab"
+                || path.ends_with(".timer")
+                || path.ends_with(".service"),
             owner: path.ends_with("cronie").then(|| "ann".to_owned()),
             ..File::default()
         }];
         let context = context();
-        let said = |jobs: Vec<Job>| jobs.iter().flat_map(|job| job.left_out.clone()).collect::<Vec<_>>().join("; ");
+        let said = |jobs: Vec<Job>| {
+            jobs.iter().flat_map(|job| job.left_out.clone()).collect::<Vec<_>>().join("; ")
+        };
         match path.rsplit('.').next() {
-            Some("timer" | "service") => import_systemd(&files, &context).map_or_else(|error| error, said),
-            Some("yaml") => import_kubernetes(&files, CronJobAction::Job, &context).map_or_else(|error| error, said),
-            Some("yml") => {
-                import_kubernetes(&files, CronJobAction::Container, &context).map_or_else(|error| error, said)
+            Some("timer" | "service") => {
+                import_systemd(&files, &context).map_or_else(|error| error, said)
             }
-            Some("cronie") => import_crontabs(&files, Dialect::Cronie, &context).map_or_else(|error| error, said),
-            _ => import_crontabs(&files, Dialect::Debian, &context).map_or_else(|error| error, said),
+            Some("yaml") => import_kubernetes(&files, CronJobAction::Job, &context)
+                .map_or_else(|error| error, said),
+            Some("yml") => import_kubernetes(&files, CronJobAction::Container, &context)
+                .map_or_else(|error| error, said),
+            Some("cronie") => {
+                import_crontabs(&files, Dialect::Cronie, &context).map_or_else(|error| error, said)
+            }
+            _ => {
+                import_crontabs(&files, Dialect::Debian, &context).map_or_else(|error| error, said)
+            }
         }
     });
 }
@@ -116,13 +142,15 @@ fn fuzz_calendar() {
         };
         let said = |effect| match events.to_calendar(effect, &[], &zones::BundledZones) {
             Ok(closed) => {
-                sched_core::task::validate::validate_calendar(&closed).expect("accepted by the cluster");
+                sched_core::task::validate::validate_calendar(&closed)
+                    .expect("accepted by the cluster");
                 format!("{} days", closed.days.len().min(1))
             }
             Err(problem) => problem,
         };
         let reasons = events.left_out.iter().map(|left_out| left_out.reason.clone());
-        let outcomes = [said(EventEffect::Close), said(EventEffect::Open)].into_iter().chain(reasons);
+        let outcomes =
+            [said(EventEffect::Close), said(EventEffect::Open)].into_iter().chain(reasons);
         outcomes.collect::<Vec<_>>().join("; ")
     });
 }

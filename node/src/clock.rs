@@ -1,31 +1,34 @@
 //! The only code that reads the system clock.
 //!
-//! Leader time is the wall clock at the start of the term plus the time elapsed on `CLOCK_BOOTTIME`. So a jump of the wall clock during a
-//! term has no effect, and time keeps advancing while the machine is suspended. If this node is not the leader, or has no other voter to
-//! compare clocks with, leader time is simply the wall clock.
+//! Leader time is the wall clock at the start of the term plus the time elapsed on
+//! `CLOCK_BOOTTIME`. So a jump of the wall clock during a term has no effect, and time keeps
+//! advancing while the machine is suspended. If this node is not the leader, or has no other voter
+//! to compare clocks with, leader time is simply the wall clock.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::{Duration, SystemTime};
 
 use sched_core::Timestamp;
 pub use sched_supervisor::time_since_boot;
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 
 /// Value of [`Clock::offset_ns`] while the clock follows the wall clock.
 const FOLLOW_WALL_CLOCK: i64 = i64::MIN;
 
-/// Maximum rate at which leader time is corrected, in parts per million of elapsed time. Slow correction preserves the order and spacing of
-/// runs.
+/// Maximum rate at which leader time is corrected, in parts per million of elapsed time. Slow
+/// correction preserves the order and spacing of runs.
 const SLEW_PPM_MAX: i64 = 500;
 
-/// The clock that provides leader time, which is the time that this node uses as the leader. Reading it costs one atomic load and one
-/// system call through the vDSO.
+/// The clock that provides leader time, which is the time that this node uses as the leader.
+/// Reading it costs one atomic load and one system call through the vDSO.
 pub struct Clock {
     boot: Box<dyn Fn() -> Duration + Send + Sync>,
     wall: Box<dyn Fn() -> Timestamp + Send + Sync>,
-    /// Offset in nanoseconds that is added to the time since boot to get leader time. The special value [`FOLLOW_WALL_CLOCK`] selects the
-    /// wall clock instead.
+    /// Offset in nanoseconds that is added to the time since boot to get leader time. The special
+    /// value [`FOLLOW_WALL_CLOCK`] selects the wall clock instead.
     offset_ns: AtomicI64,
-    /// Whether the clocks of a majority of nodes agree with leader time. Log entries carry leader time only while this is true.
+    /// Whether the clocks of a majority of nodes agree with leader time. Log entries carry leader
+    /// time only while this is true.
     confirmed: watch::Sender<bool>,
 }
 
@@ -37,8 +40,8 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// Creates a clock from two time sources. `wall` gives the wall clock time. `boot` gives the time since boot, including time spent
-    /// suspended, and is used to measure durations.
+    /// Creates a clock from two time sources. `wall` gives the wall clock time. `boot` gives the
+    /// time since boot, including time spent suspended, and is used to measure durations.
     pub fn new(
         boot: impl Fn() -> Duration + Send + Sync + 'static,
         wall: impl Fn() -> Timestamp + Send + Sync + 'static,
@@ -56,14 +59,19 @@ impl Clock {
         (self.boot)()
     }
 
-    /// Returns the time until the next multiple of `interval` since boot. A multiple that is very near is skipped, because the caller's
-    /// previous timer may have fired a little early by this clock.
+    /// Returns the time until the next multiple of `interval` since boot. A multiple that is very
+    /// near is skipped, because the caller's previous timer may have fired a little early by this
+    /// clock.
     pub(crate) fn until_tick(&self, interval: Duration) -> Duration {
         let margin = interval / 50;
-        interval + margin - Duration::from_nanos(((self.since_boot() + margin).as_nanos() % interval.as_nanos()) as u64)
+        interval + margin
+            - Duration::from_nanos(
+                ((self.since_boot() + margin).as_nanos() % interval.as_nanos()) as u64,
+            )
     }
 
-    /// Waits for the next multiple of `interval` since boot. Periodic checks use this, so that they wake an idle node together.
+    /// Waits for the next multiple of `interval` since boot. Periodic checks use this, so that they
+    /// wake an idle node together.
     pub(crate) async fn tick(&self, interval: Duration) {
         tokio::time::sleep(self.until_tick(interval)).await;
     }
@@ -77,8 +85,9 @@ impl Clock {
         now.as_millis().saturating_mul(1_000_000).saturating_sub(self.boot_ns())
     }
 
-    /// Returns the timestamp for a new log entry. This is leader time if the clocks of a majority of nodes agree with it. Otherwise it is
-    /// `Timestamp::MIN`, so that a leader with a wrong clock cannot advance the state machine's time.
+    /// Returns the timestamp for a new log entry. This is leader time if the clocks of a majority
+    /// of nodes agree with it. Otherwise it is `Timestamp::MIN`, so that a leader with a wrong
+    /// clock cannot advance the state machine's time.
     pub fn entry_timestamp(&self) -> Timestamp {
         if *self.confirmed.borrow() { self.now() } else { Timestamp::MIN }
     }
@@ -88,7 +97,8 @@ impl Clock {
         self.confirmed.send_replace(confirmed);
     }
 
-    /// Returns a watch receiver that is true while the clocks of a majority of nodes agree with leader time.
+    /// Returns a watch receiver that is true while the clocks of a majority of nodes agree with
+    /// leader time.
     pub fn watch_confirmed(&self) -> watch::Receiver<bool> {
         self.confirmed.subscribe()
     }
@@ -97,7 +107,9 @@ impl Clock {
     pub fn now(&self) -> Timestamp {
         match self.offset_ns.load(Ordering::Relaxed) {
             FOLLOW_WALL_CLOCK => (self.wall)(),
-            offset => Timestamp::from_millis(self.boot_ns().saturating_add(offset).div_euclid(1_000_000)),
+            offset => {
+                Timestamp::from_millis(self.boot_ns().saturating_add(offset).div_euclid(1_000_000))
+            }
         }
     }
 
@@ -111,13 +123,20 @@ impl Clock {
         self.offset_ns.store(FOLLOW_WALL_CLOCK, Ordering::Relaxed);
     }
 
-    /// Undoes [`follow_wall_clock`](Self::follow_wall_clock) during a term. Leader time continues from the current wall clock.
+    /// Undoes [`follow_wall_clock`](Self::follow_wall_clock) during a term. Leader time continues
+    /// from the current wall clock.
     pub fn detach_from_wall_clock(&self) {
         let offset = self.offset_from((self.wall)());
-        let _ = self.offset_ns.compare_exchange(FOLLOW_WALL_CLOCK, offset, Ordering::Relaxed, Ordering::Relaxed);
+        let _ = self.offset_ns.compare_exchange(
+            FOLLOW_WALL_CLOCK,
+            offset,
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+        );
     }
 
-    /// Starts a leader term and returns the current wall clock time. From now on, leader time is this start time plus the elapsed time.
+    /// Starts a leader term and returns the current wall clock time. From now on, leader time is
+    /// this start time plus the elapsed time.
     pub fn begin_term(&self) -> Timestamp {
         self.set_confirmed(false);
         let now = (self.wall)();
@@ -131,13 +150,14 @@ impl Clock {
         self.offset_ns.store(FOLLOW_WALL_CLOCK, Ordering::Relaxed);
     }
 
-    /// Corrects leader time by up to `ahead_ms`. The correction is capped at `SLEW_PPM_MAX` parts per million of `elapsed`. Has no effect
-    /// outside a leader term.
+    /// Corrects leader time by up to `ahead_ms`. The correction is capped at `SLEW_PPM_MAX` parts
+    /// per million of `elapsed`. Has no effect outside a leader term.
     pub fn slew(&self, ahead_ms: i64, elapsed: Duration) {
         let elapsed_us = i64::try_from(elapsed.as_micros()).unwrap_or(i64::MAX);
         let most_ns = elapsed_us.saturating_mul(SLEW_PPM_MAX) / 1_000;
         let step = ahead_ms.saturating_mul(1_000_000).clamp(-most_ns, most_ns);
-        // Use compare-and-exchange, so that the correction is dropped if a term ends or begins concurrently.
+        // Use compare-and-exchange, so that the correction is dropped if a term ends or begins
+        // concurrently.
         let offset = self.offset_ns.load(Ordering::Relaxed);
         if offset != FOLLOW_WALL_CLOCK {
             let _ = self.offset_ns.compare_exchange(
@@ -150,7 +170,8 @@ impl Clock {
     }
 }
 
-/// Returns the wall clock time. Reads the clock through the C library, so that a test can fake the time for a single process.
+/// Returns the wall clock time. Reads the clock through the C library, so that a test can fake the
+/// time for a single process.
 pub fn wall_clock_now() -> Timestamp {
     Timestamp::from_millis(match SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
         Ok(since) => i64::try_from(since.as_millis()).unwrap_or(i64::MAX),

@@ -1,16 +1,21 @@
-//! Counters of a node, for its metrics. They are never updated in `apply`, because replaying the log would count events twice.
+//! Counters of a node, for its metrics. They are never updated in `apply`, because replaying the
+//! log would count events twice.
 //!
-//! Each counter is an atomic number that starts at 0 with the process. Figures that must survive a restart are in the tables instead.
+//! Each counter is an atomic number that starts at 0 with the process. Figures that must survive a
+//! restart are in the tables instead.
+
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::registry::{Registry, Unit};
-use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Upper bounds, in milliseconds, of the histogram buckets that count how late runs start. An extra last bucket takes all larger values.
-const LATENESS_BOUNDS_MS: [u64; 14] = [1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 15_000, 60_000];
+/// Upper bounds, in milliseconds, of the histogram buckets that count how late runs start. An extra
+/// last bucket takes all larger values.
+const LATENESS_BOUNDS_MS: [u64; 14] =
+    [1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 15_000, 60_000];
 /// Number of lateness buckets.
 const LATENESS_BUCKETS: usize = LATENESS_BOUNDS_MS.len() + 1;
 
@@ -40,7 +45,8 @@ pub struct LatenessHistogram {
 impl LatenessHistogram {
     /// Records one run.
     pub fn observe(&self, late_ms: u64) {
-        self.buckets[LATENESS_BOUNDS_MS.partition_point(|bound| *bound < late_ms)].fetch_add(1, Ordering::Relaxed);
+        self.buckets[LATENESS_BOUNDS_MS.partition_point(|bound| *bound < late_ms)]
+            .fetch_add(1, Ordering::Relaxed);
         self.sum_ms.fetch_add(late_ms, Ordering::Relaxed);
     }
 

@@ -1,7 +1,12 @@
 //! `schednode`: parses the command line, then starts and stops the node.
 #![deny(unsafe_code)]
-// The print macros are forbidden because they panic if writing fails. A daemon must survive a closed terminal and a full disk.
+// The print macros are forbidden because they panic if writing fails. A daemon must survive a
+// closed terminal and a full disk.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
+
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use rustix::fs::{FileType, Mode};
@@ -14,30 +19,32 @@ use schednode::keys::KeyError;
 use schednode::node::{Listeners, Node, StartError, inspect, open_files};
 use schednode::restore::restore;
 use schednode::stateful_set;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
-/// The node and RocksDB allocate with jemalloc, because the system allocator takes an eighth of a busy node's CPU time and uses more
-/// memory.
+/// The node and RocksDB allocate with jemalloc, because the system allocator takes an eighth of a
+/// busy node's CPU time and uses more memory.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-/// Settings of jemalloc, which the variable `MALLOC_CONF` overrides. By default, the memory that a compaction or a snapshot has freed stays
-/// with its thread's arena until that thread allocates again.
-#[allow(unsafe_code, reason = "jemalloc reads this symbol as a pointer to a text that ends with a zero byte")]
+/// Settings of jemalloc, which the variable `MALLOC_CONF` overrides. By default, the memory that a
+/// compaction or a snapshot has freed stays with its thread's arena until that thread allocates
+/// again.
+#[allow(
+    unsafe_code,
+    reason = "jemalloc reads this symbol as a pointer to a text that ends with a zero byte"
+)]
 #[unsafe(export_name = "malloc_conf")]
 #[used]
 static ALLOCATOR_SETTINGS: &[u8; 53] = b"narenas:2,background_thread:true,dirty_decay_ms:2000\0";
 
 const NAME: &str = "schednode";
-/// Exit code of a node that the cluster has removed or rejected. systemd is configured not to restart the node after this code, because a
-/// restart with the same data folder is useless.
+/// Exit code of a node that the cluster has removed or rejected. systemd is configured not to
+/// restart the node after this code, because a restart with the same data folder is useless.
 const EXIT_REMOVED: u8 = 78;
 const REMOVED_ADVICE: &str =
     "this node was removed from the cluster; to add it again, empty its data folder and use --join";
 /// Default data folder of `schednode dev`.
 const DEV_FOLDER: &str = "sched-dev";
-/// Default log filter of `schednode dev`. It lets few lines through, so that the usage hints do not scroll off the screen.
+/// Default log filter of `schednode dev`. It lets few lines through, so that the usage hints do not
+/// scroll off the screen.
 const DEV_LOG_FILTER: &str = "warn,openraft=error,sched_storage::rocks=error";
 /// Number of ports that `schednode dev` tries in its search for a free port.
 const DEV_PORT_TRIES: u16 = 100;
@@ -53,22 +60,26 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Runs a node of a cluster.
-    #[command(after_help = "Example, each on its own terminal or machine:\n  \
-        schednode run --data-dir D --initial-cluster 127.0.0.1:7500,127.0.0.1:7501,127.0.0.1:7502 \\\n    \
-        --listen 127.0.0.1:7400 --peer-listen 127.0.0.1:7500")]
+    #[command(after_help = "Example, each on its own terminal or machine:\n  schednode run \
+                            --data-dir D --initial-cluster \
+                            127.0.0.1:7500,127.0.0.1:7501,127.0.0.1:7502 \\\n    --listen \
+                            127.0.0.1:7400 --peer-listen 127.0.0.1:7500")]
     Run(SettingsArgs),
     /// Runs a single-node cluster for trying things out; needs no flags.
     #[command(after_help = "Example:\n  schednode dev\n\n\
-        Its data is in ./sched-dev unless --data-dir says otherwise; delete the folder to start afresh.")]
+                            Its data is in ./sched-dev unless --data-dir says otherwise; delete \
+                            the folder to start afresh.")]
     Dev(SettingsArgs),
-    /// Sets up this machine as a member of a new cluster: starts the node and worker services, and logs the root user in to the cluster.
-    #[command(
-        after_help = "Examples:\n  sudo schednode setup\n  sudo schednode setup --members a,b,c --allow-users root,postgres\n\n\
-        The second one prints the command for b and c."
-    )]
+    /// Sets up this machine as a member of a new cluster: starts the node and worker services, and
+    /// logs the root user in to the cluster.
+    #[command(after_help = "Examples:\n  sudo schednode setup\n  sudo schednode setup --members \
+                            a,b,c --allow-users root,postgres\n\n\
+                            The second one prints the command for b and c.")]
     Setup(setup::SetupArgs),
-    /// Prints the configuration from file, environment and flags, with documentation for each setting.
-    #[command(after_help = "Example:\n  schednode config --data-dir /var/lib/sched > /etc/sched/node.toml")]
+    /// Prints the configuration from file, environment and flags, with documentation for each
+    /// setting.
+    #[command(after_help = "Example:\n  schednode config --data-dir /var/lib/sched > \
+                            /etc/sched/node.toml")]
     Config {
         #[command(flatten)]
         source: SettingsArgs,
@@ -76,12 +87,12 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Prints a new cluster key, the shared secret that you need to set up a cluster on several machines.
-    #[command(
-        after_help = "Example, then copy the file to each machine and start the nodes with --cluster-key-file cluster.key:\n  \
-        schednode key > cluster.key\n\n\
-        Anyone who has the key is an admin. A cluster on one machine needs no key file."
-    )]
+    /// Prints a new cluster key, the shared secret that you need to set up a cluster on several
+    /// machines.
+    #[command(after_help = "Example, then copy the file to each machine and start the nodes with \
+                            --cluster-key-file cluster.key:\n  schednode key > cluster.key\n\n\
+                            Anyone who has the key is an admin. A cluster on one machine needs \
+                            no key file.")]
     Key,
     /// Checks the data folder of a stopped node, and prints what is wrong.
     #[command(after_help = "Example:\n  schednode check --data-dir /var/lib/sched")]
@@ -90,16 +101,18 @@ enum Command {
         #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
         data_dir: PathBuf,
     },
-    /// Makes a new cluster from a backup, in an empty data folder. It starts with scheduling shut down, so that no task runs in both the
-    /// old and the new cluster.
-    #[command(after_help = "Example:\n  schedcli cluster backup sched.backup\n  \
-        schednode restore sched.backup --data-dir /var/lib/sched\n  schednode run --data-dir /var/lib/sched …\n  schedcli start")]
+    /// Makes a new cluster from a backup, in an empty data folder. It starts with scheduling shut
+    /// down, so that no task runs in both the old and the new cluster.
+    #[command(after_help = "Example:\n  schedcli cluster backup sched.backup\n  schednode \
+                            restore sched.backup --data-dir /var/lib/sched\n  schednode run \
+                            --data-dir /var/lib/sched …\n  schedcli start")]
     Restore(RestoreArgs),
 }
 
 #[derive(clap::Args)]
 struct RestoreArgs {
-    /// The backup: a file, s3://BUCKET/FILE, or s3://BUCKET/FOLDER for the newest backup in that folder.
+    /// The backup: a file, s3://BUCKET/FILE, or s3://BUCKET/FOLDER for the newest backup in that
+    /// folder.
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// The data folder.
@@ -108,7 +121,8 @@ struct RestoreArgs {
     /// File with the passphrase, if the cluster key in the backup is encrypted.
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
-    /// Revokes all tokens in the backup. Without this flag, tokens revoked since the backup was made become valid again.
+    /// Revokes all tokens in the backup. Without this flag, tokens revoked since the backup was
+    /// made become valid again.
     #[arg(long)]
     revoke_tokens: bool,
 }
@@ -162,7 +176,8 @@ impl From<ConfigError> for Failure {
 impl From<StartError> for Failure {
     fn from(e: StartError) -> Self {
         let code = match e {
-            StartError::NoCluster { .. } | StartError::Keys(KeyError::Missing | KeyError::NoHome) => EXIT_USAGE,
+            StartError::NoCluster { .. }
+            | StartError::Keys(KeyError::Missing | KeyError::NoHome) => EXIT_USAGE,
             _ => EXIT_FAILED,
         };
         Self(code, e.to_string())
@@ -171,7 +186,9 @@ impl From<StartError> for Failure {
 
 /// Writes requested output to stdout, which is the last step of a command.
 fn print(text: &str) -> Result<ExitCode, Failure> {
-    daemon::print(text).map(|()| ExitCode::SUCCESS).map_err(|e| failed(format!("standard output: {e}")))
+    daemon::print(text)
+        .map(|()| ExitCode::SUCCESS)
+        .map_err(|e| failed(format!("standard output: {e}")))
 }
 
 fn main() -> ExitCode {
@@ -200,7 +217,8 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
     }
 }
 
-/// Resolves the settings for display only. `data_dir` has no default, so it is shown as empty if it was not set.
+/// Resolves the settings for display only. `data_dir` has no default, so it is shown as empty if it
+/// was not set.
 fn resolve_for_display(mut settings: Settings) -> Result<Config, ConfigError> {
     let is_given = settings.data_dir.as_ref().is_some_and(|dir| !dir.as_os_str().is_empty());
     if !is_given {
@@ -213,12 +231,14 @@ fn resolve_for_display(mut settings: Settings) -> Result<Config, ConfigError> {
     Ok(config)
 }
 
-/// If stdout is redirected to a file, makes that file private to its owner, because nodes reject a key file that other users can read.
+/// If stdout is redirected to a file, makes that file private to its owner, because nodes reject a
+/// key file that other users can read.
 fn keep_output_private() {
     let out = std::io::stdout();
     let kind = rustix::fs::fstat(&out).map(|stat| FileType::from_raw_mode(stat.st_mode));
     if kind == Ok(FileType::RegularFile) {
-        // Ignore a failure: the file may belong to another user, who must then restrict its permissions.
+        // Ignore a failure: the file may belong to another user, who must then restrict its
+        // permissions.
         let _ = rustix::fs::fchmod(&out, Mode::RUSR | Mode::WUSR);
     }
 }
@@ -237,7 +257,9 @@ fn check_data_folder(data_dir: &Path) -> Result<ExitCode, Failure> {
 
 fn run_restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
     umask::keep_files_private();
-    let read = |path: &Path| std::fs::read(path).map_err(|e| Failure(EXIT_USAGE, format!("{}: {e}", path.display())));
+    let read = |path: &Path| {
+        std::fs::read(path).map_err(|e| Failure(EXIT_USAGE, format!("{}: {e}", path.display())))
+    };
     let passphrase = args.passphrase_file.as_deref().map(read).transpose()?;
     let passphrase = passphrase.as_deref().map(<[u8]>::trim_ascii_end);
     let restored = daemon::runtime().map_err(failed)?.block_on(restore(
@@ -247,34 +269,37 @@ fn run_restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
         args.revoke_tokens,
     ));
     let restored = restored.map_err(failed)?;
-    let (folder, key) = (args.data_dir.display(), if restored.has_key { "" } else { " --cluster-key-file FILE" });
+    let (folder, key) =
+        (args.data_dir.display(), if restored.has_key { "" } else { " --cluster-key-file FILE" });
     let mut text = format!(
         "restored {} tasks as of {}, node {}; the scheduler is shut down\n\
-         next: schednode run --data-dir {folder}{key} …\n      \
-         schedcli start   (once the old cluster is stopped)\n",
+         next: schednode run --data-dir {folder}{key} …\n      schedcli start   (once the old \
+         cluster is stopped)\n",
         restored.tasks, restored.at, restored.node
     );
     if restored.lost > 0 {
         text += &format!(
-            "{} runs are lost, their outcome is unknown: `schedcli runs --state lost`, then `schedcli resolve`\n",
+            "{} runs are lost, their outcome is unknown: `schedcli runs --state lost`, then \
+             `schedcli resolve`\n",
             restored.lost
         );
     }
     if !restored.valid_tokens.is_empty() {
         text += &format!(
-            "these tokens are valid, also if they were revoked after the backup; use `schedcli token revoke ID`, or restore with \
-             --revoke-tokens:\n  {}\n",
+            "these tokens are valid, also if they were revoked after the backup; use `schedcli \
+             token revoke ID`, or restore with --revoke-tokens:\n  {}\n",
             restored.valid_tokens.join("\n  ")
         );
     }
     if !restored.has_key {
-        text += "the backup has no cluster key: use the old one, or a new one from `schednode key`, and set the secrets again\n";
+        text += "the backup has no cluster key: use the old one, or a new one from `schednode \
+                 key`, and set the secrets again\n";
     }
     print(&text)
 }
 
-/// Fills in the missing settings for a single-node cluster. By default, the node uses `DEV_FOLDER` for its data and listens on the first
-/// free ports.
+/// Fills in the missing settings for a single-node cluster. By default, the node uses `DEV_FOLDER`
+/// for its data and listens on the first free ports.
 fn prepare_dev_cluster(mut settings: Settings) -> Result<Config, ConfigError> {
     let folder = settings.data_dir.get_or_insert_with(|| PathBuf::from(DEV_FOLDER));
     if let Ok(absolute) = std::path::absolute(&*folder) {
@@ -288,8 +313,8 @@ fn prepare_dev_cluster(mut settings: Settings) -> Result<Config, ConfigError> {
     Config::resolve(settings)
 }
 
-/// Returns a loopback address with the lowest free port, starting at `first`. The port is not reserved: if another process takes it before
-/// the node binds it, the node reports an error.
+/// Returns a loopback address with the lowest free port, starting at `first`. The port is not
+/// reserved: if another process takes it before the node binds it, the node reports an error.
 fn free_address(first: u16) -> String {
     let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
     let port = (first..first + DEV_PORT_TRIES).find(is_free).unwrap_or(first);
@@ -304,16 +329,20 @@ fn serve(mut config: Config, dev: bool) -> Result<ExitCode, Failure> {
     }
     init_logging(&config.log, config.log_format);
     daemon::runtime().map_err(failed)?.block_on(async {
-        let mut signals = Signals::install().map_err(|e| failed(format!("signals cannot be received: {e}")))?;
+        let mut signals =
+            Signals::install().map_err(|e| failed(format!("signals cannot be received: {e}")))?;
         umask::keep_files_private();
         open_files::raise_limit();
         tracing::info!(config = config::to_json(&config), "configuration");
-        for name in config::unknown_variables(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok())) {
+        for name in config::unknown_variables(
+            std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()),
+        ) {
             tracing::warn!(name, "unknown environment variable, ignored");
         }
         let node = tokio::select! {
             started = Node::start(config, listeners) => started?,
-            // Handle stop signals during startup too, because the node may have to wait for the cluster key.
+            // Handle stop signals during startup too, because the node may have to wait for the
+            // cluster key.
             _ = signals.wait_for_stop() => return Ok(ExitCode::SUCCESS),
         };
         print_banner(&node, dev);
@@ -323,7 +352,8 @@ fn serve(mut config: Config, dev: bool) -> Result<ExitCode, Failure> {
             name = signals.wait_for_stop() => {
                 ends_runs = dev && name == SIGINT_NAME;
                 if name == SIGHUP_NAME {
-                    // Let the current runs finish. SIGHUP means that the terminal was closed, so no user is waiting for the node to exit.
+                    // Let the current runs finish. SIGHUP means that the terminal was closed, so no
+                    // user is waiting for the node to exit.
                     tokio::select! {
                         () = node.drain_worker() => {}
                         _ = signals.wait_for_stop() => {}
@@ -337,15 +367,22 @@ fn serve(mut config: Config, dev: bool) -> Result<ExitCode, Failure> {
         };
         exit_on_next_signal(NAME, signals);
         if ends_runs && let count @ 1.. = node.end_runs().await {
-            daemon::print_error(NAME, format_args!("runs that were ended: {count}; the lines above name them"));
+            daemon::print_error(
+                NAME,
+                format_args!("runs that were ended: {count}; the lines above name them"),
+            );
         }
         node.leave_if_scaled_down().await;
         let config = node.config();
-        let discarded = (node.is_removed() && !config.stateful_set.is_empty()).then(|| config.data_dir.clone());
+        let discarded =
+            (node.is_removed() && !config.stateful_set.is_empty()).then(|| config.data_dir.clone());
         node.stop().await;
         let Some(folder) = discarded else { return ended };
-        stateful_set::discard_data_dir(&folder).map_err(|e| failed(format!("{}: {e}", folder.display())))?;
-        tracing::info!("this node was removed, and its data discarded; its pod can join as a new node");
+        stateful_set::discard_data_dir(&folder)
+            .map_err(|e| failed(format!("{}: {e}", folder.display())))?;
+        tracing::info!(
+            "this node was removed, and its data discarded; its pod can join as a new node"
+        );
         Ok(ExitCode::SUCCESS)
     })
 }
@@ -355,8 +392,16 @@ fn print_banner(node: &Node, dev: bool) {
     let config = node.config();
     out!("schednode {}, node {}, name {}", env!("CARGO_PKG_VERSION"), node.id(), config.name);
     out!("  data     {}", config.data_dir.display());
-    out!("  clients  {}{}", config.listen, format_advertised_suffix(&config.listen, &config.advertise));
-    out!("  peers    {}{}", config.peer_listen, format_advertised_suffix(&config.peer_listen, &config.peer_advertise));
+    out!(
+        "  clients  {}{}",
+        config.listen,
+        format_advertised_suffix(&config.listen, &config.advertise)
+    );
+    out!(
+        "  peers    {}{}",
+        config.peer_listen,
+        format_advertised_suffix(&config.peer_listen, &config.peer_advertise)
+    );
     out!(
         "  worker   {}",
         match node.worker_fault() {
@@ -369,12 +414,17 @@ fn print_banner(node: &Node, dev: bool) {
     out!("  zones    {}", node.zone_data_version());
     out!("  cluster  {}", node.fingerprint());
     if !dev {
-        out!("next: {}schedcli --endpoint {} status", credentials_env_prefix(config), config.advertise);
+        out!(
+            "next: {}schedcli --endpoint {} status",
+            credentials_env_prefix(config),
+            config.advertise
+        );
     }
 }
 
-/// Returns an environment variable assignment that tells `schedcli` where the cluster key is. The string is empty for a local cluster
-/// without a configured key file, because `schedcli` then finds the user's key by itself.
+/// Returns an environment variable assignment that tells `schedcli` where the cluster key is. The
+/// string is empty for a local cluster without a configured key file, because `schedcli` then finds
+/// the user's key by itself.
 fn credentials_env_prefix(config: &Config) -> String {
     if config.is_local() && config.cluster_key_file.as_os_str().is_empty() {
         String::new()
@@ -392,13 +442,20 @@ async fn announce_when_ready(node: &Node, dev: bool) {
     node.wait_until_ready().await;
     if dev {
         let endpoint = &node.config().advertise;
-        let prefix = if endpoint == "127.0.0.1:7400" { String::new() } else { format!(" --endpoint {endpoint}") };
+        let prefix = if endpoint == "127.0.0.1:7400" {
+            String::new()
+        } else {
+            format!(" --endpoint {endpoint}")
+        };
         out!("\nready. Try, in another terminal:\n");
         out!("  schedcli{prefix} enqueue --name clock --every 10s -- date");
         out!("  schedcli{prefix} list");
         out!("  schedcli{prefix} logs clock");
         out!("  schedcli{prefix} ui    # opens the dashboard\n");
-        out!("Ctrl-C stops the node and its runs; its data stays in {}.", node.config().data_dir.display());
+        out!(
+            "Ctrl-C stops the node and its runs; its data stays in {}.",
+            node.config().data_dir.display()
+        );
     } else {
         out!("ready: a leader is known");
     }

@@ -1,7 +1,18 @@
 //! The services of a node: the client API and the leader's duties, on top of a replica.
 //!
-//! They open no socket and no file, and start no process: their dependencies are passed in. This lets the simulation tests run the services
-//! unchanged.
+//! They open no socket and no file, and start no process: their dependencies are passed in. This
+//! lets the simulation tests run the services unchanged.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+
+use sched_core::LeaderHint;
+use sched_raft::{Channel, Replica};
+use sched_worker::traces::Tracer;
+use tokio::sync::broadcast::{Receiver, error::RecvError};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
 
 use crate::api::{ApiContext, AuthMode, GrpcServices};
 use crate::auth::Authenticator;
@@ -16,15 +27,6 @@ use crate::shared::events::Events;
 use crate::shared::watchers::Watchers;
 use crate::shared::{NodeParts, SharedNodeState};
 use crate::zones::SystemZones;
-use sched_core::LeaderHint;
-use sched_raft::{Channel, Replica};
-use sched_worker::traces::Tracer;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
-use tokio::sync::broadcast::{Receiver, error::RecvError};
-use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
 
 /// The running services of a node.
 pub struct Services {
@@ -34,8 +36,9 @@ pub struct Services {
 }
 
 impl Services {
-    /// Starts the services. `clock` must be the same clock that the replica uses to timestamp log entries. `connect` returns a connection
-    /// to another node's client port, `host:port`, or `None` if the address is invalid.
+    /// Starts the services. `clock` must be the same clock that the replica uses to timestamp log
+    /// entries. `connect` returns a connection to another node's client port, `host:port`, or
+    /// `None` if the address is invalid.
     pub fn start(
         config: Config,
         replica: Replica,
@@ -44,7 +47,8 @@ impl Services {
         keys: Arc<Keys>,
         connect: impl Fn(&str) -> Option<Channel> + Send + Sync + 'static,
     ) -> Self {
-        // Subscribe before reading the applied index, so that no log entry is missed between the two steps.
+        // Subscribe before reading the applied index, so that no log entry is missed between the
+        // two steps.
         let changes = replica.subscribe_to_effects();
         let applied = replica.metrics().applied_index;
         let parts = NodeParts {
@@ -70,7 +74,8 @@ impl Services {
         tokio::spawn(publish_effects(changes, shared.watchers.clone(), shared.events.clone()));
         let duties_stop = CancellationToken::new();
         let leadership = Arc::new(Leadership::new(Arc::new(Authenticator::new(shared))));
-        let duties = tokio::spawn(leader::supervise_leader_jobs(leadership.clone(), duties_stop.clone()));
+        let duties =
+            tokio::spawn(leader::supervise_leader_jobs(leadership.clone(), duties_stop.clone()));
         Self { api: Arc::new(ApiContext::new(leadership)), duties, duties_stop }
     }
 
@@ -85,9 +90,14 @@ impl Services {
     }
 }
 
-/// Passes the effects of applied log entries to `watchers` and `events`, until the channel closes. One async task feeds both, because
-/// waking a second task for each log entry would cost extra CPU time on every node.
-async fn publish_effects(mut effects: Receiver<Arc<[LeaderHint]>>, watchers: Arc<Watchers>, events: Arc<Events>) {
+/// Passes the effects of applied log entries to `watchers` and `events`, until the channel closes.
+/// One async task feeds both, because waking a second task for each log entry would cost extra CPU
+/// time on every node.
+async fn publish_effects(
+    mut effects: Receiver<Arc<[LeaderHint]>>,
+    watchers: Arc<Watchers>,
+    events: Arc<Events>,
+) {
     loop {
         match effects.recv().await {
             Ok(batch) => {

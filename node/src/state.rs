@@ -1,7 +1,9 @@
 //! Typed reads of records from a view of the tables.
 //!
-//! API handlers and the leader's duties share these functions, so that they need not know how records are keyed. Nothing here writes: the
-//! state changes only through commands in the log.
+//! API handlers and the leader's duties share these functions, so that they need not know how
+//! records are keyed. Nothing here writes: the state changes only through commands in the log.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use sched_core::StorageFault;
 use sched_core::access::{AccessToken, ClusterKeyRecord, Namespace, Provider, Secret};
@@ -11,22 +13,25 @@ use sched_core::ids::{RunId, SessionId, TaskId, TaskRef};
 use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MAX, PROVIDERS_MAX};
 use sched_core::run::Run;
 use sched_core::tables::{
-    Key, ReadyPosition, SchedulerMetadata, Table, View, decode_record, decode_run, keys, read_record,
+    Key, ReadyPosition, SchedulerMetadata, Table, View, decode_record, decode_run, keys,
+    read_record,
 };
 use sched_core::task::{Task, TaskStatus};
 use sched_core::workers::session::{DrainedWorker, Session};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// Greater than every key: the end of a full table scan.
 pub(crate) const END_KEY: [u8; 33] = [0xff; 33];
-/// Maximum number of runs that `first_waiting_runs` reads from each of two indexes: ready runs and blocked runs. The function reads one
-/// ready run per combination of priority and worker requirements, and one blocked run per combination of priority and group.
+/// Maximum number of runs that `first_waiting_runs` reads from each of two indexes: ready runs and
+/// blocked runs. The function reads one ready run per combination of priority and worker
+/// requirements, and one blocked run per combination of priority and group.
 const FIRST_RUNS_MAX: usize = 2000;
 
-/// Maximum number of records per scan. It far exceeds the number of workers in a cluster, and the number of slots on a worker.
+/// Maximum number of records per scan. It far exceeds the number of workers in a cluster, and the
+/// number of slots on a worker.
 const SCANNED_RECORDS_MAX: usize = 1 << 20;
 
-/// Maximum number of tokens to list after a restore or a key rotation. A person would not read a longer list.
+/// Maximum number of tokens to list after a restore or a key rotation. A person would not read a
+/// longer list.
 const DESCRIBED_TOKENS_MAX: usize = 100;
 
 /// Number of secrets read per page of a scan. A secret takes up to 32 KiB.
@@ -45,16 +50,22 @@ pub(crate) fn access_token(view: &impl View, id: u64) -> Result<Option<AccessTok
 /// Returns all identity providers by name.
 pub(crate) fn providers(view: &impl View) -> Result<BTreeMap<String, Provider>, StorageFault> {
     let records = keys::Provider::prefix().records(view, PROVIDERS_MAX)?;
-    records.into_iter().map(|(key, provider)| Ok((keys::Provider::parts(&key)?.to_owned(), provider))).collect()
+    records
+        .into_iter()
+        .map(|(key, provider)| Ok((keys::Provider::parts(&key)?.to_owned(), provider)))
+        .collect()
 }
 
 /// Returns the encrypted client secret of an identity provider.
-pub(crate) fn client_secret(view: &impl View, provider: &str) -> Result<Option<Secret>, StorageFault> {
+pub(crate) fn client_secret(
+    view: &impl View,
+    provider: &str,
+) -> Result<Option<Secret>, StorageFault> {
     read_record(view, &Key::Secret(Provider::SECRET_NAMESPACE, provider))
 }
 
-/// Describes the newest usable tokens, one per line. If there are too many tokens, a final line says how many older tokens were not
-/// examined.
+/// Describes the newest usable tokens, one per line. If there are too many tokens, a final line
+/// says how many older tokens were not examined.
 pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, StorageFault> {
     let meta = read_counters_and_flags(view)?;
     let (from, to) = keys::AccessToken::all();
@@ -63,14 +74,19 @@ pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, Sto
     for (key, value) in &pairs {
         let token: AccessToken = decode_record(Table::Access, key, value)?;
         if !token.is_expired(meta.now) && token.exchange.is_none_or(|terms| terms.uses_left > 0) {
-            let (id, role) = (keys::AccessToken::decode(key).unwrap_or_default(), token.rights.role);
+            let (id, role) =
+                (keys::AccessToken::decode(key).unwrap_or_default(), token.rights.role);
             let AccessToken { name, by, created_at, .. } = token;
             lines.push(format!("token {id} {name:?} ({role}), created by {by} at {created_at}"));
         }
     }
-    // List the identity providers too, because someone who stole the cluster key could have added a provider or a sign-on rule.
+    // List the identity providers too, because someone who stole the cluster key could have added a
+    // provider or a sign-on rule.
     for (name, provider) in providers(view)? {
-        lines.push(format!("new tokens from sign-ons with {name} ({}): `schedcli sso list`", provider.issuer));
+        lines.push(format!(
+            "new tokens from sign-ons with {name} ({}): `schedcli sso list`",
+            provider.issuer
+        ));
     }
     let more = meta.access_tokens.saturating_sub(pairs.len() as u64);
     lines.extend((more > 0).then(|| format!("up to {more} older ones: `schedcli token list`")));
@@ -82,7 +98,8 @@ pub(crate) fn read_cluster_key_record(view: &impl View) -> Result<ClusterKeyReco
     Ok(read_record(view, &Key::Trust)?.unwrap_or_default())
 }
 
-/// Calls `visit` for each secret in the given range of table keys, and passes it the secret's table key and record.
+/// Calls `visit` for each secret in the given range of table keys, and passes it the secret's table
+/// key and record.
 pub(crate) fn for_each_secret(
     view: &impl View,
     (mut from, to): (Vec<u8>, Vec<u8>),
@@ -94,7 +111,9 @@ pub(crate) fn for_each_secret(
             visit(key, decode_record(Table::Access, key, value)?)?;
         }
         match page.last() {
-            Some((last, _)) if page.len() == SECRETS_PER_PAGE => from = [last.as_slice(), &[0]].concat(),
+            Some((last, _)) if page.len() == SECRETS_PER_PAGE => {
+                from = [last.as_slice(), &[0]].concat()
+            }
             _ => return Ok(()),
         }
     }
@@ -106,13 +125,20 @@ pub(crate) fn task(view: &impl View, id: TaskId) -> Result<Option<Task>, Storage
 }
 
 /// Returns a task's run-time state.
-pub(crate) fn read_task_status(view: &impl View, id: TaskId) -> Result<Option<TaskStatus>, StorageFault> {
+pub(crate) fn read_task_status(
+    view: &impl View,
+    id: TaskId,
+) -> Result<Option<TaskStatus>, StorageFault> {
     read_record(view, &Key::Status(id))
 }
 
 /// Returns the ids of all jobs, including dequeued ones.
 pub(crate) fn job_ids(view: &impl View) -> Result<Vec<TaskId>, StorageFault> {
-    keys::Job::prefix().scan(view, SCANNED_RECORDS_MAX)?.iter().map(|(key, _)| Ok(keys::Job::parts(key)?.2)).collect()
+    keys::Job::prefix()
+        .scan(view, SCANNED_RECORDS_MAX)?
+        .iter()
+        .map(|(key, _)| Ok(keys::Job::parts(key)?.2))
+        .collect()
 }
 
 /// Returns the jobs that have work for the command `Sweep`.
@@ -136,7 +162,10 @@ pub(crate) fn spool_op(view: &impl View, seq: u64) -> Result<Option<SpoolOp>, St
 }
 
 /// Returns the id of a task that is given by id or name.
-pub(crate) fn resolve_task(view: &impl View, task: &TaskRef) -> Result<Option<TaskId>, StorageFault> {
+pub(crate) fn resolve_task(
+    view: &impl View,
+    task: &TaskRef,
+) -> Result<Option<TaskId>, StorageFault> {
     match task {
         TaskRef::Id(id) => Ok(Some(*id)),
         TaskRef::Name { namespace, name } => read_record(view, &Key::Name(namespace, name)),
@@ -149,7 +178,8 @@ pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, St
     records.into_iter().map(|(key, session)| Ok((keys::Session::parts(&key)?, session))).collect()
 }
 
-/// Returns the oldest ready run for each combination of priority and demands (what a run requires of a worker).
+/// Returns the oldest ready run for each combination of priority and demands (what a run requires
+/// of a worker).
 pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, StorageFault> {
     let (mut found, mut from) = (Vec::new(), Vec::new());
     while let Some((key, _)) = view.scan(Table::Ready, &from, &END_KEY, 1)?.pop() {
@@ -160,8 +190,8 @@ pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, 
     Ok(found)
 }
 
-/// Returns the first run from each set of similar ready runs, and from each set of similar blocked runs. Runs are similar if their index
-/// keys differ only in due time and run id.
+/// Returns the first run from each set of similar ready runs, and from each set of similar blocked
+/// runs. Runs are similar if their index keys differ only in due time and run id.
 pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFault> {
     let mut runs = Vec::new();
     for (table, (mut from, to)) in
@@ -179,7 +209,9 @@ pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFa
 }
 
 /// Returns the namespace, name and fetch status of every calendar that is imported from a source.
-pub(crate) fn calendar_sources(view: &impl View) -> Result<Vec<(String, String, SourceStatus)>, StorageFault> {
+pub(crate) fn calendar_sources(
+    view: &impl View,
+) -> Result<Vec<(String, String, SourceStatus)>, StorageFault> {
     let records = keys::SourceStatus::prefix().records(view, CALENDARS_TOTAL_MAX as usize)?;
     records
         .into_iter()
@@ -190,18 +222,25 @@ pub(crate) fn calendar_sources(view: &impl View) -> Result<Vec<(String, String, 
         .collect()
 }
 
-/// Returns how many caller-chosen request keys each namespace has, sorted by namespace. Reads at most `NAMESPACES_MAX` namespaces.
+/// Returns how many caller-chosen request keys each namespace has, sorted by namespace. Reads at
+/// most `NAMESPACES_MAX` namespaces.
 pub(crate) fn request_key_counts(view: &impl View) -> Result<Vec<(String, u64)>, StorageFault> {
     let records = keys::KeyCount::prefix().records(view, NAMESPACES_MAX as usize)?;
-    Ok(records.into_iter().filter_map(|(key, count)| Some((keys::KeyCount::decode(&key)?.to_owned(), count))).collect())
+    Ok(records
+        .into_iter()
+        .filter_map(|(key, count)| Some((keys::KeyCount::decode(&key)?.to_owned(), count)))
+        .collect())
 }
 
-/// Returns the namespaces that have rules of their own, each with its maximum number of concurrent runs.
+/// Returns the namespaces that have rules of their own, each with its maximum number of concurrent
+/// runs.
 pub(crate) fn running_limits(view: &impl View) -> Result<Vec<(String, Option<u64>)>, StorageFault> {
     let records = keys::Namespace::prefix().records::<Namespace>(view, NAMESPACES_MAX as usize)?;
     Ok(records
         .into_iter()
-        .filter_map(|(key, record)| Some((keys::Namespace::decode(&key)?.to_owned(), record.rules.running_max)))
+        .filter_map(|(key, record)| {
+            Some((keys::Namespace::decode(&key)?.to_owned(), record.rules.running_max))
+        })
         .collect())
 }
 
@@ -215,7 +254,10 @@ pub(crate) fn drained_worker_names(view: &impl View) -> Result<BTreeSet<String>,
 }
 
 /// Returns the runs that a session holds, at most one per slot.
-pub(crate) fn runs_held_by(view: &impl View, session: SessionId) -> Result<Vec<RunId>, StorageFault> {
+pub(crate) fn runs_held_by(
+    view: &impl View,
+    session: SessionId,
+) -> Result<Vec<RunId>, StorageFault> {
     keys::Running::with(session).ids(view, SCANNED_RECORDS_MAX)
 }
 
@@ -226,20 +268,26 @@ pub(crate) fn decode_run_id(key: &[u8]) -> Result<RunId, StorageFault> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::Timestamp;
     use sched_core::tables::{Change, MemTables};
 
+    use super::*;
+
     #[test]
     fn oldest_ready_runs_include_those_behind_a_higher_priority() {
-        let places = [(1, 9, 500), (1, 9, 600), (1, -128, 100), (1, -128, 200), (u64::MAX, -128, 300)];
+        let places =
+            [(1, 9, 500), (1, 9, 600), (1, -128, 100), (1, -128, 200), (u64::MAX, -128, 300)];
         let places = places.map(|(class, priority, due)| ReadyPosition {
             class,
             priority,
             due: Timestamp::from_millis(due),
             run: RunId::new(TaskId(1), due.unsigned_abs()),
         });
-        let put = |place| Change::Put { table: Table::Ready, key: Key::Ready(place).encode(), value: Vec::new() };
+        let put = |place| Change::Put {
+            table: Table::Ready,
+            key: Key::Ready(place).encode(),
+            value: Vec::new(),
+        };
         let mut tables = MemTables::new();
         tables.write(places.map(put).into());
         assert_eq!(oldest_ready_runs(&tables).unwrap(), [places[0], places[2], places[4]]);

@@ -8,7 +8,8 @@ use sched_proto::v1::{Failure, FailureKind};
 use sched_raft::{ProposeError, RaftError};
 use tonic::Status;
 
-/// Error type of the API handlers. `?` converts a `Rejection`, a `ProposeError` or a `Status` into this type.
+/// Error type of the API handlers. `?` converts a `Rejection`, a `ProposeError` or a `Status` into
+/// this type.
 #[derive(Debug)]
 pub(crate) struct ApiError(pub(crate) Status);
 
@@ -43,10 +44,13 @@ pub(crate) fn to_failure(e: &ProposeError) -> Failure {
         ProposeError::NotLeader { leader } => {
             convert::not_leader(leader.as_ref().map(|leader| leader.client_address.as_str()))
         }
-        ProposeError::Unknown { .. } => convert::failure(FailureKind::OutcomeUnknown, e.to_string()),
-        ProposeError::Overloaded { retry_after_ms, .. } => {
-            Failure { retry_after_ms: *retry_after_ms, ..convert::failure(FailureKind::Overloaded, e.to_string()) }
+        ProposeError::Unknown { .. } => {
+            convert::failure(FailureKind::OutcomeUnknown, e.to_string())
         }
+        ProposeError::Overloaded { retry_after_ms, .. } => Failure {
+            retry_after_ms: *retry_after_ms,
+            ..convert::failure(FailureKind::Overloaded, e.to_string())
+        },
         ProposeError::TooLarge { .. } => convert::failure(FailureKind::Invalid, e.to_string()),
         ProposeError::Stopped => convert::failure(FailureKind::Stopping, e.to_string()),
     }
@@ -104,7 +108,8 @@ pub(crate) fn overloaded(what: &str, retry_after_ms: u64) -> Status {
     from_reject(&Rejection::overloaded(what, retry_after_ms))
 }
 
-/// Returns the gRPC status that redirects a client to the leader. `address` is `None` if the leader's address is unknown.
+/// Returns the gRPC status that redirects a client to the leader. `address` is `None` if the
+/// leader's address is unknown.
 pub(crate) fn not_leader(address: Option<&str>) -> Status {
     convert::status_from_failure(&convert::not_leader(address))
 }

@@ -33,14 +33,25 @@ pub(crate) fn submit_command(spec: TaskSpec, policy: Policy, first: NextRun) -> 
     Command::Submit { spec: Box::new(spec), policy: Box::new(policy), first }
 }
 
-/// Returns the command that calls a job `count` times, with arguments of `bytes` bytes. A new job gets `policy` and the queue `a`.
-pub(crate) fn calls_command(job: &str, policy: &[(&str, &str)], count: usize, bytes: usize) -> Command {
-    let action = EncodedAction { queue: Some("a".to_owned()), is_job: true, ..EncodedAction::default() };
+/// Returns the command that calls a job `count` times, with arguments of `bytes` bytes. A new job
+/// gets `policy` and the queue `a`.
+pub(crate) fn calls_command(
+    job: &str,
+    policy: &[(&str, &str)],
+    count: usize,
+    bytes: usize,
+) -> Command {
+    let action =
+        EncodedAction { queue: Some("a".to_owned()), is_job: true, ..EncodedAction::default() };
     let mut spec = TaskSpec::new(Schedule::Manual, action);
     spec.name = Some(job.to_owned());
     spec.policy = PolicySpec::parse(policy.iter().copied()).unwrap();
     let policy = spec.resolve_policy(&Policy::default()).unwrap();
-    let calls = vec![NewCall { job: job.to_owned(), arguments: vec![b'1'; bytes], ..NewCall::default() }; count];
+    let calls =
+        vec![
+            NewCall { job: job.to_owned(), arguments: vec![b'1'; bytes], ..NewCall::default() };
+            count
+        ];
     Command::Enqueue {
         namespace: spec.namespace.clone(),
         calls,
@@ -56,7 +67,16 @@ pub(crate) fn fire_command(items: Vec<FireItem>) -> Command {
 
 /// Returns the item that runs the occurrence at `due` of a task that was never changed.
 pub(crate) fn fire_item(task: TaskId, due: Timestamp, next: NextRun) -> FireItem {
-    FireItem { task, generation: 1, cursor: due, runs: vec![due], missed: None, next, closed: None, calendars: 0 }
+    FireItem {
+        task,
+        generation: 1,
+        cursor: due,
+        runs: vec![due],
+        missed: None,
+        next,
+        closed: None,
+        calendars: 0,
+    }
 }
 
 /// Returns the command that records the only occurrence of a task as missed.
@@ -95,8 +115,12 @@ pub(crate) fn sealed_value(epoch: u32) -> EncryptedValue {
     EncryptedValue { epoch, salt: [0; 16], ciphertext: Vec::new() }
 }
 
-/// Returns tables with a record of keys, and a secret of version 3 for each epoch. Their names are `000`, `001` and so on.
-pub(crate) fn tables_with_secrets(trust: &ClusterKeyRecord, epochs: impl Iterator<Item = u32>) -> MemTables {
+/// Returns tables with a record of keys, and a secret of version 3 for each epoch. Their names are
+/// `000`, `001` and so on.
+pub(crate) fn tables_with_secrets(
+    trust: &ClusterKeyRecord,
+    epochs: impl Iterator<Item = u32>,
+) -> MemTables {
     let put = |key: Key<'_>, value| Change::Put { table: key.table(), key: key.encode(), value };
     let mut changes = vec![put(Key::Trust, encode(Kind::Trust, trust))];
     for (number, epoch) in epochs.enumerate() {

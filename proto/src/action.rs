@@ -1,21 +1,22 @@
 //! Actions of tasks: the messages of `task.proto`, their checks, and their encoded form.
 //!
-//! The state machine stores an action as opaque bytes, so it needs no change for a new field. The encoding is canonical, so that equal
-//! actions compare equal. Executing actions is left to the worker.
+//! The state machine stores an action as opaque bytes, so it needs no change for a new field. The
+//! encoding is canonical, so that equal actions compare equal. Executing actions is left to the
+//! worker.
+
+pub use container::HOST_NETWORK;
 
 pub use crate::v1::action::Kind as Action;
 pub use crate::v1::{
-    CommandAction, ContainerAction, ContainerLimits, Header, HttpAction, KubernetesAction, MailAction, ProcessLimits,
-    PullPolicy, SampleAction, SecretRef, Volume, WorkerAction,
+    CommandAction, ContainerAction, ContainerLimits, Header, HttpAction, KubernetesAction,
+    MailAction, ProcessLimits, PullPolicy, SampleAction, SecretRef, Volume, WorkerAction,
 };
-pub use container::HOST_NETWORK;
 
 mod container;
 mod kubernetes;
 
-use crate::limits::{HTTP_TIMEOUT_MS_DEFAULT, check_count};
-use crate::pattern::compile_pattern;
-use crate::v1;
+use std::collections::{BTreeMap, BTreeSet};
+
 use prost::Message as _;
 use sched_core::access::ActionSummary;
 use sched_core::run::queue::ACTION_KIND_QUEUE_PREFIX;
@@ -23,8 +24,11 @@ use sched_core::task::validate::{validate_duration, validate_name};
 use sched_core::task::{DeliveryGuarantee, EncodedAction, ExecutionLocation};
 use sched_core::text::{is_http_url, is_mail_address, truncate_for_message};
 use sched_core::{Rejection, limits};
-use std::collections::{BTreeMap, BTreeSet};
 use url::Url;
+
+use crate::limits::{HTTP_TIMEOUT_MS_DEFAULT, check_count};
+use crate::pattern::compile_pattern;
+use crate::v1;
 
 /// Queue of the workers that run containers.
 pub const CONTAINER_QUEUE: &str = "@container";
@@ -48,10 +52,12 @@ impl Action {
         }
     }
 
-    /// Validates and encodes an action. Absent fields get their defaults, so that equivalent actions have the same bytes.
+    /// Validates and encodes an action. Absent fields get their defaults, so that equivalent
+    /// actions have the same bytes.
     ///
     /// # Errors
-    /// Fails if the action is invalid. The error uses the field names of a task document. It says what is wrong and what would be accepted.
+    /// Fails if the action is invalid. The error uses the field names of a task document. It says
+    /// what is wrong and what would be accepted.
     pub fn check_and_encode(mut self) -> Result<EncodedAction, Rejection> {
         match &mut self {
             Action::Command(action) => check_command(action)?,
@@ -65,26 +71,36 @@ impl Action {
         self.encode_unchecked()
     }
 
-    /// Encodes an action without validating it. Use this for an action that was already validated before its parameters were filled in.
+    /// Encodes an action without validating it. Use this for an action that was already validated
+    /// before its parameters were filled in.
     ///
     /// # Errors
     /// Fails if the encoded action is too large.
     pub fn encode_unchecked(self) -> Result<EncodedAction, Rejection> {
         let (once, again) = (DeliveryGuarantee::AtMostOnce, DeliveryGuarantee::AtLeastOnce);
         let (queue, delivery, site) = match &self {
-            Action::Worker(action) => (Some(action.queue.clone()), again, ExecutionLocation::Worker),
+            Action::Worker(action) => {
+                (Some(action.queue.clone()), again, ExecutionLocation::Worker)
+            }
             Action::Mail(_) => (None, once, ExecutionLocation::Worker),
-            Action::Http(action) => (None, default_delivery_guarantee(action), ExecutionLocation::Worker),
+            Action::Http(action) => {
+                (None, default_delivery_guarantee(action), ExecutionLocation::Worker)
+            }
             Action::Sample(_) => (None, again, ExecutionLocation::Worker),
             Action::Command(_) => (None, once, ExecutionLocation::Machine),
-            Action::Container(_) => (Some(CONTAINER_QUEUE.to_owned()), once, ExecutionLocation::Machine),
-            Action::Kubernetes(_) => (Some(KUBERNETES_QUEUE.to_owned()), once, ExecutionLocation::Remote),
+            Action::Container(_) => {
+                (Some(CONTAINER_QUEUE.to_owned()), once, ExecutionLocation::Machine)
+            }
+            Action::Kubernetes(_) => {
+                (Some(KUBERNETES_QUEUE.to_owned()), once, ExecutionLocation::Remote)
+            }
         };
         let is_job = matches!(&self, Action::Worker(action) if action.job);
         let bytes = v1::Action { kind: Some(self) }.encode_to_vec();
         let most = limits::PAYLOAD_BYTES_MAX;
         if bytes.len() > most {
-            let problem = format!("has {} bytes, at most {most}; pass a reference instead", bytes.len());
+            let problem =
+                format!("has {} bytes, at most {most}; pass a reference instead", bytes.len());
             return Err(Rejection::invalid("action", problem));
         }
         Ok(EncodedAction { queue, delivery, site, bytes, is_job })
@@ -93,11 +109,13 @@ impl Action {
     /// Decodes an action.
     ///
     /// # Errors
-    /// Fails if the action has a kind or a field that only a newer release knows. Ignoring that part would change what the action does.
+    /// Fails if the action has a kind or a field that only a newer release knows. Ignoring that
+    /// part would change what the action does.
     pub fn decode(bytes: &[u8]) -> Result<Self, Rejection> {
         let newer = || Rejection::invalid("action", "has a part that only a newer release knows");
         let message = v1::Action::decode(bytes).map_err(|_| newer())?;
-        // Detect unknown fields. Decoding drops them, so the message would have a different length if it were encoded again.
+        // Detect unknown fields. Decoding drops them, so the message would have a different length
+        // if it were encoded again.
         if message.encoded_len() != bytes.len() {
             return Err(newer());
         }
@@ -108,10 +126,16 @@ impl Action {
 /// Returns the names of the secrets that an action contains.
 pub fn secret_names(action: &Action) -> BTreeSet<&str> {
     match action {
-        Action::Command(action) => collect_secret_names(&action.secret_env, action.secret_input.as_ref()),
-        Action::Http(action) => collect_secret_names(&action.secret_headers, action.secret_input.as_ref()),
+        Action::Command(action) => {
+            collect_secret_names(&action.secret_env, action.secret_input.as_ref())
+        }
+        Action::Http(action) => {
+            collect_secret_names(&action.secret_headers, action.secret_input.as_ref())
+        }
         Action::Container(action) => collect_secret_names(&action.secret_env, None),
-        Action::Sample(_) | Action::Mail(_) | Action::Worker(_) | Action::Kubernetes(_) => BTreeSet::new(),
+        Action::Sample(_) | Action::Mail(_) | Action::Worker(_) | Action::Kubernetes(_) => {
+            BTreeSet::new()
+        }
     }
 }
 
@@ -122,13 +146,14 @@ fn collect_secret_names<'a>(
     values.values().chain(input).map(|secret| secret.name.as_str()).collect()
 }
 
-/// Summarizes the parts of an action that namespace rules can restrict, and passes the summary to `decide`. Example:
-/// `with_action_summary(&action, |activity| rules.check(namespace, activity))`.
+/// Summarizes the parts of an action that namespace rules can restrict, and passes the summary to
+/// `decide`. Example: `with_action_summary(&action, |activity| rules.check(namespace, activity))`.
 pub fn with_action_summary<T>(action: &Action, decide: impl FnOnce(ActionSummary<'_>) -> T) -> T {
     match action {
         Action::Command(action) => decide(ActionSummary::Command { user: action.user.as_deref() }),
         Action::Http(action) => {
-            // Use the same URL parser as the HTTP client, so that both agree on the host in an unusual URL such as `http://0x7f.1`.
+            // Use the same URL parser as the HTTP client, so that both agree on the host in an
+            // unusual URL such as `http://0x7f.1`.
             let url = Url::parse(&action.url).ok();
             let host = url.as_ref().and_then(Url::host_str).unwrap_or_default();
             decide(ActionSummary::Http { host })
@@ -146,8 +171,8 @@ pub fn with_action_summary<T>(action: &Action, decide: impl FnOnce(ActionSummary
     }
 }
 
-/// Checks an action's references to secrets. `plain` is the action's non-secret input (stdin or body), which must be empty if `input` is
-/// set.
+/// Checks an action's references to secrets. `plain` is the action's non-secret input (stdin or
+/// body), which must be empty if `input` is set.
 fn check_secret_refs(
     field: &str,
     values: &BTreeMap<String, SecretRef>,
@@ -156,7 +181,10 @@ fn check_secret_refs(
 ) -> Result<(), Rejection> {
     const SECRET_INPUT_FIELD: &str = "action.secret_input";
     if input.is_some() && !plain.is_empty() {
-        return Err(Rejection::invalid(SECRET_INPUT_FIELD, "is given together with a text; leave one of them out"));
+        return Err(Rejection::invalid(
+            SECRET_INPUT_FIELD,
+            "is given together with a text; leave one of them out",
+        ));
     }
     let count = collect_secret_names(values, input).len();
     if count > SECRETS_MAX {
@@ -186,7 +214,10 @@ fn check_env_variable(field: &str, key: &str, value: &str) -> Result<(), Rejecti
     Err(Rejection::invalid(field, format!("{key:?} {problem}")))
 }
 
-fn check_environment(env: &BTreeMap<String, String>, secrets: &BTreeMap<String, SecretRef>) -> Result<(), Rejection> {
+fn check_environment(
+    env: &BTreeMap<String, String>,
+    secrets: &BTreeMap<String, SecretRef>,
+) -> Result<(), Rejection> {
     for (key, value) in env {
         check_env_variable("action.env", key, value)?;
     }
@@ -211,7 +242,10 @@ fn check_header(field: &str, name: &str, value: &str) -> Result<(), Rejection> {
 
 fn check_command(action: &mut CommandAction) -> Result<(), Rejection> {
     if action.argv.first().is_none_or(String::is_empty) {
-        return Err(Rejection::invalid("action.command", "is empty; expected a program and its arguments"));
+        return Err(Rejection::invalid(
+            "action.command",
+            "is empty; expected a program and its arguments",
+        ));
     }
     if action.argv.iter().any(|arg| arg.contains('\0')) {
         return Err(Rejection::invalid("action.command", "contains a zero byte"));
@@ -219,13 +253,18 @@ fn check_command(action: &mut CommandAction) -> Result<(), Rejection> {
     check_environment(&action.env, &action.secret_env)?;
     let input = action.secret_input.as_ref();
     check_secret_refs("action.secret_env", &action.secret_env, input, &action.stdin)?;
-    if let Some(dir) = action.dir.as_ref().filter(|dir| !dir.starts_with('/') || dir.contains('\0')) {
+    if let Some(dir) = action.dir.as_ref().filter(|dir| !dir.starts_with('/') || dir.contains('\0'))
+    {
         return Err(Rejection::invalid("action.dir", format!("{dir:?} is not an absolute path")));
     }
-    let is_original =
-        |text: &String| text.ends_with(".timer") || text.starts_with('/') && text.matches('#').count() >= 2;
+    let is_original = |text: &String| {
+        text.ends_with(".timer") || text.starts_with('/') && text.matches('#').count() >= 2
+    };
     if !action.replaces.iter().all(is_original) {
-        return Err(Rejection::invalid("action.replaces", "expected the name of a timer, or what a take-over has set"));
+        return Err(Rejection::invalid(
+            "action.replaces",
+            "expected the name of a timer, or what a take-over has set",
+        ));
     }
     if let Some(user) = &action.user {
         parse_user_name(user).map_err(|problem| Rejection::invalid("action.user", problem))?;
@@ -245,7 +284,10 @@ pub fn parse_user_name(user: &str) -> Result<String, String> {
     {
         return Ok(user.to_owned());
     }
-    Err(format!("{:?} is not the name of a user; expected for example backup", truncate_for_message(user)))
+    Err(format!(
+        "{:?} is not the name of a user; expected for example backup",
+        truncate_for_message(user)
+    ))
 }
 
 fn check_process_limits(given: &ProcessLimits) -> Result<(), Rejection> {
@@ -274,8 +316,9 @@ fn check_http(action: &mut HttpAction) -> Result<(), Rejection> {
     }
     if !is_http_url(&action.url) {
         let url = truncate_for_message(&action.url);
-        let problem =
-            format!("{url:?} is not an absolute http or https address; expected for example https://example.org/hook");
+        let problem = format!(
+            "{url:?} is not an absolute http or https address; expected for example https://example.org/hook"
+        );
         return Err(Rejection::invalid("action.http", problem));
     }
     let mut headers = action.headers.iter();
@@ -284,8 +327,12 @@ fn check_http(action: &mut HttpAction) -> Result<(), Rejection> {
     let mut secret_headers = action.secret_headers.iter();
     secret_headers.try_for_each(|(name, secret)| check_header(field, name, &secret.prefix))?;
     check_secret_refs(field, &action.secret_headers, action.secret_input.as_ref(), &action.body)?;
-    if let Some(bad) = action.success_statuses.iter().find(|status| !(100..=599).contains(*status)) {
-        return Err(Rejection::invalid("action.http_status", format!("{bad} is not an HTTP status")));
+    if let Some(bad) = action.success_statuses.iter().find(|status| !(100..=599).contains(*status))
+    {
+        return Err(Rejection::invalid(
+            "action.http_status",
+            format!("{bad} is not an HTTP status"),
+        ));
     }
     match action.timeout_ms.get_or_insert(HTTP_TIMEOUT_MS_DEFAULT) {
         0 => return Err(Rejection::invalid("action.http_timeout", "is 0; expected at least 1")),
@@ -298,7 +345,8 @@ fn check_http(action: &mut HttpAction) -> Result<(), Rejection> {
     action.expect_headers.iter().try_for_each(|header| {
         if !is_header_name(&header.name) {
             let name = truncate_for_message(&header.name);
-            let problem = format!("{name:?} is not the name of a header; expected for example Content-Type");
+            let problem =
+                format!("{name:?} is not the name of a header; expected for example Content-Type");
             return Err(Rejection::invalid("action.expect_header", problem));
         }
         check_expect_pattern("action.expect_header", &header.value)
@@ -310,7 +358,9 @@ fn check_expect_pattern(field: &str, text: &str) -> Result<(), Rejection> {
     let most = limits::EXPECT_REGEX_BYTES_MAX;
     if !(1..=most).contains(&text.len()) {
         let size = text.len();
-        let problem = format!("has {size} bytes; expected a regular expression of 1 to {most}, for example ok|done");
+        let problem = format!(
+            "has {size} bytes; expected a regular expression of 1 to {most}, for example ok|done"
+        );
         return Err(Rejection::invalid(field, problem));
     }
     compile_pattern(text).map(|_| ()).map_err(|problem| Rejection::invalid(field, problem))
@@ -322,10 +372,11 @@ fn is_header_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= limits::NAME_BYTES_MAX && name.bytes().all(is_token)
 }
 
-/// Returns the default delivery guarantee for an HTTP request: at-least-once if the request is safe to repeat, and otherwise at-most-once.
+/// Returns the default delivery guarantee for an HTTP request: at-least-once if the request is safe
+/// to repeat, and otherwise at-most-once.
 fn default_delivery_guarantee(action: &HttpAction) -> DeliveryGuarantee {
-    // RFC 9110, 9.2.2 lists the idempotent methods. A request with an `Idempotency-Key` header is safe to repeat with any method, because
-    // the server can recognise the duplicate.
+    // RFC 9110, 9.2.2 lists the idempotent methods. A request with an `Idempotency-Key` header is
+    // safe to repeat with any method, because the server can recognise the duplicate.
     let idempotent = !matches!(action.method.as_str(), "POST" | "PATCH");
     let is_key = |header: &Header| header.name.eq_ignore_ascii_case("idempotency-key");
     if idempotent || action.headers.iter().any(is_key) {
@@ -343,7 +394,8 @@ fn check_mail(action: &mut MailAction) -> Result<(), Rejection> {
         return Err(Rejection::invalid("action.mail.to", problem));
     }
     if given > most {
-        let problem = format!("{given} recipients including cc, at most {most}; use the address of a list");
+        let problem =
+            format!("{given} recipients including cc, at most {most}; use the address of a list");
         return Err(Rejection::invalid("action.mail.to", problem));
     }
     let addresses = action.from.iter().map(|from| ("from", from));
@@ -351,8 +403,10 @@ fn check_mail(action: &mut MailAction) -> Result<(), Rejection> {
     for (field, address) in addresses.chain(action.cc.iter().map(|cc| ("cc", cc))) {
         if !is_mail_address(address) {
             let address = truncate_for_message(address);
-            let problem =
-                format!("{address:?} is not a mail address; expected a plain one, for example ann@example.org");
+            let problem = format!(
+                "{address:?} is not a mail address; expected a plain one, for example \
+                 ann@example.org"
+            );
             return Err(Rejection::invalid(format!("action.mail.{field}"), problem));
         }
     }
@@ -360,7 +414,8 @@ fn check_mail(action: &mut MailAction) -> Result<(), Rejection> {
     if subject.trim().is_empty() || subject.len() > most || subject.chars().any(char::is_control) {
         let subject = truncate_for_message(subject);
         let problem = format!(
-            "{subject:?} is not a subject; expected one line of 1 to {most} bytes, for example \"Backup is due\""
+            "{subject:?} is not a subject; expected one line of 1 to {most} bytes, for example \
+             \"Backup is due\""
         );
         return Err(Rejection::invalid("action.mail.subject", problem));
     }
@@ -371,13 +426,15 @@ fn check_worker_action(action: &mut WorkerAction) -> Result<(), Rejection> {
     validate_name("action.queue", &action.queue)?;
     if action.queue.starts_with(ACTION_KIND_QUEUE_PREFIX) {
         let problem = format!(
-            "{:?} begins with {ACTION_KIND_QUEUE_PREFIX}, like the queues that actions have; choose another name",
+            "{:?} begins with {ACTION_KIND_QUEUE_PREFIX}, like the queues that actions have; \
+             choose another name",
             action.queue
         );
         return Err(Rejection::invalid("action.queue", problem));
     }
     if action.progress_timeout_ms == Some(0) {
-        let problem = "is 0; leave it out for a handler that reports no progress, or expect it for example every 30s";
+        let problem = "is 0; leave it out for a handler that reports no progress, or expect it \
+                       for example every 30s";
         return Err(Rejection::invalid("action.progress_timeout", problem));
     }
     validate_duration("action.progress_timeout", action.progress_timeout_ms.unwrap_or(0))
@@ -385,8 +442,9 @@ fn check_worker_action(action: &mut WorkerAction) -> Result<(), Rejection> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::access::{AllowList, NamespaceRules};
+
+    use super::*;
 
     fn check_mail(to: &[&str], cc: &[&str], from: Option<&str>, subject: &str) -> Action {
         let list = |list: &[&str]| list.iter().map(ToString::to_string).collect();
@@ -421,9 +479,13 @@ mod tests {
             let env = ["A", "B"].map(|name| (name.to_owned(), secret("db")));
             (command.secret_env, command.secret_input) = (env.into(), Some(secret("input")));
         });
-        let http = check_http(|http| drop(http.secret_headers.insert("Authorization".to_owned(), secret("api"))));
+        let http = check_http(|http| {
+            drop(http.secret_headers.insert("Authorization".to_owned(), secret("api")))
+        });
         let mail = check_mail(&["a@b"], &[], None, "s");
-        for (action, expected) in [(command, vec!["db", "input"]), (http, vec!["api"]), (mail, vec![])] {
+        for (action, expected) in
+            [(command, vec!["db", "input"]), (http, vec!["api"]), (mail, vec![])]
+        {
             assert_eq!(secret_names(&action), expected.into_iter().collect(), "{action:?}");
             assert!(action.check_and_encode().is_ok());
         }
@@ -432,7 +494,10 @@ mod tests {
     #[test]
     fn namespace_rules_check_normalized_host_user_and_recipients() {
         let refused = |action: &Action| {
-            with_action_summary(action, |activity| NamespaceRules::default().check("shop", activity)).is_err()
+            with_action_summary(action, |activity| {
+                NamespaceRules::default().check("shop", activity)
+            })
+            .is_err()
         };
         for (url, expected) in [
             ("http://169.254.169.254/latest", true),
@@ -446,10 +511,15 @@ mod tests {
         }
         assert!(refused(&check_command(|command| command.user = Some("root".to_owned()))));
         assert!(!refused(&check_command(|_| {})));
-        let rules = NamespaceRules { mail_domains: AllowList::from_names(["b"]), ..NamespaceRules::default() };
+        let rules = NamespaceRules {
+            mail_domains: AllowList::from_names(["b"]),
+            ..NamespaceRules::default()
+        };
         let allowed = |cc| {
-            with_action_summary(&check_mail(&["a@b"], &[cc], None, "s"), |activity| rules.check("shop", activity))
-                .is_ok()
+            with_action_summary(&check_mail(&["a@b"], &[cc], None, "s"), |activity| {
+                rules.check("shop", activity)
+            })
+            .is_ok()
         };
         assert!(allowed("c@b") && !allowed("c@d"));
     }
@@ -474,7 +544,12 @@ mod tests {
             (check_command(|command| command.argv.clear()), "action.command"),
             (check_command(|command| command.dir = Some("x".to_owned())), "action.dir"),
             (check_command(|command| command.user = Some("-x".to_owned())), "action.user"),
-            (check_command(|command| drop(command.env.insert("SCHED_RUN".to_owned(), String::new()))), "action.env"),
+            (
+                check_command(|command| {
+                    drop(command.env.insert("SCHED_RUN".to_owned(), String::new()))
+                }),
+                "action.env",
+            ),
             (check_command(|command| command.stdin = vec![0; 1 << 16].into()), "action"),
             (
                 check_command(|command| {
@@ -483,7 +558,12 @@ mod tests {
                 }),
                 "action.secret_env",
             ),
-            (check_command(|command| drop(command.secret_env.insert("A".to_owned(), secret("")))), "action.secret_env"),
+            (
+                check_command(|command| {
+                    drop(command.secret_env.insert("A".to_owned(), secret("")))
+                }),
+                "action.secret_env",
+            ),
             (
                 check_command(|command| {
                     let many = (0..=SECRETS_MAX).map(|n| (format!("A{n}"), secret(&n.to_string())));
@@ -504,7 +584,10 @@ mod tests {
             (check_http(|http| http.secret_input = Some(secret(""))), "action.secret_input"),
             (Action::Worker(WorkerAction::default()), "action.queue"),
             (
-                Action::Worker(WorkerAction { queue: CONTAINER_QUEUE.to_owned(), ..WorkerAction::default() }),
+                Action::Worker(WorkerAction {
+                    queue: CONTAINER_QUEUE.to_owned(),
+                    ..WorkerAction::default()
+                }),
                 "action.queue",
             ),
         ] {

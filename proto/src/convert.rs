@@ -1,8 +1,11 @@
-//! Converts between the wire types and the types in `sched-core`. This is also the only place that maps rejections to status codes.
+//! Converts between the wire types and the types in `sched-core`. This is also the only place that
+//! maps rejections to status codes.
 //!
-//! [`to_wire`] cannot fail. [`from_wire`] rejects invalid values (an absent schedule, an unknown enumeration value, an instant outside the
-//! years 1 to 9999) with a [`Rejection`] that names the field; the caller checks sizes afterwards, with [`sched_core::task::validate`].
-//! [`worker`] converts the messages on a worker's stream, and [`access`] converts tokens and the other access control types.
+//! [`to_wire`] cannot fail. [`from_wire`] rejects invalid values (an absent schedule, an unknown
+//! enumeration value, an instant outside the years 1 to 9999) with a [`Rejection`] that names the
+//! field; the caller checks sizes afterwards, with [`sched_core::task::validate`]. [`worker`]
+//! converts the messages on a worker's stream, and [`access`] converts tokens and the other access
+//! control types.
 
 pub mod access;
 pub mod from_wire;
@@ -12,17 +15,18 @@ pub mod worker;
 #[cfg(test)]
 mod tests;
 
-use crate::limits::FAILURE_MESSAGE_BYTES_MAX;
-use crate::metadata;
-use crate::v1::{Failure, FailureKind};
 use http::StatusCode;
 use prost::Message as _;
 use sched_core::Rejection;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-/// Returns the gRPC code and the HTTP status for a kind of failure, and whether it is retryable. A retryable call may succeed on another
-/// node or a little later, with the same request key.
+use crate::limits::FAILURE_MESSAGE_BYTES_MAX;
+use crate::metadata;
+use crate::v1::{Failure, FailureKind};
+
+/// Returns the gRPC code and the HTTP status for a kind of failure, and whether it is retryable. A
+/// retryable call may succeed on another node or a little later, with the same request key.
 fn classify_failure(kind: FailureKind) -> (Code, StatusCode, bool) {
     use FailureKind as Kind;
     match kind {
@@ -38,9 +42,11 @@ fn classify_failure(kind: FailureKind) -> (Code, StatusCode, bool) {
         Kind::StaleAttempt => (Code::Aborted, StatusCode::CONFLICT, false),
         Kind::Invalid => (Code::InvalidArgument, StatusCode::UNPROCESSABLE_ENTITY, false),
         Kind::Overloaded => (Code::ResourceExhausted, StatusCode::TOO_MANY_REQUESTS, true),
-        Kind::NotLeader | Kind::OutcomeUnknown | Kind::NoQuorum | Kind::WorkerUnreachable | Kind::Stopping => {
-            (Code::Unavailable, StatusCode::SERVICE_UNAVAILABLE, true)
-        }
+        Kind::NotLeader
+        | Kind::OutcomeUnknown
+        | Kind::NoQuorum
+        | Kind::WorkerUnreachable
+        | Kind::Stopping => (Code::Unavailable, StatusCode::SERVICE_UNAVAILABLE, true),
         Kind::Internal => (Code::Internal, StatusCode::INTERNAL_SERVER_ERROR, false),
         Kind::Unsupported => (Code::Unimplemented, StatusCode::NOT_IMPLEMENTED, false),
     }
@@ -56,12 +62,14 @@ pub fn http_status(kind: FailureKind) -> StatusCode {
     classify_failure(kind).1
 }
 
-/// Whether the same call, under the same request key, may succeed at another node or a little later.
+/// Whether the same call, under the same request key, may succeed at another node or a little
+/// later.
 pub fn is_retryable(kind: FailureKind) -> bool {
     classify_failure(kind).2
 }
 
-/// Builds a `Failure` from just a kind and a message. The message is truncated if it is too long for an HTTP/2 header.
+/// Builds a `Failure` from just a kind and a message. The message is truncated if it is too long
+/// for an HTTP/2 header.
 pub fn failure(kind: FailureKind, message: impl Into<String>) -> Failure {
     Failure { kind: kind.into(), message: truncate_message(message.into()), ..Failure::default() }
 }
@@ -70,9 +78,13 @@ pub fn failure(kind: FailureKind, message: impl Into<String>) -> Failure {
 pub fn not_leader(leader: Option<&str>) -> Failure {
     let message = match leader {
         Some(address) => format!("this node is not the leader; the leader is at {address}"),
-        None => "this node is not the leader and knows no leader; an election may be under way".to_owned(),
+        None => "this node is not the leader and knows no leader; an election may be under way"
+            .to_owned(),
     };
-    Failure { leader: leader.unwrap_or_default().to_owned(), ..failure(FailureKind::NotLeader, message) }
+    Failure {
+        leader: leader.unwrap_or_default().to_owned(),
+        ..failure(FailureKind::NotLeader, message)
+    }
 }
 
 /// Maps each rejection to its form on the wire.
@@ -91,14 +103,17 @@ pub fn failure_from_reject(reject: &Rejection) -> Failure {
         Rejection::NotYours { .. } => FailureKind::NotYours,
         Rejection::Unauthenticated { .. } => FailureKind::Unauthenticated,
         Rejection::Denied { .. } => FailureKind::Denied,
-        // The command was definitely not applied. Report `OutcomeUnknown` anyway, because that makes the client retry with the next leader.
+        // The command was definitely not applied. Report `OutcomeUnknown` anyway, because that
+        // makes the client retry with the next leader.
         Rejection::WrongTerm { .. } => FailureKind::OutcomeUnknown,
     };
     let mut failure = failure(kind, reject.to_string());
     match reject {
         Rejection::NameTaken { by, .. } => failure.existing_task = Some(by.0),
         Rejection::Invalid { field, .. } => failure.field = truncate_message(field.clone()),
-        Rejection::UnknownName { name, .. } => failure.unknown_task = truncate_message(name.clone()),
+        Rejection::UnknownName { name, .. } => {
+            failure.unknown_task = truncate_message(name.clone())
+        }
         Rejection::UnknownUpstream { field, name, .. } => {
             failure.field.clone_from(field);
             failure.unknown_task = truncate_message(name.clone());
@@ -109,7 +124,8 @@ pub fn failure_from_reject(reject: &Rejection) -> Failure {
     failure
 }
 
-/// Converts a failure to a gRPC status. The status has the failure's code and message, and carries the encoded failure in a trailer.
+/// Converts a failure to a gRPC status. The status has the failure's code and message, and carries
+/// the encoded failure in a trailer.
 pub fn status_from_failure(failure: &Failure) -> Status {
     let mut status = Status::new(grpc_code(failure.kind()), failure.message.clone());
     let encoded = MetadataValue::from_bytes(&failure.encode_to_vec());
@@ -125,10 +141,12 @@ pub fn reject_status(refusal: &Rejection) -> Status {
     status_from_failure(&failure_from_reject(refusal))
 }
 
-/// Extracts the `Failure` from a gRPC status. Returns `None` if the status came not from a node but from a proxy, the transport or another
-/// service.
+/// Extracts the `Failure` from a gRPC status. Returns `None` if the status came not from a node but
+/// from a proxy, the transport or another service.
 pub fn failure_from_status(status: &Status) -> Option<Failure> {
-    let failure = Failure::decode(status.metadata().get_bin(metadata::FAILURE_TRAILER_KEY)?.to_bytes().ok()?).ok()?;
+    let failure =
+        Failure::decode(status.metadata().get_bin(metadata::FAILURE_TRAILER_KEY)?.to_bytes().ok()?)
+            .ok()?;
     let kind = failure.kind();
     (kind != FailureKind::Unspecified && grpc_code(kind) == status.code()).then_some(failure)
 }

@@ -1,26 +1,34 @@
 //! The JSON form of replies, which the HTTP API and `schedcli -o json` share.
 //!
-//! The `.proto` files define this JSON form. For each message with the option `(schema)`, `build.rs` lists the properties with their
-//! comments, by the rules in `proto/json.proto`. `Serialize` and `JsonSchema` both walk that list, so the OpenAPI schema always matches the
-//! JSON output. Derive macros are not used, because they cannot add a property that is computed from other fields.
+//! The `.proto` files define this JSON form. For each message with the option `(schema)`,
+//! `build.rs` lists the properties with their comments, by the rules in `proto/json.proto`.
+//! `Serialize` and `JsonSchema` both walk that list, so the OpenAPI schema always matches the JSON
+//! output. Derive macros are not used, because they cannot add a property that is computed from
+//! other fields.
 //!
-//! Nothing reads this JSON back into a message. Requests are filled field by field, by the routes that accept them.
+//! Nothing reads this JSON back into a message. Requests are filled field by field, by the routes
+//! that accept them.
 
 mod computed;
 mod properties;
 
-use crate::show::{Instant, State, params_by_key};
-use crate::v1;
+use std::borrow::Cow;
+
 use properties::{Properties, SchemaWriter, ValueWriter};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
-use std::borrow::Cow;
+
+use crate::show::{Instant, State, params_by_key};
+use crate::v1;
 
 /// Implements `Serialize` and `JsonSchema` for a message, from a block that adds its properties.
 macro_rules! object {
     ($type:ident, $schema:literal, $description:literal, |$message:ident, $out:ident| $properties:block) => {
         impl v1::$type {
-            #[allow(clippy::needless_borrows_for_generic_args, reason = "generated code borrows fields of all types")]
+            #[allow(
+                clippy::needless_borrows_for_generic_args,
+                reason = "generated code borrows fields of all types"
+            )]
             fn add_properties(&self, $out: &mut impl Properties) {
                 let $message = self;
                 $properties

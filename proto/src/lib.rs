@@ -1,7 +1,8 @@
 //! The wire protocol: generated types and services, and their conversions to and from `sched-core`.
 //!
-//! The `.proto` files are the only description of each message, for gRPC, JSON and OpenAPI. The state machine has its own types, so that
-//! the API and the stored format can change separately. The node implements the call handlers, and the client implements retries.
+//! The `.proto` files are the only description of each message, for gRPC, JSON and OpenAPI. The
+//! state machine has its own types, so that the API and the stored format can change separately.
+//! The node implements the call handlers, and the client implements retries.
 #![forbid(unsafe_code)]
 
 pub mod action;
@@ -16,8 +17,13 @@ pub mod rpc;
 mod secret;
 pub mod show;
 
-/// Generated code. The modules are nested like the protobuf packages, because the generated code relies on those relative paths.
-#[allow(missing_docs, clippy::large_enum_variant, reason = "generated; the .proto files carry the documentation")]
+/// Generated code. The modules are nested like the protobuf packages, because the generated code
+/// relies on those relative paths.
+#[allow(
+    missing_docs,
+    clippy::large_enum_variant,
+    reason = "generated; the .proto files carry the documentation"
+)]
 mod sched {
     pub mod v1 {
         tonic::include_proto!("sched.v1");
@@ -53,9 +59,12 @@ impl v1::RequestKey {
     #[must_use]
     pub fn for_step(mut self, step: &str) -> Self {
         match &mut self.key {
-            Some(v1::request_key::Key::Caller(given)) => given.key = format!("{}/{step}", given.key),
+            Some(v1::request_key::Key::Caller(given)) => {
+                given.key = format!("{}/{step}", given.key)
+            }
             Some(v1::request_key::Key::Client(made)) => {
-                made.nonce_low = made.nonce_low.wrapping_add(sched_core::hash::stable_hash(step.as_bytes()))
+                made.nonce_low =
+                    made.nonce_low.wrapping_add(sched_core::hash::stable_hash(step.as_bytes()))
             }
             None => {}
         }
@@ -64,7 +73,8 @@ impl v1::RequestKey {
 }
 
 impl v1::RunChange {
-    /// Returns the run states that this change applies to by default, if the caller specifies neither runs nor states.
+    /// Returns the run states that this change applies to by default, if the caller specifies
+    /// neither runs nor states.
     pub fn usual_states(self) -> &'static [v1::RunState] {
         use v1::RunState::{Assigned, Failed, Lost, Pending, Running, Terminated};
         match self {
@@ -83,7 +93,8 @@ mod tests {
         let recorded = std::fs::read_to_string(path).expect("the recorded wire format");
         let current = include_str!(concat!(env!("OUT_DIR"), "/wire.txt"));
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
-            // No release is published yet. After the first one, the check for changed lines belongs before this.
+            // No release is published yet. After the first one, the check for changed lines belongs
+            // before this.
             return std::fs::write(path, current).expect("writable");
         }
         let lines: std::collections::BTreeSet<&str> = current.lines().collect();

@@ -1,11 +1,13 @@
-//! Limits of the client API, which both clients and nodes observe. The limits of the state machine are in `sched_core::limits`.
+//! Limits of the client API, which both clients and nodes observe. The limits of the state machine
+//! are in `sched_core::limits`.
 
 use sched_core::Rejection;
 
-/// Maximum size in bytes of a message that a client or node decodes. It is large enough for a batch of submitted tasks or a page of a task
-/// list.
+/// Maximum size in bytes of a message that a client or node decodes. It is large enough for a batch
+/// of submitted tasks or a page of a task list.
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Target size in bytes for a client's batch. It is only half of [`MESSAGE_BYTES_MAX`], because a large last item can overshoot the target.
+/// Target size in bytes for a client's batch. It is only half of [`MESSAGE_BYTES_MAX`], because a
+/// large last item can overshoot the target.
 pub const BATCH_BYTES_TARGET: usize = MESSAGE_BYTES_MAX / 2;
 /// Maximum number of items in one `SubmitMany`, so that they fit into one log entry.
 pub const SUBMIT_MANY_ITEMS_MAX: usize = 1000;
@@ -19,8 +21,9 @@ pub const CURSOR_BYTES_MAX: usize = 1024;
 pub const WAIT_MS_MAX: u64 = 30_000;
 /// Maximum number of bytes of output in one `LogsChunk`.
 pub const LOGS_CHUNK_BYTES_MAX: usize = 64 * 1024;
-/// Maximum length of a rejection's message, in bytes. The limit is low because the message appears twice in the HTTP/2 headers (as status
-/// text and in the `Failure` trailer), and a peer drops the connection if the headers exceed 16 KiB.
+/// Maximum length of a rejection's message, in bytes. The limit is low because the message appears
+/// twice in the HTTP/2 headers (as status text and in the `Failure` trailer), and a peer drops the
+/// connection if the headers exceed 16 KiB.
 pub const FAILURE_MESSAGE_BYTES_MAX: usize = 2 * 1024;
 /// Default timeout of an HTTP action, in milliseconds.
 pub const HTTP_TIMEOUT_MS_DEFAULT: u64 = 30_000;

@@ -1,29 +1,32 @@
-//! Hides secret values from users with the viewer role, by replacing the values with placeholders. Also detects these placeholders in
-//! submitted tasks.
+//! Hides secret values from users with the viewer role, by replacing the values with placeholders.
+//! Also detects these placeholders in submitted tasks.
 //!
-//! If a redacted task were submitted again, its placeholders would overwrite the real values. [`check_not_redacted`] therefore rejects
-//! every placeholder that [`redact`] can insert.
+//! If a redacted task were submitted again, its placeholders would overwrite the real values.
+//! [`check_not_redacted`] therefore rejects every placeholder that [`redact`] can insert.
 
-use crate::action::Action;
-use crate::v1;
 use bytes::Bytes;
 use sched_core::Rejection;
 use sched_core::task::PolicySpec;
 use sched_core::text::{MASK, is_http_url, mask_passwords};
 
+use crate::action::Action;
+use crate::v1;
+
 /// Stands for a hidden value.
 pub const REDACTED_VALUE: &str = "(hidden)";
-/// Placeholder for a webhook or heartbeat URL. It is itself a valid URL, so that the redacted task can still be parsed.
+/// Placeholder for a webhook or heartbeat URL. It is itself a valid URL, so that the redacted task
+/// can still be parsed.
 const REDACTED_URL: &str = "https://(hidden)";
-/// Placeholder for a Kubernetes Job template. It has a dummy container, because the redacted task would otherwise fail to parse.
+/// Placeholder for a Kubernetes Job template. It has a dummy container, because the redacted task
+/// would otherwise fail to parse.
 const REDACTED_KUBERNETES_JOB: &str =
     r#"{"spec":{"template":{"spec":{"containers":[{"image":"hidden","name":"(hidden)"}]}}}}"#;
-/// The substring of [`REDACTED_KUBERNETES_JOB`] that identifies a Job as redacted. It sets a container name that no real container can
-/// have.
+/// The substring of [`REDACTED_KUBERNETES_JOB`] that identifies a Job as redacted. It sets a
+/// container name that no real container can have.
 const REDACTED_CONTAINER_NAME: &str = r#""name":"(hidden)""#;
 
-/// Hides a task's sensitive values: environment variables, headers, input, payload, the credentials and query in its URL, and webhook and
-/// heartbeat URLs.
+/// Hides a task's sensitive values: environment variables, headers, input, payload, the credentials
+/// and query in its URL, and webhook and heartbeat URLs.
 pub fn redact(task: &mut v1::TaskSpec) {
     task.policy.iter_mut().for_each(redact_address);
     if let Some(action) = task.action.as_mut().and_then(|action| action.kind.as_mut()) {
@@ -31,7 +34,8 @@ pub fn redact(task: &mut v1::TaskSpec) {
     }
 }
 
-/// Hides a webhook or heartbeat URL, because anyone who knows the URL can use it. Mail addresses stay visible.
+/// Hides a webhook or heartbeat URL, because anyone who knows the URL can use it. Mail addresses
+/// stay visible.
 fn redact_address(policy: &mut v1::Param) {
     let address = match policy.key.as_str() {
         "notify" => policy.value.strip_prefix("end=").unwrap_or(&policy.value),
@@ -58,17 +62,21 @@ fn redact_values(action: &mut Action) {
         Action::Sample(action) => redact_bytes(&mut action.payload),
         Action::Worker(action) => redact_bytes(&mut action.payload),
         Action::Container(action) => action.env.values_mut().for_each(redact_text),
-        Action::Kubernetes(action) => action.job = Bytes::from_static(REDACTED_KUBERNETES_JOB.as_bytes()),
+        Action::Kubernetes(action) => {
+            action.job = Bytes::from_static(REDACTED_KUBERNETES_JOB.as_bytes())
+        }
         Action::Mail(_) => {}
     }
 }
 
-/// Hides a URL's query and password. If the URL has a user name but no password, the name is treated as a token and hidden too.
+/// Hides a URL's query and password. If the URL has a user name but no password, the name is
+/// treated as a token and hidden too.
 fn redact_url(url: &str) -> String {
     let (base, query) = url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
     let mut shown = base.to_owned();
     if let Some((scheme, rest)) = base.split_once("://")
-        && let Some((login, _)) = rest.split('/').next().and_then(|authority| authority.rsplit_once('@'))
+        && let Some((login, _)) =
+            rest.split('/').next().and_then(|authority| authority.rsplit_once('@'))
     {
         let hidden = match login.split_once(':').filter(|(_, password)| !password.is_empty()) {
             Some((user, _)) => format!("{user}:{MASK}"),
@@ -100,7 +108,8 @@ fn redact_bytes(value: &mut Bytes) {
 /// Checks that a task contains no redaction placeholders.
 ///
 /// # Errors
-/// Fails if a value is redacted. The error gives the field's name in a task document, and says which part is redacted.
+/// Fails if a value is redacted. The error gives the field's name in a task document, and says
+/// which part is redacted.
 pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Rejection> {
     if let Some((name, _)) = policy.pairs().find(|(_, text)| text.ends_with(REDACTED_URL)) {
         return Err(redacted_value_error(&format!("policy.{name}"), "the address"));
@@ -110,14 +119,17 @@ pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Re
             .or_else(|| find_redacted_content("action.stdin", &action.stdin)),
         Action::Http(action) => {
             let headers = action.headers.iter().map(|header| (&header.name, &header.value));
-            // Look for a redacted password anywhere in the URL, because the query string can contain a second URL with its own password.
+            // Look for a redacted password anywhere in the URL, because the query string can
+            // contain a second URL with its own password.
             let has_password = [format!(":{MASK}@"), format!("//{REDACTED_VALUE}@")]
                 .iter()
                 .any(|hidden| action.url.contains(hidden.as_str()));
             let has_query = action.url.ends_with(&format!("?{REDACTED_VALUE}"));
             find_redacted_entry("action.header", headers)
                 .or_else(|| find_redacted_content("action.body", &action.body))
-                .or_else(|| has_password.then(|| redacted_value_error("action.http", "the password")))
+                .or_else(|| {
+                    has_password.then(|| redacted_value_error("action.http", "the password"))
+                })
                 .or_else(|| has_query.then(|| redacted_value_error("action.http", "the query")))
         }
         Action::Sample(action) => find_redacted_content("action.sample", &action.payload),
@@ -152,14 +164,17 @@ fn find_redacted_entry<'a>(
 }
 
 fn find_redacted_content(field: &str, value: &[u8]) -> Option<Rejection> {
-    // Strip surrounding quotes. A task document stores a worker's payload as JSON, so the placeholder comes back as a quoted string.
+    // Strip surrounding quotes. A task document stores a worker's payload as JSON, so the
+    // placeholder comes back as a quoted string.
     let text = value.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\""));
-    (text.unwrap_or(value) == REDACTED_VALUE.as_bytes()).then(|| redacted_value_error(field, "the value"))
+    (text.unwrap_or(value) == REDACTED_VALUE.as_bytes())
+        .then(|| redacted_value_error(field, "the value"))
 }
 
 fn redacted_value_error(field: &str, what: &str) -> Rejection {
     let problem = format!(
-        "{what} is hidden, because a viewer has read this document; read it with a token that may change the task"
+        "{what} is hidden, because a viewer has read this document; read it with a token that \
+         may change the task"
     );
     Rejection::invalid(field, problem)
 }
@@ -168,12 +183,14 @@ fn redacted_value_error(field: &str, what: &str) -> Rejection {
 mod tests {
     use super::*;
     use crate::action::{
-        CommandAction, ContainerAction, Header, HttpAction, KubernetesAction, SampleAction, WorkerAction,
+        CommandAction, ContainerAction, Header, HttpAction, KubernetesAction, SampleAction,
+        WorkerAction,
     };
 
     fn refusal(task: &v1::TaskSpec) -> Option<String> {
         let action = task.action.as_ref().and_then(|action| action.kind.as_ref()).unwrap();
-        let policy = PolicySpec::parse(task.policy.iter().map(|param| (&param.key, &param.value))).unwrap();
+        let policy =
+            PolicySpec::parse(task.policy.iter().map(|param| (&param.key, &param.value))).unwrap();
         check_not_redacted(action, &policy).err().map(|reject| reject.to_string())
     }
 
@@ -188,7 +205,8 @@ mod tests {
     #[test]
     fn redacted_values_are_refused_when_resubmitted() {
         let http = |edit: fn(&mut HttpAction)| {
-            let mut action = HttpAction { url: "https://example.org/".to_owned(), ..HttpAction::default() };
+            let mut action =
+                HttpAction { url: "https://example.org/".to_owned(), ..HttpAction::default() };
             edit(&mut action);
             task(Action::Http(action))
         };
@@ -196,45 +214,76 @@ mod tests {
             policy: vec![v1::Param::new(name, text)],
             ..task(Action::Sample(SampleAction::default()))
         };
-        let job = r#"{"spec":{"template":{"spec":{"containers":[{"image":"alpine","name":"a"}]}}}}"#;
+        let job =
+            r#"{"spec":{"template":{"spec":{"containers":[{"image":"alpine","name":"a"}]}}}}"#;
         for (mut task, expected) in [
             (
                 task(Action::Command(CommandAction { env: env(), ..CommandAction::default() })),
                 "action.env: the value of \"A\" is hidden",
             ),
             (
-                task(Action::Command(CommandAction { stdin: "text".into(), ..CommandAction::default() })),
+                task(Action::Command(CommandAction {
+                    stdin: "text".into(),
+                    ..CommandAction::default()
+                })),
                 "action.stdin: the value is hidden",
             ),
             (
                 http(|http| {
-                    http.headers.push(Header { name: "authorization".to_owned(), value: "key".to_owned() });
+                    http.headers
+                        .push(Header { name: "authorization".to_owned(), value: "key".to_owned() });
                 }),
                 "action.header: the value of \"authorization\" is hidden",
             ),
             (http(|http| http.body = "text".into()), "action.body: the value is hidden"),
-            (http(|http| http.url = "https://ann:key@example.org/".to_owned()), "action.http: the password is hidden"),
             (
-                http(|http| http.url = "https://example.org/?from=https://ann:key@example.com/".to_owned()),
+                http(|http| http.url = "https://ann:key@example.org/".to_owned()),
+                "action.http: the password is hidden",
+            ),
+            (
+                http(|http| {
+                    http.url = "https://example.org/?from=https://ann:key@example.com/".to_owned()
+                }),
                 "action.http: the query is hidden",
             ),
-            (http(|http| http.url = "https://ann:k'ey@example.org/".to_owned()), "action.http: the password is hidden"),
-            (http(|http| http.url = "https://key@example.org/".to_owned()), "action.http: the password is hidden"),
             (
-                task(Action::Sample(SampleAction { payload: "text".into(), ..SampleAction::default() })),
+                http(|http| http.url = "https://ann:k'ey@example.org/".to_owned()),
+                "action.http: the password is hidden",
+            ),
+            (
+                http(|http| http.url = "https://key@example.org/".to_owned()),
+                "action.http: the password is hidden",
+            ),
+            (
+                task(Action::Sample(SampleAction {
+                    payload: "text".into(),
+                    ..SampleAction::default()
+                })),
                 "action.sample: the value is hidden",
             ),
             (
-                task(Action::Worker(WorkerAction { payload: "text".into(), ..WorkerAction::default() })),
+                task(Action::Worker(WorkerAction {
+                    payload: "text".into(),
+                    ..WorkerAction::default()
+                })),
                 "action.payload: the value is hidden",
             ),
             (
-                task(Action::Container(ContainerAction { env: env(), ..ContainerAction::default() })),
+                task(Action::Container(ContainerAction {
+                    env: env(),
+                    ..ContainerAction::default()
+                })),
                 "action.env: the value of \"A\" is hidden",
             ),
-            (task(Action::Kubernetes(KubernetesAction { job: job.into() })), "action.kubernetes: the Job is hidden"),
+            (
+                task(Action::Kubernetes(KubernetesAction { job: job.into() })),
+                "action.kubernetes: the Job is hidden",
+            ),
             (policy("notify", "https://example.org/hook"), "policy.notify: the address is hidden"),
-            (policy("heartbeat_url", "https://example.org/ping"), "policy.heartbeat_url: the address is hidden"),
+            (
+                policy("heartbeat_url", "https://example.org/ping"),
+                "policy.heartbeat_url: the address is hidden",
+            ),
         ] {
             assert_eq!(refusal(&task), None, "{task:?}");
             redact(&mut task);

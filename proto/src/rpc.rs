@@ -1,8 +1,6 @@
-//! Traits that link each request type in the client API to its gRPC call, so that one generic function can send any request. `build.rs`
-//! generates the implementations.
+//! Traits that link each request type in the client API to its gRPC call, so that one generic
+//! function can send any request. `build.rs` generates the implementations.
 
-use crate::limits::MESSAGE_BYTES_MAX;
-use crate::{v1, worker};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use http::uri::PathAndQuery;
 use prost::Message;
@@ -16,6 +14,9 @@ use tonic::codegen::StdError;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
+use crate::limits::MESSAGE_BYTES_MAX;
+use crate::{v1, worker};
+
 /// A request message. Its type determines which gRPC call is made.
 pub trait Rpc: Message + Default + Clone + 'static {
     /// The reply type. For a streaming call, this is the type of each item in the stream.
@@ -24,7 +25,8 @@ pub trait Rpc: Message + Default + Clone + 'static {
     const CALL: Call;
     /// The gRPC path of the call.
     const PATH: &'static str;
-    /// Pairs of a field name and that field's comment in the `.proto` file. Nested fields are included, with names such as `rules.http`.
+    /// Pairs of a field name and that field's comment in the `.proto` file. Nested fields are
+    /// included, with names such as `rules.http`.
     const FIELD_COMMENTS: &'static [(&'static str, &'static str)] = &[];
 
     /// Returns the field that holds the request key, or `None` if this call takes no request key.
@@ -62,13 +64,15 @@ pub trait PagedRpc: UnaryRpc {
     /// An entry of the list.
     type Item;
 
-    /// Selects the page to fetch: up to `limit` entries after `cursor`. A limit of 0 means the node's default.
+    /// Selects the page to fetch: up to `limit` entries after `cursor`. A limit of 0 means the
+    /// node's default.
     ///
     /// # Errors
     /// Fails if the cursor is not valid for this list.
     fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Rejection>;
 
-    /// Splits a reply into its entries and the cursor for the next page. The cursor is empty on the last page.
+    /// Splits a reply into its entries and the cursor for the next page. The cursor is empty on the
+    /// last page.
     fn split_page(reply: Self::Reply) -> (Vec<Self::Item>, String);
 }
 
@@ -104,7 +108,12 @@ impl PagedRpc for v1::ListTokensRequest {
 
     fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Rejection> {
         let after = if cursor.is_empty() { Ok(0) } else { cursor.parse() };
-        let invalid = |_| Rejection::invalid("cursor", format!("{:?} is not a number", truncate_for_message(&cursor)));
+        let invalid = |_| {
+            Rejection::invalid(
+                "cursor",
+                format!("{:?} is not a number", truncate_for_message(&cursor)),
+            )
+        };
         self.after = after.map_err(invalid)?;
         self.limit = limit;
         Ok(())
@@ -134,9 +143,13 @@ where
     ///
     /// # Errors
     /// Fails if the node rejects the call, or the connection fails.
-    pub async fn unary<R: UnaryRpc>(self, request: Request<R>) -> Result<Response<R::Reply>, Status> {
+    pub async fn unary<R: UnaryRpc>(
+        self,
+        request: Request<R>,
+    ) -> Result<Response<R::Reply>, Status> {
         let request = request.map(|message| message.encode_to_vec().into());
-        let (metadata, reply, extensions) = self.unary_encoded(R::PATH, request).await?.into_parts();
+        let (metadata, reply, extensions) =
+            self.unary_encoded(R::PATH, request).await?.into_parts();
         let reply = R::Reply::decode(reply).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::from_parts(metadata, reply, extensions))
     }
@@ -158,9 +171,14 @@ where
     ///
     /// # Errors
     /// Fails if the node rejects the call, or the connection fails.
-    pub async fn stream<R: Rpc>(mut self, request: Request<R>) -> Result<Response<Streaming<R::Reply>>, Status> {
+    pub async fn stream<R: Rpc>(
+        mut self,
+        request: Request<R>,
+    ) -> Result<Response<Streaming<R::Reply>>, Status> {
         self.wait_until_ready().await?;
-        self.0.server_streaming(request, PathAndQuery::from_static(R::PATH), ProstCodec::default()).await
+        self.0
+            .server_streaming(request, PathAndQuery::from_static(R::PATH), ProstCodec::default())
+            .await
     }
 
     async fn wait_until_ready(&mut self) -> Result<(), Status> {
@@ -168,8 +186,8 @@ where
     }
 }
 
-/// A codec that passes already encoded messages through unchanged. With this codec, tonic's generic client code is compiled once, instead
-/// of once for each of the seventy calls.
+/// A codec that passes already encoded messages through unchanged. With this codec, tonic's generic
+/// client code is compiled once, instead of once for each of the seventy calls.
 #[derive(Debug)]
 pub struct BytesCodec;
 

@@ -1,7 +1,9 @@
-//! Debug output for messages that contain secrets. The output omits the secret values, so that they never appear in a log.
+//! Debug output for messages that contain secrets. The output omits the secret values, so that they
+//! never appear in a log.
+
+use std::fmt;
 
 use crate::{v1, worker};
-use std::fmt;
 
 impl fmt::Debug for worker::Run {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -21,7 +23,9 @@ impl fmt::Debug for worker::Run {
 
 impl fmt::Debug for v1::SetProviderRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SetProviderRequest").field("provider", &self.provider).finish_non_exhaustive()
+        f.debug_struct("SetProviderRequest")
+            .field("provider", &self.provider)
+            .finish_non_exhaustive()
     }
 }
 
@@ -42,7 +46,9 @@ impl fmt::Debug for v1::SetChannelRequest {
 
 impl fmt::Debug for v1::BackupRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BackupRequest").field("without_key", &self.without_key).finish_non_exhaustive()
+        f.debug_struct("BackupRequest")
+            .field("without_key", &self.without_key)
+            .finish_non_exhaustive()
     }
 }
 
@@ -52,8 +58,10 @@ mod tests {
 
     #[test]
     fn values_do_not_appear_in_debug_output() {
-        let run =
-            worker::Run { secrets: [("db-password".to_owned(), "canary".into())].into(), ..worker::Run::default() };
+        let run = worker::Run {
+            secrets: [("db-password".to_owned(), "canary".into())].into(),
+            ..worker::Run::default()
+        };
         let message = worker::ToWorker { runs: vec![run], ..worker::ToWorker::default() };
         let request = v1::SetSecretRequest {
             name: "db-password".to_owned(),

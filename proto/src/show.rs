@@ -1,23 +1,24 @@
 //! Formats timestamps, states, ids and actions for users.
 //!
-//! The JSON output, the CLI's tables and the dashboard all use this module, so they show each value the same way. Timestamps here are in
-//! UTC, and the front ends convert them to other time zones.
+//! The JSON output, the CLI's tables and the dashboard all use this module, so they show each value
+//! the same way. Timestamps here are in UTC, and the front ends convert them to other time zones.
 
 mod action;
 mod step;
 
-pub use action::{format_action, shell_quote};
-pub use step::{answer_to_json, select_steps};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt;
 
-use crate::convert::from_wire;
-use crate::v1::{self, TaskState};
+pub use action::{format_action, shell_quote};
 use sched_core::Timestamp;
 use sched_core::task::TaskSpec;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Serialize, Serializer};
-use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::fmt;
+pub use step::{answer_to_json, select_steps};
+
+use crate::convert::from_wire;
+use crate::v1::{self, TaskState};
 
 /// An instant. It is written as RFC 3339 in UTC with milliseconds.
 #[derive(JsonSchema, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
@@ -42,7 +43,8 @@ impl From<i64> for Instant {
     }
 }
 
-/// Displays a state or another protobuf enum value as its name without the prefix, such as `QUEUED`.
+/// Displays a state or another protobuf enum value as its name without the prefix, such as
+/// `QUEUED`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct State<E>(pub E);
 
@@ -92,7 +94,8 @@ states! {
     ApplyResult "APPLY_RESULT_" to_lowercase,
 }
 
-/// The state of a task as the dashboard and the tables of `schedcli` show it. States that need attention sort first.
+/// The state of a task as the dashboard and the tables of `schedcli` show it. States that need
+/// attention sort first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Condition {
     /// The task has failed, and has not recovered yet.
@@ -140,10 +143,14 @@ impl fmt::Display for Condition {
     }
 }
 
-/// Sorts tasks for people: failing tasks first, then by namespace and name. Tasks without a name follow the named ones.
+/// Sorts tasks for people: failing tasks first, then by namespace and name. Tasks without a name
+/// follow the named ones.
 pub fn sort_failing_first(tasks: &mut [v1::Task]) {
     tasks.sort_by_cached_key(|task| {
-        let name = task.spec.as_ref().map(|spec| (spec.name.is_none(), spec.namespace.clone(), spec.name.clone()));
+        let name = task
+            .spec
+            .as_ref()
+            .map(|spec| (spec.name.is_none(), spec.namespace.clone(), spec.name.clone()));
         (Condition::of(task) != Condition::Failing, name)
     });
 }
@@ -201,7 +208,8 @@ pub fn params_by_key(params: &[v1::Param]) -> BTreeMap<String, String> {
     params.iter().map(|param| (param.key.clone(), param.value.clone())).collect()
 }
 
-/// Parses a run's result as JSON, or returns it as a string if it is not JSON. Returns `None` if the result is empty.
+/// Parses a run's result as JSON, or returns it as a string if it is not JSON. Returns `None` if
+/// the result is empty.
 pub fn decode_result(bytes: &[u8]) -> Option<serde_json::Value> {
     let text = || serde_json::Value::from(String::from_utf8_lossy(bytes));
     (!bytes.is_empty()).then(|| serde_json::from_slice(bytes).unwrap_or_else(|_| text()))
@@ -229,19 +237,25 @@ pub fn decode_task_spec(task: &v1::Task) -> Option<TaskSpec> {
 }
 
 impl v1::Task {
-    /// Returns the server that the task is tied to, which is the value of the required label `host`.
+    /// Returns the server that the task is tied to, which is the value of the required label
+    /// `host`.
     pub fn host(&self) -> Option<String> {
-        let mut required = self.spec.as_ref()?.policy.iter().filter(|policy| policy.key == "require");
+        let mut required =
+            self.spec.as_ref()?.policy.iter().filter(|policy| policy.key == "require");
         required.find_map(|label| label.value.strip_prefix("host=")).map(str::to_owned)
     }
 
     /// Returns a one-line summary of the task's action.
     pub fn action_line(&self) -> String {
-        self.spec.as_ref().and_then(|spec| spec.action.as_ref()?.kind.as_ref()).map(format_action).unwrap_or_default()
+        self.spec
+            .as_ref()
+            .and_then(|spec| spec.action.as_ref()?.kind.as_ref())
+            .map(format_action)
+            .unwrap_or_default()
     }
 
-    /// Returns the time at which the search for the task's next run time will resume. Returns `None` unless the last search reached its
-    /// step limit and gave up.
+    /// Returns the time at which the search for the task's next run time will resume. Returns
+    /// `None` unless the last search reached its step limit and gave up.
     pub fn searched_again_at(&self) -> Option<Instant> {
         match self.next_run?.next? {
             v1::next_run::Next::GaveUp(gave_up) => Some(gave_up.retry_at_unix_ms.into()),
@@ -267,7 +281,11 @@ impl From<&v1::Task> for v1::TaskReply {
             generation: task.generation,
             closed_by: task.closed_by.clone(),
             next_open_unix_ms: task.next_open_unix_ms,
-            zone: decode_task_spec(task).as_ref().and_then(TaskSpec::time_zone).unwrap_or("UTC").to_owned(),
+            zone: decode_task_spec(task)
+                .as_ref()
+                .and_then(TaskSpec::time_zone)
+                .unwrap_or("UTC")
+                .to_owned(),
             ..Self::default()
         }
     }
@@ -294,8 +312,8 @@ impl v1::Problem {
 }
 
 impl v1::Finding {
-    /// Returns the finding's severity. An unknown severity, which a newer node may send, counts as an error, because a false alarm is
-    /// better than a missed alarm.
+    /// Returns the finding's severity. An unknown severity, which a newer node may send, counts as
+    /// an error, because a false alarm is better than a missed alarm.
     pub fn severity_or_error(&self) -> v1::Severity {
         match self.severity() {
             v1::Severity::Unspecified => v1::Severity::Error,

@@ -1,7 +1,26 @@
 //! State shared by the async tasks of one replica.
 //!
-//! Elections, proposals, reads and the peer service run as separate async tasks, which all refer to the same [`RaftGroup`]. The group holds
-//! the handles that these tasks use, and provides information about the members and the leader. The group itself runs no event loop.
+//! Elections, proposals, reads and the peer service run as separate async tasks, which all refer to
+//! the same [`RaftGroup`]. The group holds the handles that these tasks use, and provides
+//! information about the members and the leader. The group itself runs no event loop.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use futures::Stream;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::Fatal;
+use openraft::raft::AppendEntriesRequest;
+use parking_lot::Mutex;
+use sched_core::NodeId;
+use sched_proto::peer::{LeaderHint, NotLeader};
+use sched_storage::{LogStore, Snapshots, Storage};
+use sched_trust::KeyHash;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::error::ProposeError;
 use crate::fault::FirstFailureCell;
@@ -20,22 +39,6 @@ use crate::shared::ApplyPublisher;
 use crate::timers::ElectionTimers;
 use crate::types::{MemberInfo, Runtime, StoredMembership, TypeConfig};
 use crate::views::TablesWithSharedView;
-use futures::Stream;
-use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::Fatal;
-use openraft::raft::AppendEntriesRequest;
-use parking_lot::Mutex;
-use sched_core::NodeId;
-use sched_proto::peer::{LeaderHint, NotLeader};
-use sched_storage::{LogStore, Snapshots, Storage};
-use sched_trust::KeyHash;
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 type AppendReply = Result<StreamAppendResult, Fatal<TypeConfig>>;
@@ -80,11 +83,15 @@ impl RaftGroup {
     }
 
     /// Passes a leader's append requests to openraft, and returns openraft's replies.
-    pub(crate) async fn stream_append<S>(&self, appends: S) -> impl Stream<Item = AppendReply> + Send + 'static
+    pub(crate) async fn stream_append<S>(
+        &self,
+        appends: S,
+    ) -> impl Stream<Item = AppendReply> + Send + 'static
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
     {
-        // A runtime scope is needed because openraft spawns a task for the stream. That task uses no random numbers, so any seed will do.
+        // A runtime scope is needed because openraft spawns a task for the stream. That task uses
+        // no random numbers, so any seed will do.
         Runtime::scope(0, async { self.raft.stream_append(appends) }).await
     }
 
@@ -98,12 +105,13 @@ impl RaftGroup {
         self.membership().nodes().map(|(node, addresses)| (*node, addresses.clone())).collect()
     }
 
-    /// Whether the current membership is committed and does not include `node`. The answer is reliable only on a leader that a quorum has
-    /// just confirmed.
+    /// Whether the current membership is committed and does not include `node`. The answer is
+    /// reliable only on a leader that a quorum has just confirmed.
     pub(crate) fn is_removed(&self, node: u64) -> bool {
         let committed = self.raft.metrics().borrow_watched().cluster_committed;
         let membership = self.membership();
-        let is_committed = membership.log_id().is_some_and(|at| committed.is_some_and(|end| at <= end));
+        let is_committed =
+            membership.log_id().is_some_and(|at| committed.is_some_and(|end| at <= end));
         is_committed && membership.get_node(&node).is_none()
     }
 
@@ -112,8 +120,9 @@ impl RaftGroup {
         self.board.removed.borrow().contains(&node)
     }
 
-    /// Returns the hash of the public key that identifies a member. If the member is this node, returns the hash of the node's current key,
-    /// because the membership may still list an older key.
+    /// Returns the hash of the public key that identifies a member. If the member is this node,
+    /// returns the hash of the node's current key, because the membership may still list an older
+    /// key.
     pub(crate) fn member_key(&self, node: u64) -> Option<KeyHash> {
         if node == self.node {
             return Some(self.options.network.public_key_hash());
@@ -131,8 +140,8 @@ impl RaftGroup {
         }
     }
 
-    /// Whether the membership lists this node's current name, addresses and key, so that other nodes can reach it. Also true if this node
-    /// is not a member.
+    /// Whether the membership lists this node's current name, addresses and key, so that other
+    /// nodes can reach it. Also true if this node is not a member.
     pub(crate) fn is_membership_current(&self) -> bool {
         let own = self.own_addresses();
         self.member_addresses().get(&self.node).is_none_or(|known| *known == own)
@@ -143,10 +152,12 @@ impl RaftGroup {
         self.roles.borrow().leader.clone()
     }
 
-    /// Returns the error that redirects a caller to the leader. The error never names this node as the leader, because this node's view of
-    /// its role may be outdated.
+    /// Returns the error that redirects a caller to the leader. The error never names this node as
+    /// the leader, because this node's view of its role may be outdated.
     pub(crate) fn not_leader_error(&self) -> ProposeError {
-        ProposeError::NotLeader { leader: self.leader().filter(|leader| leader.node.0 != self.node) }
+        ProposeError::NotLeader {
+            leader: self.leader().filter(|leader| leader.node.0 != self.node),
+        }
     }
 
     /// Whether this node is the leader, even if it has not yet applied the first entry of its term.
@@ -158,7 +169,10 @@ impl RaftGroup {
 /// Builds the reply that tells a caller that this node is not the leader.
 pub(crate) fn not_leader_reply(core: &RaftGroup, leader: Option<Leader>) -> NotLeader {
     let leader = leader.filter(|leader| leader.node.0 != core.node);
-    let hint =
-        |Leader { node, peer_address, client_address }| LeaderHint { node: node.0, peer_address, client_address };
+    let hint = |Leader { node, peer_address, client_address }| LeaderHint {
+        node: node.0,
+        peer_address,
+        client_address,
+    };
     NotLeader { leader: leader.map(hint) }
 }

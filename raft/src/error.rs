@@ -1,9 +1,11 @@
 //! Errors of the public API.
 //!
-//! They tell a caller what it may assume: that nothing has changed, or that the outcome is unknown. No error exposes an openraft type.
+//! They tell a caller what it may assume: that nothing has changed, or that the outcome is unknown.
+//! No error exposes an openraft type.
+
+use sched_core::Rejection;
 
 use crate::role::Leader;
-use sched_core::Rejection;
 
 /// Why a command was not executed, or why its outcome is unknown.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -17,13 +19,15 @@ pub enum ProposeError {
         /// Leader known to this node.
         leader: Option<Leader>,
     },
-    /// The command may or may not be executed. Retry with the same request key, or check the state before you repeat the command.
+    /// The command may or may not be executed. Retry with the same request key, or check the state
+    /// before you repeat the command.
     #[error("the outcome is unknown: {reason}; retry with the same request key")]
     Unknown {
         /// Human-readable cause.
         reason: String,
     },
-    /// The proposal queue is full, or the command timed out in the queue. Nothing was proposed; retry after the delay.
+    /// The proposal queue is full, or the command timed out in the queue. Nothing was proposed;
+    /// retry after the delay.
     #[error("the proposal queue is full ({waiting} commands); try again in {retry_after_ms} ms")]
     Overloaded {
         /// Number of commands in the proposal queue.
@@ -69,7 +73,9 @@ pub enum RaftError {
     #[error(transparent)]
     Fatal(#[from] FatalError),
     /// The data folder is damaged or inconsistent.
-    #[error("{0}; start this node with an empty data folder and add it to the cluster as a new member")]
+    #[error(
+        "{0}; start this node with an empty data folder and add it to the cluster as a new member"
+    )]
     Data(String),
     /// The cluster bootstrap failed.
     #[error("cluster bootstrap failed: {0}")]

@@ -1,11 +1,14 @@
-//! Remembers the first failure in the log, tables or snapshots, because openraft reports failures only as text without their cause.
+//! Remembers the first failure in the log, tables or snapshots, because openraft reports failures
+//! only as text without their cause.
 //!
-//! The operator is shown only the first failure, because later failures are usually its consequences.
+//! The operator is shown only the first failure, because later failures are usually its
+//! consequences.
 
-use crate::error::FatalError;
 use std::fmt::Display;
 use std::io;
 use std::sync::{Arc, OnceLock};
+
+use crate::error::FatalError;
 
 /// Holds the first storage failure. All clones share the same value.
 #[derive(Clone)]
@@ -20,7 +23,8 @@ impl FirstFailureCell {
         Self { node, folder: folder.into(), first: Arc::new(OnceLock::new()) }
     }
 
-    /// Stores `error` unless an earlier failure is already stored. Returns `error` as the [`io::Error`] that openraft expects.
+    /// Stores `error` unless an earlier failure is already stored. Returns `error` as the
+    /// [`io::Error`] that openraft expects.
     pub(crate) fn record(&self, error: impl Display) -> io::Error {
         let text = error.to_string();
         let _ = self.first.set(text.clone());
@@ -30,10 +34,17 @@ impl FirstFailureCell {
     /// Returns the error for the operator. `reported` is openraft's message.
     pub(crate) fn to_fatal_error(&self, reported: &dyn Display) -> FatalError {
         let (problem, advice) = match self.first.get() {
-            Some(first) => (first.clone(), "acknowledged data is safe while a quorum of the other nodes is alive; fix the problem, or restart this node with an empty data folder and add it to the cluster again".to_owned()),
+            Some(first) => (
+                first.clone(),
+                "acknowledged data is safe while a quorum of the other nodes is alive; fix the \
+                 problem, or restart this node with an empty data folder and add it to the \
+                 cluster again"
+                    .to_owned(),
+            ),
             None => (
                 format!("consensus stopped: {reported}"),
-                "restart the node; if it stops again, keep the data folder and report a bug".to_owned(),
+                "restart the node; if it stops again, keep the data folder and report a bug"
+                    .to_owned(),
             ),
         };
         FatalError { node: self.node, folder: self.folder.to_string(), problem, advice }

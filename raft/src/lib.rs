@@ -1,7 +1,8 @@
 //! The replicated log. The only crate that uses openraft.
 //!
-//! A [`Replica`] holds one copy of the log and of the tables that the log produces. Every replica applies the commands that the leader
-//! [proposes](Replica::propose), in the same order. The leader answers a command once it is synced on a majority and applied locally.
+//! A [`Replica`] holds one copy of the log and of the tables that the log produces. Every replica
+//! applies the commands that the leader [proposes](Replica::propose), in the same order. The leader
+//! answers a command once it is synced on a majority and applied locally.
 //!
 //! ```text
 //! propose ─> proposer: many callers, one entry ─> openraft ─┬─> log (synced) ───────────────┐
@@ -27,24 +28,33 @@
 //!
 //! # Invariants
 //!
-//! - A command is acknowledged only after it is synced on a majority and applied here. If that is uncertain, the reply is `Unknown`, and
-//!   the caller retries with the same request key.
-//! - The log is purged only up to a durable snapshot. The tables and their applied position are written together.
-//! - A message is accepted only if cluster, sender, receiver and group match, and an entry only if its checksums are correct.
-//! - A sender that claims to be a member must prove that it holds that member's key. Only that key can change the member's address.
-//! - One initial member list creates one cluster. A node makes its agreement durable before it announces it, and only the member with the
-//!   lowest id writes the first membership, once.
-//! - A disk or apply failure is permanent: the replica calls [`Options::on_fatal`] once and stops serving.
+//! - A command is acknowledged only after it is synced on a majority and applied here. If that is
+//!   uncertain, the reply is `Unknown`, and the caller retries with the same request key.
+//! - The log is purged only up to a durable snapshot. The tables and their applied position are
+//!   written together.
+//! - A message is accepted only if cluster, sender, receiver and group match, and an entry only if
+//!   its checksums are correct.
+//! - A sender that claims to be a member must prove that it holds that member's key. Only that key
+//!   can change the member's address.
+//! - One initial member list creates one cluster. A node makes its agreement durable before it
+//!   announces it, and only the member with the lowest id writes the first membership, once.
+//! - A disk or apply failure is permanent: the replica calls [`Options::on_fatal`] once and stops
+//!   serving.
 //!
 //! # Caveats
 //!
-//! - A [`Replica`] runs until [`Replica::shutdown`]. Dropping it neither stops it nor releases the data folder.
-//! - There is one Raft group. Folders and messages carry its number, but requests are not yet sharded.
+//! - A [`Replica`] runs until [`Replica::shutdown`]. Dropping it neither stops it nor releases the
+//!   data folder.
+//! - There is one Raft group. Folders and messages carry its number, but requests are not yet
+//!   sharded.
 //! - Nodes are trusted: each has the cluster key, with which it could pose as a new node.
-//! - The last 256 removed members are refused. Members that were removed earlier count as new nodes, until the cluster has a new key.
-//! - An entry is limited in commands and bytes, not in apply time: each command must bound its own work.
+//! - The last 256 removed members are refused. Members that were removed earlier count as new
+//!   nodes, until the cluster has a new key.
+//! - An entry is limited in commands and bytes, not in apply time: each command must bound its own
+//!   work.
 //! - Snapshots are sent whole. An interrupted transfer restarts from the beginning.
-//! - [`Replica::change_voters`] does not wait until a learner has caught up. Check [`Member::lag_entries`] before you make it a voter.
+//! - [`Replica::change_voters`] does not wait until a learner has caught up. Check
+//!   [`Member::lag_entries`] before you make it a voter.
 //! - `members` and `roles` show this node's view, which is stale on a partitioned node.
 #![forbid(unsafe_code)]
 
@@ -77,7 +87,8 @@ mod watch;
 pub use error::{FatalError, ProposeError, RaftError};
 pub use membership::enroll::{EnrollError, KeyHolder, enroll};
 pub use options::{
-    ApplyFn, Clock, ELECTION_TIMEOUT_MS_DEFAULT, FATAL_EXIT_CODE, FatalHook, HEARTBEAT_MS_DEFAULT, Options,
+    ApplyFn, Clock, ELECTION_TIMEOUT_MS_DEFAULT, FATAL_EXIT_CODE, FatalHook, HEARTBEAT_MS_DEFAULT,
+    Options,
 };
 pub use proposer::{CommandOrigin, FairQueue, Ticket};
 pub use replica::Replica;

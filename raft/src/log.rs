@@ -1,31 +1,36 @@
 //! openraft's log storage, on top of the log of `sched-storage`.
 //!
-//! This file only converts between types. The following guarantees come from `sched-storage`. Votes and entries share one ordered stream of
-//! synced writes. Appended entries are readable at once, and openraft is notified when they are durable. Once a write has failed, all later
-//! writes fail too.
+//! This file only converts between types. The following guarantees come from `sched-storage`. Votes
+//! and entries share one ordered stream of synced writes. Appended entries are readable at once,
+//! and openraft is notified when they are durable. Once a write has failed, all later writes fail
+//! too.
 
-use crate::fault::FirstFailureCell;
-use crate::record::{decode_entry, decode_vote, encode_vote, to_log_id, to_log_position};
-use crate::timers::ElectionTimers;
-use crate::types::{LogEntry, LogId, TypeConfig, Vote};
+use std::collections::VecDeque;
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::FutureExt;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use sched_storage::{LogStore, offload};
-use std::collections::VecDeque;
-use std::fmt::Debug;
-use std::io;
-use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Maximum size of the entries in one message to a follower, and in one read of the log. The value is far below the size limit for messages
-/// between peers, but large enough to make the cost per message negligible.
+use crate::fault::FirstFailureCell;
+use crate::record::{decode_entry, decode_vote, encode_vote, to_log_id, to_log_position};
+use crate::timers::ElectionTimers;
+use crate::types::{LogEntry, LogId, TypeConfig, Vote};
+
+/// Maximum size of the entries in one message to a follower, and in one read of the log. The value
+/// is far below the size limit for messages between peers, but large enough to make the cost per
+/// message negligible.
 pub(crate) const READ_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// A follower stops accepting appends while its committed but unapplied entries exceed this size. The limit is needed to bound memory use,
-/// because openraft 0.10.2 keeps a thousand such entries regardless of their size. On a leader, the proposer limits the backlog instead.
+/// A follower stops accepting appends while its committed but unapplied entries exceed this size.
+/// The limit is needed to bound memory use, because openraft 0.10.2 keeps a thousand such entries
+/// regardless of their size. On a leader, the proposer limits the backlog instead.
 pub(crate) const UNAPPLIED_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// The log of one Raft group. Clones refer to the same log, and openraft uses them as log readers.
@@ -42,7 +47,11 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    pub(crate) fn new(store: Arc<dyn LogStore>, faults: FirstFailureCell, timers: Arc<ElectionTimers>) -> Self {
+    pub(crate) fn new(
+        store: Arc<dyn LogStore>,
+        faults: FirstFailureCell,
+        timers: Arc<ElectionTimers>,
+    ) -> Self {
         let (sizes, end, committed) = Default::default();
         Self { store, faults, timers, sizes, end, committed }
     }
@@ -72,7 +81,9 @@ impl Log {
     fn decode(&self, index: u64, record: Bytes) -> Result<LogEntry, io::Error> {
         let entry = decode_entry(record).map_err(|e| self.damaged_entry_error(index, &e))?;
         if entry.id().index() != index {
-            return Err(self.damaged_entry_error(index, &format!("holds entry {}", entry.id().index())));
+            return Err(
+                self.damaged_entry_error(index, &format!("holds entry {}", entry.id().index()))
+            );
         }
         Ok(entry)
     }
@@ -119,12 +130,17 @@ impl RaftLogReader<TypeConfig> for Log {
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
         let vote = self.store.vote().map(|bytes| decode_vote(&bytes)).transpose();
-        let vote = vote.map_err(|e| self.faults.record(format!("the stored vote is damaged: {e}")))?;
+        let vote =
+            vote.map_err(|e| self.faults.record(format!("the stored vote is damaged: {e}")))?;
         self.timers.set_initial_vote(vote);
         Ok(vote)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, io::Error> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<LogEntry>, io::Error> {
         self.read_batch(start, end).await
     }
 }
@@ -135,7 +151,10 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let purged = self.store.last_purged_position().map(|p| to_log_id(&p));
         let last = self.store.last_entry().map_err(|e| self.faults.record(e))?;
-        let last = last.map(|(index, record)| self.decode(index, record)).transpose()?.map(|entry| entry.id());
+        let last = last
+            .map(|(index, record)| self.decode(index, record))
+            .transpose()?
+            .map(|entry| entry.id());
         self.end.send_replace(last.map_or(0, |last| last.index()));
         Ok(LogState { last_purged_log_id: purged, last_log_id: last.or(purged) })
     }
@@ -159,12 +178,17 @@ impl RaftLogStorage<TypeConfig> for Log {
         Ok(self.store.committed().map(|position| to_log_id(&position)))
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let records: Vec<(u64, Bytes)> = entries.into_iter().map(|e| (e.id().index(), e.record())).collect();
+        let records: Vec<(u64, Bytes)> =
+            entries.into_iter().map(|e| (e.id().index(), e.record())).collect();
         self.sizes.record_append(&records);
         let faults = self.faults.clone();
         let done = move |result: Result<(), sched_storage::StorageError>| {
@@ -187,19 +211,21 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         self.sizes.record_purge(upto.index());
-        // Do not wait for the purge to be synced, because that would stall consensus. This is safe, because later writes are queued behind
-        // the purge and fail if it fails.
+        // Do not wait for the purge to be synced, because that would stall consensus. This is safe,
+        // because later writes are queued behind the purge and fail if it fails.
         let written = self.store.purge(to_log_position(&upto)).now_or_never();
         written.unwrap_or(Ok(())).map_err(|e| self.faults.record(e))
     }
 }
 
-/// Sizes of the entries appended since this process started. The sizes determine when a snapshot is due and how much of the log is purged.
+/// Sizes of the entries appended since this process started. The sizes determine when a snapshot is
+/// due and how much of the log is purged.
 ///
 /// One size is kept per log entry, so purging the log also limits the memory used here.
 #[derive(Clone, Default)]
 pub(crate) struct EntrySizes {
-    /// Each entry's index, with the running total of bytes that this process has appended up to and including that entry.
+    /// Each entry's index, with the running total of bytes that this process has appended up to and
+    /// including that entry.
     sums: Arc<Mutex<VecDeque<(u64, u64)>>>,
 }
 
@@ -221,7 +247,8 @@ impl EntrySizes {
 
     fn record_purge(&self, upto: u64) {
         let mut sums = self.sums.lock();
-        // Always keep at least one running total, because the sizes of later entries are computed relative to it.
+        // Always keep at least one running total, because the sizes of later entries are computed
+        // relative to it.
         while sums.len() > 1 && sums.front().is_some_and(|(index, _)| *index < upto) {
             sums.pop_front();
         }
@@ -232,7 +259,8 @@ impl EntrySizes {
         self.sums.lock().front().is_some_and(|(first, _)| *first <= index)
     }
 
-    /// Returns the total size of the entries after `index`. Entries that were appended before this process started are not counted.
+    /// Returns the total size of the entries after `index`. Entries that were appended before this
+    /// process started are not counted.
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
         let sums = self.sums.lock();
         let all = sums.back().map_or(0, |(_, sum)| *sum);
@@ -241,19 +269,20 @@ impl EntrySizes {
         all.saturating_sub(upto)
     }
 
-    /// Counts backwards from the entry `upto` for as long as the entries fit into `bytes` in total. Returns the lowest index that is
-    /// reached.
+    /// Counts backwards from the entry `upto` for as long as the entries fit into `bytes` in total.
+    /// Returns the lowest index that is reached.
     pub(crate) fn first_index_within_bytes(&self, upto: u64, bytes: u64) -> u64 {
         let sums = self.sums.lock();
         let end = sums.partition_point(|(i, _)| *i <= upto);
         let Some((_, sum)) = end.checked_sub(1).and_then(|last| sums.get(last)) else {
-            // These entries were written before this process started, so their size is unknown. Return 0, so that only the caller's limit
-            // on the number of entries applies.
+            // These entries were written before this process started, so their size is unknown.
+            // Return 0, so that only the caller's limit on the number of entries applies.
             return 0;
         };
         let too_much = sum.saturating_sub(bytes);
         let start = sums.partition_point(|(_, s)| *s < too_much);
-        sums.get(start).map_or(upto, |(index, _)| if too_much == 0 { 0 } else { (*index).min(upto) })
+        sums.get(start)
+            .map_or(upto, |(index, _)| if too_much == 0 { 0 } else { (*index).min(upto) })
     }
 }
 
@@ -262,7 +291,8 @@ mod tests {
     use super::*;
 
     fn append(sizes: &EntrySizes, entries: impl IntoIterator<Item = (u64, usize)>) {
-        let records: Vec<(u64, Bytes)> = entries.into_iter().map(|(i, len)| (i, Bytes::from(vec![0; len]))).collect();
+        let records: Vec<(u64, Bytes)> =
+            entries.into_iter().map(|(i, len)| (i, Bytes::from(vec![0; len]))).collect();
         sizes.record_append(&records);
     }
 

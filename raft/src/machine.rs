@@ -1,20 +1,19 @@
-//! openraft's state machine over the tables: applies committed entries, builds and installs snapshots.
+//! openraft's state machine over the tables: applies committed entries, builds and installs
+//! snapshots.
 //!
-//! A batch of committed entries is applied to one staged view and written atomically, with the applied position and the current membership.
-//! After a crash, the tables therefore match some position of the log, never a mixture. All disk access runs on blocking threads.
+//! A batch of committed entries is applied to one staged view and written atomically, with the
+//! applied position and the current membership. After a crash, the tables therefore match some
+//! position of the log, never a mixture. All disk access runs on blocking threads.
 //!
-//! A small batch is first tried on the runtime's thread, because switching to another thread and back costs more than applying the batch.
-//! This try is abandoned as soon as it would wait for the disk or has read too much. An abandoned try has no effect: `apply` is pure, and
-//! nothing was written.
+//! A small batch is first tried on the runtime's thread, because switching to another thread and
+//! back costs more than applying the batch. This try is abandoned as soon as it would wait for the
+//! disk or has read too much. An abandoned try has no effect: `apply` is pure, and nothing was
+//! written.
 
-use crate::fault::FirstFailureCell;
-use crate::options::ApplyFn;
-use crate::record::{Members, decode_members, encode_members, to_log_id, to_log_position};
-use crate::shared::{AppliedPosition, ApplyPublisher};
-use crate::types::{
-    EncodedCommands, LogEntry, LogId, Replies, SnapshotMeta, StoredMembership, TypeConfig, log_id_term,
-};
-use crate::views::{TablesWithSharedView, with_read_limit};
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
@@ -22,22 +21,34 @@ use sched_core::apply::LogPosition;
 use sched_core::command::{Entry, LeaderHint};
 use sched_core::tables::codec::{self, Kind};
 use sched_core::tables::{Changes, StagedView};
-use sched_storage::{AppliedState, ReceivedSnapshot, SnapshotReader, Snapshots, StateView, StorageError, offload};
-use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use sched_storage::{
+    AppliedState, ReceivedSnapshot, SnapshotReader, Snapshots, StateView, StorageError, offload,
+};
 
-/// Maximum number of entries per batch. Limits the memory of staged changes and the delay of the first reply.
+use crate::fault::FirstFailureCell;
+use crate::options::ApplyFn;
+use crate::record::{Members, decode_members, encode_members, to_log_id, to_log_position};
+use crate::shared::{AppliedPosition, ApplyPublisher};
+use crate::types::{
+    EncodedCommands, LogEntry, LogId, Replies, SnapshotMeta, StoredMembership, TypeConfig,
+    log_id_term,
+};
+use crate::views::{TablesWithSharedView, with_read_limit};
+
+/// Maximum number of entries per batch. Limits the memory of staged changes and the delay of the
+/// first reply.
 const BATCH_ENTRIES_MAX: usize = 128;
-/// Maximum total size of the entries in a batch. It limits the memory for staged changes, and the delay before the first reply.
+/// Maximum total size of the entries in a batch. It limits the memory for staged changes, and the
+/// delay before the first reply.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum size of a batch that may be applied directly on the consensus thread. A batch of this size holds a few dozen commands, and takes
-/// less than 0.2 ms to apply.
+/// Maximum size of a batch that may be applied directly on the consensus thread. A batch of this
+/// size holds a few dozen commands, and takes less than 0.2 ms to apply.
 const INLINE_APPLY_BYTES_MAX: usize = 16 * 1024;
-/// Maximum number of records that a batch may read when it is applied on the consensus thread. This also bounds the writes, because a
-/// command must read a record to change it.
+/// Maximum number of records that a batch may read when it is applied on the consensus thread. This
+/// also bounds the writes, because a command must read a record to change it.
 const INLINE_APPLY_READS_MAX: usize = 256;
-/// Number of batches that go straight to another thread after a try has read too much. Under load, the next tries would do the same.
+/// Number of batches that go straight to another thread after a try has read too much. Under load,
+/// the next tries would do the same.
 const INLINE_APPLY_SKIPS: u32 = 16;
 
 /// Handle to a snapshot. openraft passes it around without inspecting it.
@@ -62,7 +73,8 @@ pub(crate) struct StateMachine {
     skips: u32,
 }
 
-/// A batch of committed entries. An entry has a responder if a proposer on this node is waiting for its replies.
+/// A batch of committed entries. An entry has a responder if a proposer on this node is waiting for
+/// its replies.
 #[derive(Default)]
 struct Batch {
     entries: Vec<LogEntry>,
@@ -88,20 +100,24 @@ impl StateMachine {
         board: ApplyPublisher,
         faults: FirstFailureCell,
     ) -> Result<Self, io::Error> {
-        let mut machine = Self { views, snapshots, apply, board, faults, members: Members::default(), skips: 0 };
+        let mut machine =
+            Self { views, snapshots, apply, board, faults, members: Members::default(), skips: 0 };
         machine.reload()?;
         Ok(machine)
     }
 
-    /// Reads the last applied log position and the cluster's members from the tables. It is called at startup, and whenever the tables have
-    /// been replaced.
+    /// Reads the last applied log position and the cluster's members from the tables. It is called
+    /// at startup, and whenever the tables have been replaced.
     fn reload(&mut self) -> Result<Option<LogId>, io::Error> {
-        let applied = self.views.state_store().applied_state().map_err(|e| self.faults.record(e))?;
+        let applied =
+            self.views.state_store().applied_state().map_err(|e| self.faults.record(e))?;
         self.members = decode_applied_members(&applied).map_err(|e| self.faults.record(e))?;
         self.publish_removed_members();
         let last = applied.last.as_ref().map(to_log_id);
         if let Some(last) = &last {
-            self.board.applied.send_replace(AppliedPosition { index: last.index(), term: log_id_term(last) });
+            self.board
+                .applied
+                .send_replace(AppliedPosition { index: last.index(), term: log_id_term(last) });
         }
         Ok(last)
     }
@@ -119,7 +135,10 @@ impl StateMachine {
                 let (views, members, apply, entries) =
                     (self.views.clone(), self.members.clone(), self.apply, batch.entries);
                 self.run_blocking(move || {
-                    write_batch(&views, stage_entries(views.state_store().view(), apply, members, &entries)?)
+                    write_batch(
+                        &views,
+                        stage_entries(views.state_store().view(), apply, members, &entries)?,
+                    )
                 })
                 .await?
             }
@@ -128,7 +147,10 @@ impl StateMachine {
         self.members = done.members;
         self.publish_removed_members();
         // Publish the position and the effects before the proposers get their replies.
-        self.board.applied.send_replace(AppliedPosition { index: done.last.index(), term: log_id_term(&done.last) });
+        self.board.applied.send_replace(AppliedPosition {
+            index: done.last.index(),
+            term: log_id_term(&done.last),
+        });
         // Ignore a send error. It means that there are no subscribers, so nobody needs the effects.
         let _ = self.board.effects.send(done.effects.into());
         for (responder, replies) in batch.responders.into_iter().zip(done.replies) {
@@ -139,16 +161,20 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Tries to compute a batch's changes on the current thread. Returns `None` if that would take too long, fails or panics. The caller
-    /// then retries on a blocking thread, which reports any error or panic.
+    /// Tries to compute a batch's changes on the current thread. Returns `None` if that would take
+    /// too long, fails or panics. The caller then retries on a blocking thread, which reports any
+    /// error or panic.
     fn try_stage_on_current_thread(&mut self, batch: &Batch) -> Option<(Changes, AppliedBatch)> {
         if batch.bytes > INLINE_APPLY_BYTES_MAX || self.skips > 0 {
             self.skips = self.skips.saturating_sub(1);
             return None;
         }
         let view = self.views.state_store().nonblocking_view()?;
-        let stage = |view| stage_entries(view, self.apply, self.members.clone(), &batch.entries).ok();
-        let staged = catch_unwind(AssertUnwindSafe(|| with_read_limit(view, INLINE_APPLY_READS_MAX, stage))).ok()?;
+        let stage =
+            |view| stage_entries(view, self.apply, self.members.clone(), &batch.entries).ok();
+        let staged =
+            catch_unwind(AssertUnwindSafe(|| with_read_limit(view, INLINE_APPLY_READS_MAX, stage)))
+                .ok()?;
         if staged.is_none() {
             self.skips = INLINE_APPLY_SKIPS;
         }
@@ -156,13 +182,21 @@ impl StateMachine {
     }
 
     /// Runs blocking work on its own thread. A panic in it is a fatal failure.
-    async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, io::Error> {
-        offload(work).await.map_err(|e| self.faults.record(format!("a task on the tables failed: {e}")))
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, io::Error> {
+        offload(work)
+            .await
+            .map_err(|e| self.faults.record(format!("a task on the tables failed: {e}")))
     }
 }
 
 /// Returns a stored snapshot in openraft's form.
-fn to_raft_snapshot(reader: Arc<dyn SnapshotReader>, faults: &FirstFailureCell) -> Result<Snapshot, io::Error> {
+fn to_raft_snapshot(
+    reader: Arc<dyn SnapshotReader>,
+    faults: &FirstFailureCell,
+) -> Result<Snapshot, io::Error> {
     Ok(Snapshot {
         meta: to_snapshot_meta(&reader.manifest().applied).map_err(|e| faults.record(e))?,
         snapshot: SnapshotData::Stored(reader),
@@ -189,7 +223,8 @@ fn stage_entries(
                 members = members.with_membership(StoredMembership::new(Some(id), new.clone()))
             }
             EntryPayload::Normal(EncodedCommands(bytes)) => {
-                let entry: Entry = codec::decode(Kind::Entry, bytes).map_err(|e| ApplyError::Unknown(id.index(), e))?;
+                let entry: Entry = codec::decode(Kind::Entry, bytes)
+                    .map_err(|e| ApplyError::Unknown(id.index(), e))?;
                 let at = LogPosition { index: id.index(), term: log_id_term(&id) };
                 answers.reserve_exact(entry.items.len());
                 for outcome in apply(&mut staged, at, &entry)? {
@@ -210,7 +245,10 @@ fn write_batch(
     views: &TablesWithSharedView,
     (changes, done): (Changes, AppliedBatch),
 ) -> Result<AppliedBatch, ApplyError> {
-    let applied = AppliedState { last: Some(to_log_position(&done.last)), membership: encode_members(&done.members) };
+    let applied = AppliedState {
+        last: Some(to_log_position(&done.last)),
+        membership: encode_members(&done.members),
+    };
     views.modify_tables(|| views.state_store().write(changes, &applied))?;
     Ok(done)
 }
@@ -225,12 +263,14 @@ enum ApplyError {
     #[error("a batch has no entries")]
     Empty,
     #[error(
-        "log entry {0} cannot be read by this release: {1}; if another node of the cluster runs a newer release, run that one here too"
+        "log entry {0} cannot be read by this release: {1}; if another node of the cluster runs \
+         a newer release, run that one here too"
     )]
     Unknown(u64, codec::DecodeError),
 }
 
-/// Converts the applied state (log position and membership) of the tables or of a snapshot into openraft's snapshot metadata.
+/// Converts the applied state (log position and membership) of the tables or of a snapshot into
+/// openraft's snapshot metadata.
 pub(crate) fn to_snapshot_meta(applied: &AppliedState) -> Result<SnapshotMeta, String> {
     Ok(SnapshotMeta {
         last_log_id: applied.last.as_ref().map(to_log_id),
@@ -286,7 +326,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotData,
+    ) -> Result<(), io::Error> {
         let (snapshots, views) = (self.snapshots.clone(), self.views.clone());
         let installed = self.run_blocking(move || {
             let received = match snapshot {
@@ -298,7 +342,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let info = installed.await?.map_err(|e| self.faults.record(e))?;
         self.reload()?;
         self.board.counters.lock().snapshots_installed += 1;
-        tracing::info!(snapshot = %info.id, bytes = info.total_bytes(), last = ?meta.last_log_id, "snapshot installed");
+        tracing::info!(
+            snapshot = %info.id,
+            bytes = info.total_bytes(),
+            last = ?meta.last_log_id,
+            "snapshot installed"
+        );
         Ok(())
     }
 
@@ -307,8 +356,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Copies one of this node's own snapshots, so that the node can install the copy. Writes to the tables are not synced, so after a crash
-/// the tables can be older than the snapshot and must be restored from it.
+/// Copies one of this node's own snapshots, so that the node can install the copy. Writes to the
+/// tables are not synced, so after a crash the tables can be older than the snapshot and must be
+/// restored from it.
 fn copy_snapshot(
     snapshots: &dyn Snapshots,
     reader: &dyn SnapshotReader,
@@ -321,7 +371,8 @@ fn copy_snapshot(
         while offset < file.size {
             let bytes = reader.read(&file.name, offset, COPY_CHUNK_BYTES)?;
             if bytes.is_empty() {
-                // The file is shorter than the manifest says. `finish` checks the size, and reports the error.
+                // The file is shorter than the manifest says. `finish` checks the size, and reports
+                // the error.
                 break;
             }
             writer.write_chunk(&file.name, offset, &bytes)?;
@@ -349,7 +400,12 @@ impl RaftSnapshotBuilder<TypeConfig> for TableSnapshotBuilder {
             .map_err(|e| self.faults.record(e))?;
         self.board.counters.lock().snapshots_built += 1;
         let info = reader.manifest();
-        tracing::info!(snapshot = %info.id, bytes = info.total_bytes(), last = ?info.applied.index(), "snapshot built");
+        tracing::info!(
+            snapshot = %info.id,
+            bytes = info.total_bytes(),
+            last = ?info.applied.index(),
+            "snapshot built"
+        );
         to_raft_snapshot(reader, &self.faults)
     }
 }

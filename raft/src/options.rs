@@ -1,28 +1,31 @@
 //! Replica options and their checks.
 //!
-//! The network, the clock, the random seed and `apply` are options too, so that the simulation can run the real replica with simulated
-//! versions of them.
+//! The network, the clock, the random seed and `apply` are options too, so that the simulation can
+//! run the real replica with simulated versions of them.
 
-use crate::error::{FatalError, RaftError};
-use crate::membership::enroll::KeyHolder;
-use crate::transport::Network;
-use sched_core::apply::{LogPosition, apply_entry};
-use sched_core::command::{Entry, Outcome};
-use sched_core::limits::NAME_BYTES_MAX;
-use sched_core::tables::StagedView;
-use sched_core::{StorageFault, Timestamp};
-use sched_storage::StateView;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::io::Write;
 use std::ops::Range;
 use std::sync::Arc;
 
+use sched_core::apply::{LogPosition, apply_entry};
+use sched_core::command::{Entry, Outcome};
+use sched_core::limits::NAME_BYTES_MAX;
+use sched_core::tables::StagedView;
+use sched_core::{StorageFault, Timestamp};
+use sched_storage::StateView;
+
+use crate::error::{FatalError, RaftError};
+use crate::membership::enroll::KeyHolder;
+use crate::transport::Network;
+
 /// The clock that the leader uses to timestamp log entries. This crate reads no wall clock itself.
 pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
 
 /// State machine: applies one log entry to the tables.
-pub type ApplyFn = fn(&mut StagedView<StateView>, LogPosition, &Entry) -> Result<Vec<Outcome>, StorageFault>;
+pub type ApplyFn =
+    fn(&mut StagedView<StateView>, LogPosition, &Entry) -> Result<Vec<Outcome>, StorageFault>;
 
 /// Callback for a fatal failure, called once.
 pub type FatalHook = Arc<dyn Fn(&FatalError) + Send + Sync>;
@@ -34,16 +37,17 @@ pub const FATAL_EXIT_CODE: i32 = 70;
 pub const HEARTBEAT_MS_DEFAULT: u64 = 200;
 /// Default bounds of the election timeout.
 ///
-/// A follower first waits for the leader's lease to expire, which takes as long as the upper bound. Then it waits for its own random
-/// timeout. So an election begins 750 to 1000 ms after the last heartbeat (before 850 ms in half of all cases), and takes some tens of
-/// milliseconds.
+/// A follower first waits for the leader's lease to expire, which takes as long as the upper bound.
+/// Then it waits for its own random timeout. So an election begins 750 to 1000 ms after the last
+/// heartbeat (before 850 ms in half of all cases), and takes some tens of milliseconds.
 ///
-/// A heartbeat may thus be half a second late. The margin is needed because, on two busy cores, it can be late by 100 ms or more. More
-/// frequent heartbeats would add little, because TCP delivers them in order. A single follower that hears nothing cannot depose the leader,
-/// because the pre-vote succeeds only if a majority has heard nothing.
+/// A heartbeat may thus be half a second late. The margin is needed because, on two busy cores, it
+/// can be late by 100 ms or more. More frequent heartbeats would add little, because TCP delivers
+/// them in order. A single follower that hears nothing cannot depose the leader, because the
+/// pre-vote succeeds only if a majority has heard nothing.
 ///
-/// The timeout is random so that two followers do not become candidates at once, which would cost another timeout. On a busy machine, all
-/// these times grow up to fourfold (`election.rs`).
+/// The timeout is random so that two followers do not become candidates at once, which would cost
+/// another timeout. On a busy machine, all these times grow up to fourfold (`election.rs`).
 pub const ELECTION_TIMEOUT_MS_DEFAULT: Range<u64> = 250..500;
 
 /// Replica options, created by [`Options::new`] and then changed field by field.
@@ -54,41 +58,46 @@ pub struct Options {
     pub network: Arc<dyn Network>,
     /// Address of this node for peers: `host:port`, resolved at each dial.
     pub peer_advertise: String,
-    /// Address of this node for clients. It is part of the membership, so that every node can direct clients to the leader.
+    /// Address of this node for clients. It is part of the membership, so that every node can
+    /// direct clients to the leader.
     pub client_advertise: String,
     /// Human-readable name of this node. It is stored in the cluster's membership.
     pub name: String,
-    /// Peer addresses of all initial members. Every initial member must be given the same set. Ignored if the data folder already belongs
-    /// to a cluster.
+    /// Peer addresses of all initial members. Every initial member must be given the same set.
+    /// Ignored if the data folder already belongs to a cluster.
     pub initial_cluster: Vec<String>,
-    /// Peer addresses through which this new node joins an existing cluster, as a learner. Cannot be combined with `initial_cluster`.
+    /// Peer addresses through which this new node joins an existing cluster, as a learner. Cannot
+    /// be combined with `initial_cluster`.
     pub join: Vec<String>,
-    /// Gives the cluster key to nodes that do not have the key. If this is `None`, such nodes are rejected.
+    /// Gives the cluster key to nodes that do not have the key. If this is `None`, such nodes are
+    /// rejected.
     pub key_holder: Option<Arc<dyn KeyHolder>>,
     /// Clock for the timestamp of each entry.
     pub clock: Clock,
-    /// Seed for choosing the election timeouts. By default the seed is random. The simulation sets a fixed seed to get reproducible
-    /// results.
+    /// Seed for choosing the election timeouts. By default the seed is random. The simulation sets
+    /// a fixed seed to get reproducible results.
     pub seed: u64,
-    /// The function that applies a log entry; [`apply_entry`] by default. The simulation passes deliberately faulty functions, to test that
-    /// its checks detect them.
+    /// The function that applies a log entry; [`apply_entry`] by default. The simulation passes
+    /// deliberately faulty functions, to test that its checks detect them.
     pub apply: ApplyFn,
-    /// Called once after a fatal failure. By default it logs the failure and exits with [`FATAL_EXIT_CODE`].
+    /// Called once after a fatal failure. By default it logs the failure and exits with
+    /// [`FATAL_EXIT_CODE`].
     pub on_fatal: FatalHook,
     /// Heartbeat interval of the leader.
     pub heartbeat_ms: u64,
-    /// Lower bound of the random time that a follower waits before it asks for votes. The wait begins when the leader's lease expires.
+    /// Lower bound of the random time that a follower waits before it asks for votes. The wait
+    /// begins when the leader's lease expires.
     pub election_timeout_ms_min: u64,
-    /// Upper bound of the random time that a follower waits before it asks for votes. The leader's lease also lasts this long, counted from
-    /// the leader's last message.
+    /// Upper bound of the random time that a follower waits before it asks for votes. The leader's
+    /// lease also lasts this long, counted from the leader's last message.
     pub election_timeout_ms_max: u64,
     /// Number of log entries between two snapshots. An entry holds up to 1024 commands.
     pub snapshot_entries: u64,
-    /// Number of log entries to keep even though a snapshot already covers them. They let a node that was briefly down catch up without
-    /// receiving a snapshot.
+    /// Number of log entries to keep even though a snapshot already covers them. They let a node
+    /// that was briefly down catch up without receiving a snapshot.
     pub log_keep_entries: u64,
-    /// Timeout for a proposed command. When it expires, the caller gets an `Overloaded` error if the command was still in the queue, and
-    /// otherwise an `Unknown` error.
+    /// Timeout for a proposed command. When it expires, the caller gets an `Overloaded` error if
+    /// the command was still in the queue, and otherwise an `Unknown` error.
     pub propose_timeout_ms: u64,
     /// Timeout of a read barrier.
     pub read_timeout_ms: u64,
@@ -111,8 +120,8 @@ impl Options {
             join: Vec::new(),
             key_holder: None,
             clock,
-            // Get a random seed by hashing a constant with `RandomState`, which is randomly initialized. The standard library has no other
-            // source of random numbers.
+            // Get a random seed by hashing a constant with `RandomState`, which is randomly
+            // initialized. The standard library has no other source of random numbers.
             seed: RandomState::new().hash_one(0),
             apply: apply_entry,
             on_fatal: Arc::new(log_and_exit),
@@ -140,18 +149,25 @@ impl Options {
             check_address(option, address)?;
         }
         if self.snapshot_entries == 0 {
-            return Err(RaftError::Option { option: "snapshot_entries", problem: "must be at least 1".to_owned() });
+            return Err(RaftError::Option {
+                option: "snapshot_entries",
+                problem: "must be at least 1".to_owned(),
+            });
         }
         check_name(&self.name)
     }
 }
 
-/// Maximum length of an address: 253 bytes of DNS name, a colon and five digits of port, rounded up.
+/// Maximum length of an address: 253 bytes of DNS name, a colon and five digits of port, rounded
+/// up.
 const ADDRESS_BYTES_MAX: usize = 260;
 
 pub(crate) fn check_address(option: &'static str, address: &str) -> Result<(), RaftError> {
     let bad = |problem: &str| {
-        Err(RaftError::Option { option, problem: format!("{address:?} {problem}; expected host:port") })
+        Err(RaftError::Option {
+            option,
+            problem: format!("{address:?} {problem}; expected host:port"),
+        })
     };
     if address.len() > ADDRESS_BYTES_MAX {
         return bad("is longer than 260 bytes");
@@ -160,8 +176,8 @@ pub(crate) fn check_address(option: &'static str, address: &str) -> Result<(), R
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0) => {}
         _ => return bad("has no host or no port"),
     }
-    // Check that the address is valid as the host and port of a URL. Each connection attempt builds a URL from the address, so an invalid
-    // address could never be reached.
+    // Check that the address is valid as the host and port of a URL. Each connection attempt builds
+    // a URL from the address, so an invalid address could never be reached.
     match format!("http://{address}").parse::<tonic::transport::Uri>() {
         Ok(uri) if uri.authority().is_some_and(|a| a.as_str() == address) => Ok(()),
         _ => bad("is not a network address"),

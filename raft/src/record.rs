@@ -4,27 +4,32 @@
 //! entry = length of the header u16 little-endian | header (envelope of kind LogEntry) | commands (envelope of kind Entry, or nothing)
 //! ```
 //!
-//! The header contains its own checksum and the checksum of the commands. All members store and send the same bytes. They are checked once
-//! on receipt, and again whenever they are read from disk.
+//! The header contains its own checksum and the checksum of the commands. All members store and
+//! send the same bytes. They are checked once on receipt, and again whenever they are read from
+//! disk.
 
-use crate::types::{
-    EncodedCommands, LogEntry, LogId, MemberInfo, Membership, Payload, StoredMembership, Vote, log_id, log_id_term,
-};
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
 use sched_core::limits::RECORD_BYTES_MAX;
 use sched_core::tables::codec::{self, DecodeError, Kind};
 use sched_storage::LogPosition;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum size of an encoded log entry: the maximum size of the encoded commands plus the maximum size of the header.
+use crate::types::{
+    EncodedCommands, LogEntry, LogId, MemberInfo, Membership, Payload, StoredMembership, Vote,
+    log_id, log_id_term,
+};
+
+/// Maximum size of an encoded log entry: the maximum size of the encoded commands plus the maximum
+/// size of the header.
 pub(crate) const ENTRY_RECORD_BYTES_MAX: usize = RECORD_BYTES_MAX + 2 + u16::MAX as usize;
-/// Maximum number of cluster members, including learners. This limit bounds the size of a log entry's header, which can contain the member
-/// list.
+/// Maximum number of cluster members, including learners. This limit bounds the size of a log
+/// entry's header, which can contain the member list.
 pub(crate) const MEMBERS_MAX: usize = 64;
-/// Maximum number of removed members that are remembered. The list is kept short, because it is stored with every write to the tables, and
-/// a cluster seldom replaces a node.
+/// Maximum number of removed members that are remembered. The list is kept short, because it is
+/// stored with every write to the tables, and a cluster seldom replaces a node.
 const REMOVED_MEMBERS_MAX: usize = 256;
 
 /// Why bytes are not a valid record.
@@ -76,7 +81,8 @@ struct MembershipV1 {
 pub(crate) struct Members {
     /// The current members.
     pub(crate) current: StoredMembership,
-    /// Ids of removed members, newest last. With this list, a node can tell whether an unknown peer is a removed member or a new member.
+    /// Ids of removed members, newest last. With this list, a node can tell whether an unknown peer
+    /// is a removed member or a new member.
     pub(crate) removed: Vec<u64>,
 }
 
@@ -114,14 +120,19 @@ pub(crate) fn encode_entry(id: &LogId, payload: &Payload) -> Bytes {
     let (body, commands) = match payload {
         EntryPayload::Blank => (BodyV1::Blank, &nothing),
         EntryPayload::Normal(EncodedCommands(bytes)) => {
-            // The length always fits into a `u32`, because the proposer keeps entries far below 4 GiB.
+            // The length always fits into a `u32`, because the proposer keeps entries far below
+            // 4 GiB.
             let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
             (BodyV1::Commands { len, crc: codec::checksum_of_records(bytes) }, bytes)
         }
-        EntryPayload::Membership(membership) => (BodyV1::Membership(membership_to_v1(membership)), &nothing),
+        EntryPayload::Membership(membership) => {
+            (BodyV1::Membership(membership_to_v1(membership)), &nothing)
+        }
     };
-    let header = codec::encode(Kind::LogEntry, &HeaderV1 { term: log_id_term(id), index: id.index(), body });
-    // `MEMBERS_MAX` and the maximum lengths of names and addresses limit the header to about 53 KiB.
+    let header =
+        codec::encode(Kind::LogEntry, &HeaderV1 { term: log_id_term(id), index: id.index(), body });
+    // `MEMBERS_MAX` and the maximum lengths of names and addresses limit the header to about
+    // 53 KiB.
     debug_assert!(header.len() <= usize::from(u16::MAX), "the header must fit its length field");
     let mut record = BytesMut::with_capacity(2 + header.len() + commands.len());
     record.put_u16_le(u16::try_from(header.len()).unwrap_or(u16::MAX));
@@ -182,7 +193,8 @@ pub(crate) fn new_vote(term: u64, node: u64, committed: bool) -> Vote {
     if committed { Vote::new_committed(term, node) } else { Vote::new(term, node) }
 }
 
-/// Converts an openraft log id to the position type that storage uses. `node` is left at 0, because the term already identifies the leader.
+/// Converts an openraft log id to the position type that storage uses. `node` is left at 0, because
+/// the term already identifies the leader.
 pub(crate) fn to_log_position(id: &LogId) -> LogPosition {
     LogPosition { term: log_id_term(id), node: 0, index: id.index() }
 }
@@ -198,7 +210,8 @@ pub(crate) fn encode_members(members: &Members) -> Vec<u8> {
         return Vec::new();
     };
     let payload = EntryPayload::Membership(members.current.membership().clone());
-    let members = MembersV1 { entry: encode_entry(id, &payload).to_vec(), removed: members.removed.clone() };
+    let members =
+        MembersV1 { entry: encode_entry(id, &payload).to_vec(), removed: members.removed.clone() };
     codec::encode(Kind::Applied, &members)
 }
 
@@ -213,7 +226,10 @@ pub(crate) fn decode_members(bytes: &[u8]) -> Result<Members, RecordError> {
         Err(error) => return refuse(error.to_string()),
     };
     if removed.len() > REMOVED_MEMBERS_MAX {
-        return refuse(format!("{} removed members exceed the limit of {REMOVED_MEMBERS_MAX}", removed.len()));
+        return refuse(format!(
+            "{} removed members exceed the limit of {REMOVED_MEMBERS_MAX}",
+            removed.len()
+        ));
     }
     let entry = decode_entry(entry.into())?;
     let id = entry.id();
@@ -229,7 +245,11 @@ pub(crate) fn decode_members(bytes: &[u8]) -> Result<Members, RecordError> {
 
 fn membership_to_v1(membership: &Membership) -> MembershipV1 {
     MembershipV1 {
-        configs: membership.get_joint_config().iter().map(|voters| voters.iter().copied().collect()).collect(),
+        configs: membership
+            .get_joint_config()
+            .iter()
+            .map(|voters| voters.iter().copied().collect())
+            .collect(),
         nodes: membership.nodes().map(|(node, addresses)| (*node, addresses.clone())).collect(),
     }
 }
@@ -237,32 +257,38 @@ fn membership_to_v1(membership: &Membership) -> MembershipV1 {
 fn membership_from_v1(membership: MembershipV1) -> Result<Membership, RecordError> {
     let members = membership.nodes.len();
     if members > MEMBERS_MAX {
-        return Err(RecordError::Membership(format!("{members} members exceed the limit of {MEMBERS_MAX}")));
+        return Err(RecordError::Membership(format!(
+            "{members} members exceed the limit of {MEMBERS_MAX}"
+        )));
     }
     if membership.configs.iter().any(Vec::is_empty) {
         return Err(RecordError::Membership("a set of voters is empty".to_owned()));
     }
-    let configs: Vec<BTreeSet<u64>> = membership.configs.into_iter().map(BTreeSet::from_iter).collect();
+    let configs: Vec<BTreeSet<u64>> =
+        membership.configs.into_iter().map(BTreeSet::from_iter).collect();
     let nodes = BTreeMap::from_iter(membership.nodes);
-    // Reject voters that have no address, because openraft would panic on them later. This code never writes such a membership itself.
+    // Reject voters that have no address, because openraft would panic on them later. This code
+    // never writes such a membership itself.
     Membership::new(configs, nodes).map_err(|e| RecordError::Membership(e.to_string()))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::text::hex;
     use sched_trust::KeyHash;
+
+    use super::*;
 
     const GOLDEN_ENTRIES: [&str; 4] = [
         "0900210e072a0067a9e0e5",
         "0f00210e072a010dfc5cffef83c94def84736f6d6520636f6d6d616e6473",
         "0b00210e072a01000065822874",
-        "0301210e072a0202030102030302030404010b6e6f64652d313a373530300b6e6f64652d313a37343030026e310101010101010101010101\
-         010101010101010101010101010101010101010101020b6e6f64652d323a373530300b6e6f64652d323a37343030026e3202020202020202020\
-         20202020202020202020202020202020202020202020202030b6e6f64652d333a373530300b6e6f64652d333a37343030026e33030303030303\
-         0303030303030303030303030303030303030303030303030303040b6e6f64652d343a373530300b6e6f64652d343a37343030026e340404040\
-         404040404040404040404040404040404040404040404040404040404f134ff12",
+        "0301210e072a0202030102030302030404010b6e6f64652d313a373530300b6e6f64652d313a37343030026e\
+         310101010101010101010101010101010101010101010101010101010101010101020b6e6f64652d323a3735\
+         30300b6e6f64652d323a37343030026e32020202020202020202020202020202020202020202020202020202\
+         0202020202030b6e6f64652d333a373530300b6e6f64652d333a37343030026e330303030303030303030303\
+         030303030303030303030303030303030303030303040b6e6f64652d343a373530300b6e6f64652d343a3734\
+         3030026e340404040404040404040404040404040404040404040404040404040404040404f134ff12",
     ];
     const GOLDEN_VOTE: &str = "200e0309004a294308";
 
@@ -277,7 +303,9 @@ mod tests {
 
     fn payloads() -> Vec<Payload> {
         let nodes: BTreeMap<u64, MemberInfo> = (1..=4).map(|n| (n, addresses(n))).collect();
-        let joint = Membership::new(vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([2, 3, 4])], nodes).unwrap();
+        let joint =
+            Membership::new(vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([2, 3, 4])], nodes)
+                .unwrap();
         vec![
             EntryPayload::Blank,
             EntryPayload::Normal(EncodedCommands(Bytes::from_static(b"some commands"))),
@@ -307,15 +335,21 @@ mod tests {
     #[test]
     fn header_rejects_the_intact_commands_of_another_entry() {
         let [own, other] = ["a", "b"].map(|text| codec::encode(Kind::Entry, &text));
-        let record = encode_entry(&log_id(7, 42), &EntryPayload::Normal(EncodedCommands(own.into())));
+        let record =
+            encode_entry(&log_id(7, 42), &EntryPayload::Normal(EncodedCommands(own.into())));
         let mixed = [&record[..record.len() - other.len()], &other].concat();
-        assert_eq!(decode_entry(mixed.into()), Err(RecordError::Commands("the checksum differs from the header")));
+        assert_eq!(
+            decode_entry(mixed.into()),
+            Err(RecordError::Commands("the checksum differs from the header"))
+        );
     }
 
-    /// These bytes are on the disks of released versions. If they differ, add a new version of the record instead of changing this one.
+    /// These bytes are on the disks of released versions. If they differ, add a new version of the
+    /// record instead of changing this one.
     #[test]
     fn record_encoding_is_stable() {
-        let entries: Vec<String> = payloads().iter().map(|p| hex(&encode_entry(&log_id(7, 42), p))).collect();
+        let entries: Vec<String> =
+            payloads().iter().map(|p| hex(&encode_entry(&log_id(7, 42), p))).collect();
         assert_eq!(entries, GOLDEN_ENTRIES);
         assert_eq!(hex(&encode_vote(&Vote::new(3, 9))), GOLDEN_VOTE);
     }
@@ -325,7 +359,9 @@ mod tests {
         let mut state: u64 = 1;
         let mut next = move || {
             // Knuth's constants. Any seed works, as long as it is fixed.
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) as usize
         };
         for payload in payloads() {
@@ -351,7 +387,8 @@ mod tests {
 
     #[test]
     fn empty_set_of_voters_is_rejected() {
-        let membership = MembershipV1 { configs: vec![vec![1], Vec::new()], nodes: vec![(1, addresses(1))] };
+        let membership =
+            MembershipV1 { configs: vec![vec![1], Vec::new()], nodes: vec![(1, addresses(1))] };
         assert!(membership_from_v1(membership).is_err());
     }
 
@@ -364,8 +401,10 @@ mod tests {
         for members in [Members::default(), members] {
             assert_eq!(decode_members(&encode_members(&members)), Ok(members));
         }
-        let not_members =
-            MembersV1 { entry: encode_entry(&log_id(1, 1), &EntryPayload::Blank).to_vec(), removed: Vec::new() };
+        let not_members = MembersV1 {
+            entry: encode_entry(&log_id(1, 1), &EntryPayload::Blank).to_vec(),
+            removed: Vec::new(),
+        };
         let too_many = MembersV1 {
             entry: encode_entry(&log_id(1, 1), &EntryPayload::Blank).to_vec(),
             removed: vec![1; REMOVED_MEMBERS_MAX + 1],
@@ -385,7 +424,9 @@ mod tests {
     #[test]
     fn removed_members_are_remembered() {
         let mut members = Members::default();
-        for (index, nodes) in [&[1, 2, 3][..], &[1, 2, 3, 4], &[2, 3, 4], &[4]].into_iter().enumerate() {
+        for (index, nodes) in
+            [&[1, 2, 3][..], &[1, 2, 3, 4], &[2, 3, 4], &[4]].into_iter().enumerate()
+        {
             members = members.with_membership(stored_membership(nodes, index as u64));
         }
         assert_eq!(members.removed, [1, 2, 3]);
@@ -408,7 +449,10 @@ mod tests {
             let header = codec::encode(Kind::LogEntry, &header);
             let mut record = (header.len() as u16).to_le_bytes().to_vec();
             record.extend_from_slice(&header);
-            assert!(matches!(decode_entry(record.into()), Err(RecordError::Membership(_))), "{bad:?}");
+            assert!(
+                matches!(decode_entry(record.into()), Err(RecordError::Membership(_))),
+                "{bad:?}"
+            );
         }
     }
 }

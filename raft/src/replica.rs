@@ -1,7 +1,26 @@
 //! The public API: one replica of the log and of the tables.
 //!
-//! [`Replica::start`] connects storage, network and openraft, and starts the background tasks. Most other methods delegate to a dedicated
-//! module, so that callers never see an openraft type.
+//! [`Replica::start`] connects storage, network and openraft, and starts the background tasks. Most
+//! other methods delegate to a dedicated module, so that callers never see an openraft type.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Config, Instant as _, SnapshotPolicy, StepDownPolicy};
+use parking_lot::Mutex;
+use sched_core::NodeId;
+use sched_core::command::{CommandWithOrigin, LeaderHint, Reply};
+use sched_proto::peer::entrance_server::EntranceServer;
+use sched_proto::peer::peer_server::PeerServer;
+use sched_storage::{RaftGroupStorage, SnapshotReader, StateView, Storage, StorageError, offload};
+use sched_trust::{KeyHash, Peer};
+use tokio::sync::{broadcast, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
 
 use crate::core::{Raft, RaftGroup};
 use crate::error::{ProposeError, RaftError};
@@ -27,39 +46,23 @@ use crate::timers::{ElectionTimers, TIMEOUT_FACTOR_MAX};
 use crate::types::Runtime;
 use crate::views::TablesWithSharedView;
 use crate::{election, reads, transfer, watch as watching};
-use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Config, Instant as _, SnapshotPolicy, StepDownPolicy};
-use parking_lot::Mutex;
-use sched_core::NodeId;
-use sched_core::command::{CommandWithOrigin, LeaderHint, Reply};
-use sched_proto::peer::entrance_server::EntranceServer;
-use sched_proto::peer::peer_server::PeerServer;
-use sched_storage::{RaftGroupStorage, SnapshotReader, StateView, Storage, StorageError, offload};
-use sched_trust::{KeyHash, Peer};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
-use tokio::sync::{broadcast, watch};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-use tonic::service::Routes;
-use tonic::service::interceptor::InterceptedService;
 
 /// How long to wait at shutdown for the replica's background tasks to end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Size of the log's tail that is kept when disk space is short. It covers the entries that are on their way to a follower. It is also the
-/// smallest gain for which a snapshot is built.
+/// Size of the log's tail that is kept when disk space is short. It covers the entries that are on
+/// their way to a follower. It is also the smallest gain for which a snapshot is built.
 const SHORT_LOG_BYTES: u64 = 12 << 20;
 
-/// A handle to a replica of the log and the tables. All clones of the handle refer to the same replica.
+/// A handle to a replica of the log and the tables. All clones of the handle refer to the same
+/// replica.
 #[derive(Clone)]
 pub struct Replica {
     core: Arc<RaftGroup>,
 }
 
 impl Replica {
-    /// Opens the log and the tables of group 0 and starts to serve peers. In the background, the node then bootstraps, joins or rejoins its
-    /// cluster.
+    /// Opens the log and the tables of group 0 and starts to serve peers. In the background, the
+    /// node then bootstraps, joins or rejoins its cluster.
     ///
     /// Returns before the node belongs to a cluster, so that it can already report its state: see
     /// [`watch_bootstrap_state`](Self::watch_bootstrap_state) and [`watch_role`](Self::watch_role).
@@ -79,7 +82,8 @@ impl Replica {
         let group = group.map_err(RaftError::stopped)??;
         let (core, rounds) = build_core(data, group, options).await?;
         bootstrap::load(&core)?;
-        let (network, stop, routes) = (core.options.network.clone(), core.stop.clone(), routes(&core));
+        let (network, stop, routes) =
+            (core.options.network.clone(), core.stop.clone(), routes(&core));
         if !bootstrap::has_lost_log(&core) {
             core.tasks.spawn(async move { network.serve(routes, stop).await });
         }
@@ -99,10 +103,12 @@ impl Replica {
         NodeId(self.core.node)
     }
 
-    /// Proposes client commands and waits until they are applied on this node. Returns one result per item, in order.
+    /// Proposes client commands and waits until they are applied on this node. Returns one result
+    /// per item, in order.
     ///
-    /// Queued commands from different callers are combined into shared log entries. Each item succeeds or fails on its own. Dropping the
-    /// future stops only the wait: proposed commands are still executed. Fair queuing applies between origins: see [`CommandOrigin`].
+    /// Queued commands from different callers are combined into shared log entries. Each item
+    /// succeeds or fails on its own. Dropping the future stops only the wait: proposed commands are
+    /// still executed. Fair queuing applies between origins: see [`CommandOrigin`].
     pub async fn propose(
         &self,
         origin: CommandOrigin,
@@ -111,19 +117,25 @@ impl Replica {
         proposer::propose(&self.core, ProposalSource::Client(origin), items).await
     }
 
-    /// Proposes the leader's own commands (fire, assign, complete, sessions). They have priority, so that clients cannot starve them.
-    pub async fn propose_internal(&self, items: Vec<CommandWithOrigin>) -> Vec<Result<Reply, ProposeError>> {
+    /// Proposes the leader's own commands (fire, assign, complete, sessions). They have priority,
+    /// so that clients cannot starve them.
+    pub async fn propose_internal(
+        &self,
+        items: Vec<CommandWithOrigin>,
+    ) -> Vec<Result<Reply, ProposeError>> {
         proposer::propose(&self.core, ProposalSource::Internal, items).await
     }
 
-    /// Proposes the leader's own commands without triggering a log entry at once. The commands join the next log entry, or get their own
-    /// entry if no entry is proposed within `delay`. In the log, they come before any commands that the leader proposes later.
+    /// Proposes the leader's own commands without triggering a log entry at once. The commands join
+    /// the next log entry, or get their own entry if no entry is proposed within `delay`. In the
+    /// log, they come before any commands that the leader proposes later.
     pub async fn propose_within_delay(
         &self,
         delay: Duration,
         items: Vec<CommandWithOrigin>,
     ) -> Vec<Result<Reply, ProposeError>> {
-        let mut answers = std::pin::pin!(proposer::propose(&self.core, ProposalSource::Rider, items));
+        let mut answers =
+            std::pin::pin!(proposer::propose(&self.core, ProposalSource::Rider, items));
         if let Ok(answers) = tokio::time::timeout(delay, &mut answers).await {
             return answers;
         }
@@ -131,16 +143,18 @@ impl Replica {
         answers.await
     }
 
-    /// Immediately proposes all commands that [`propose_within_delay`](Self::propose_within_delay) is holding back.
+    /// Immediately proposes all commands that [`propose_within_delay`](Self::propose_within_delay)
+    /// is holding back.
     pub fn flush_delayed_proposals(&self) {
         self.core.queue.flush();
     }
 
     /// Waits until this node's tables hold everything that any node acknowledged before the call.
     ///
-    /// The leader asks a quorum to confirm its leadership, and all waiting reads share one round of confirmations. If this node is a
-    /// follower, it asks the leader to run that round. The round begins after this call, so a successful round also proves that the leader
-    /// had not been replaced at the time of the call.
+    /// The leader asks a quorum to confirm its leadership, and all waiting reads share one round of
+    /// confirmations. If this node is a follower, it asks the leader to run that round. The round
+    /// begins after this call, so a successful round also proves that the leader had not been
+    /// replaced at the time of the call.
     ///
     /// # Errors
     /// Fails if there is no leader, or the leader could not confirm its leadership in time.
@@ -148,14 +162,15 @@ impl Replica {
         reads::read_barrier(&self.core).await
     }
 
-    /// Waits until this node has had its first contact with a leader since startup, and has applied every write acknowledged up to that
-    /// point.
+    /// Waits until this node has had its first contact with a leader since startup, and has applied
+    /// every write acknowledged up to that point.
     pub async fn wait_caught_up(&self) {
         reads::catch_up(&self.core).await;
     }
 
-    /// Waits until a quorum confirms that this node is the leader. Only a round of confirmations that begins after this call counts. When
-    /// the call returns, the tables may still lag behind the log.
+    /// Waits until a quorum confirms that this node is the leader. Only a round of confirmations
+    /// that begins after this call counts. When the call returns, the tables may still lag behind
+    /// the log.
     ///
     /// # Errors
     /// Fails if this node is not the leader, or no quorum confirmed its leadership in time.
@@ -163,19 +178,22 @@ impl Replica {
         reads::confirm_leadership(&self.core).await
     }
 
-    /// Returns when this node, as the leader of `term`, sent the newest entries or heartbeats that a quorum has acknowledged. For any
-    /// earlier time, that proves as much as [`confirm_leadership`](Self::confirm_leadership), without a message. It is no lease, and says
-    /// nothing about a later time.
+    /// Returns when this node, as the leader of `term`, sent the newest entries or heartbeats that
+    /// a quorum has acknowledged. For any earlier time, that proves as much as
+    /// [`confirm_leadership`](Self::confirm_leadership), without a message. It is no lease, and
+    /// says nothing about a later time.
     pub fn confirmed_at(&self, term: u64) -> Option<tokio::time::Instant> {
         let metrics = self.core.raft.metrics();
         let metrics = metrics.borrow_watched();
         let sent_at = metrics.last_quorum_acked.filter(|_| metrics.current_term == term)?;
-        // openraft's instant is opaque. The clock is read first here, so the result can only be too early, which is safe.
+        // openraft's instant is opaque. The clock is read first here, so the result can only be too
+        // early, which is safe.
         tokio::time::Instant::now().checked_sub(sent_at.elapsed())
     }
 
-    /// Notes that a caller waits for a change on this node. The next [`read_barrier`](Self::read_barrier) of a follower tells the leader,
-    /// which then holds back neither results nor commits for long. That lasts two seconds.
+    /// Notes that a caller waits for a change on this node. The next
+    /// [`read_barrier`](Self::read_barrier) of a follower tells the leader, which then holds back
+    /// neither results nor commits for long. That lasts two seconds.
     pub fn note_watcher(&self) {
         self.core.factory.pace.has_own_watcher.store(true, Ordering::Relaxed);
     }
@@ -185,15 +203,17 @@ impl Replica {
         self.core.factory.pace.delay()
     }
 
-    /// Returns a view of this node's current tables. They may lack entries that are committed but not yet applied here.
+    /// Returns a view of this node's current tables. They may lack entries that are committed but
+    /// not yet applied here.
     pub fn view(&self) -> StateView {
         self.core.views.state_store().view()
     }
 
-    /// Returns a view of this node's current tables. All callers share the same view until more entries are applied. The shared view is
-    /// cheaper than [`view`](Self::view) for reading records that every call needs. However, scans are slower on the shared view. A scan
-    /// remembers the ranges of deleted entries that it finds, so that later scans can skip them. But only views that are created afterwards
-    /// know about these ranges.
+    /// Returns a view of this node's current tables. All callers share the same view until more
+    /// entries are applied. The shared view is cheaper than [`view`](Self::view) for reading
+    /// records that every call needs. However, scans are slower on the shared view. A scan
+    /// remembers the ranges of deleted entries that it finds, so that later scans can skip them.
+    /// But only views that are created afterwards know about these ranges.
     pub fn shared_view(&self) -> StateView {
         self.core.views.shared_view()
     }
@@ -208,13 +228,14 @@ impl Replica {
         self.core.bootstrap.subscribe()
     }
 
-    /// Waits until this node learns that it was removed from the cluster. The removal is final, so the caller must then stop the node.
+    /// Waits until this node learns that it was removed from the cluster. The removal is final, so
+    /// the caller must then stop the node.
     pub async fn wait_removed(&self) {
         self.core.removed.cancelled().await;
     }
 
-    /// Whether `node` is missing from the committed membership. The result is reliable only on the leader. A node that is still being added
-    /// counts as a member.
+    /// Whether `node` is missing from the committed membership. The result is reliable only on the
+    /// leader. A node that is still being added counts as a member.
     pub fn is_removed(&self, node: NodeId) -> bool {
         self.core.is_removed(node.0)
     }
@@ -224,7 +245,8 @@ impl Replica {
         members(&self.core)
     }
 
-    /// Whether the members know this node's current addresses. After its addresses have changed, a node reports them to the leader.
+    /// Whether the members know this node's current addresses. After its addresses have changed, a
+    /// node reports them to the leader.
     pub fn is_own_address_published(&self) -> bool {
         self.core.is_membership_current()
     }
@@ -263,13 +285,14 @@ impl Replica {
         }
     }
 
-    /// Subscribes to the effects of each batch applied on this node. A slow receiver misses some effects, which is harmless: effects are
-    /// only hints.
+    /// Subscribes to the effects of each batch applied on this node. A slow receiver misses some
+    /// effects, which is harmless: effects are only hints.
     pub fn subscribe_to_effects(&self) -> broadcast::Receiver<Arc<[LeaderHint]>> {
         self.core.board.effects.subscribe()
     }
 
-    /// Transfers leadership to another voter before a clean shutdown. Does nothing if this node does not lead.
+    /// Transfers leadership to another voter before a clean shutdown. Does nothing if this node
+    /// does not lead.
     ///
     /// # Errors
     /// Fails if no voter took over within `timeout`.
@@ -277,10 +300,12 @@ impl Replica {
         transfer::transfer_leadership(&self.core, timeout).await
     }
 
-    /// Replaces the set of voters. Each new voter must be a member already. Former voters stay as learners.
+    /// Replaces the set of voters. Each new voter must be a member already. Former voters stay as
+    /// learners.
     ///
     /// # Errors
-    /// Fails if this node is not the leader, a node is not a member, or the change was not committed.
+    /// Fails if this node is not the leader, a node is not a member, or the change was not
+    /// committed.
     pub async fn change_voters(&self, voters: Vec<NodeId>) -> Result<(), RaftError> {
         join::change_voters(&self.core, &voters, true).await
     }
@@ -293,8 +318,8 @@ impl Replica {
         join::change_voters(&self.core, &voters, false).await
     }
 
-    /// Whether a change of voters is half done. In this phase (joint consensus), both the old and the new set of voters take part in
-    /// decisions.
+    /// Whether a change of voters is half done. In this phase (joint consensus), both the old and
+    /// the new set of voters take part in decisions.
     pub fn is_joint_consensus(&self) -> bool {
         self.core.membership().membership().get_joint_config().len() > 1
     }
@@ -302,14 +327,17 @@ impl Replica {
     /// Removes a node from the cluster for good: its id is never used again.
     ///
     /// # Errors
-    /// Fails if this replica is not the leader, `node` is not a member or is the only voter, or the change was not committed.
+    /// Fails if this replica is not the leader, `node` is not a member or is the only voter, or the
+    /// change was not committed.
     pub async fn remove(&self, node: NodeId) -> Result<(), RaftError> {
         join::remove(&self.core, node).await
     }
 
-    /// Builds and returns a snapshot that holds at least everything applied so far. The log entries that it covers may then be purged.
+    /// Builds and returns a snapshot that holds at least everything applied so far. The log entries
+    /// that it covers may then be purged.
     ///
-    /// The snapshot stays on disk until the returned reader is dropped. Returns `None` if nothing was applied yet.
+    /// The snapshot stays on disk until the returned reader is dropped. Returns `None` if nothing
+    /// was applied yet.
     ///
     /// # Errors
     /// Fails if the replica has stopped.
@@ -320,45 +348,63 @@ impl Replica {
         }
         let mut metrics = self.core.raft.data_metrics();
         loop {
-            // Read the current snapshot's id before triggering a new snapshot. Otherwise the loop below would miss a snapshot that finishes
-            // at once.
+            // Read the current snapshot's id before triggering a new snapshot. Otherwise the loop
+            // below would miss a snapshot that finishes at once.
             let before = metrics.borrow_and_update().snapshot;
             if before.is_some_and(|id| id.index() >= applied) {
                 return Ok(self.core.snapshots.newest());
             }
-            // Trigger a snapshot in every iteration, because a snapshot that was already in progress may be too old.
+            // Trigger a snapshot in every iteration, because a snapshot that was already in
+            // progress may be too old.
             self.core.raft.trigger().snapshot().await.map_err(RaftError::stopped)?;
             while metrics.borrow_and_update().snapshot == before {
-                metrics.changed().await.map_err(|_| RaftError::stopped("shutdown was requested"))?;
+                metrics
+                    .changed()
+                    .await
+                    .map_err(|_| RaftError::stopped("shutdown was requested"))?;
             }
         }
     }
 
-    /// Empties the write buffers and the caches whenever a load has ended, until the replica stops. Otherwise a node would keep
-    /// the memory of its busiest hour. That writes files, so it waits while `has_room` returns false.
+    /// Empties the write buffers and the caches whenever a load has ended, until the replica stops.
+    /// Otherwise a node would keep the memory of its busiest hour. That writes files, so it waits
+    /// while `has_room` returns false.
     pub fn release_memory_when_quiet(&self, has_room: impl Fn() -> bool + Send + 'static) {
         self.core.tasks.spawn(watching::release_memory_when_quiet(self.core.clone(), has_room));
     }
 
-    /// Frees the disk space of deleted records, of an outdated snapshot and of old log entries. It is cheap if there is little to gain.
-    /// Rewriting tables first needs more space, and stops when `has_room` returns false.
+    /// Frees the disk space of deleted records, of an outdated snapshot and of old log entries. It
+    /// is cheap if there is little to gain. Rewriting tables first needs more space, and stops when
+    /// `has_room` returns false.
     ///
     /// # Errors
     /// Fails if the replica has stopped or its database has failed.
-    pub async fn reclaim_space(&self, has_room: impl Fn() -> bool + Send + 'static) -> Result<(), RaftError> {
+    pub async fn reclaim_space(
+        &self,
+        has_room: impl Fn() -> bool + Send + 'static,
+    ) -> Result<(), RaftError> {
         let (views, sizes) = (self.core.views.clone(), self.core.log.sizes());
-        let used = offload(move || views.modify_tables(|| views.state_store().compact(&has_room))).await;
+        let used =
+            offload(move || views.modify_tables(|| views.state_store().compact(&has_room))).await;
         let used = used.map_err(RaftError::stopped)?.map_err(RaftError::stopped)?;
         let outdated: u64 = self.core.snapshots.newest().map_or(0, |snapshot| {
             let files = snapshot.manifest().files.iter();
-            files.filter(|file| file.name.ends_with(".sst") && !used.contains(&file.name)).map(|file| file.size).sum()
+            files
+                .filter(|file| file.name.ends_with(".sst") && !used.contains(&file.name))
+                .map(|file| file.size)
+                .sum()
         });
         let logged = sizes.bytes_after(self.core.log_store.first_index().unwrap_or(0));
         if outdated + logged.saturating_sub(SHORT_LOG_BYTES) >= SHORT_LOG_BYTES {
             let applied = self.core.board.applied().index;
             self.snapshot_now().await?;
             let upto = sizes.first_index_within_bytes(applied, SHORT_LOG_BYTES).saturating_sub(1);
-            self.core.raft.trigger().purge_log(upto.min(applied)).await.map_err(RaftError::stopped)?;
+            self.core
+                .raft
+                .trigger()
+                .purge_log(upto.min(applied))
+                .await
+                .map_err(RaftError::stopped)?;
         }
         Ok(())
     }
@@ -374,7 +420,11 @@ impl Replica {
         }
         self.core.tasks.close();
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.core.tasks.wait()).await.is_err() {
-            tracing::error!(node = self.core.node, tasks = self.core.tasks.len(), "tasks did not stop in time");
+            tracing::error!(
+                node = self.core.node,
+                tasks = self.core.tasks.len(),
+                "tasks did not stop in time"
+            );
         }
     }
 }
@@ -392,22 +442,31 @@ fn routes(core: &Arc<RaftGroup>) -> Routes {
     let peer = PeerServer::new(Service::new(core))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let entrance = EntranceServer::new(EnrollService::new(core)).max_decoding_message_size(TOKEN_BYTES_MAX);
+    let entrance =
+        EntranceServer::new(EnrollService::new(core)).max_decoding_message_size(TOKEN_BYTES_MAX);
     Routes::new(InterceptedService::new(peer, PeerAuthInterceptor::new(core))).add_service(entrance)
 }
 
 /// Builds a snapshot if the tables are ahead of the log.
 ///
-/// A leader may apply entries once enough other members have synced them, even if its own copies are not on disk yet. After a power cut,
-/// such entries can be missing from its log although the tables contain their changes. openraft then continues the log after the applied
-/// entries, which requires a snapshot that covers them.
+/// A leader may apply entries once enough other members have synced them, even if its own copies
+/// are not on disk yet. After a power cut, such entries can be missing from its log although the
+/// tables contain their changes. openraft then continues the log after the applied entries, which
+/// requires a snapshot that covers them.
 fn snapshot_if_tables_ahead(group: &RaftGroupStorage) -> Result<(), StorageError> {
     let last = group.log.last_entry()?.map(|(index, _)| index);
     let last = last.max(group.log.last_purged_position().map(|purged| purged.index));
     let applied = group.state.applied_state()?.index();
-    if applied > last && group.snapshots.newest().and_then(|newest| newest.manifest().applied.index()) < applied {
+    if applied > last
+        && group.snapshots.newest().and_then(|newest| newest.manifest().applied.index()) < applied
+    {
         let info = group.snapshots.build()?.manifest().clone();
-        tracing::warn!(snapshot = %info.id, ?applied, ?last, "tables are ahead of the log; built a snapshot");
+        tracing::warn!(
+            snapshot = %info.id,
+            ?applied,
+            ?last,
+            "tables are ahead of the log; built a snapshot"
+        );
     }
     Ok(())
 }
@@ -424,8 +483,13 @@ async fn build_core(
     let timers = ElectionTimers::from_options(&options);
     let log = Log::new(group.log.clone(), faults.clone(), timers.clone());
     let views = TablesWithSharedView::new(group.state);
-    let machine =
-        StateMachine::open(views.clone(), group.snapshots.clone(), options.apply, board.clone(), faults.clone());
+    let machine = StateMachine::open(
+        views.clone(),
+        group.snapshots.clone(),
+        options.apply,
+        board.clone(),
+        faults.clone(),
+    );
     let machine = machine.map_err(|e| faults.to_fatal_error(&e))?;
     let peers = Peers::new(node, identity.cluster, options.network.clone());
     let stop = CancellationToken::new();
@@ -478,8 +542,9 @@ fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
     let (step, call_ms) = (options.election_timeout_ms_min, options.election_timeout_ms_max);
     let config = Config {
         cluster_name: "sched".to_owned(),
-        // Disable openraft's timers, because `election.rs` replaces them. The three durations below serve only as upper limits: for a
-        // heartbeat call, for a vote call, and for the time that a leader goes without a quorum.
+        // Disable openraft's timers, because `election.rs` replaces them. The three durations below
+        // serve only as upper limits: for a heartbeat call, for a vote call, and for the time that
+        // a leader goes without a quorum.
         enable_tick: false,
         enable_elect: false,
         heartbeat_interval: step * u64::from(TIMEOUT_FACTOR_MAX),
@@ -487,16 +552,17 @@ fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
         election_timeout_max: 3 * call_ms * u64::from(TIMEOUT_FACTOR_MAX) + 1,
         // A follower that has just acknowledged entries needs no heartbeat.
         heartbeat_min_interval: Some(options.heartbeat_ms / 3),
-        // Disable openraft's own snapshots and purges, because `watch::limit_log_size` triggers both, based on the log's bytes and entry
-        // count.
+        // Disable openraft's own snapshots and purges, because `watch::limit_log_size` triggers
+        // both, based on the log's bytes and entry count.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // Send a snapshot only if a follower needs log entries that were purged. Lag alone never triggers a snapshot transfer.
+        // Send a snapshot only if a follower needs log entries that were purged. Lag alone never
+        // triggers a snapshot transfer.
         replication_lag_threshold: u64::MAX,
         max_payload_entries: 256,
         backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
-        // A leader that restarts must wait for the next election instead of continuing to lead, because it no longer knows the state of its
-        // leader lease.
+        // A leader that restarts must wait for the next election instead of continuing to lead,
+        // because it no longer knows the state of its leader lease.
         enable_leader_restore: Some(false),
         removed_leader_step_down: StepDownPolicy::After(options.heartbeat_ms),
         ..Config::default()
@@ -525,7 +591,8 @@ pub(crate) fn members(core: &RaftGroup) -> Vec<Member> {
             voter: voters.contains(node),
             reachable: if own { Some(true) } else { reachable },
             lag_entries: lag_entries(matched, metrics.last_log_index),
-            // Set `needs_snapshot` only for reachable members, because a new leader does not know which entries an unreachable member has.
+            // Set `needs_snapshot` only for reachable members, because a new leader does not know
+            // which entries an unreachable member has.
             needs_snapshot: !own && reachable == Some(true) && matched < purged,
             refuses: core.peers.refusals.reason(*node),
         }
@@ -533,8 +600,9 @@ pub(crate) fn members(core: &RaftGroup) -> Vec<Member> {
     membership.nodes().map(member).collect()
 }
 
-/// Returns how many entries a member is behind, or `None` if either index is unknown. An unknown `matched` must not count as 0, because the
-/// log of a restored cluster begins at a very high index.
+/// Returns how many entries a member is behind, or `None` if either index is unknown. An unknown
+/// `matched` must not count as 0, because the log of a restored cluster begins at a very high
+/// index.
 fn lag_entries(matched: Option<u64>, last: Option<u64>) -> Option<u64> {
     Some(last?.saturating_sub(matched?))
 }

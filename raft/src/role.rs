@@ -1,6 +1,7 @@
 //! Roles, members and metrics, as seen by one node.
 //!
-//! These are plain values, so that other crates need no openraft types. On a partitioned node the values can be outdated.
+//! These are plain values, so that other crates need no openraft types. On a partitioned node the
+//! values can be outdated.
 
 use sched_core::NodeId;
 
@@ -22,8 +23,8 @@ pub struct Role {
     pub term: u64,
     /// Leader of this term, if known.
     pub leader: Option<Leader>,
-    /// Whether this node is the leader in `term` and has applied the blank entry that begins the term. Its tables then hold every write
-    /// acknowledged earlier, so the leader's duties may run.
+    /// Whether this node is the leader in `term` and has applied the blank entry that begins the
+    /// term. Its tables then hold every write acknowledged earlier, so the leader's duties may run.
     pub leading: bool,
 }
 
@@ -40,15 +41,18 @@ pub struct Member {
     pub client_address: String,
     /// `true` for a voter, `false` for a learner.
     pub voter: bool,
-    /// Whether the member replied within the last election timeout. Known on the leader only; always true for this node itself.
+    /// Whether the member replied within the last election timeout. Known on the leader only;
+    /// always true for this node itself.
     pub reachable: Option<bool>,
-    /// Number of log entries by which the member is behind the leader. Known only on the leader, and only after the member's first
-    /// acknowledgement.
+    /// Number of log entries by which the member is behind the leader. Known only on the leader,
+    /// and only after the member's first acknowledgement.
     pub lag_entries: Option<u64>,
-    /// Whether the member needs a snapshot, because the leader has purged log entries that the member lacks. Known on the leader only.
+    /// Whether the member needs a snapshot, because the leader has purged log entries that the
+    /// member lacks. Known on the leader only.
     pub needs_snapshot: bool,
-    /// The reason why the member currently rejects this node's messages, if any. This happens if one of the two nodes was started with a
-    /// data folder or address that belongs to a different node.
+    /// The reason why the member currently rejects this node's messages, if any. This happens if
+    /// one of the two nodes was started with a data folder or address that belongs to a different
+    /// node.
     pub refuses: Option<String>,
 }
 
@@ -89,13 +93,15 @@ pub struct Metrics {
     pub purged_index: u64,
     /// Current duration of the leader's lease. It grows on a busy machine.
     pub lease_ms: u64,
-    /// Number of times that the consensus thread was delayed by at least the minimum election timeout.
+    /// Number of times that the consensus thread was delayed by at least the minimum election
+    /// timeout.
     pub delays: u64,
     /// Commands accepted into the proposal queue.
     pub proposed_items: u64,
     /// Log entries proposed. Each entry carries one or more queued commands.
     pub proposed_entries: u64,
-    /// Calls rejected because the proposal queue was full, or because they timed out while still queued.
+    /// Calls rejected because the proposal queue was full, or because they timed out while still
+    /// queued.
     pub overloaded: u64,
     /// Commands with an unknown outcome.
     pub unknown: u64,

@@ -2,13 +2,16 @@
 //!
 //! The state machine publishes through channels that never block, so a slow reader cannot delay it.
 
-use crate::role::Metrics;
+use std::sync::Arc;
+
 use parking_lot::Mutex;
 use sched_core::command::LeaderHint;
-use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
 
-/// Number of effect batches that the channel buffers. A receiver that falls further behind misses batches.
+use crate::role::Metrics;
+
+/// Number of effect batches that the channel buffers. A receiver that falls further behind misses
+/// batches.
 const EFFECT_BATCHES_MAX: usize = 1024;
 
 /// Position of the last applied entry.

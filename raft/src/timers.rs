@@ -1,31 +1,38 @@
-//! The state behind elections: how long the leader has been silent, and how long this node waits for it.
+//! The state behind elections: how long the leader has been silent, and how long this node waits
+//! for it.
 //!
-//! The log and the network code report votes and messages to this module. [`crate::election`] acts on the resulting state, and explains the
-//! rules. This module only counts time and sends nothing, so its tests need no cluster.
+//! The log and the network code report votes and messages to this module. [`crate::election`] acts
+//! on the resulting state, and explains the rules. This module only counts time and sends nothing,
+//! so its tests need no cluster.
 
-use crate::options::Options;
-use crate::types::Vote;
-use parking_lot::{Mutex, MutexGuard};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Maximum factor by which the election timeouts can grow. Even at this factor, a dead leader is replaced after 3 to 4 s, before the leases
-/// of workers expire.
+use crate::options::Options;
+use crate::types::Vote;
+
+/// Maximum factor by which the election timeouts can grow. Even at this factor, a dead leader is
+/// replaced after 3 to 4 s, before the leases of workers expire.
 pub(crate) const TIMEOUT_FACTOR_MAX: u32 = 4;
 
-/// If the election timeouts have been increased, they are halved once this much time has passed without delays or failed elections.
+/// If the election timeouts have been increased, they are halved once this much time has passed
+/// without delays or failed elections.
 const TIMEOUT_DECAY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A leader gives up its role if it has not heard from a quorum for this many lease periods.
 pub(crate) const LEASES_WITHOUT_QUORUM_MAX: u32 = 3;
 
-/// Tracks how long the leader has been silent, and how long this node waits before it starts an election.
+/// Tracks how long the leader has been silent, and how long this node waits before it starts an
+/// election.
 pub(crate) struct ElectionTimers {
     pub(crate) heartbeat: Duration,
-    /// Range for the random part of the election timeout. Its upper bound is also the length of the leader's lease.
+    /// Range for the random part of the election timeout. Its upper bound is also the length of the
+    /// leader's lease.
     pub(crate) spread: Range<Duration>,
     /// Notified when this node should ask for votes without waiting for its timeout.
     pub(crate) skip_timeout: Notify,
@@ -33,22 +40,25 @@ pub(crate) struct ElectionTimers {
 }
 
 struct State {
-    /// The newest vote that this node has passed to the log for writing. Other nodes cannot have seen a newer vote from this node.
+    /// The newest vote that this node has passed to the log for writing. Other nodes cannot have
+    /// seen a newer vote from this node.
     vote: Option<Vote>,
     /// Time of the last update to `silence` and `waited`.
     counted_at: Instant,
-    /// On a follower, the time since it last heard from its leader. On a leader, the time since a quorum last replied. `None` if there is
-    /// no leader.
+    /// On a follower, the time since it last heard from its leader. On a leader, the time since a
+    /// quorum last replied. `None` if there is no leader.
     silence: Option<Duration>,
     /// Time since this node last voted or asked for votes.
     waited: Duration,
-    /// Earliest time at which a new election may start. Until then, nodes may still be saving their votes for the current election to disk.
-    /// `None` while this node is saving a vote.
+    /// Earliest time at which a new election may start. Until then, nodes may still be saving their
+    /// votes for the current election to disk. `None` while this node is saving a vote.
     writes_until: Option<Instant>,
     factor: u32,
-    /// The last time that `factor`, the multiplier for the election timeouts, was changed or turned out to be still needed.
+    /// The last time that `factor`, the multiplier for the election timeouts, was changed or turned
+    /// out to be still needed.
     adapted_at: Instant,
-    /// The latest term in which this node's election timeout expired, and the time of the first expiry in that term.
+    /// The latest term in which this node's election timeout expired, and the time of the first
+    /// expiry in that term.
     expired: Option<(u64, Instant)>,
 }
 
@@ -95,12 +105,14 @@ impl ElectionTimers {
         Self::new(options.heartbeat_ms, spread)
     }
 
-    /// Updates the elapsed times and returns the state. A gap between two calls counts as at most two heartbeat intervals, and at most as
-    /// the shortest timeout. [`crate::election::run`] calls this once per heartbeat, so a longer gap means that this node itself stalled.
+    /// Updates the elapsed times and returns the state. A gap between two calls counts as at most
+    /// two heartbeat intervals, and at most as the shortest timeout. [`crate::election::run`] calls
+    /// this once per heartbeat, so a longer gap means that this node itself stalled.
     fn current_state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         let now = Instant::now();
-        let ran = now.duration_since(state.counted_at).min(self.spread.start.min(2 * self.heartbeat));
+        let ran =
+            now.duration_since(state.counted_at).min(self.spread.start.min(2 * self.heartbeat));
         state.counted_at = now;
         state.silence = state.silence.map(|silence| silence + ran);
         state.waited += ran;
@@ -127,7 +139,8 @@ impl ElectionTimers {
         self.spread.end * self.current_state().factor
     }
 
-    /// Returns the timeout for a heartbeat call. The next heartbeat to the same member is sent only after that call has ended.
+    /// Returns the timeout for a heartbeat call. The next heartbeat to the same member is sent only
+    /// after that call has ended.
     pub(crate) fn heartbeat_timeout(&self) -> Duration {
         self.spread.start * self.current_state().factor
     }
@@ -142,9 +155,14 @@ impl ElectionTimers {
         self.current_state().vote = vote;
     }
 
-    /// Records a new vote, then awaits `write`, which stores the vote. New elections are then postponed by twice the duration of the write,
-    /// because the current election needs two more such writes: first on the winner, then on its followers.
-    pub(crate) async fn track_vote_write<T>(&self, vote: Vote, write: impl Future<Output = T>) -> T {
+    /// Records a new vote, then awaits `write`, which stores the vote. New elections are then
+    /// postponed by twice the duration of the write, because the current election needs two more
+    /// such writes: first on the winner, then on its followers.
+    pub(crate) async fn track_vote_write<T>(
+        &self,
+        vote: Vote,
+        write: impl Future<Output = T>,
+    ) -> T {
         let began = {
             let mut state = self.current_state();
             state.vote = Some(vote);
@@ -160,16 +178,19 @@ impl ElectionTimers {
         written
     }
 
-    /// Records that a message arrived from `leader`. Does nothing if this node already has a newer vote.
+    /// Records that a message arrived from `leader`. Does nothing if this node already has a newer
+    /// vote.
     pub(crate) fn record_leader_contact(&self, leader: &Vote) {
         let mut state = self.current_state();
         if state.vote.is_some_and(|own| own > *leader) {
             return;
         }
-        // Increase the timeouts only if the leader was silent for less than the maximum timeout. A longer silence was an outage, for which
-        // longer timeouts would not have helped.
+        // Increase the timeouts only if the leader was silent for less than the maximum timeout. A
+        // longer silence was an outage, for which longer timeouts would not have helped.
         let late = self.spread.end * state.factor..self.leader_timeout_max();
-        if state.vote == Some(*leader) && state.silence.is_some_and(|silence| late.contains(&silence)) {
+        if state.vote == Some(*leader)
+            && state.silence.is_some_and(|silence| late.contains(&silence))
+        {
             state.increase_timeouts("the leader was late");
         }
         state.silence = Some(Duration::ZERO);
@@ -196,8 +217,9 @@ impl ElectionTimers {
         !self.has_leader() && !self.current_state().is_awaiting_election_writes()
     }
 
-    /// Whether this leader has paused its heartbeats because it gets no replies from a quorum. The leader periodically resumes the
-    /// heartbeats for one lease period, in case no other node can win an election.
+    /// Whether this leader has paused its heartbeats because it gets no replies from a quorum. The
+    /// leader periodically resumes the heartbeats for one lease period, in case no other node can
+    /// win an election.
     pub(crate) fn is_withholding_heartbeats(&self) -> bool {
         let (state, lease) = (self.current_state(), self.spread.end);
         let limit = lease * state.factor * LEASES_WITHOUT_QUORUM_MAX;
@@ -208,7 +230,8 @@ impl ElectionTimers {
         muted.as_millis() % (pause + lease).as_millis() < pause.as_millis()
     }
 
-    /// Returns how long this node still waits before it asks for votes. `random` selects a timeout within the range `spread`.
+    /// Returns how long this node still waits before it asks for votes. `random` selects a timeout
+    /// within the range `spread`.
     pub(crate) fn time_until_election(&self, random: u64) -> Duration {
         let state = self.current_state();
         if state.is_awaiting_election_writes() {
@@ -221,13 +244,15 @@ impl ElectionTimers {
         for_leader.max(wait.saturating_sub(state.waited))
     }
 
-    /// Records that the election timeout has expired, so this node is asking for votes. Returns the node's current term.
+    /// Records that the election timeout has expired, so this node is asking for votes. Returns the
+    /// node's current term.
     pub(crate) fn record_election_timeout(&self) -> u64 {
         let mut state = self.current_state();
         let (term, now) = (state.term(), state.counted_at);
         state.waited = Duration::ZERO;
-        // Count only the first time that the election timeout expires in each term. Further expiries mean that the pre-vote found no
-        // quorum, which is no sign that the timeouts are too short.
+        // Count only the first time that the election timeout expires in each term. Further
+        // expiries mean that the pre-vote found no quorum, which is no sign that the timeouts are
+        // too short.
         if state.expired.is_none_or(|(last, _)| last != term) {
             let soon = 4 * self.spread.end * state.factor;
             if state.expired.is_some_and(|(_, at)| now < at + soon) {
@@ -238,12 +263,14 @@ impl ElectionTimers {
         term
     }
 
-    /// Records how late a timer fired on this node. Returns whether the delay reached the minimum election timeout.
+    /// Records how late a timer fired on this node. Returns whether the delay reached the minimum
+    /// election timeout.
     pub(crate) fn record_timer_delay(&self, late: Duration) -> bool {
         let is_long = late >= self.spread.start;
         let mut state = self.current_state();
-        // Ignore a delay that is at least twice as long as the leader's lease. Such a delay means that the process was frozen. Even doubled
-        // election timeouts would not cover such a delay, so doubling them would only slow the next election.
+        // Ignore a delay that is at least twice as long as the leader's lease. Such a delay means
+        // that the process was frozen. Even doubled election timeouts would not cover such a delay,
+        // so doubling them would only slow the next election.
         let too_short = self.spread.start * state.factor..2 * self.spread.end * state.factor;
         if too_short.contains(&late) {
             state.increase_timeouts("this node did not run");
@@ -256,9 +283,10 @@ impl ElectionTimers {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::{advance, sleep};
+
     use super::*;
     use crate::record::new_vote;
-    use tokio::time::{advance, sleep};
 
     const fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
@@ -285,7 +313,10 @@ mod tests {
         assert!(timers.has_leader());
         advance_while_running(&timers, ms(300)).await;
         assert!(timers.may_join_election());
-        assert_eq!((timers.time_until_election(0), timers.time_until_election(512)), (ms(0), ms(125)));
+        assert_eq!(
+            (timers.time_until_election(0), timers.time_until_election(512)),
+            (ms(0), ms(125))
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -335,12 +366,17 @@ mod tests {
         assert!(timers.is_following(&old));
         let write = async {
             timers.record_leader_contact(&old);
-            assert!(!timers.is_following(&old) && !timers.has_leader() && !timers.may_join_election());
+            assert!(
+                !timers.is_following(&old) && !timers.has_leader() && !timers.may_join_election()
+            );
             sleep(ms(1000)).await;
         };
         timers.track_vote_write(new_vote(2, 2, false), write).await;
         advance_while_running(&timers, ms(1900)).await;
-        assert!(!timers.may_join_election() && !timers.time_until_election(0).is_zero(), "the others write, too");
+        assert!(
+            !timers.may_join_election() && !timers.time_until_election(0).is_zero(),
+            "the others write, too"
+        );
         advance_while_running(&timers, ms(200)).await;
         assert!(timers.may_join_election() && timers.time_until_election(0).is_zero());
     }
@@ -348,7 +384,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn leader_without_quorum_withholds_heartbeats_beyond_follower_timeout() {
         let timers = follower_timers().await;
-        for (time, is_muted) in [(1450, false), (50, true), (4450, true), (50, false), (500, true)] {
+        for (time, is_muted) in [(1450, false), (50, true), (4450, true), (50, false), (500, true)]
+        {
             advance_while_running(&timers, ms(time)).await;
             assert_eq!(timers.is_withholding_heartbeats(), is_muted);
         }

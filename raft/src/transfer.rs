@@ -1,65 +1,81 @@
 //! Leadership transfer before a shutdown.
 //!
-//! Without a transfer, the cluster would have no leader for an election timeout. The voters are tried in turn, the most up-to-date one
-//! first.
+//! Without a transfer, the cluster would have no leader for an election timeout. The voters are
+//! tried in turn, the most up-to-date one first.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::core::RaftGroup;
 use crate::error::RaftError;
 use crate::replica::members;
 use crate::role::Member;
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// Time for one voter to win the election before the next voter is tried.
 const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// See [`crate::Replica::transfer_leadership`].
-pub(crate) async fn transfer_leadership(core: &RaftGroup, timeout: Duration) -> Result<(), RaftError> {
+pub(crate) async fn transfer_leadership(
+    core: &RaftGroup,
+    timeout: Duration,
+) -> Result<(), RaftError> {
     let deadline = Instant::now() + timeout;
     let mut roles = core.roles.subscribe();
     let mut turn = 0;
-    // Once a transfer has begun, keep waiting even if this node has stepped down. On a busy machine, the successor can need longer than
-    // `TRANSFER_ATTEMPT_TIMEOUT` to become leader.
+    // Once a transfer has begun, keep waiting even if this node has stepped down. On a busy
+    // machine, the successor can need longer than `TRANSFER_ATTEMPT_TIMEOUT` to become leader.
     while core.is_leader() || turn > 0 {
         if core.is_leader() {
             let Some(next) = pick_successor(core, turn) else {
-                return Err(RaftError::Membership("there is no other voter to transfer leadership to".to_owned()));
+                return Err(RaftError::Membership(
+                    "there is no other voter to transfer leadership to".to_owned(),
+                ));
             };
             turn += 1;
             tracing::info!(node = core.node, next, "transferring leadership");
             core.raft.trigger().transfer_leader(next).await.map_err(RaftError::stopped)?;
         }
         let own = core.node;
-        let gone = roles.wait_for(|role| role.leader.as_ref().is_some_and(|leader| leader.node.0 != own));
+        let gone =
+            roles.wait_for(|role| role.leader.as_ref().is_some_and(|leader| leader.node.0 != own));
         let until = deadline.min(Instant::now() + TRANSFER_ATTEMPT_TIMEOUT);
         if let Ok(gone) = tokio::time::timeout_at(until, gone).await {
             return gone.map(drop).map_err(|_| RaftError::stopped("shutdown was requested"));
         }
         if Instant::now() >= deadline {
-            return Err(RaftError::Timeout { what: "leadership transfer", after_ms: timeout.as_millis() as u64 });
+            return Err(RaftError::Timeout {
+                what: "leadership transfer",
+                after_ms: timeout.as_millis() as u64,
+            });
         }
     }
     Ok(())
 }
 
-/// Ranks the other voters as possible successors, and returns the voter at index `turn`. The index wraps around at the end of the list.
+/// Ranks the other voters as possible successors, and returns the voter at index `turn`. The index
+/// wraps around at the end of the list.
 fn pick_successor(core: &RaftGroup, turn: usize) -> Option<u64> {
     let others = members(core).into_iter().filter(|member| member.node.0 != core.node);
     let voters = rank_successors(others.filter(|member| member.voter).collect());
     voters.get(turn.checked_rem(voters.len())?).copied()
 }
 
-/// Ranks voters as successors: reachable voters come first, and among them the most up-to-date. Trying a voter that is down would leave the
-/// cluster without a leader for [`TRANSFER_ATTEMPT_TIMEOUT`].
+/// Ranks voters as successors: reachable voters come first, and among them the most up-to-date.
+/// Trying a voter that is down would leave the cluster without a leader for
+/// [`TRANSFER_ATTEMPT_TIMEOUT`].
 fn rank_successors(mut voters: Vec<Member>) -> Vec<u64> {
-    voters.sort_by_key(|member| (member.reachable != Some(true), member.lag_entries.unwrap_or(u64::MAX)));
+    voters.sort_by_key(|member| {
+        (member.reachable != Some(true), member.lag_entries.unwrap_or(u64::MAX))
+    });
     voters.into_iter().map(|member| member.node.0).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::NodeId;
+
+    use super::*;
 
     #[test]
     fn reachable_voters_rank_first_as_successors() {

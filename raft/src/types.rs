@@ -1,6 +1,11 @@
-//! The types with which openraft is configured, including a log entry that caches its encoded bytes.
+//! The types with which openraft is configured, including a log entry that caches its encoded
+//! bytes.
 //!
-//! An entry is encoded once, and the same bytes go to the disk and to all peers. The format itself is in [`crate::record`].
+//! An entry is encoded once, and the same bytes go to the disk and to all peers. The format itself
+//! is in [`crate::record`].
+
+use std::fmt;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use openraft::entry::RaftEntry;
@@ -11,16 +16,16 @@ use openraft::{EntryPayload, OptionalSend, RaftTypeConfig};
 use sched_core::{Rejection, Reply};
 use sched_trust::KeyHash;
 use serde::{Deserialize, Serialize};
-use std::fmt;
-use std::sync::OnceLock;
 
 /// openraft's async runtime: tokio, with random election timeouts that are derived from a seed.
 ///
-/// openraft may start tasks only within [`Runtime::scope`], and panics elsewhere. Its own tasks always run within that scope.
+/// openraft may start tasks only within [`Runtime::scope`], and panics elsewhere. Its own tasks
+/// always run within that scope.
 pub(crate) type Runtime = DeterministicRng<TokioRuntime>;
 
-/// openraft's configuration: each term has at most one leader, and terms and node ids are plain numbers. The trait is implemented by hand,
-/// because openraft's macro cannot set the responder type.
+/// openraft's configuration: each term has at most one leader, and terms and node ids are plain
+/// numbers. The trait is implemented by hand, because openraft's macro cannot set the responder
+/// type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct TypeConfig {}
 
@@ -48,8 +53,9 @@ impl RaftTypeConfig for TypeConfig {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-/// Callback for the outcome of a proposal. The callback must not block, because it runs directly in the tokio task that determines the
-/// outcome. Running there saves waking another task. If the callback is dropped without being called, the outcome is unknown.
+/// Callback for the outcome of a proposal. The callback must not block, because it runs directly in
+/// the tokio task that determines the outcome. Running there saves waking another task. If the
+/// callback is dropped without being called, the outcome is unknown.
 pub(crate) struct ProposalCallback<T>(Box<dyn FnOnce(T) + Send>);
 
 impl<T> ProposalCallback<T> {
@@ -82,19 +88,23 @@ pub(crate) fn log_id_term(id: &LogId) -> u64 {
     id.committed_leader_id().term
 }
 
-/// A member's addresses, its name, and the key by which other members recognize it. The addresses contain host names, which are resolved at
-/// each dial. Do not reorder the fields: their order is part of the disk and wire formats.
+/// A member's addresses, its name, and the key by which other members recognize it. The addresses
+/// contain host names, which are resolved at each dial. Do not reorder the fields: their order is
+/// part of the disk and wire formats.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct MemberInfo {
     pub(crate) peer_address: String,
     pub(crate) client_address: String,
-    /// The node's name, as shown to operators. It is stored in the membership so that it can be shown even while the node is down.
+    /// The node's name, as shown to operators. It is stored in the membership so that it can be
+    /// shown even while the node is down.
     pub(crate) name: String,
-    /// Hash of the member's public key. It never changes. Only the holder of this key can change the other fields.
+    /// Hash of the member's public key. It never changes. Only the holder of this key can change
+    /// the other fields.
     pub(crate) key: KeyHash,
 }
 
-/// An encoded [`sched_core::command::Entry`]. The proposer encodes the entry once, and each replica decodes it once to apply it.
+/// An encoded [`sched_core::command::Entry`]. The proposer encodes the entry once, and each replica
+/// decodes it once to apply it.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct EncodedCommands(pub(crate) Bytes);
 
@@ -124,7 +134,8 @@ pub(crate) struct LogEntry {
 }
 
 impl LogEntry {
-    /// Creates an entry whose `id` and `payload` were decoded from `record`. The entry keeps `record` to avoid being encoded again.
+    /// Creates an entry whose `id` and `payload` were decoded from `record`. The entry keeps
+    /// `record` to avoid being encoded again.
     pub(crate) fn from_record(id: LogId, payload: Payload, record: Bytes) -> Self {
         Self { record: OnceLock::from(record), ..Self::new(id, payload) }
     }
@@ -145,7 +156,12 @@ impl RaftEntry for LogEntry {
     type Payload = Payload;
 
     fn new(id: LogId, payload: Payload) -> Self {
-        Self { leader: *id.committed_leader_id(), index: id.index(), payload, record: OnceLock::new() }
+        Self {
+            leader: *id.committed_leader_id(),
+            index: id.index(),
+            payload,
+            record: OnceLock::new(),
+        }
     }
 
     fn log_id_parts(&self) -> (&CommittedLeaderId, u64) {

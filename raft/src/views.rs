@@ -1,17 +1,21 @@
-//! The tables and their shared view. All calls use the same view until the next batch of log entries is applied.
+//! The tables and their shared view. All calls use the same view until the next batch of log
+//! entries is applied.
 //!
-//! Each call needs a few small records: the token of its caller, the settings, the rules of a namespace. These records do not change
-//! between two batches, so the shared view reads each record once and caches it. A call then needs no database read, and need not lock the
-//! database to create its own view.
+//! Each call needs a few small records: the token of its caller, the settings, the rules of a
+//! namespace. These records do not change between two batches, so the shared view reads each record
+//! once and caches it. A call then needs no database read, and need not lock the database to create
+//! its own view.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sched_core::StorageFault;
 use sched_core::tables::{Pair, Table, View};
 use sched_storage::{StateStore, StateView};
-use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 
-/// Maximum number of records that the shared view caches per table. It exceeds the number of callers expected between two applied batches.
+/// Maximum number of records that the shared view caches per table. It exceeds the number of
+/// callers expected between two applied batches.
 const CACHED_RECORDS_MAX: usize = 1024;
 
 /// The tables, and a caching view of them that all calls share.
@@ -37,21 +41,23 @@ impl TablesWithSharedView {
         Box::new(SharedView(view.clone()))
     }
 
-    /// Runs `change`, which modifies the tables. The caller must not notify readers before this function returns, because until then
-    /// readers can still get the old shared view.
+    /// Runs `change`, which modifies the tables. The caller must not notify readers before this
+    /// function returns, because until then readers can still get the old shared view.
     pub(crate) fn modify_tables<T>(&self, change: impl FnOnce() -> T) -> T {
-        // Drop the shared view before the change as well as after it. Otherwise the tables would have to preserve their old state for that
-        // view.
+        // Drop the shared view before the change as well as after it. Otherwise the tables would
+        // have to preserve their old state for that view.
         self.invalidate_shared_view();
         let changed = change();
         self.invalidate_shared_view();
         changed
     }
 
-    /// Discards the shared view, so that the next caller gets a new view. Callers that hold the old view can keep using it.
+    /// Discards the shared view, so that the next caller gets a new view. Callers that hold the old
+    /// view can keep using it.
     fn invalidate_shared_view(&self) {
         let old = self.shared.lock().take();
-        // Drop the view after releasing the mutex, because dropping a view takes a lock in the database.
+        // Drop the view after releasing the mutex, because dropping a view takes a lock in the
+        // database.
         drop(old);
     }
 }
@@ -99,18 +105,34 @@ impl View for SharedView {
         Ok(value)
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+    fn scan(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
         self.0.view.scan(table, from, to, limit)
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+    fn scan_back(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
         self.0.view.scan_back(table, from, to, limit)
     }
 }
 
-/// Runs `read` on a view that allows reading at most `records` records in total. Returns `None` if the limit was exceeded or the view
-/// returned an error, even if `read` ignored that error.
-pub(crate) fn with_read_limit<T>(view: StateView, records: usize, read: impl FnOnce(StateView) -> T) -> Option<T> {
+/// Runs `read` on a view that allows reading at most `records` records in total. Returns `None` if
+/// the limit was exceeded or the view returned an error, even if `read` ignored that error.
+pub(crate) fn with_read_limit<T>(
+    view: StateView,
+    records: usize,
+    read: impl FnOnce(StateView) -> T,
+) -> Option<T> {
     let left = Arc::new(Mutex::new(Some(records)));
     let result = read(Box::new(ReadLimitedView { view, left: left.clone() }));
     left.lock().map(|_| result)
@@ -118,13 +140,15 @@ pub(crate) fn with_read_limit<T>(view: StateView, records: usize, read: impl FnO
 
 struct ReadLimitedView {
     view: StateView,
-    /// Number of records that may still be read. `None` once a read has failed or exceeded the limit.
+    /// Number of records that may still be read. `None` once a read has failed or exceeded the
+    /// limit.
     left: Arc<Mutex<Option<usize>>>,
 }
 
 impl ReadLimitedView {
-    /// Calls `read` with the number of records that may still be read, and then reduces that allowance. The call itself costs 1, and each
-    /// record in the result costs 1 more. The function `records` counts the records in the result.
+    /// Calls `read` with the number of records that may still be read, and then reduces that
+    /// allowance. The call itself costs 1, and each record in the result costs 1 more. The function
+    /// `records` counts the records in the result.
     fn read_within_limit<T>(
         &self,
         read: impl FnOnce(usize) -> Result<T, StorageFault>,
@@ -144,22 +168,43 @@ impl View for ReadLimitedView {
         self.read_within_limit(|_| self.view.get(table, key), |_| 0)
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
-        // Ask for one record more than the read limit still allows, to detect whether the full scan would exceed the limit.
-        self.read_within_limit(|left| self.view.scan(table, from, to, limit.min(left + 1)), Vec::len)
+    fn scan(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
+        // Ask for one record more than the read limit still allows, to detect whether the full scan
+        // would exceed the limit.
+        self.read_within_limit(
+            |left| self.view.scan(table, from, to, limit.min(left + 1)),
+            Vec::len,
+        )
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
-        self.read_within_limit(|left| self.view.scan_back(table, from, to, limit.min(left + 1)), Vec::len)
+    fn scan_back(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
+        self.read_within_limit(
+            |left| self.view.scan_back(table, from, to, limit.min(left + 1)),
+            Vec::len,
+        )
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use sched_core::tables::{Change, Changes, MemTables};
     use sched_storage::{AppliedState, StorageError};
-    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
 
     /// Tables in memory that count what is read.
     #[derive(Default)]
@@ -176,11 +221,23 @@ mod tests {
             self.0.get(table, key)
         }
 
-        fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+        fn scan(
+            &self,
+            table: Table,
+            from: &[u8],
+            to: &[u8],
+            limit: usize,
+        ) -> Result<Vec<Pair>, StorageFault> {
             self.0.scan(table, from, to, limit)
         }
 
-        fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+        fn scan_back(
+            &self,
+            table: Table,
+            from: &[u8],
+            to: &[u8],
+            limit: usize,
+        ) -> Result<Vec<Pair>, StorageFault> {
             self.0.scan_back(table, from, to, limit)
         }
     }
@@ -206,7 +263,9 @@ mod tests {
 
     fn put(views: &TablesWithSharedView, table: Table, value: &[u8]) {
         let changes = vec![Change::Put { table, key: vec![1], value: value.to_vec() }];
-        views.modify_tables(|| views.state_store().write(changes, &AppliedState::default()).unwrap());
+        views.modify_tables(|| {
+            views.state_store().write(changes, &AppliedState::default()).unwrap()
+        });
     }
 
     #[test]
@@ -214,7 +273,9 @@ mod tests {
         let mut tables = MemTables::new();
         let put = |key| Change::Put { table: Table::Ready, key: vec![key], value: Vec::new() };
         tables.write((0..5).map(put).collect());
-        for (records, limit, found) in [(6, 100, Some(5)), (5, 100, None), (5, 4, Some(4)), (0, 1, None)] {
+        for (records, limit, found) in
+            [(6, 100, Some(5)), (5, 100, None), (5, 4, Some(4)), (0, 1, None)]
+        {
             // The reader ignores errors.
             let count = |pairs: Result<Vec<Pair>, StorageFault>| pairs.unwrap_or_default().len();
             let up = with_read_limit(Box::new(tables.clone()), records, |view| {

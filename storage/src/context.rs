@@ -1,12 +1,16 @@
-//! The context that the log, the tables and the snapshots of a Raft group share: folders, RocksDB settings and the lock on the data folder.
+//! The context that the log, the tables and the snapshots of a Raft group share: folders, RocksDB
+//! settings and the lock on the data folder.
 //!
-//! All three hold the lock, so no other process can open the folder until the last database is closed.
+//! All three hold the lock, so no other process can open the folder until the last database is
+//! closed.
 
-use crate::rocks::DbFactory;
-use parking_lot::Mutex;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::rocks::DbFactory;
 
 /// The lock on a data folder.
 pub(crate) struct Lock {

@@ -1,7 +1,17 @@
 //! The data folder: layout, identity and the lock against concurrent use by another process.
 //!
-//! The node id is created with the folder, because a node that has lost its log and vote must not return under its old id. For the same
-//! reason, a folder that lacks its identity file or its log is rejected instead of repaired.
+//! The node id is created with the folder, because a node that has lost its log and vote must not
+//! return under its old id. For the same reason, a folder that lacks its identity file or its log
+//! is rejected instead of repaired.
+
+use std::fs::{OpenOptions, TryLockError};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sched_core::ids::NodeId;
+use sched_core::tables::codec::{self, DecodeError, Kind};
+use sched_core::text::hex;
 
 use crate::context::{GroupContext, Lock};
 use crate::error::{IoContext, REMEDY_REJOIN, Result, StorageError};
@@ -13,13 +23,6 @@ use crate::record::Identity;
 use crate::rocks::DbFactory;
 use crate::snapshot::StoredSnapshots;
 use crate::state::RocksState;
-use parking_lot::Mutex;
-use sched_core::ids::NodeId;
-use sched_core::tables::codec::{self, DecodeError, Kind};
-use sched_core::text::hex;
-use std::fs::{OpenOptions, TryLockError};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// Data folder format version.
 const FORMAT_VERSION: u32 = codec::VERSION as u32;
@@ -33,15 +36,17 @@ const WORKER_FOLDER: &str = "worker";
 const RAFT_GROUPS_FOLDER: &str = "groups";
 /// Subfolders of the worker's folder: working directories, captured output and results of tasks.
 const WORKER_SUBFOLDERS: [&str; 4] = ["work", "namespaces", "output", "results"];
-/// Subfolder for the node key and the cluster key. It may already exist in an otherwise new data folder, because a node that was removed
-/// from the cluster keeps the cluster key.
+/// Subfolder for the node key and the cluster key. It may already exist in an otherwise new data
+/// folder, because a node that was removed from the cluster keeps the cluster key.
 const KEYS_FOLDER: &str = "keys";
-/// Files that may already exist in a folder when it is initialized as a data folder. They are left by an interrupted start, or come with a
-/// new file system.
-const ALLOWED_FILES: [&str; 5] = [LOCK, "IDENTITY.new", LOST_AND_FOUND, KEYS_FOLDER, RESTORE_MARKER_FILE];
+/// Files that may already exist in a folder when it is initialized as a data folder. They are left
+/// by an interrupted start, or come with a new file system.
+const ALLOWED_FILES: [&str; 5] =
+    [LOCK, "IDENTITY.new", LOST_AND_FOUND, KEYS_FOLDER, RESTORE_MARKER_FILE];
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// An open data folder. Its lock is released once all clones of this value, and all storage handles for its Raft groups, are dropped.
+/// An open data folder. Its lock is released once all clones of this value, and all storage handles
+/// for its Raft groups, are dropped.
 #[derive(Clone)]
 pub struct DataDir {
     inner: Arc<Inner>,
@@ -66,7 +71,8 @@ impl DataDir {
     /// Opens or creates a data folder.
     ///
     /// # Errors
-    /// Fails if the folder is in use by another process, contains other files, is damaged, or has an unknown format.
+    /// Fails if the folder is in use by another process, contains other files, is damaged, or has
+    /// an unknown format.
     pub fn open_with(path: &Path, options: StorageOptions) -> Result<Self> {
         if path.join(RESTORE_MARKER_FILE).exists() {
             let problem = "a backup was not restored completely; run `schednode restore` again";
@@ -75,17 +81,21 @@ impl DataDir {
         Self::open_unchecked(path, options)
     }
 
-    /// Opens an empty or new folder to restore a backup into it. Removes any files left by an interrupted restore. Until
-    /// [`finish_restore`](Self::finish_restore) is called, no node can use the folder.
+    /// Opens an empty or new folder to restore a backup into it. Removes any files left by an
+    /// interrupted restore. Until [`finish_restore`](Self::finish_restore) is called, no node can
+    /// use the folder.
     ///
     /// # Errors
     /// Fails if the folder is not empty, or cannot be written.
     pub fn open_to_restore(path: &Path) -> Result<Self> {
         Self::abandon_restore(path)?;
         files::make_dir(path)?;
-        if let Some(name) = files::list_names(path)?.into_iter().find(|name| name != LOST_AND_FOUND) {
-            let problem =
-                format!("contains {name:?}; a backup is restored into an empty folder or one that does not exist");
+        if let Some(name) = files::list_names(path)?.into_iter().find(|name| name != LOST_AND_FOUND)
+        {
+            let problem = format!(
+                "contains {name:?}; a backup is restored into an empty folder or one that does \
+                 not exist"
+            );
             return Err(StorageError::precondition_violated(path, problem));
         }
         files::replace_file_atomically(&path.join(RESTORE_MARKER_FILE), b"")?;
@@ -100,7 +110,8 @@ impl DataDir {
         files::remove_file(&self.inner.path.join(RESTORE_MARKER_FILE))
     }
 
-    /// Removes the files that a failed or interrupted restore has left in `path`. Does nothing if the folder has no unfinished restore.
+    /// Removes the files that a failed or interrupted restore has left in `path`. Does nothing if
+    /// the folder has no unfinished restore.
     ///
     /// # Errors
     /// Fails if a file cannot be removed.
@@ -129,7 +140,8 @@ impl DataDir {
 
     fn open_unchecked(path: &Path, options: StorageOptions) -> Result<Self> {
         files::make_dir(path)?;
-        // Reject a mistyped path before its files lose their permissions. If the listing fails, the next step reports the cause.
+        // Reject a mistyped path before its files lose their permissions. If the listing fails, the
+        // next step reports the cause.
         let names = files::list_names(path).unwrap_or_default();
         if !names.iter().any(|name| name == IDENTITY_FILE) {
             check_unused(path, names)?;
@@ -144,13 +156,17 @@ impl DataDir {
         for dir in [TMP, WORKER_FOLDER, RAFT_GROUPS_FOLDER] {
             files::make_dir(&path.join(dir))?;
         }
-        let inner =
-            Inner { path: path.to_owned(), identity: Mutex::new(identity), shared: DbFactory::new(options), lock };
+        let inner = Inner {
+            path: path.to_owned(),
+            identity: Mutex::new(identity),
+            shared: DbFactory::new(options),
+            lock,
+        };
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Registers a callback that runs when the folder's lock is released. That happens once all clones of this value, and all storage
-    /// handles for its Raft groups, are dropped.
+    /// Registers a callback that runs when the folder's lock is released. That happens once all
+    /// clones of this value, and all storage handles for its Raft groups, are dropped.
     pub fn on_release(&self, call: impl FnOnce() + Send + 'static) {
         self.inner.lock.on_release.lock().push(Box::new(call));
     }
@@ -180,7 +196,9 @@ impl Storage for DataDir {
         let path = self.inner.path.join(IDENTITY_FILE);
         match identity.cluster {
             Some(found) if found == id => Ok(()),
-            Some(found) => Err(StorageError::OtherCluster { path, found: hex(&found), wanted: hex(&id) }),
+            Some(found) => {
+                Err(StorageError::OtherCluster { path, found: hex(&found), wanted: hex(&id) })
+            }
             None => {
                 let next = Identity { cluster: Some(id), ..*identity };
                 files::replace_file_atomically(&path, &codec::encode(Kind::Identity, &next))?;
@@ -250,9 +268,11 @@ fn read_identity(dir: &Path) -> Result<Option<Identity>> {
         return Ok(None);
     };
     let identity: Identity = codec::decode(Kind::Identity, &bytes).map_err(|e| match e {
-        DecodeError::Version(found) => {
-            StorageError::Format { path: path.clone(), found: u32::from(found), known: FORMAT_VERSION }
-        }
+        DecodeError::Version(found) => StorageError::Format {
+            path: path.clone(),
+            found: u32::from(found),
+            known: FORMAT_VERSION,
+        },
         e => StorageError::damaged(&path, e.to_string(), REMEDY_REJOIN),
     })?;
     if identity.format != FORMAT_VERSION {
@@ -266,13 +286,16 @@ fn check_unused(dir: &Path, names: Vec<String>) -> Result<()> {
     let path = dir.join(IDENTITY_FILE);
     for name in names {
         if name == RAFT_GROUPS_FOLDER || name == CLUSTER_FORMATION_FILE {
-            // Do not create a new identity, because a node that voted under its old id could vote again under the new id.
+            // Do not create a new identity, because a node that voted under its old id could vote
+            // again under the new id.
             let problem = format!("the file is missing although there is {name:?}");
             return Err(StorageError::damaged(&path, problem, REMEDY_REJOIN));
         }
         if !ALLOWED_FILES.contains(&name.as_str()) {
-            let problem =
-                format!("not a data folder: it contains {name:?}; specify an empty folder or one that does not exist");
+            let problem = format!(
+                "not a data folder: it contains {name:?}; specify an empty folder or one that \
+                 does not exist"
+            );
             return Err(StorageError::precondition_violated(dir, problem));
         }
     }
@@ -284,7 +307,8 @@ fn create_identity(dir: &Path) -> Result<Identity> {
     let path = dir.join(IDENTITY_FILE);
     let random = getrandom::u64().context(&path, "generate a random node id")?;
     // Node id 0 is reserved, so that an unset id field never refers to a real node.
-    let identity = Identity { format: FORMAT_VERSION, node: NodeId((random >> 1).max(1)), cluster: None };
+    let identity =
+        Identity { format: FORMAT_VERSION, node: NodeId((random >> 1).max(1)), cluster: None };
     files::replace_file_atomically(&path, &codec::encode(Kind::Identity, &identity))?;
     Ok(identity)
 }

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-/// A disk error or damaged data. Every storage error stops the node. The error never becomes the reply to a command, because replies must
-/// be the same on all replicas.
+/// A disk error or damaged data. Every storage error stops the node. The error never becomes the
+/// reply to a command, because replies must be the same on all replicas.
 ///
-/// The error must be cheap to clone, because the log returns its first failure to every later caller.
+/// The error must be cheap to clone, because the log returns its first failure to every later
+/// caller.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
     /// An operating system call failed.
@@ -59,7 +60,8 @@ pub enum StorageError {
     },
     /// The data folder belongs to another cluster.
     #[error(
-        "{path}: belongs to cluster {found}, expected {wanted}; set the node's own data folder, or start it with an empty one"
+        "{path}: belongs to cluster {found}, expected {wanted}; set the node's own data folder, \
+         or start it with an empty one"
     )]
     OtherCluster {
         /// The data folder's identity file.
@@ -69,7 +71,8 @@ pub enum StorageError {
         /// The expected cluster id, in hex.
         wanted: String,
     },
-    /// The caller violated a precondition, for example with a gap in the log or an unknown snapshot.
+    /// The caller violated a precondition, for example with a gap in the log or an unknown
+    /// snapshot.
     #[error("{path}: {problem}")]
     Misuse {
         /// The folder concerned.
@@ -85,16 +88,22 @@ pub enum StorageError {
 /// Result of storage operations.
 pub(crate) type Result<T, E = StorageError> = std::result::Result<T, E>;
 
-/// Advice for damage that this node cannot repair from its other files, such as a lost log or identity. The node must rejoin and get the
-/// data from its peers.
-pub(crate) const REMEDY_REJOIN: &str = "keep the folder for analysis, start this node with an empty data folder and add it to the cluster as a new member; the other members hold all acknowledged data; without other members, restore a backup";
+/// Advice for damage that this node cannot repair from its other files, such as a lost log or
+/// identity. The node must rejoin and get the data from its peers.
+pub(crate) const REMEDY_REJOIN: &str = "keep the folder for analysis, start this node with an \
+                                        empty data folder and add it to the cluster as a new \
+                                        member; the other members hold all acknowledged data; \
+                                        without other members, restore a backup";
 
 /// Remedy for lost tables. They are rebuilt from the newest snapshot and the log.
-pub(crate) const REMEDY_REBUILD: &str = "remove this group's `state` folder and start the node again: the tables are rebuilt from the newest snapshot and the log; if the disk is failing, replace it first";
+pub(crate) const REMEDY_REBUILD: &str = "remove this group's `state` folder and start the node \
+                                         again: the tables are rebuilt from the newest snapshot \
+                                         and the log; if the disk is failing, replace it first";
 
-/// Advice for a damaged snapshot. Removing it is safe, because a snapshot is only a copy of the tables.
-pub(crate) const REMEDY_DROP_SNAPSHOT: &str =
-    "remove this snapshot's folder and start the node again: another snapshot will be built or fetched";
+/// Advice for a damaged snapshot. Removing it is safe, because a snapshot is only a copy of the
+/// tables.
+pub(crate) const REMEDY_DROP_SNAPSHOT: &str = "remove this snapshot's folder and start the node \
+                                               again: another snapshot will be built or fetched";
 
 impl StorageError {
     /// Creates an error for a failed operating system call.
@@ -104,8 +113,9 @@ impl StorageError {
 
     /// Returns an error for damaged data. `remedy` says how to repair it.
     ///
-    /// If the file has hard links, the error advises rejoining the cluster instead. Such a file is shared by the tables and a snapshot, so
-    /// both are damaged and cannot be rebuilt from each other.
+    /// If the file has hard links, the error advises rejoining the cluster instead. Such a file is
+    /// shared by the tables and a snapshot, so both are damaged and cannot be rebuilt from each
+    /// other.
     pub fn damaged(path: &Path, problem: impl Into<String>, remedy: &'static str) -> Self {
         Self::Damaged {
             path: path.to_owned(),
@@ -140,16 +150,19 @@ impl<T, E: Into<io::Error>> IoContext<T> for Result<T, E> {
     }
 }
 
-/// Returns advice for an operator whose data folder or backup has an unsupported format version, `found`. `known` is the version that this
-/// release reads.
+/// Returns advice for an operator whose data folder or backup has an unsupported format version,
+/// `found`. `known` is the version that this release reads.
 pub fn describe_other_format(found: u32, known: u32) -> String {
     let advice = if found < known {
-        ". To carry the tasks over, run `schedcli export -n NAMESPACE > tasks.yaml` there, start a new cluster with empty data folders, \
-         and run `schedcli enqueue -f tasks.yaml`"
+        ". To carry the tasks over, run `schedcli export -n NAMESPACE > tasks.yaml` there, start \
+         a new cluster with empty data folders, and run `schedcli enqueue -f tasks.yaml`"
     } else {
         ""
     };
-    format!("unsupported format {found}, expected {known}; nothing was changed. Use the release that wrote it{advice}")
+    format!(
+        "unsupported format {found}, expected {known}; nothing was changed. Use the release that \
+         wrote it{advice}"
+    )
 }
 
 /// Returns whether `path` is a file with more than one hard link.

@@ -1,12 +1,13 @@
 //! Crash-safe file operations: write to a temporary file, sync, rename, sync the folder.
 //!
-//! A new name is durable only after its folder is synced, which is easy to forget. These helpers sync the folder, and name the path in each
-//! error.
+//! A new name is durable only after its folder is synced, which is easy to forget. These helpers
+//! sync the folder, and name the path in each error.
 
-use crate::error::{IoContext, Result, StorageError};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+
+use crate::error::{IoContext, Result, StorageError};
 
 /// Syncs a folder, so that created, renamed and removed names in it are durable.
 pub(crate) fn sync_dir(dir: &Path) -> Result<()> {
@@ -25,7 +26,8 @@ pub(crate) fn make_dir(dir: &Path) -> Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
-    // If a relative path has only one component, its parent is the empty path, which means the current folder.
+    // If a relative path has only one component, its parent is the empty path, which means the
+    // current folder.
     let parent = match dir.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
@@ -38,7 +40,8 @@ pub(crate) fn make_dir(dir: &Path) -> Result<()> {
     }
 }
 
-/// Replaces a small file atomically and durably. After a power failure it holds either the old or the new contents.
+/// Replaces a small file atomically and durably. After a power failure it holds either the old or
+/// the new contents.
 pub(crate) fn replace_file_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
     let temporary = path.with_extension("new");
     let mut file = File::create(&temporary).context(&temporary, "create")?;
@@ -62,7 +65,8 @@ pub(crate) fn read_optional(path: &Path) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// Checks that a file exists and has the given size. If not, reports the file as damaged, with `remedy` as advice on how to repair it.
+/// Checks that a file exists and has the given size. If not, reports the file as damaged, with
+/// `remedy` as advice on how to repair it.
 pub(crate) fn check_size(path: &Path, size: u64, remedy: &'static str) -> Result<()> {
     let problem = match fs::metadata(path) {
         Ok(found) if found.len() == size => return Ok(()),
@@ -110,14 +114,16 @@ pub(crate) struct ScratchDir {
 }
 
 impl ScratchDir {
-    /// Creates an empty folder at `path`, after removing any folder that an earlier attempt left there.
+    /// Creates an empty folder at `path`, after removing any folder that an earlier attempt left
+    /// there.
     pub(crate) fn new(path: PathBuf) -> Result<Self> {
         remove_tree(&path)?;
         make_dir(&path)?;
         Ok(Self { path, kept: false })
     }
 
-    /// Takes ownership of `path` and removes any existing folder there. The caller creates the new folder.
+    /// Takes ownership of `path` and removes any existing folder there. The caller creates the new
+    /// folder.
     pub(crate) fn for_uncreated_path(path: PathBuf) -> Result<Self> {
         remove_tree(&path)?;
         Ok(Self { path, kept: false })

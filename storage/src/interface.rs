@@ -1,16 +1,18 @@
 //! The interface of a node's storage, as consensus uses it.
 //!
-//! [`DataDir`](crate::DataDir) implements it with files and RocksDB. The simulation implements it in memory, with a simulated disk that
-//! loses unsynced data in a crash.
+//! [`DataDir`](crate::DataDir) implements it with files and RocksDB. The simulation implements it
+//! in memory, with a simulated disk that loses unsynced data in a crash.
+
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sched_core::tables::{Changes, View};
 
 use crate::error::{Result, StorageError};
 use crate::record::{AppliedState, Identity, LogPosition};
 use crate::snapshot::Manifest;
-use bytes::Bytes;
-use sched_core::tables::{Changes, View};
-use std::path::Path;
-use std::pin::Pin;
-use std::sync::Arc;
 
 /// A node's identity, and the storage of its Raft groups.
 pub trait Storage: Send + Sync {
@@ -40,11 +42,12 @@ pub trait Storage: Send + Sync {
 
     /// Opens the log, tables and snapshots, which must not be open already.
     ///
-    /// Missing tables are rebuilt by replaying the log, starting from the newest snapshot if the log has been purged.
+    /// Missing tables are rebuilt by replaying the log, starting from the newest snapshot if the
+    /// log has been purged.
     ///
     /// # Errors
-    /// Fails if a file is damaged; the error names the file and a remedy. Also fails if the tables end before the log's first entry and no
-    /// snapshot closes the gap.
+    /// Fails if a file is damaged; the error names the file and a remedy. Also fails if the tables
+    /// end before the log's first entry and no snapshot closes the gap.
     fn open_raft_group(&self) -> Result<RaftGroupStorage>;
 }
 
@@ -59,7 +62,8 @@ pub struct RaftGroupStorage {
     pub snapshots: Arc<dyn Snapshots>,
 }
 
-/// Callback for a write, called once: when the write is durable, or with the error that prevented it.
+/// Callback for a write, called once: when the write is durable, or with the error that prevented
+/// it.
 ///
 /// Callbacks run in the order of their writes. A callback must be quick and must not block.
 pub type WriteCallback = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
@@ -67,32 +71,35 @@ pub type WriteCallback = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 /// Completes when a write and all earlier ones are durable.
 pub type WriteFuture = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
 
-/// Stores the Raft log and this node's vote. Writes to both share one queue and are carried out in order. After the first failure, all
-/// writes are rejected.
+/// Stores the Raft log and this node's vote. Writes to both share one queue and are carried out in
+/// order. After the first failure, all writes are rejected.
 pub trait LogStore: Send + Sync {
     /// Appends entries. They must follow the last entry, unless the log is empty.
     ///
-    /// They are readable when this returns, and durable when `done` is called. If `entries` is empty, `done` is called when all earlier
-    /// writes are durable.
+    /// They are readable when this returns, and durable when `done` is called. If `entries` is
+    /// empty, `done` is called when all earlier writes are durable.
     fn append(&self, entries: Vec<(u64, Bytes)>, done: WriteCallback);
 
-    /// Durably stores the vote. The write is queued when this method is called, not when the future is polled.
+    /// Durably stores the vote. The write is queued when this method is called, not when the future
+    /// is polled.
     fn save_vote(&self, vote: Bytes) -> WriteFuture;
 
-    /// Removes all entries after `last`, or all entries if `last` is `None`. The write is queued when this method is called, not when the
-    /// future is polled.
+    /// Removes all entries after `last`, or all entries if `last` is `None`. The write is queued
+    /// when this method is called, not when the future is polled.
     ///
-    /// Readers no longer see the entries once this method returns. The future completes when the removal is durable.
+    /// Readers no longer see the entries once this method returns. The future completes when the
+    /// removal is durable.
     fn truncate_after(&self, last: Option<u64>) -> WriteFuture;
 
-    /// Removes all entries up to and including `upto` and stores that position. The write is queued when this method is called, not when
-    /// the future is polled. Has no effect if the log is already purged up to there.
+    /// Removes all entries up to and including `upto` and stores that position. The write is queued
+    /// when this method is called, not when the future is polled. Has no effect if the log is
+    /// already purged up to there.
     ///
     /// Purge only entries that a durable snapshot covers: see [`Snapshots`].
     fn purge(&self, upto: LogPosition) -> WriteFuture;
 
-    /// Stores the last known committed position. Returns at once. The position is written with the next entries, so an older value may be
-    /// read back after a crash.
+    /// Stores the last known committed position. Returns at once. The position is written with the
+    /// next entries, so an older value may be read back after a crash.
     ///
     /// # Errors
     /// Fails if the log was closed by an earlier failure.
@@ -116,7 +123,8 @@ pub trait LogStore: Send + Sync {
     /// Fails if the entry is damaged or missing.
     fn last_entry(&self) -> Result<Option<(u64, Bytes)>>;
 
-    /// Returns the entries with `from <= index < to` that fit into `max_bytes`. The first entry is returned even if it exceeds that limit.
+    /// Returns the entries with `from <= index < to` that fit into `max_bytes`. The first entry is
+    /// returned even if it exceeds that limit.
     ///
     /// Ignores indexes outside the log. Blocks while it reads entries from disk.
     ///
@@ -130,7 +138,8 @@ pub trait LogStore: Send + Sync {
     /// Returns statistics since the log was opened.
     fn stats(&self) -> LogStats;
 
-    /// Whether the entries from this index on are in memory, so that reading them does not wait for the disk.
+    /// Whether the entries from this index on are in memory, so that reading them does not wait for
+    /// the disk.
     fn is_cached(&self, _from: u64) -> bool {
         true
     }
@@ -165,7 +174,8 @@ pub trait StateStore: Send + Sync {
     /// Writes changes and their log position in one batch.
     ///
     /// # Errors
-    /// Returns an error if the database has failed, possibly while writing an earlier batch. No part of this batch is then visible.
+    /// Returns an error if the database has failed, possibly while writing an earlier batch. No
+    /// part of this batch is then visible.
     fn write(&self, changes: Changes, applied: &AppliedState) -> Result<()>;
 
     /// Returns the log position up to which entries have been applied to the tables.
@@ -174,17 +184,20 @@ pub trait StateStore: Send + Sync {
     /// Fails if the record that stores the position is missing or damaged.
     fn applied_state(&self) -> Result<AppliedState>;
 
-    /// Returns a consistent view of the current tables. It remains valid if the tables are replaced.
+    /// Returns a consistent view of the current tables. It remains valid if the tables are
+    /// replaced.
     ///
-    /// Drop the view soon. While it exists, old values that it might read cannot be removed from memory or from the database.
+    /// Drop the view soon. While it exists, old values that it might read cannot be removed from
+    /// memory or from the database.
     fn view(&self) -> StateView;
 
-    /// Returns a view for the writing thread. Reads through this view fail instead of waiting for the disk. Returns `None` if the next
-    /// [`write`](Self::write) would block.
+    /// Returns a view for the writing thread. Reads through this view fail instead of waiting for
+    /// the disk. Returns `None` if the next [`write`](Self::write) would block.
     fn nonblocking_view(&self) -> Option<StateView>;
 
-    /// Rewrites the tables in which many records were deleted, as long as `has_room` returns true. This is slow. Returns the names of the
-    /// files that the tables use afterwards. A replaced file stays on disk while a snapshot contains it.
+    /// Rewrites the tables in which many records were deleted, as long as `has_room` returns true.
+    /// This is slow. Returns the names of the files that the tables use afterwards. A replaced file
+    /// stays on disk while a snapshot contains it.
     ///
     /// # Errors
     /// Returns an error if the database has failed.
@@ -203,8 +216,9 @@ pub trait StateStore: Send + Sync {
 
 /// Snapshots of the tables. All calls block, so do not make them on async threads.
 pub trait Snapshots: Send + Sync {
-    /// Durably stores a snapshot that holds at least everything written so far. This is slow, and entries may be applied meanwhile. The
-    /// snapshot's manifest gives the exact log position that it covers.
+    /// Durably stores a snapshot that holds at least everything written so far. This is slow, and
+    /// entries may be applied meanwhile. The snapshot's manifest gives the exact log position that
+    /// it covers.
     ///
     /// # Errors
     /// Returns an error if the database or a disk operation fails.
@@ -216,7 +230,8 @@ pub trait Snapshots: Send + Sync {
     /// Starts receiving a snapshot from a peer.
     ///
     /// # Errors
-    /// Returns an error if the manifest is invalid, there is not enough disk space, or a disk operation fails.
+    /// Returns an error if the manifest is invalid, there is not enough disk space, or a disk
+    /// operation fails.
     fn begin_receive(&self, manifest: Manifest) -> Result<Box<dyn SnapshotWriter>>;
 }
 
@@ -225,19 +240,23 @@ pub trait SnapshotReader: Send + Sync {
     /// Returns the snapshot's manifest.
     fn manifest(&self) -> &Manifest;
 
-    /// Returns up to `len` bytes of a file, starting at `offset`. Returns fewer only at the end of the file.
+    /// Returns up to `len` bytes of a file, starting at `offset`. Returns fewer only at the end of
+    /// the file.
     ///
     /// # Errors
-    /// Fails if the snapshot does not contain the file, or the file is damaged. Damaged data is never returned.
+    /// Fails if the snapshot does not contain the file, or the file is damaged. Damaged data is
+    /// never returned.
     fn read(&self, file: &str, offset: u64, len: usize) -> Result<Bytes>;
 }
 
-/// Receives the chunks of a snapshot from a peer, in any order. If the writer is dropped before `finish` is called, it removes the chunks.
+/// Receives the chunks of a snapshot from a peer, in any order. If the writer is dropped before
+/// `finish` is called, it removes the chunks.
 pub trait SnapshotWriter: Send {
     /// Stores a chunk of a file. Repeated chunks are harmless.
     ///
     /// # Errors
-    /// Returns an error if the manifest does not contain the file, the chunk extends past the end of the file, or a disk operation fails.
+    /// Returns an error if the manifest does not contain the file, the chunk extends past the end
+    /// of the file, or a disk operation fails.
     fn write_chunk(&mut self, file: &str, offset: u64, bytes: &[u8]) -> Result<()>;
 
     /// Verifies sizes and hashes, and syncs all files.
@@ -249,13 +268,14 @@ pub trait SnapshotWriter: Send {
 
 /// A complete, verified and durable snapshot from a peer, not yet installed. Removed on drop.
 pub trait ReceivedSnapshot: Send + Sync {
-    /// Atomically replaces the tables with this snapshot, which also becomes the newest stored snapshot. The change is durable when this
-    /// returns.
+    /// Atomically replaces the tables with this snapshot, which also becomes the newest stored
+    /// snapshot. The change is durable when this returns.
     ///
-    /// Existing views continue to read the replaced tables. If a crash interrupts the call, the node restarts with either the complete old
-    /// tables or the complete new tables.
+    /// Existing views continue to read the replaced tables. If a crash interrupts the call, the
+    /// node restarts with either the complete old tables or the complete new tables.
     ///
     /// # Errors
-    /// Returns an error if the database or a disk operation fails, or the files do not match the manifest. The tables are then unchanged.
+    /// Returns an error if the database or a disk operation fails, or the files do not match the
+    /// manifest. The tables are then unchanged.
     fn install(self: Box<Self>) -> Result<Manifest>;
 }

@@ -1,4 +1,5 @@
-//! Persistent storage of a node: the Raft log, the state tables, snapshots and the identity of the data folder.
+//! Persistent storage of a node: the Raft log, the state tables, snapshots and the identity of the
+//! data folder.
 //!
 //! ```text
 //! data/
@@ -17,7 +18,8 @@
 //! Three rules keep the stored data consistent:
 //!
 //! - Log writes are synced before they are acknowledged.
-//! - Table writes are not synced. The tables are derived from the log, and record the last applied entry.
+//! - Table writes are not synced. The tables are derived from the log, and record the last applied
+//!   entry.
 //! - The log is purged only up to a durable snapshot.
 #![forbid(unsafe_code)]
 
@@ -38,8 +40,8 @@ mod state;
 pub use dir::DataDir;
 pub use error::{StorageError, describe_other_format};
 pub use interface::{
-    LogStats, LogStore, RaftGroupStorage, ReceivedSnapshot, SnapshotReader, SnapshotWriter, Snapshots, StateStore,
-    StateView, Storage, WriteCallback, WriteFuture,
+    LogStats, LogStore, RaftGroupStorage, ReceivedSnapshot, SnapshotReader, SnapshotWriter,
+    Snapshots, StateStore, StateView, Storage, WriteCallback, WriteFuture,
 };
 pub use offload::offload;
 pub use options::StorageOptions;

@@ -1,12 +1,14 @@
 //! Limits the rate of bulk transfers, which would otherwise delay the log.
 //!
-//! The sender waits before each chunk. Unused time is not saved up, so a pause is never followed by a burst.
+//! The sender waits before each chunk. Unused time is not saved up, so a pause is never followed by
+//! a burst.
 
 use std::time::Duration;
+
 use tokio::time::{Instant, sleep_until};
 
-/// A transfer that has fallen behind may send faster to catch up, but it can recover at most this much time. Without catching up, every
-/// timer that fires late would reduce the transfer rate.
+/// A transfer that has fallen behind may send faster to catch up, but it can recover at most this
+/// much time. Without catching up, every timer that fires late would reduce the transfer rate.
 const CATCH_UP_DELAY_MAX: Duration = Duration::from_millis(10);
 
 /// Spreads the chunks of a transfer over time.
@@ -26,8 +28,8 @@ impl RateLimiter {
     /// Waits until a chunk of this size may be sent.
     pub async fn wait(&mut self, bytes: usize) {
         let now = Instant::now();
-        // If the sender has fallen behind, let it catch up by at most `CATCH_UP_DELAY_MAX`, so that a long delay is not followed by a burst
-        // of chunks.
+        // If the sender has fallen behind, let it catch up by at most `CATCH_UP_DELAY_MAX`, so that
+        // a long delay is not followed by a burst of chunks.
         self.next = self.next.max(now.checked_sub(CATCH_UP_DELAY_MAX).unwrap_or(now));
         sleep_until(self.next).await;
         self.next += Duration::from_secs(bytes as u64) / self.bytes_per_second;
@@ -36,8 +38,9 @@ impl RateLimiter {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tokio::time::advance;
+
+    use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn a_transfer_keeps_its_rate_and_does_not_catch_up_in_a_burst() {

@@ -1,7 +1,8 @@
-//! The record types that this crate decodes itself. They identify the data folder, and say which positions the log and the tables have
-//! reached.
+//! The record types that this crate decodes itself. They identify the data folder, and say which
+//! positions the log and the tables have reached.
 //!
-//! Log entries, votes and memberships are opaque bytes here, so this crate does not depend on the Raft library.
+//! Log entries, votes and memberships are opaque bytes here, so this crate does not depend on the
+//! Raft library.
 
 use sched_core::ids::NodeId;
 use serde::{Deserialize, Serialize};
@@ -17,8 +18,8 @@ pub struct LogPosition {
     pub index: u64,
 }
 
-/// The log position up to which entries have been applied to the tables. It is written in the same batch as the changes that those entries
-/// made.
+/// The log position up to which entries have been applied to the tables. It is written in the same
+/// batch as the changes that those entries made.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AppliedState {
     /// The last applied entry.
@@ -47,17 +48,22 @@ pub struct Identity {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::tables::codec::{Kind, encode};
     use sched_core::text::hex;
 
-    /// These bytes are on the disks of released versions. If they differ, add a new version of the record instead of changing this one.
+    use super::*;
+
+    /// These bytes are on the disks of released versions. If they differ, add a new version of the
+    /// record instead of changing this one.
     #[test]
     fn record_encoding_is_stable() {
         let identity = Identity { format: 3, node: NodeId(9), cluster: Some([7; 16]) };
         let golden = "250e03090107070707070707070707070707070707228c40ad";
         assert_eq!(hex(&encode(Kind::Identity, &identity)), golden);
-        let applied = AppliedState { last: Some(LogPosition { term: 7, node: 0, index: 42 }), membership: vec![1, 2] };
+        let applied = AppliedState {
+            last: Some(LogPosition { term: 7, node: 0, index: 42 }),
+            membership: vec![1, 2],
+        };
         assert_eq!(hex(&encode(Kind::Applied, &applied)), "230e0107002a020102c901b974");
     }
 }

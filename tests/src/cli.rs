@@ -1,15 +1,18 @@
 //! Runs `schedcli` and checks its output.
 
-use crate::{binaries, keys};
-use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 use std::process::{Output, Stdio};
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// Timeout of a command. It is longer than the deadline of its calls, so that the command can say what it has waited for.
+use crate::{binaries, keys};
+
+/// Timeout of a command. It is longer than the deadline of its calls, so that the command can say
+/// what it has waited for.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Success.
@@ -55,7 +58,8 @@ impl CliOutput {
         serde_json::from_str(&text).with_context(|| format!("not a JSON document: {shown}"))
     }
 
-    /// Checks that the command failed with this code, printed no data, and that standard error contains all `parts`.
+    /// Checks that the command failed with this code, printed no data, and that standard error
+    /// contains all `parts`.
     ///
     /// # Errors
     /// The command did something else.
@@ -73,7 +77,10 @@ impl CliOutput {
 impl std::fmt::Display for CliOutput {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { line, code, stdout, stderr } = self;
-        write!(f, "`{line:.2000}` exited with {code}\nstdout: {stdout:.4000}\nstderr: {stderr:.4000}")
+        write!(
+            f,
+            "`{line:.2000}` exited with {code}\nstdout: {stdout:.4000}\nstderr: {stderr:.4000}"
+        )
     }
 }
 
@@ -101,7 +108,8 @@ pub async fn run_without_cluster(arguments: &[&str]) -> Result<CliOutput> {
 /// # Errors
 /// The command cannot be started, or does not end in time.
 pub async fn run(mut command: Command, input: Option<&[u8]>) -> Result<CliOutput> {
-    let arguments: Vec<_> = command.as_std().get_args().map(|argument| argument.to_string_lossy()).collect();
+    let arguments: Vec<_> =
+        command.as_std().get_args().map(|argument| argument.to_string_lossy()).collect();
     let line = format!("schedcli {}", arguments.join(" "));
     command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() });
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -111,7 +119,8 @@ pub async fn run(mut command: Command, input: Option<&[u8]>) -> Result<CliOutput
         let _ = pipe.write_all(input).await;
     }
     let output = timeout(COMMAND_TIMEOUT, child.wait_with_output()).await;
-    let output = output.with_context(|| format!("`{line:.200}` has not ended within {COMMAND_TIMEOUT:?}"))??;
+    let output = output
+        .with_context(|| format!("`{line:.200}` has not ended within {COMMAND_TIMEOUT:?}"))??;
     Ok(CliOutput {
         line,
         code: output.status.code().unwrap_or(-1),

@@ -1,24 +1,27 @@
 //! A cluster of nodes on this machine.
 
-use crate::cli::{self, CliOutput};
-use crate::guard::CleanupGuard;
-use crate::keys::{self, Keys};
-use crate::{Node, Site, binaries, eventually, http, ports, promptly, share};
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use sched_client::{Client, Options};
 use sched_proto::v1;
 use sched_trust::{ClusterKey, Token};
 use serde_json::Value;
-use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
-use std::time::Duration;
 use tempfile::TempDir;
 use tokio::process::Command;
 
+use crate::cli::{self, CliOutput};
+use crate::guard::CleanupGuard;
+use crate::keys::{self, Keys};
+use crate::{Node, Site, binaries, eventually, http, ports, promptly, share};
+
 /// Longest time for a cluster to form or elect a leader, on two busy cores.
 pub const READY_LIMIT: Duration = Duration::from_secs(30);
-/// Deadline of a test's calls. A busy machine can starve a node for longer than the 5 s that users have by default.
+/// Deadline of a test's calls. A busy machine can starve a node for longer than the 5 s that users
+/// have by default.
 const CALL_DEADLINE: Duration = Duration::from_secs(60);
 /// [`CALL_DEADLINE`] for `schedcli`.
 const DEADLINE_FLAG: &str = "--deadline=60s";
@@ -96,7 +99,8 @@ impl Cluster {
     /// # Errors
     /// A node ends by itself, or the cluster does not form in time.
     pub async fn new(plan: Plan) -> Result<Self> {
-        let folder = tempfile::Builder::new().prefix("cluster-").tempdir_in(binaries::scratch_folder()?)?;
+        let folder =
+            tempfile::Builder::new().prefix("cluster-").tempdir_in(binaries::scratch_folder()?)?;
         share::allow_command_access(folder.path())?;
         let guard = CleanupGuard::new(folder.path())?;
         let mut cluster = Self {
@@ -170,7 +174,10 @@ impl Cluster {
         let status = self.wait_for_exit(index, Duration::from_secs(20)).await?;
         let log = self.nodes[index].log()?;
         let said = log.get(seen..).context("a log only grows")?;
-        ensure!(!status.success() && status.code().is_some(), "expected a failure, ended with {status}: {said}");
+        ensure!(
+            !status.success() && status.code().is_some(),
+            "expected a failure, ended with {status}: {said}"
+        );
         ensure!(!said.contains("panicked"), "panicked: {said}");
         for part in parts {
             ensure!(said.contains(part), "expected {part:?} in: {said}");
@@ -303,7 +310,11 @@ impl Cluster {
             }
             let status = self.nodes[find_leader(&self.nodes).await?].status().await?;
             let reached = status.nodes.iter().filter(|node| node.reachable).count();
-            ensure!(reached >= running, "the leader reaches {reached} of {running}: {:?}", status.nodes);
+            ensure!(
+                reached >= running,
+                "the leader reaches {reached} of {running}: {:?}",
+                status.nodes
+            );
             Ok(())
         })
         .await
@@ -346,8 +357,8 @@ impl Cluster {
         self.client_as(self.keys.admin())
     }
 
-    /// Returns a client for reading all that a test has stored. On a busy machine, unoptimised nodes need longer for a page of a thousand
-    /// tasks than the default allows.
+    /// Returns a client for reading all that a test has stored. On a busy machine, unoptimised
+    /// nodes need longer for a page of a thousand tasks than the default allows.
     ///
     /// # Errors
     /// The client does not accept the addresses.
@@ -372,10 +383,15 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::client`].
     pub fn client_as(&self, token: &Token) -> Result<Client> {
-        keys::client(self.endpoints(), Options { deadline: CALL_DEADLINE, ..Options::default() }, token)
+        keys::client(
+            self.endpoints(),
+            Options { deadline: CALL_DEADLINE, ..Options::default() },
+            token,
+        )
     }
 
-    /// Runs `schedcli` against all nodes. A test that expects the deadline to pass sets `--deadline` itself.
+    /// Runs `schedcli` against all nodes. A test that expects the deadline to pass sets
+    /// `--deadline` itself.
     ///
     /// # Errors
     /// The command cannot be started, or does not end in time.
@@ -391,7 +407,8 @@ impl Cluster {
         self.cli(arguments).await?.expect_success()
     }
 
-    /// Like [`Cluster::cli`], for a command that must fail with this code and a message that contains all `parts`.
+    /// Like [`Cluster::cli`], for a command that must fail with this code and a message that
+    /// contains all `parts`.
     ///
     /// # Errors
     /// As [`Cluster::cli`] and [`CliOutput::expect_failure`].
@@ -403,7 +420,11 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::cli`].
-    pub async fn cli_with_input(&self, arguments: &[&str], input: Option<&[u8]>) -> Result<CliOutput> {
+    pub async fn cli_with_input(
+        &self,
+        arguments: &[&str],
+        input: Option<&[u8]>,
+    ) -> Result<CliOutput> {
         cli::run(self.command(&with_deadline(arguments))?, input).await
     }
 
@@ -423,7 +444,8 @@ impl Cluster {
         self.cli_at(index, arguments).await?.expect_success()
     }
 
-    /// Returns a command of `schedcli` against all nodes without starting it. It has the default deadline, as a user's command does.
+    /// Returns a command of `schedcli` against all nodes without starting it. It has the default
+    /// deadline, as a user's command does.
     ///
     /// # Errors
     /// The binary is missing.
@@ -507,19 +529,21 @@ impl Cluster {
         self.enqueue(&[flags, &["--"], &argv].concat()).await
     }
 
-    /// Enqueues a shell script that runs in the cluster's folder and can call `schedcli`. It has one try, unless `flags` has `--tries`.
-    /// Returns the id of its first run.
+    /// Enqueues a shell script that runs in the cluster's folder and can call `schedcli`. It has
+    /// one try, unless `flags` has `--tries`. Returns the id of its first run.
     ///
     /// # Errors
     /// As [`Cluster::enqueue`].
     pub async fn enqueue_script(&self, flags: &[&str], script: &str) -> Result<String> {
         let script = format!("cd {:?}\n{script}", self.folder());
         let tries: &[&str] = if flags.contains(&"--tries") { &[] } else { &["--tries", "1"] };
-        let task = self.enqueue(&[flags, tries, &["--", "/bin/sh", "-c", &script]].concat()).await?;
+        let task =
+            self.enqueue(&[flags, tries, &["--", "/bin/sh", "-c", &script]].concat()).await?;
         Ok(format!("{task}:1"))
     }
 
-    /// Repeats a command until the document that it prints satisfies a condition, and returns that document.
+    /// Repeats a command until the document that it prints satisfies a condition, and returns that
+    /// document.
     ///
     /// # Errors
     /// It takes longer than `limit`.
@@ -542,7 +566,12 @@ impl Cluster {
     ///
     /// # Errors
     /// It takes longer than `limit`.
-    pub async fn wait_for_state(&self, subject: &str, state: &str, limit: Duration) -> Result<Value> {
+    pub async fn wait_for_state(
+        &self,
+        subject: &str,
+        state: &str,
+        limit: Duration,
+    ) -> Result<Value> {
         let what = format!("{subject} is {state}");
         self.wait_for_json(&what, &["get", subject], limit, |shown| shown["state"] == state).await
     }
@@ -551,7 +580,12 @@ impl Cluster {
     ///
     /// # Errors
     /// It takes longer than `limit`.
-    pub async fn wait_for_run(&self, task: &str, limit: Duration, fits: impl Fn(&Value) -> bool) -> Result<Value> {
+    pub async fn wait_for_run(
+        &self,
+        task: &str,
+        limit: Duration,
+        fits: impl Fn(&Value) -> bool,
+    ) -> Result<Value> {
         let what = format!("the expected run of task {task}");
         let arguments = ["runs", task];
         let runs = self.wait_for_json(&what, &arguments, limit, |runs| fits(&runs[0]));
@@ -570,7 +604,9 @@ impl Cluster {
 
     /// Returns the ends of all logs, to find out why a test failed.
     pub fn log_tails(&self) -> String {
-        let tail = |node: &Node| format!("---- {} ({}) ----\n{}\n", node.name, node.client, node.log_tail());
+        let tail = |node: &Node| {
+            format!("---- {} ({}) ----\n{}\n", node.name, node.client, node.log_tail())
+        };
         self.nodes.iter().map(tail).collect()
     }
 
@@ -590,7 +626,8 @@ impl Cluster {
 pub fn loopback_sites(nodes: usize) -> Result<Vec<Site>> {
     let ports = ports::free(2 * nodes)?;
     let (clients, peers) = ports.split_at(nodes);
-    let site = |(client, peer)| Site::new(format!("127.0.0.1:{client}"), format!("127.0.0.1:{peer}"));
+    let site =
+        |(client, peer)| Site::new(format!("127.0.0.1:{client}"), format!("127.0.0.1:{peer}"));
     Ok(clients.iter().zip(peers).map(site).collect())
 }
 
@@ -607,7 +644,12 @@ async fn find_leader(nodes: &[Node]) -> Result<usize> {
         match node.status().await {
             Ok(status) if is_confirmed_leader(&status) => return Ok(index),
             Ok(status) => {
-                last = anyhow::anyhow!("{} says leader {:?}, confirmed {}", node.name, status.leader, status.confirmed)
+                last = anyhow::anyhow!(
+                    "{} says leader {:?}, confirmed {}",
+                    node.name,
+                    status.leader,
+                    status.confirmed
+                )
             }
             Err(error) => last = error,
         }

@@ -1,13 +1,15 @@
 //! Cleans up the processes and files of a test, even if the test is killed.
 
-use anyhow::{Context, Result};
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 
-/// Reads lines `+ GROUP`, `- GROUP` and `keep`. When the pipe closes, which happens however the test ends, it kills those process groups,
-/// then every process that works in the cluster's folder (tasks have their own process groups), then removes the folder.
+use anyhow::{Context, Result};
+
+/// Reads lines `+ GROUP`, `- GROUP` and `keep`. When the pipe closes, which happens however the
+/// test ends, it kills those process groups, then every process that works in the cluster's folder
+/// (tasks have their own process groups), then removes the folder.
 const SCRIPT: &str = r#"
 groups=' '
 keep=
@@ -42,7 +44,8 @@ impl CleanupGuard {
         let mut shell = Command::new("/bin/sh")
             .args(["-c", SCRIPT, "guard"])
             .arg(folder)
-            // A separate process group, so that an interrupt from the terminal ends the test but not the cleanup.
+            // A separate process group, so that an interrupt from the terminal ends the test but
+            // not the cleanup.
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

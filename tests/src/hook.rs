@@ -1,8 +1,9 @@
 //! A webhook that receives notifications.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -27,11 +28,16 @@ impl Notification {
     /// Returns the stages of problems that it reports, each as `EVENT ID`.
     pub fn problems(&self) -> Vec<String> {
         let problems = self.body["problems"].as_array().into_iter().flatten();
-        problems.map(|one| ["event", "problem"].map(|key| one[key].as_str().unwrap_or_default()).join(" ")).collect()
+        problems
+            .map(|one| {
+                ["event", "problem"].map(|key| one[key].as_str().unwrap_or_default()).join(" ")
+            })
+            .collect()
     }
 }
 
-/// An HTTP server on the loopback interface. It can refuse notifications for a while, as a receiver that is being restarted does.
+/// An HTTP server on the loopback interface. It can refuse notifications for a while, as a receiver
+/// that is being restarted does.
 #[derive(Debug)]
 pub struct Hook {
     /// Address for `--notify`.
@@ -49,7 +55,8 @@ impl Hook {
     pub async fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}/hook", listener.local_addr()?);
-        let ((add, received), (accepts, accepted)) = (watch::channel(Vec::new()), watch::channel(true));
+        let ((add, received), (accepts, accepted)) =
+            (watch::channel(Vec::new()), watch::channel(true));
         let server = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let accepts = *accepted.borrow();
@@ -78,7 +85,9 @@ impl Hook {
     /// # Errors
     /// None comes within the limit.
     pub async fn wait_for_problem(&self, beginning: &str, limit: Duration) -> Result<Notification> {
-        let fits = |one: &Notification| one.accepted && one.problems().iter().any(|stage| stage.starts_with(beginning));
+        let fits = |one: &Notification| {
+            one.accepted && one.problems().iter().any(|stage| stage.starts_with(beginning))
+        };
         self.wait_for_notification(beginning, limit, fits).await
     }
 
@@ -104,7 +113,9 @@ impl Hook {
     ) -> Result<Notification> {
         let mut received = self.received.clone();
         let heard = timeout(limit, received.wait_for(|all| all.iter().any(&is_it))).await;
-        let heard = heard.with_context(|| format!("{what}: not within {limit:?}; heard {:?}", self.received()))?;
+        let heard = heard.with_context(|| {
+            format!("{what}: not within {limit:?}; heard {:?}", self.received())
+        })?;
         let found = heard.context("the webhook has ended")?.iter().find(|one| is_it(one)).cloned();
         found.context("it was there")
     }

@@ -1,11 +1,12 @@
 //! Minimal HTTP/1.1 client, as used by probes and scrapers.
 
-use anyhow::{Context, Result, ensure};
-use parking_lot::Mutex;
-use sched_trust::{CLUSTER_TLS_SERVER_NAME, Fingerprint, Token, TrustAnchor};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
+use sched_trust::{CLUSTER_TLS_SERVER_NAME, Fingerprint, Token, TrustAnchor};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -41,7 +42,8 @@ pub async fn connect(address: &str, cluster: Fingerprint) -> std::io::Result<Tls
     let config = config(cluster).map_err(std::io::Error::other)?;
     let name = ServerName::try_from(CLUSTER_TLS_SERVER_NAME).map_err(std::io::Error::other)?;
     let stream = TcpStream::connect(address).await?;
-    // As curl and Prometheus do. Otherwise the request waits 40 ms for the delayed ACK of the handshake's last message.
+    // As curl and Prometheus do. Otherwise the request waits 40 ms for the delayed ACK of the
+    // handshake's last message.
     stream.set_nodelay(true)?;
     TlsConnector::from(Arc::new(config)).connect(name, stream).await
 }
@@ -59,9 +61,13 @@ fn config(cluster: Fingerprint) -> Result<ClientConfig, rustls::Error> {
 ///
 /// # Errors
 /// The connection breaks before an answer.
-pub async fn send(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str) -> std::io::Result<Vec<u8>> {
+pub async fn send(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: &str,
+) -> std::io::Result<Vec<u8>> {
     stream.write_all(request.as_bytes()).await?;
-    // TLS keeps the end of a large request in its buffer if the socket is full, and reading does not send it.
+    // TLS keeps the end of a large request in its buffer if the socket is full, and reading does
+    // not send it.
     stream.flush().await?;
     let mut answer = Vec::new();
     match stream.take(BYTES_MAX).read_to_end(&mut answer).await {
@@ -99,7 +105,8 @@ impl Response {
     }
 }
 
-/// Sends a request of the HTTP API, and returns the response. `headers` have the form `name: value`.
+/// Sends a request of the HTTP API, and returns the response. `headers` have the form
+/// `name: value`.
 ///
 /// # Errors
 /// No connection, or no response within a minute.
@@ -114,7 +121,8 @@ pub async fn call(
     let request = request(token, (method, path), headers, body);
     let exchange = async { send(connect(address, cluster).await?, &request).await };
     let answer = timeout(CALL_LIMIT, exchange).await;
-    let answer = answer.with_context(|| format!("{method} {path}: no answer within {CALL_LIMIT:?}"))??;
+    let answer =
+        answer.with_context(|| format!("{method} {path}: no answer within {CALL_LIMIT:?}"))??;
     let text = String::from_utf8_lossy(&answer);
     let (status, body) = parse(&answer)?;
     let headers = text.split("\r\n\r\n").next().unwrap_or_default();
@@ -125,9 +133,15 @@ pub async fn call(
     Ok(Response { status, headers: headers.lines().map(lower).collect(), body })
 }
 
-/// Returns the text of a request. The host is the name that all nodes share, unless `headers` have another one. In HTTP/1.0 the body of the
-/// response ends with the connection, so it needs no decoding.
-pub fn request(token: Option<&Token>, (method, path): (&str, &str), headers: &[&str], body: &str) -> String {
+/// Returns the text of a request. The host is the name that all nodes share, unless `headers` have
+/// another one. In HTTP/1.0 the body of the response ends with the connection, so it needs no
+/// decoding.
+pub fn request(
+    token: Option<&Token>,
+    (method, path): (&str, &str),
+    headers: &[&str],
+    body: &str,
+) -> String {
     let mut text = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n", body.len());
     if !headers.iter().any(|header| header.starts_with("host:")) {
         text.push_str(&format!("Host: {CLUSTER_TLS_SERVER_NAME}\r\n"));
@@ -141,7 +155,10 @@ pub fn request(token: Option<&Token>, (method, path): (&str, &str), headers: &[&
     format!("{text}\r\n{body}")
 }
 
-async fn await_response(what: &str, exchange: impl Future<Output = std::io::Result<Vec<u8>>>) -> Result<(u16, String)> {
+async fn await_response(
+    what: &str,
+    exchange: impl Future<Output = std::io::Result<Vec<u8>>>,
+) -> Result<(u16, String)> {
     let answer = timeout(PROBE_TIMEOUT, exchange).await;
     let answer = answer.with_context(|| format!("{what}: no answer within {PROBE_TIMEOUT:?}"))?;
     parse(&answer.with_context(|| what.to_owned())?).with_context(|| what.to_owned())
@@ -153,7 +170,8 @@ async fn await_response(what: &str, exchange: impl Future<Output = std::io::Resu
 /// It is not one.
 pub fn parse(answer: &[u8]) -> Result<(u16, String)> {
     let text = String::from_utf8_lossy(answer);
-    let (head, body) = text.split_once("\r\n\r\n").with_context(|| format!("not HTTP: {text:.100?}"))?;
+    let (head, body) =
+        text.split_once("\r\n\r\n").with_context(|| format!("not HTTP: {text:.100?}"))?;
     let status = head.split_whitespace().nth(1).and_then(|code| code.parse().ok());
     let status = status.with_context(|| format!("no status in {head:.100?}"))?;
     Ok((status, body.to_owned()))
@@ -186,8 +204,13 @@ impl Server {
                 let (status, body) = respond(&request);
                 kept.lock().push(request);
                 let length = body.len();
-                let answer =
-                    format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}");
+                let answer = format!(
+                    "HTTP/1.1 {status}\r\n\
+                     Content-Length: {length}\r\n\
+                     Connection: close\r\n\
+                     \r\n\
+                     {body}"
+                );
                 // The client may have disconnected.
                 let _ = stream.write_all(answer.as_bytes()).await;
             }

@@ -1,16 +1,18 @@
 //! A worker that sends what a test tells it to.
 
-use crate::Node;
+use std::time::Duration;
+
 use anyhow::{Context, Result, bail};
 use sched_proto::convert::worker::PROTOCOL_VERSION;
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_trust::Token;
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+
+use crate::Node;
 
 /// Timeout for an answer of the leader.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -68,7 +70,8 @@ impl FakeWorker {
             let mut ticks = interval(Duration::from_secs(1));
             for seq in 1.. {
                 ticks.tick().await;
-                let batch = pb::FromWorker { heartbeat: Some(pb::Heartbeat { seq }), ..Default::default() };
+                let batch =
+                    pb::FromWorker { heartbeat: Some(pb::Heartbeat { seq }), ..Default::default() };
                 if tx.send(batch).await.is_err() {
                     return;
                 }
@@ -96,12 +99,14 @@ impl FakeWorker {
         heard.await.with_context(|| format!("waiting for {what}"))?
     }
 
-    /// Returns the reason of the rejection that ends the stream, and whether a new journal is requested.
+    /// Returns the reason of the rejection that ends the stream, and whether a new journal is
+    /// requested.
     ///
     /// # Errors
     /// The worker is not refused.
     pub async fn wait_for_refusal(&mut self) -> Result<(String, bool)> {
-        let message = self.wait_for_message("a refusal", |message| message.refused.is_some()).await?;
+        let message =
+            self.wait_for_message("a refusal", |message| message.refused.is_some()).await?;
         let refused = message.refused.unwrap_or_default();
         Ok((refused.reason, refused.new_journal))
     }
@@ -111,7 +116,8 @@ impl FakeWorker {
     /// # Errors
     /// There is no answer.
     pub async fn wait_for_recorded_attempts(&mut self) -> Result<Vec<pb::Attempt>> {
-        let message = self.wait_for_message("a record", |message| !message.recorded.is_empty()).await?;
+        let message =
+            self.wait_for_message("a record", |message| !message.recorded.is_empty()).await?;
         Ok(message.recorded)
     }
 

@@ -1,15 +1,18 @@
 //! Credentials of a test cluster, and connections that use them.
 //!
-//! Each cluster has its own key, in the home folder of a user who has nothing else. So the programs under test find these credentials, and
-//! never those of the person who runs the tests.
+//! Each cluster has its own key, in the home folder of a user who has nothing else. So the programs
+//! under test find these credentials, and never those of the person who runs the tests.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use sched_client::worker::link::GrpcDialer;
 use sched_client::{Client, Options, Worker};
-use sched_trust::{ClusterKey, Credentials, Fingerprint, NodeCertificate, Token, TrustAnchor, paths};
-use std::ffi::OsString;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use sched_trust::{
+    ClusterKey, Credentials, Fingerprint, NodeCertificate, Token, TrustAnchor, paths,
+};
 use tokio::process::Command;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
@@ -58,13 +61,18 @@ impl Interceptor for Bearer {
 ///
 /// # Errors
 /// The address is invalid.
-pub fn endpoint(address: &str, cluster: Fingerprint, certificate: Option<&NodeCertificate>) -> Result<Endpoint> {
+pub fn endpoint(
+    address: &str,
+    cluster: Fingerprint,
+    certificate: Option<&NodeCertificate>,
+) -> Result<Endpoint> {
     let trusted = TrustAnchor::Cluster(cluster);
     let endpoint = sched_trust::endpoint(address, trusted, certificate, CONNECT_LIMIT);
     endpoint.with_context(|| format!("the address {address:?}"))
 }
 
-/// Returns a connection with a token, which also says which cluster to trust. It is opened by the first call, and again after a failure.
+/// Returns a connection with a token, which also says which cluster to trust. It is opened by the
+/// first call, and again after a failure.
 ///
 /// # Errors
 /// The address is invalid.
@@ -138,7 +146,8 @@ impl Keys {
     }
 }
 
-/// Makes a program look for credentials only in a home folder, and removes the settings of the test run.
+/// Makes a program look for credentials only in a home folder, and removes the settings of the test
+/// run.
 pub fn isolate_environment(command: &mut Command, home: &Path) {
     for (variable, _) in std::env::vars_os() {
         if variable.to_string_lossy().starts_with("SCHED_") {
@@ -159,5 +168,6 @@ fn key_file(home: &Path) -> Result<PathBuf> {
         let (_, folder) = XDG_FOLDERS.into_iter().find(|(variable, _)| *variable == wanted)?;
         Some(OsString::from(home.join(folder)))
     };
-    paths::user_cluster_key_path(&environment).with_context(|| format!("{} is not an absolute path", home.display()))
+    paths::user_cluster_key_path(&environment)
+        .with_context(|| format!("{} is not an absolute path", home.display()))
 }

@@ -1,9 +1,15 @@
-//! A stand-in for the API server of Kubernetes, to inject faults: lost answers, evictions for lack of memory, Jobs that vanish.
-//! `tests/kubernetes` has the real one.
+//! A stand-in for the API server of Kubernetes, to inject faults: lost answers, evictions for lack
+//! of memory, Jobs that vanish. `tests/kubernetes` has the real one.
 //!
-//! The program of a container is a word and its argument: `exit CODE`, or `hold`, which runs until the test ends it.
+//! The program of a container is a word and its argument: `exit CODE`, or `hold`, which runs until
+//! the test ends it.
 
-use crate::{Worker, eventually};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use axum::Router;
 use axum::body::{Body, Bytes};
@@ -14,14 +20,11 @@ use axum::routing::{get, post};
 use futures::{StreamExt, stream};
 use rand::Rng;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
-use std::io;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+
+use crate::{Worker, eventually};
 
 /// Time for what the test waits for.
 const POD_START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -90,9 +93,15 @@ impl Kubernetes {
         let config = json!({
             "apiVersion": "v1",
             "kind": "Config",
-            "clusters": [{ "name": "test", "cluster": { "server": format!("http://{}", self.address) } }],
+            "clusters": [{
+                "name": "test",
+                "cluster": { "server": format!("http://{}", self.address) },
+            }],
             "users": [{ "name": "test", "user": {} }],
-            "contexts": [{ "name": "test", "context": { "cluster": "test", "user": "test", "namespace": "test" } }],
+            "contexts": [{
+                "name": "test",
+                "context": { "cluster": "test", "user": "test", "namespace": "test" },
+            }],
             "current-context": "test",
         });
         let path = worker.data.with_extension("kubeconfig");
@@ -102,8 +111,9 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Loses one of `one_of` answers from now on, or none for 0. The requests take effect. The lost answers are random: if it were each third
-    /// one, a client that asks for three things in turn would never learn one of them.
+    /// Loses one of `one_of` answers from now on, or none for 0. The requests take effect. The lost
+    /// answers are random: if it were each third one, a client that asks for three things in turn
+    /// would never learn one of them.
     pub fn lose_answers(&self, one_of: u32) {
         self.cluster.send_modify(|cluster| cluster.lost_one_of = one_of);
     }
@@ -181,7 +191,8 @@ impl Cluster {
         metadata["uid"] = json!(format!("uid-{number}"));
         metadata["resourceVersion"] = json!(number.to_string());
         let (hour, minute, second) = (number / 3600, number / 60 % 60, number % 60);
-        metadata["creationTimestamp"] = json!(format!("2027-01-01T{hour:02}:{minute:02}:{second:02}Z"));
+        metadata["creationTimestamp"] =
+            json!(format!("2027-01-01T{hour:02}:{minute:02}:{second:02}Z"));
         metadata
     }
 
@@ -207,7 +218,10 @@ impl Cluster {
         let pod = json!({
             "metadata": metadata,
             "spec": template["spec"],
-            "status": { "phase": "Running", "containerStatuses": [{ "name": "job", "state": { "running": {} } }] },
+            "status": {
+                "phase": "Running",
+                "containerStatuses": [{ "name": "job", "state": { "running": {} } }],
+            },
         });
         let pod_key = (key.0.clone(), name);
         let program = pod["spec"]["containers"][0]["command"].clone();
@@ -220,7 +234,8 @@ impl Cluster {
 
     /// Ends a pod, and what follows for its Job. Returns whether it has run.
     fn end(&mut self, key: &(String, String), code: i64, reason: Option<&str>) -> bool {
-        let Some(pod) = self.pods.get_mut(key).filter(|pod| pod["status"]["phase"] == "Running") else {
+        let Some(pod) = self.pods.get_mut(key).filter(|pod| pod["status"]["phase"] == "Running")
+        else {
             return false;
         };
         let cause = if code == 0 { "Completed" } else { "Error" };
@@ -228,9 +243,15 @@ impl Cluster {
             "phase": if code == 0 { "Succeeded" } else { "Failed" },
             "reason": reason,
             "message": reason.map(|_| "the node was low on memory"),
-            "containerStatuses": [{ "name": "job", "state": { "terminated": { "exitCode": code, "reason": cause } } }],
+            "containerStatuses": [{
+                "name": "job",
+                "state": { "terminated": { "exitCode": code, "reason": cause } },
+            }],
         });
-        let job_key = (key.0.clone(), pod["metadata"]["labels"]["job-name"].as_str().unwrap_or_default().to_owned());
+        let job_key = (
+            key.0.clone(),
+            pod["metadata"]["labels"]["job-name"].as_str().unwrap_or_default().to_owned(),
+        );
         let Some(job) = self.jobs.get_mut(&job_key) else {
             return true;
         };
@@ -256,7 +277,12 @@ impl Cluster {
         job["metadata"]["deletionTimestamp"] = json!("2027-01-01T00:00:00Z");
         let job = job.clone();
         let is_of_job = |pod: &Value| pod["metadata"]["labels"]["job-name"] == key.1.as_str();
-        let pods: Vec<_> = self.pods.iter().filter(|(_, pod)| is_of_job(pod)).map(|(key, _)| key.clone()).collect();
+        let pods: Vec<_> = self
+            .pods
+            .iter()
+            .filter(|(_, pod)| is_of_job(pod))
+            .map(|(key, _)| key.clone())
+            .collect();
         for pod in pods {
             self.end(&pod, KILLED_EXIT_CODE, None);
         }
@@ -265,7 +291,10 @@ impl Cluster {
 }
 
 /// Changes the cluster and answers, unless the answer is to be lost.
-fn apply_and_respond(cluster: &Shared, change: impl FnOnce(&mut Cluster) -> (StatusCode, Value)) -> Response {
+fn apply_and_respond(
+    cluster: &Shared,
+    change: impl FnOnce(&mut Cluster) -> (StatusCode, Value),
+) -> Response {
     let mut answer = None;
     cluster.send_modify(|cluster| {
         let (status, value) = change(cluster);
@@ -279,10 +308,17 @@ fn apply_and_respond(cluster: &Shared, change: impl FnOnce(&mut Cluster) -> (Sta
 }
 
 fn not_found() -> (StatusCode, Value) {
-    (StatusCode::NOT_FOUND, json!({ "kind": "Status", "reason": "NotFound", "message": "not found" }))
+    (
+        StatusCode::NOT_FOUND,
+        json!({ "kind": "Status", "reason": "NotFound", "message": "not found" }),
+    )
 }
 
-async fn create(State(cluster): State<Shared>, Path(namespace): Path<String>, body: Bytes) -> Response {
+async fn create(
+    State(cluster): State<Shared>,
+    Path(namespace): Path<String>,
+    body: Bytes,
+) -> Response {
     apply_and_respond(&cluster, |cluster| match serde_json::from_slice(&body) {
         Ok(job) => match cluster.create(&namespace, job) {
             Ok(job) => (StatusCode::CREATED, job),
@@ -300,15 +336,23 @@ async fn job(State(cluster): State<Shared>, Path(key): Path<(String, String)>) -
 }
 
 async fn delete(State(cluster): State<Shared>, Path(key): Path<(String, String)>) -> Response {
-    apply_and_respond(&cluster, |cluster| cluster.delete(&key).map_or_else(not_found, |job| (StatusCode::OK, job)))
+    apply_and_respond(&cluster, |cluster| {
+        cluster.delete(&key).map_or_else(not_found, |job| (StatusCode::OK, job))
+    })
 }
 
-async fn list(State(cluster): State<Shared>, Path(namespace): Path<String>, RawQuery(query): RawQuery) -> Response {
+async fn list(
+    State(cluster): State<Shared>,
+    Path(namespace): Path<String>,
+    RawQuery(query): RawQuery,
+) -> Response {
     let query = query.unwrap_or_default().replace("%3D", "=");
     let job = query.strip_prefix("labelSelector=job-name=").unwrap_or_default().to_owned();
     apply_and_respond(&cluster, |cluster| {
         let pods = cluster.pods.iter().filter(|((of, _), _)| *of == namespace);
-        let pods = pods.map(|(_, pod)| pod).filter(|pod| pod["metadata"]["labels"]["job-name"] == job.as_str());
+        let pods = pods
+            .map(|(_, pod)| pod)
+            .filter(|pod| pod["metadata"]["labels"]["job-name"] == job.as_str());
         (StatusCode::OK, json!({ "kind": "PodList", "items": pods.cloned().collect::<Vec<_>>() }))
     })
 }
@@ -319,11 +363,13 @@ async fn log(State(cluster): State<Shared>, Path(key): Path<(String, String)>) -
         return apply_and_respond(&cluster, |_| not_found());
     };
     let env = pod["spec"]["containers"][0]["env"].as_array().cloned().unwrap_or_default();
-    let run = env.iter().find(|variable| variable["name"] == "SCHED_RUN").cloned().unwrap_or_default();
+    let run =
+        env.iter().find(|variable| variable["name"] == "SCHED_RUN").cloned().unwrap_or_default();
     let first = format!("runs {}\n", run["value"].as_str().unwrap_or_default());
     let mut changes = cluster.subscribe();
-    let has_ended =
-        move |cluster: &Cluster| cluster.pods.get(&key).is_none_or(|pod| pod["status"]["phase"] != "Running");
+    let has_ended = move |cluster: &Cluster| {
+        cluster.pods.get(&key).is_none_or(|pod| pod["status"]["phase"] != "Running")
+    };
     let second = async move {
         // The server lives as long as this stream.
         let _ = changes.wait_for(has_ended).await;

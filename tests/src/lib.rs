@@ -1,7 +1,9 @@
-//! Shared code of tests, load generators and benchmarks: clusters of the built binaries, started as processes.
+//! Shared code of tests, load generators and benchmarks: clusters of the built binaries, started as
+//! processes.
 //!
-//! [`scenario()`] runs one test on one [`Cluster`], with a timeout, and prints the nodes' logs if it fails. This crate does not link the
-//! daemon: like an operator, it uses a node's ports, signals and output.
+//! [`scenario()`] runs one test on one [`Cluster`], with a timeout, and prints the nodes' logs if
+//! it fails. This crate does not link the daemon: like an operator, it uses a node's ports, signals
+//! and output.
 #![forbid(unsafe_code)]
 
 pub mod binaries;

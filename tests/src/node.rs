@@ -1,21 +1,23 @@
 //! A `schednode` process.
 
-use crate::keys::{self, Keys, Link};
-use crate::{binaries, eventually, http, procfs};
+use std::fs::OpenOptions;
+use std::io::{Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::Signal;
 use sched_proto::v1;
 use sched_proto::v1::access_client::AccessClient;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_trust::{ClusterKey, NodeCertificate, NodeKey, Token, paths};
-use std::fs::OpenOptions;
-use std::io::{Read, Seek, SeekFrom};
-use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
-use std::time::Duration;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 use tonic::service::interceptor::InterceptedService;
+
+use crate::keys::{self, Keys, Link};
+use crate::{binaries, eventually, http, procfs};
 
 /// Longest time for a process to end after SIGKILL.
 const REAP_LIMIT: Duration = Duration::from_secs(10);
@@ -70,11 +72,18 @@ pub struct Node {
 }
 
 impl Node {
-    /// Describes a node. Its data is in `folder/NAME` unless the site has another folder. `arguments` are added to those of every node.
+    /// Describes a node. Its data is in `folder/NAME` unless the site has another folder.
+    /// `arguments` are added to those of every node.
     ///
     /// # Errors
     /// An address is invalid.
-    pub fn new(folder: &Path, name: &str, site: Site, arguments: Vec<String>, keys: &Keys) -> Result<Self> {
+    pub fn new(
+        folder: &Path,
+        name: &str,
+        site: Site,
+        arguments: Vec<String>,
+        keys: &Keys,
+    ) -> Result<Self> {
         let Site { client, peer, data, prefix, environment } = site;
         let link = keys::dial(&client, keys.admin())?;
         let data = data.unwrap_or_else(|| folder.join(name));
@@ -106,7 +115,8 @@ impl Node {
         Ok(())
     }
 
-    /// Lets the node start without the cluster key, as on another machine. It needs a join token then.
+    /// Lets the node start without the cluster key, as on another machine. It needs a join token
+    /// then.
     pub fn without_key(&mut self) {
         self.has_key = false;
     }
@@ -117,7 +127,8 @@ impl Node {
     /// The node already runs, or cannot be started.
     pub fn start(&mut self) -> Result<()> {
         ensure!(self.child.is_none(), "{} runs already", self.name);
-        let log = OpenOptions::new().create(true).append(true).open(&self.log).context("the log file")?;
+        let log =
+            OpenOptions::new().create(true).append(true).open(&self.log).context("the log file")?;
         let program = binaries::path("schednode")?;
         let mut command = match self.prefix.split_first() {
             Some((first, rest)) => {
@@ -127,7 +138,15 @@ impl Node {
             }
             None => Command::new(program),
         };
-        command.args(["run", "--name", &self.name, "--listen", &self.client, "--peer-listen", &self.peer]);
+        command.args([
+            "run",
+            "--name",
+            &self.name,
+            "--listen",
+            &self.client,
+            "--peer-listen",
+            &self.peer,
+        ]);
         command.arg("--data-dir").arg(&self.data).args(&self.arguments);
         if self.has_key {
             command.arg("--cluster-key-file").arg(self.keys.file()?);
@@ -173,7 +192,8 @@ impl Node {
     /// The node does not run.
     pub fn pid(&self) -> Result<u32> {
         ensure!(self.child.is_some(), "{} does not run", self.name);
-        // Also for a process that has ended but was not waited for: its group may have other processes.
+        // Also for a process that has ended but was not waited for: its group may have other
+        // processes.
         self.pid.with_context(|| format!("{} was never started", self.name))
     }
 
@@ -182,7 +202,8 @@ impl Node {
     /// # Errors
     /// The node does not run.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        procfs::send_signal(self.pid()?, signal).with_context(|| format!("signal {signal:?} to {}", self.name))
+        procfs::send_signal(self.pid()?, signal)
+            .with_context(|| format!("signal {signal:?} to {}", self.name))
     }
 
     /// Waits for the process to end and returns its exit status.
@@ -192,7 +213,8 @@ impl Node {
     pub async fn wait_for_exit(&mut self, limit: Duration) -> Result<ExitStatus> {
         let child = self.child.as_mut().with_context(|| format!("{} does not run", self.name))?;
         let status = timeout(limit, child.wait()).await;
-        let status = status.with_context(|| format!("{} has not ended within {limit:?}", self.name))??;
+        let status =
+            status.with_context(|| format!("{} has not ended within {limit:?}", self.name))??;
         self.child = None;
         Ok(status)
     }
@@ -218,7 +240,8 @@ impl Node {
         Ok(())
     }
 
-    /// Returns a client for this node only, which neither retries nor follows the leader. It has the rights of an admin.
+    /// Returns a client for this node only, which neither retries nor follows the leader. It has
+    /// the rights of an admin.
     pub fn api(&self) -> SchedulerClient<Link> {
         SchedulerClient::new(self.link.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -236,7 +259,8 @@ impl Node {
         AccessClient::new(self.link.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Like [`Node::api`], over a connection that belongs to the node itself. It then answers without asking others.
+    /// Like [`Node::api`], over a connection that belongs to the node itself. It then answers
+    /// without asking others.
     ///
     /// # Errors
     /// The node has no keys yet.
@@ -246,7 +270,8 @@ impl Node {
         Ok(SchedulerClient::new(InterceptedService::new(endpoint.connect_lazy(), admin.into())))
     }
 
-    /// Returns the certificate that the node shows to other nodes, from the keys in its data folder.
+    /// Returns the certificate that the node shows to other nodes, from the keys in its data
+    /// folder.
     ///
     /// # Errors
     /// The node has no keys yet.
@@ -264,8 +289,15 @@ impl Node {
     /// The node has never started.
     pub fn id(&self) -> Result<u64> {
         let log = self.log()?;
-        let greeting =
-            |line: &str| line.strip_prefix("schednode ")?.split(", node ").nth(1)?.split(',').next()?.parse().ok();
+        let greeting = |line: &str| {
+            line.strip_prefix("schednode ")?
+                .split(", node ")
+                .nth(1)?
+                .split(',')
+                .next()?
+                .parse()
+                .ok()
+        };
         let number = log.lines().rev().find_map(greeting);
         number.with_context(|| format!("{} has not printed its number", self.name))
     }
@@ -279,11 +311,17 @@ impl Node {
         Ok((response.status, response.body))
     }
 
-    /// Sends a request of the HTTP API, for example `("POST", "/v1/tasks")`, with the rights of an admin.
+    /// Sends a request of the HTTP API, for example `("POST", "/v1/tasks")`, with the rights of an
+    /// admin.
     ///
     /// # Errors
     /// The node does not answer.
-    pub async fn http(&self, target: (&str, &str), headers: &[&str], body: &str) -> Result<http::Response> {
+    pub async fn http(
+        &self,
+        target: (&str, &str),
+        headers: &[&str],
+        body: &str,
+    ) -> Result<http::Response> {
         let admin = self.keys.admin();
         http::call(&self.client, Some(admin), admin.cluster, target, headers, body).await
     }
@@ -319,7 +357,8 @@ impl Node {
     /// # Errors
     /// The log cannot be read.
     pub fn log(&self) -> Result<String> {
-        let bytes = std::fs::read(&self.log).with_context(|| format!("reading {}", self.log.display()))?;
+        let bytes =
+            std::fs::read(&self.log).with_context(|| format!("reading {}", self.log.display()))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 

@@ -1,8 +1,9 @@
 //! Process statistics from `/proc`: CPU time, memory and I/O.
 
+use std::path::Path;
+
 use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
-use std::path::Path;
 
 /// Linux counts CPU time in hundredths of a second on all current architectures.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -13,13 +14,16 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// No such process.
 pub fn cpu_seconds(pid: u32) -> Result<f64> {
     let fields = stat(pid)?;
-    let ticks = |index: usize| fields.split_whitespace().nth(index).and_then(|field| field.parse::<f64>().ok());
+    let ticks = |index: usize| {
+        fields.split_whitespace().nth(index).and_then(|field| field.parse::<f64>().ok())
+    };
     let times = ticks(11).zip(ticks(12));
     let (user, system) = times.with_context(|| format!("process {pid} has no times: {fields}"))?;
     Ok((user + system) / TICKS_PER_SECOND)
 }
 
-/// Reads `/proc/PID/stat`, and returns the fields after the program's name: the state, the parent and so on.
+/// Reads `/proc/PID/stat`, and returns the fields after the program's name: the state, the parent
+/// and so on.
 fn stat(pid: u32) -> Result<String> {
     let path = format!("/proc/{pid}/stat");
     let text = std::fs::read_to_string(&path).with_context(|| path.clone())?;
@@ -28,7 +32,8 @@ fn stat(pid: u32) -> Result<String> {
     Ok(fields.to_owned())
 }
 
-/// Returns the state of a process as one letter: `R` runs, `S` sleeps, `T` is stopped, `Z` has ended.
+/// Returns the state of a process as one letter: `R` runs, `S` sleeps, `T` is stopped, `Z` has
+/// ended.
 ///
 /// # Errors
 /// No such process.
@@ -58,7 +63,8 @@ pub fn children(parent: u32) -> Result<Vec<u32>> {
     Ok(found)
 }
 
-/// Returns the processes that have attempt files of a data folder open: its busy supervisors, and its daemon if that runs.
+/// Returns the processes that have attempt files of a data folder open: its busy supervisors, and
+/// its daemon if that runs.
 ///
 /// # Errors
 /// `/proc` cannot be read.
@@ -70,7 +76,9 @@ pub fn supervisors(data: &Path) -> Result<Vec<u32>> {
         // Other processes may end meanwhile.
         let mut files = std::fs::read_dir(entry.path().join("fd")).into_iter().flatten().flatten();
         if let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok())
-            && files.any(|file| std::fs::read_link(file.path()).is_ok_and(|path| path.starts_with(&attempts)))
+            && files.any(|file| {
+                std::fs::read_link(file.path()).is_ok_and(|path| path.starts_with(&attempts))
+            })
         {
             found.push(pid);
         }
@@ -87,7 +95,8 @@ pub fn send_signal(pid: u32, signal: Signal) -> Result<()> {
     Ok(kill_process(pid, signal)?)
 }
 
-/// Kills the supervisors and commands that have outlived the daemon of a data folder, as the death of their machine would. They record nothing.
+/// Kills the supervisors and commands that have outlived the daemon of a data folder, as the death
+/// of their machine would. They record nothing.
 ///
 /// # Errors
 /// `/proc` cannot be read.
@@ -150,7 +159,10 @@ pub fn loopback_bytes() -> Result<f64> {
 /// Reads the number after a name in a `/proc` file.
 fn read_numeric_field(path: &str, name: &str) -> Result<f64> {
     let text = std::fs::read_to_string(path).with_context(|| path.to_owned())?;
-    let line = text.lines().find_map(|line| line.strip_prefix(name)).with_context(|| format!("{path}: no {name}"))?;
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name))
+        .with_context(|| format!("{path}: no {name}"))?;
     let number = line.split_whitespace().next().unwrap_or_default();
     number.parse().with_context(|| format!("{path}: {name}{line}"))
 }
@@ -162,8 +174,10 @@ fn read_numeric_field(path: &str, name: &str) -> Result<f64> {
 pub fn machine_busy_seconds() -> Result<f64> {
     let text = std::fs::read_to_string("/proc/stat").context("/proc/stat")?;
     let line = text.lines().next().context("/proc/stat is empty")?;
-    let fields: Vec<f64> = line.split_whitespace().skip(1).filter_map(|field| field.parse().ok()).collect();
-    // user, nice, system, irq, softirq. Without idle, iowait, and guest time, which is already in user time.
+    let fields: Vec<f64> =
+        line.split_whitespace().skip(1).filter_map(|field| field.parse().ok()).collect();
+    // user, nice, system, irq, softirq. Without idle, iowait, and guest time, which is already in
+    // user time.
     let busy = [0, 1, 2, 5, 6].iter().filter_map(|index| fields.get(*index)).sum::<f64>();
     Ok(busy / TICKS_PER_SECOND)
 }

@@ -1,18 +1,20 @@
 //! Records every start of a command task, outside the cluster.
 
-use crate::share;
-use anyhow::{Context, Result, ensure};
-use parking_lot::{Mutex, MutexGuard};
-use rustix::fs::{CWD, FileType, Mode, mknodat};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use parking_lot::{Mutex, MutexGuard};
+use rustix::fs::{CWD, FileType, Mode, mknodat};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
+
+use crate::share;
 
 /// A start, as reported by the process itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,8 +33,9 @@ pub struct Start {
     pub heard: Instant,
 }
 
-/// Listens on a named pipe, to which each run writes one line. Lines are shorter than the kernel's limit for atomic writes, so they never
-/// mix. They arrive at once, so tests wait for starts, not for time.
+/// Listens on a named pipe, to which each run writes one line. Lines are shorter than the kernel's
+/// limit for atomic writes, so they never mix. They arrive at once, so tests wait for starts, not
+/// for time.
 #[derive(Debug)]
 pub struct Recorder {
     pipe: PathBuf,
@@ -58,7 +61,8 @@ impl Recorder {
         Ok(Self { pipe, starts, count, listener })
     }
 
-    /// Returns the command line of a task that reports its start with a note. The note must not contain spaces.
+    /// Returns the command line of a task that reports its start with a note. The note must not
+    /// contain spaces.
     pub fn argv(&self, note: &str) -> Vec<String> {
         self.argv_with_script(note, "")
     }
@@ -66,13 +70,16 @@ impl Recorder {
     /// Like [`Recorder::argv`], followed by the shell script `more`.
     pub fn argv_with_script(&self, note: &str, more: &str) -> Vec<String> {
         let script = format!(
-            "printf '%s %s %s %s %s\\n' \"$SCHED_RUN\" \"$SCHED_ATTEMPT\" \"$SCHED_ATTEMPT_TOKEN\" \"$SCHED_SCHEDULED_AT\" '{note}' >'{}'\n{more}",
+            "printf '%s %s %s %s %s\\n' \"$SCHED_RUN\" \"$SCHED_ATTEMPT\" \
+             \"$SCHED_ATTEMPT_TOKEN\" \"$SCHED_SCHEDULED_AT\" '{note}' >'{}'\n\
+             {more}",
             self.pipe.display()
         );
         vec!["/bin/sh".to_owned(), "-c".to_owned(), script]
     }
 
-    /// Returns the path of the pipe, for a test's own scripts. [`Start`] lists the fields of a line.
+    /// Returns the path of the pipe, for a test's own scripts. [`Start`] lists the fields of a
+    /// line.
     pub fn path(&self) -> &Path {
         &self.pipe
     }
@@ -112,18 +119,24 @@ impl Recorder {
                 count.changed().await.context("the recorder has stopped listening")?;
             }
         };
-        timeout(limit, wait)
-            .await
-            .with_context(|| format!("{what}: not within {limit:?}; {} starts heard", *self.count.borrow()))?
+        timeout(limit, wait).await.with_context(|| {
+            format!("{what}: not within {limit:?}; {} starts heard", *self.count.borrow())
+        })?
     }
 
     /// Waits for `number` starts with this note.
     ///
     /// # Errors
     /// The starts do not happen within the limit.
-    pub async fn wait_for_starts(&self, note: &str, number: usize, limit: Duration) -> Result<Vec<Start>> {
+    pub async fn wait_for_starts(
+        &self,
+        note: &str,
+        number: usize,
+        limit: Duration,
+    ) -> Result<Vec<Start>> {
         self.wait_until(&format!("{number} starts of {note}"), limit, |starts| {
-            let found: Vec<Start> = starts.iter().filter(|start| start.note == note).cloned().collect();
+            let found: Vec<Start> =
+                starts.iter().filter(|start| start.note == note).cloned().collect();
             (found.len() >= number).then_some(found)
         })
         .await

@@ -1,12 +1,14 @@
 //! Files that tests and tasks use together.
 //!
-//! If the tests run as root, commands run as another user. Then that user must be able to reach the files.
+//! If the tests run as root, commands run as another user. Then that user must be able to reach the
+//! files.
 
-use anyhow::{Context, Result};
-use rustix::process::geteuid;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+
+use anyhow::{Context, Result};
+use rustix::process::geteuid;
 
 /// Lets commands read and write a file, or create files in a folder.
 ///
@@ -18,5 +20,6 @@ pub fn allow_command_access(path: &Path) -> Result<()> {
     }
     // As for `/tmp`: users can delete only their own files.
     let mode = if path.is_dir() { 0o1777 } else { 0o666 };
-    fs::set_permissions(path, Permissions::from_mode(mode)).with_context(|| format!("sharing {}", path.display()))
+    fs::set_permissions(path, Permissions::from_mode(mode))
+        .with_context(|| format!("sharing {}", path.display()))
 }

@@ -1,9 +1,11 @@
 //! Percentiles of measurements.
 
-use serde::Serialize;
 use std::time::Duration;
 
-/// All samples of a measurement. There are at most some millions, so exact percentiles are affordable.
+use serde::Serialize;
+
+/// All samples of a measurement. There are at most some millions, so exact percentiles are
+/// affordable.
 #[derive(Clone, Debug, Default)]
 pub struct Samples {
     micros: Vec<u64>,
@@ -39,7 +41,13 @@ impl Samples {
             let rank = (share * sorted.len() as f64).ceil() as usize;
             sorted.get(rank.saturating_sub(1)).map_or(0.0, |micros| *micros as f64 / 1000.0)
         };
-        Summary { count: sorted.len(), p50_ms: at(0.5), p99_ms: at(0.99), p999_ms: at(0.999), max_ms: at(1.0) }
+        Summary {
+            count: sorted.len(),
+            p50_ms: at(0.5),
+            p99_ms: at(0.99),
+            p999_ms: at(0.999),
+            max_ms: at(1.0),
+        }
     }
 }
 
@@ -69,7 +77,11 @@ pub struct Summary {
 impl std::fmt::Display for Summary {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { count, p50_ms, p99_ms, p999_ms, max_ms } = self;
-        write!(f, "p50 {p50_ms:.1} ms, p99 {p99_ms:.1} ms, p99.9 {p999_ms:.1} ms, max {max_ms:.1} ms ({count} samples)")
+        write!(
+            f,
+            "p50 {p50_ms:.1} ms, p99 {p99_ms:.1} ms, p99.9 {p999_ms:.1} ms, max {max_ms:.1} ms \
+             ({count} samples)"
+        )
     }
 }
 
@@ -81,7 +93,10 @@ mod tests {
     fn percentiles_are_actual_samples() {
         let samples: Samples = (1..=200).rev().map(Duration::from_millis).collect();
         let summary = samples.summary();
-        assert_eq!((summary.p50_ms, summary.p99_ms, summary.p999_ms, summary.max_ms), (100.0, 198.0, 200.0, 200.0));
+        assert_eq!(
+            (summary.p50_ms, summary.p99_ms, summary.p999_ms, summary.max_ms),
+            (100.0, 198.0, 200.0, 200.0)
+        );
         let one: Samples = [Duration::from_micros(1500)].into_iter().collect();
         assert_eq!((one.summary().p50_ms, one.summary().max_ms), (1.5, 1.5));
         assert_eq!(Samples::default().summary().p99_ms, 0.0);

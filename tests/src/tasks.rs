@@ -1,5 +1,7 @@
 //! Short constructors for tasks on the wire.
 
+use std::time::Duration;
+
 use chrono::{DateTime, SecondsFormat, Utc};
 use rand::{Rng, RngCore as _};
 use sched_client::Submission;
@@ -9,9 +11,9 @@ use sched_proto::v1;
 use sched_proto::v1::action::Kind;
 use sched_proto::v1::request_key::Key;
 use sched_proto::v1::schedule::Form;
-use std::time::Duration;
 
-/// Lifetime of request keys in tests: the longest that a node accepts, minus a margin for clock differences.
+/// Lifetime of request keys in tests: the longest that a node accepts, minus a margin for clock
+/// differences.
 const REQUEST_KEY_LIFETIME: Duration = Duration::from_secs(9 * 60);
 
 /// Returns the current time in milliseconds since the Unix epoch. The nodes use the same clock.
@@ -21,7 +23,9 @@ pub fn now_ms() -> i64 {
 
 /// Formats a time as the command line does.
 pub fn rfc3339(ms: i64) -> String {
-    DateTime::from_timestamp_millis(ms).unwrap_or_default().to_rfc3339_opts(SecondsFormat::Millis, true)
+    DateTime::from_timestamp_millis(ms)
+        .unwrap_or_default()
+        .to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
 /// Parses a time printed by the command line.
@@ -34,9 +38,12 @@ pub fn parse_rfc3339_ms(text: &str) -> anyhow::Result<i64> {
 
 /// Returns a unique request key.
 pub fn request_key() -> v1::RequestKey {
-    let expires_at_unix_ms = now_ms().saturating_add(i64::try_from(REQUEST_KEY_LIFETIME.as_millis()).unwrap_or(0));
+    let expires_at_unix_ms =
+        now_ms().saturating_add(i64::try_from(REQUEST_KEY_LIFETIME.as_millis()).unwrap_or(0));
     let (nonce_high, nonce_low) = rand::rng().random();
-    v1::RequestKey { key: Some(Key::Client(v1::ClientKey { expires_at_unix_ms, nonce_high, nonce_low })) }
+    v1::RequestKey {
+        key: Some(Key::Client(v1::ClientKey { expires_at_unix_ms, nonce_high, nonce_low })),
+    }
 }
 
 /// Returns a unique request key that works whatever the clocks say.
@@ -48,7 +55,12 @@ pub fn caller_request_key() -> v1::RequestKey {
 
 /// Returns a request to submit a task.
 pub fn submit_request(task: v1::TaskSpec) -> v1::SubmitRequest {
-    v1::SubmitRequest { request: Some(request_key()), task: Some(task), late_ok: false, advise: false }
+    v1::SubmitRequest {
+        request: Some(request_key()),
+        task: Some(task),
+        late_ok: false,
+        advise: false,
+    }
 }
 
 /// Returns a task with default settings.
@@ -85,7 +97,8 @@ pub fn command(argv: Vec<String>) -> Kind {
     Kind::Command(v1::CommandAction { argv, ..v1::CommandAction::default() })
 }
 
-/// Returns an action that succeeds after `duration_ms`. Its payload is random, because repeated bytes would be compressed on disk.
+/// Returns an action that succeeds after `duration_ms`. Its payload is random, because repeated
+/// bytes would be compressed on disk.
 pub fn sample(duration_ms: u64, payload: usize) -> Kind {
     let mut bytes = vec![0; payload];
     rand::rng().fill_bytes(&mut bytes);

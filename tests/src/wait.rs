@@ -1,21 +1,27 @@
 //! Waits for events in other processes.
 
-use anyhow::{Context, Result, bail};
 use std::future::Future;
 use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// Shortest pause between polls. Other processes do not notify this one.
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(25);
-/// Longest pause. It grows with the cost of a poll: a test that started `schedcli` without a pause would take a whole core.
+/// Longest pause. It grows with the cost of a poll: a test that started `schedcli` without a pause
+/// would take a whole core.
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(400);
 
 /// Polls `look` until it succeeds; fails with its last error after `limit`.
 ///
 /// # Errors
 /// Contains what was waited for, the limit, and the last error.
-pub async fn eventually<T>(what: &str, limit: Duration, look: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+pub async fn eventually<T>(
+    what: &str,
+    limit: Duration,
+    look: impl AsyncFnMut() -> Result<T>,
+) -> Result<T> {
     poll(what, limit, POLL_PAUSE_MAX, look).await
 }
 
@@ -23,7 +29,11 @@ pub async fn eventually<T>(what: &str, limit: Duration, look: impl AsyncFnMut() 
 ///
 /// # Errors
 /// As [`eventually`].
-pub async fn promptly<T>(what: &str, limit: Duration, look: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+pub async fn promptly<T>(
+    what: &str,
+    limit: Duration,
+    look: impl AsyncFnMut() -> Result<T>,
+) -> Result<T> {
     poll(what, limit, POLL_PAUSE_MIN, look).await
 }
 
@@ -49,8 +59,8 @@ async fn poll<T>(
     }
 }
 
-/// Runs `work` until it is done or the program gets SIGTERM or SIGINT. Then the processes it started are cleaned up, which does not happen
-/// if the program is killed by the signal.
+/// Runs `work` until it is done or the program gets SIGTERM or SIGINT. Then the processes it
+/// started are cleaned up, which does not happen if the program is killed by the signal.
 ///
 /// # Errors
 /// `work` failed, or a signal arrived.

@@ -1,15 +1,17 @@
 //! A `schedworker` process.
 
-use crate::{Cluster, binaries, keys, procfs};
-use anyhow::{Context, Result, bail, ensure};
-use rustix::process::Signal;
-use sched_trust::Token;
 use std::fs::OpenOptions;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use rustix::process::Signal;
+use sched_trust::Token;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
+
+use crate::{Cluster, binaries, keys, procfs};
 
 /// Longest time for a process to end after SIGKILL.
 const REAP_LIMIT: Duration = Duration::from_secs(10);
@@ -31,7 +33,8 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Describes a worker whose data is in the cluster's folder. `arguments` are added to name, folder and nodes.
+    /// Describes a worker whose data is in the cluster's folder. `arguments` are added to name,
+    /// folder and nodes.
     pub fn new(cluster: &Cluster, name: &str, arguments: &[&str]) -> Self {
         let join: Vec<&str> = cluster.nodes.iter().map(|node| node.client.as_str()).collect();
         let mut line = vec!["--join".to_owned(), join.join(",")];
@@ -88,19 +91,25 @@ impl Worker {
     /// # Errors
     /// The worker does not run.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        procfs::send_signal(self.pid()?, signal).with_context(|| format!("signal {signal:?} to {}", self.name))
+        procfs::send_signal(self.pid()?, signal)
+            .with_context(|| format!("signal {signal:?} to {}", self.name))
     }
 
     /// Waits for the process to end and returns its exit status.
     ///
     /// # Errors
     /// The worker does not run, or does not end within the limit.
-    pub async fn wait_for_exit(&mut self, cluster: &mut Cluster, limit: Duration) -> Result<ExitStatus> {
+    pub async fn wait_for_exit(
+        &mut self,
+        cluster: &mut Cluster,
+        limit: Duration,
+    ) -> Result<ExitStatus> {
         let group = self.pid()?;
         let Some(child) = self.child.as_mut() else { bail!("{} does not run", self.name) };
         let status = timeout(limit, child.wait()).await;
-        let status =
-            status.with_context(|| format!("{} has not ended within {limit:?}:\n{}", self.name, self.log()))??;
+        let status = status.with_context(|| {
+            format!("{} has not ended within {limit:?}:\n{}", self.name, self.log())
+        })??;
         self.child = None;
         cluster.cancel_kill_at_end(group)?;
         Ok(status)

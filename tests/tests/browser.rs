@@ -1,16 +1,19 @@
-//! The dashboard in a real browser. The tests are scripts in `tests/browser`; this program gives each of them a cluster.
+//! The dashboard in a real browser. The tests are scripts in `tests/browser`; this program gives
+//! each of them a cluster.
 //!
-//! A script asks for what it cannot do itself with lines such as `@kill 0`, `@start 0` and `@leader`, and gets one line as the answer. All
-//! else that it prints is shown when it fails. `scripts/setup.sh test` installs what they need.
+//! A script asks for what it cannot do itself with lines such as `@kill 0`, `@start 0` and
+//! `@leader`, and gets one line as the answer. All else that it prints is shown when it fails.
+//! `scripts/setup.sh test` installs what they need.
 //!
 //! Tier: ci, with browser.
+
+use std::process::Stdio;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use sched_tests::load::figures;
 use sched_tests::{Cluster, Plan, binaries, scenario, tasks};
 use serde_json::json;
-use std::process::Stdio;
-use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 
@@ -25,7 +28,8 @@ const SLOTS: &str = "--slots=16";
 fn is_installed(path: &str) -> Result<bool> {
     let exists = binaries::repository().join(path).exists();
     if !exists {
-        let problem = format!("NOT RUN: {path} is missing; install it with `scripts/setup.sh test`");
+        let problem =
+            format!("NOT RUN: {path} is missing; install it with `scripts/setup.sh test`");
         ensure!(std::env::var("CI").as_deref() != Ok("true"), problem);
         eprintln!("{problem}");
     }
@@ -60,7 +64,9 @@ async fn run(cluster: &mut Cluster, script: &str) -> Result<()> {
     while let Some(line) = lines.next_line().await? {
         match line.strip_prefix('@') {
             Some(wish) => {
-                let answer = handle_script_request(cluster, wish).await.with_context(|| format!("{line}\n{shown}"))?;
+                let answer = handle_script_request(cluster, wish)
+                    .await
+                    .with_context(|| format!("{line}\n{shown}"))?;
                 answers.write_all(format!("{answer}\n").as_bytes()).await?;
             }
             None => {
@@ -86,7 +92,9 @@ async fn handle_script_request(cluster: &mut Cluster, wish: &str) -> Result<Stri
         "start" => cluster.start(number)?,
         "ready" => cluster.wait_until_ready().await?,
         "fail" => {
-            return Ok(figures::submit_all(cluster, number, tasks::failing_task).await?.to_string());
+            return Ok(figures::submit_all(cluster, number, tasks::failing_task)
+                .await?
+                .to_string());
         }
         _ => bail!("expected leader, port, kill, start, ready or fail"),
     }
@@ -151,7 +159,9 @@ fn logins_and_forms_cannot_be_stolen() {
 #[test]
 fn people_sign_on_through_any_node_and_get_the_roles_of_their_groups() -> Result<()> {
     let sites = sched_tests::cluster::loopback_sites(3)?;
-    let plan = Plan::nodes(3).with_option("--web-url", &format!("https://{}", sites[1].client)).with_sites(sites);
+    let plan = Plan::nodes(3)
+        .with_option("--web-url", &format!("https://{}", sites[1].client))
+        .with_sites(sites);
     scenario(plan, SHORT_TIMEOUT, async |cluster| run(cluster, "sign-on.mjs").await);
     Ok(())
 }
@@ -162,7 +172,9 @@ fn new_user_hears_of_a_failure_and_mends_it_in_the_browser() -> Result<()> {
         return Ok(());
     }
     let sites = sched_tests::cluster::loopback_sites(1)?;
-    let plan = Plan::nodes(1).with_option("--web-url", &format!("https://{}", sites[0].client)).with_sites(sites);
+    let plan = Plan::nodes(1)
+        .with_option("--web-url", &format!("https://{}", sites[0].client))
+        .with_sites(sites);
     scenario(plan, SHORT_TIMEOUT, async |cluster| run(cluster, "first-alert.mjs").await);
     Ok(())
 }

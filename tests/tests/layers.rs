@@ -1,9 +1,11 @@
-//! Imports point one way: between top-level folders, between the modules of `node`, and between nearly all files. Folders stay small.
+//! Imports point one way: between top-level folders, between the modules of `node`, and between
+//! nearly all files. Folders stay small.
 
-use sched_tests::binaries::repository;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
+
+use sched_tests::binaries::repository;
 
 /// The folders of the product. Each may use only those in later rows.
 const LAYERS: [&[&str]; 6] = [
@@ -14,7 +16,8 @@ const LAYERS: [&[&str]; 6] = [
     &["core", "trust"],
     &["storage/ownership", "deploy/manual"],
 ];
-/// Maximum number of circles of files in the product, and of files in each. A few types have to name each other.
+/// Maximum number of circles of files in the product, and of files in each. A few types have to
+/// name each other.
 const CIRCLES_MAX: usize = 10;
 const CIRCLE_FILES_MAX: usize = 4;
 /// Maximum number of entries in a folder of sources: as many as a reader can take in at a glance.
@@ -28,22 +31,27 @@ fn circles(graph: &Graph) -> Vec<BTreeSet<&String>> {
     let reachable = |start: &String| {
         let (mut found, mut open) = (BTreeSet::new(), vec![start.clone()]);
         while let Some(part) = open.pop() {
-            open.extend(graph.get(&part).into_iter().flatten().filter(|used| found.insert(*used)).cloned());
+            open.extend(
+                graph.get(&part).into_iter().flatten().filter(|used| found.insert(*used)).cloned(),
+            );
         }
         found
     };
     let reach: BTreeMap<_, _> = graph.keys().map(|part| (part, reachable(part))).collect();
     let circle_of = |part| {
-        let leads_back = |other: &&String| reach.get(*other).is_some_and(|reached| reached.contains(part));
+        let leads_back =
+            |other: &&String| reach.get(*other).is_some_and(|reached| reached.contains(part));
         reach[part].iter().copied().filter(leads_back).collect::<BTreeSet<_>>()
     };
-    let circles: BTreeSet<_> = graph.keys().map(circle_of).filter(|circle| circle.len() > 1).collect();
+    let circles: BTreeSet<_> =
+        graph.keys().map(circle_of).filter(|circle| circle.len() > 1).collect();
     let mut circles = Vec::from_iter(circles);
     circles.sort_by_key(|circle| std::cmp::Reverse(circle.len()));
     circles
 }
 
-/// Reads the code of each module below a folder, without comments and tests. The key is its path, such as `crate::api::apply`.
+/// Reads the code of each module below a folder, without comments and tests. The key is its path,
+/// such as `crate::api::apply`.
 fn read_modules(folder: &Path, parent: &str, modules: &mut BTreeMap<String, String>) {
     for entry in fs::read_dir(folder).expect("a folder") {
         let path = entry.expect("an entry").path();
@@ -58,7 +66,10 @@ fn read_modules(folder: &Path, parent: &str, modules: &mut BTreeMap<String, Stri
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(&path).expect("a text");
             let lines = text.split("\nmod tests {").next().unwrap_or_default().lines();
-            modules.insert(module, lines.filter_map(|line| line.split("//").next()).collect::<Vec<_>>().join("\n"));
+            modules.insert(
+                module,
+                lines.filter_map(|line| line.split("//").next()).collect::<Vec<_>>().join("\n"),
+            );
         }
     }
 }
@@ -71,7 +82,11 @@ fn paths(code: &str) -> Vec<String> {
             current.push(c);
             continue;
         }
-        let path = format!("{}{}", prefixes.last().map_or("", String::as_str), std::mem::take(&mut current));
+        let path = format!(
+            "{}{}",
+            prefixes.last().map_or("", String::as_str),
+            std::mem::take(&mut current)
+        );
         match c {
             '{' => prefixes.push(if path.ends_with("::") { path.clone() } else { String::new() }),
             '}' => drop(prefixes.pop()),
@@ -84,7 +99,9 @@ fn paths(code: &str) -> Vec<String> {
 
 /// Whether a statement only passes on names from other modules.
 fn is_reexport(statement: &str) -> bool {
-    ["pub use ", "pub(crate) use ", "pub(super) use "].iter().any(|start| statement.trim_start().starts_with(start))
+    ["pub use ", "pub(crate) use ", "pub(super) use "]
+        .iter()
+        .any(|start| statement.trim_start().starts_with(start))
 }
 
 /// Returns the module that defines what `path` names in the module `from`.
@@ -97,35 +114,47 @@ fn resolve(modules: &BTreeMap<String, String>, from: &str, path: &str) -> Option
             _ if modules.contains_key(&format!("{module}::{part}")) => format!("{module}::{part}"),
             _ if module == from => return None,
             _ => {
-                let reexports = modules.get(&module)?.split(';').filter(|statement| is_reexport(statement));
-                let source = reexports.flat_map(paths).find(|source| source.ends_with(&format!("::{part}")));
-                return source.map_or(Some(module.clone()), |source| resolve(modules, &module, &source));
+                let reexports =
+                    modules.get(&module)?.split(';').filter(|statement| is_reexport(statement));
+                let source =
+                    reexports.flat_map(paths).find(|source| source.ends_with(&format!("::{part}")));
+                return source
+                    .map_or(Some(module.clone()), |source| resolve(modules, &module, &source));
             }
         };
     }
     Some(module)
 }
 
-/// Returns which modules of a crate name which others. A module and its own parts may use each other, so that is left out.
+/// Returns which modules of a crate name which others. A module and its own parts may use each
+/// other, so that is left out.
 fn module_graph(package: &str) -> Graph {
     let mut modules = BTreeMap::new();
     read_modules(&repository().join(package).join("src"), "crate", &mut modules);
-    let contains = |outer: &str, inner: &str| format!("{inner}::").starts_with(&format!("{outer}::"));
+    let contains =
+        |outer: &str, inner: &str| format!("{inner}::").starts_with(&format!("{outer}::"));
     let used = |(module, code): (&String, &String)| {
-        let code: String = code.split_inclusive(';').filter(|statement| !is_reexport(statement)).collect();
+        let code: String =
+            code.split_inclusive(';').filter(|statement| !is_reexport(statement)).collect();
         let used = paths(&code).into_iter().filter_map(|path| resolve(&modules, module, &path));
-        (module.clone(), used.filter(|used| !contains(used, module) && !contains(module, used)).collect())
+        (
+            module.clone(),
+            used.filter(|used| !contains(used, module) && !contains(module, used)).collect(),
+        )
     };
     modules.iter().map(used).collect()
 }
 
-/// Returns the paths of the project's files, without hidden ones, installed packages and build output.
+/// Returns the paths of the project's files, without hidden ones, installed packages and build
+/// output.
 fn project_files() -> Vec<String> {
     let (mut files, mut folders) = (Vec::new(), vec![String::new()]);
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(repository().join(&folder)).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            if name.starts_with('.') || ["target", "node_modules", "dist", "__pycache__"].contains(&name.as_str()) {
+            if name.starts_with('.')
+                || ["target", "node_modules", "dist", "__pycache__"].contains(&name.as_str())
+            {
                 continue;
             }
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -145,11 +174,15 @@ fn library_graph(folder: &str) -> Graph {
     for file in project_files().iter().filter(|file| file.starts_with(folder)) {
         let path = repository().join(file);
         let imported = |line: &str| match line.trim_start().strip_prefix("from .") {
-            Some(python) => Some(format!("{}.py", python.trim_start_matches(" import ").split([' ', ',']).next()?)),
+            Some(python) => Some(format!(
+                "{}.py",
+                python.trim_start_matches(" import ").split([' ', ',']).next()?
+            )),
             None => Some(line.split_once(" from \"")?.1.replace(".js\";", ".ts")),
         };
         let code = fs::read_to_string(&path).expect(file);
-        let used = code.lines().filter_map(imported).filter_map(|other| name(&path.parent()?.join(other)));
+        let used =
+            code.lines().filter_map(imported).filter_map(|other| name(&path.parent()?.join(other)));
         graph.insert(name(&path).expect(file), used.collect());
     }
     assert!(graph.values().flatten().count() > 20, "too few imports found in {folder}");
@@ -165,7 +198,8 @@ fn crates_depend_only_on_lower_layers() {
         Some((name.to_owned(), format!("{}/", rest.split('"').next()?)))
     };
     let folders: BTreeMap<String, String> = workspace.lines().filter_map(folder_of).collect();
-    let layer = |folder: &str| LAYERS.iter().rposition(|row| row.iter().any(|top| folder.starts_with(top)));
+    let layer =
+        |folder: &str| LAYERS.iter().rposition(|row| row.iter().any(|top| folder.starts_with(top)));
     let top = |folder: &str| folder.split('/').next().map(str::to_owned);
     let mut checked = 0;
     for folder in folders.values().map(String::as_str).chain(["node/", "cli/"]) {
@@ -173,7 +207,10 @@ fn crates_depend_only_on_lower_layers() {
         let manifest = read(&format!("{folder}Cargo.toml"));
         let dependencies = manifest.split("[dev-dependencies]").next().unwrap_or_default().lines();
         for used in dependencies.filter_map(|line| folders.get(line.split(' ').next()?)) {
-            assert!(top(used) == top(folder) || layer(used) > Some(own), "{folder} may not use {used}");
+            assert!(
+                top(used) == top(folder) || layer(used) > Some(own),
+                "{folder} may not use {used}"
+            );
             checked += 1;
         }
     }
@@ -195,19 +232,25 @@ fn node_modules_have_no_dependency_cycle() {
 
 #[test]
 fn circles_of_files_are_few_and_small() {
-    assert!(module_graph("core")["crate::apply::index"].contains("crate::run::state"), "re-exports are followed");
+    assert!(
+        module_graph("core")["crate::apply::index"].contains("crate::run::state"),
+        "re-exports are followed"
+    );
     let files = project_files();
     let packages = files.iter().filter_map(|file| file.strip_suffix("/Cargo.toml"));
-    let crates =
-        packages.filter(|package| !package.starts_with("tests")).map(|package| (package, module_graph(package)));
-    let libraries =
-        ["clients/python/sched_client", "clients/typescript/src"].map(|folder| (folder, library_graph(folder)));
+    let crates = packages
+        .filter(|package| !package.starts_with("tests"))
+        .map(|package| (package, module_graph(package)));
+    let libraries = ["clients/python/sched_client", "clients/typescript/src"]
+        .map(|folder| (folder, library_graph(folder)));
     let graphs = Vec::from_iter(crates.chain(libraries));
-    let found = Vec::from_iter(
-        graphs.iter().flat_map(|(name, graph)| circles(graph).into_iter().map(move |circle| (name, circle))),
-    );
+    let found =
+        Vec::from_iter(graphs.iter().flat_map(|(name, graph)| {
+            circles(graph).into_iter().map(move |circle| (name, circle))
+        }));
     assert!(
-        found.len() <= CIRCLES_MAX && found.iter().all(|(_, circle)| circle.len() <= CIRCLE_FILES_MAX),
+        found.len() <= CIRCLES_MAX
+            && found.iter().all(|(_, circle)| circle.len() <= CIRCLE_FILES_MAX),
         "{found:?}"
     );
 }
@@ -222,9 +265,12 @@ fn folders_have_few_entries() {
         }
     }
     let is_source = |entry: &&Path| {
-        entry.extension().is_some_and(|extension| ["rs", "py", "ts"].iter().any(|known| extension == *known))
+        entry
+            .extension()
+            .is_some_and(|extension| ["rs", "py", "ts"].iter().any(|known| extension == *known))
     };
-    folders.retain(|_, entries| entries.len() > FOLDER_ENTRIES_MAX && entries.iter().any(is_source));
+    folders
+        .retain(|_, entries| entries.len() > FOLDER_ENTRIES_MAX && entries.iter().any(is_source));
     assert!(folders.is_empty(), "group the files of {:?}", folders.keys());
 }
 

@@ -1,7 +1,11 @@
-//! A rolling upgrade from the last release, which `scripts/mixed.sh` builds: old and new nodes serve together, and all can go back to the old
-//! release until the cluster is upgraded. Tasks and the jobs of both libraries run meanwhile. Nothing is lost, and no alarm is sent.
+//! A rolling upgrade from the last release, which `scripts/mixed.sh` builds: old and new nodes
+//! serve together, and all can go back to the old release until the cluster is upgraded. Tasks and
+//! the jobs of both libraries run meanwhile. Nothing is lost, and no alarm is sent.
 //!
 //! Tier: prove.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use sched_tests::hook::{Hook, Notification};
@@ -9,8 +13,6 @@ use sched_tests::load::applications::Applications;
 use sched_tests::load::feed::{Feed, FeedResults};
 use sched_tests::wait::eventually;
 use sched_tests::{Cluster, Plan, Recorder, binaries, scenario};
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::process::Command;
 
 /// Variable with the folder of the old programs.
@@ -37,7 +39,12 @@ async fn run_old_cli(cluster: &Cluster, release: &str, arguments: &[&str]) -> Re
 }
 
 /// Lets a node lead, and store tasks of many kinds for the `schedcli` of each release.
-async fn serve_both_clients(cluster: &mut Cluster, node: usize, release: &str, namespace: &str) -> Result<()> {
+async fn serve_both_clients(
+    cluster: &mut Cluster,
+    node: usize,
+    release: &str,
+    namespace: &str,
+) -> Result<()> {
     let leader = cluster.leader().await?;
     if leader != node {
         // Without the third node, the leader has only one successor.
@@ -58,19 +65,23 @@ async fn serve_both_clients(cluster: &mut Cluster, node: usize, release: &str, n
     cluster.run_sample_task().await
 }
 
-/// Makes `apply` write the reasons of runs that fail, are retried, cancelled and dequeued, and open and close a problem.
+/// Makes `apply` write the reasons of runs that fail, are retried, cancelled and dequeued, and open
+/// and close a problem.
 async fn write_reasons(cluster: &Cluster, name: &str) -> Result<()> {
     cluster.cli_ok(&["enqueue", "--name", name, "--every", "1d", "--", "false"]).await?;
     cluster.cli_ok(&["run", name]).await?;
     let run = format!("{name}:1");
     cluster.wait_for_state(&run, "FAILED", EVENT_TIMEOUT).await?;
-    for change in [["pause", name], ["retry", &run], ["cancel", &run], ["retry", &run], ["dequeue", name]] {
+    for change in
+        [["pause", name], ["retry", &run], ["cancel", &run], ["retry", &run], ["dequeue", name]]
+    {
         cluster.cli_ok(&change).await?;
     }
     Ok(())
 }
 
-/// Waits until all nodes show the same hash. It covers all their writes so far, so after a single different one they never do.
+/// Waits until all nodes show the same hash. It covers all their writes so far, so after a single
+/// different one they never do.
 async fn wait_for_equal_hashes(cluster: &Cluster) -> Result<()> {
     eventually("the releases have written the same", EVENT_TIMEOUT, async || {
         let mut hashes = Vec::new();
@@ -85,9 +96,12 @@ async fn wait_for_equal_hashes(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn nodes_of_two_releases_serve_together() {
-    let release = std::env::var(OLD_RELEASE_VARIABLE).expect("the folder of the old release; run `make mixed`");
+    let release = std::env::var(OLD_RELEASE_VARIABLE)
+        .expect("the folder of the old release; run `make mixed`");
     // The shell gets the new program as its first argument, and runs the old one instead.
-    let old = ["sh", "-c", &format!("shift; exec '{release}/schednode' \"$@\""), "sh"].map(str::to_owned).to_vec();
+    let old = ["sh", "-c", &format!("shift; exec '{release}/schednode' \"$@\""), "sh"]
+        .map(str::to_owned)
+        .to_vec();
     let plan = Plan::nodes(3).not_started();
     scenario(plan, Duration::from_secs(600), async |cluster| {
         for node in 0..3 {
@@ -102,14 +116,18 @@ fn nodes_of_two_releases_serve_together() {
         recorder.wait_for_starts("10", 1, EVENT_TIMEOUT).await?;
 
         let (new, old): (&[String], &[String]) = (&[], &old);
-        let steps = [new, old, new].into_iter().flat_map(|prefix| (0..3).map(move |node| (node, prefix)));
+        let steps =
+            [new, old, new].into_iter().flat_map(|prefix| (0..3).map(move |node| (node, prefix)));
         for (step, (node, prefix)) in steps.enumerate() {
             restart(cluster, node, prefix).await?;
             serve_both_clients(cluster, node, &release, &format!("step{step}")).await?;
             // The others could hide a node that cannot follow.
             cluster.wait_until_ready().await?;
             for node in &cluster.nodes {
-                ensure!(node.metric("sched_snapshots_installed_total").await? == 0.0, "a snapshot has replaced a hash");
+                ensure!(
+                    node.metric("sched_snapshots_installed_total").await? == 0.0,
+                    "a snapshot has replaced a hash"
+                );
             }
         }
         cluster.cli_ok(&["cluster", "upgrade"]).await?;
@@ -124,7 +142,10 @@ fn nodes_of_two_releases_serve_together() {
         ensure!(violations.is_empty(), "{violations:#?}");
         let announced = Vec::from_iter(hook.received().iter().flat_map(Notification::problems));
         ensure!(!announced.is_empty(), "the failures that this test causes reach the channel");
-        ensure!(!announced.iter().any(|problem| problem.contains(" cluster:")), "alarms: {announced:?}");
+        ensure!(
+            !announced.iter().any(|problem| problem.contains(" cluster:")),
+            "alarms: {announced:?}"
+        );
         wait_for_equal_hashes(cluster).await?;
         for node in 0..3 {
             cluster.sigterm(node).await?;

@@ -1,16 +1,18 @@
-//! Project rules that no tool checks: dependencies between crates, forbidden constructs and leftovers.
+//! Project rules that no tool checks: dependencies between crates, forbidden constructs and
+//! leftovers.
 //!
 //! To break a rule, change it here, with the reason. Do not work around it.
 
-use anyhow::{Context, Result, ensure};
-use sched_tests::binaries;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use anyhow::{Context, Result, ensure};
+use sched_tests::binaries;
+
 /// Folders to check; build output is elsewhere.
 const FOLDERS: [&str; 20] = [
-    "core", "storage", "proto", "trust", "raft", "clients", "document", "import", "worker", "web", "node", "cli",
-    "deploy", "tests", "scripts", "findings", "docs", ".cargo", ".ci", ".github",
+    "core", "storage", "proto", "trust", "raft", "clients", "document", "import", "worker", "web",
+    "node", "cli", "deploy", "tests", "scripts", "findings", "docs", ".cargo", ".ci", ".github",
 ];
 
 /// A text file of the repository.
@@ -34,7 +36,8 @@ impl Source {
     /// Returns the places at which the code contains one of these words.
     fn find_words(&self, words: &[&str]) -> Vec<String> {
         let hit = |line: &str| words.iter().any(|word| line.contains(word));
-        let place = |(number, line): (usize, &str)| format!("{}:{number}: {}", self.path, line.trim());
+        let place =
+            |(number, line): (usize, &str)| format!("{}:{number}: {}", self.path, line.trim());
         self.code_lines().filter(|(_, line)| hit(line)).map(place).collect()
     }
 }
@@ -44,11 +47,13 @@ fn sources() -> Vec<Source> {
     let top = binaries::repository();
     let mut found = Vec::new();
     for folder in FOLDERS {
-        read(&top, &top.join(folder), &mut found).unwrap_or_else(|error| panic!("{folder}: {error:?}"));
+        read(&top, &top.join(folder), &mut found)
+            .unwrap_or_else(|error| panic!("{folder}: {error:?}"));
     }
     let files = std::fs::read_dir(&top).expect("the repository can be listed");
     for path in files.map(|entry| entry.expect("an entry").path()).filter(|path| path.is_file()) {
-        read(&top, &path, &mut found).unwrap_or_else(|error| panic!("{}: {error:?}", path.display()));
+        read(&top, &path, &mut found)
+            .unwrap_or_else(|error| panic!("{}: {error:?}", path.display()));
     }
     assert!(found.len() > 50, "only {} files found in {}", found.len(), top.display());
     found
@@ -66,7 +71,11 @@ fn read(top: &Path, path: &Path, found: &mut Vec<Source>) -> Result<()> {
     } else if path.exists() {
         // Files that are not UTF-8 are data.
         if let Ok(text) = String::from_utf8(std::fs::read(path)?) {
-            let path = path.strip_prefix(top)?.to_str().context("a file name that is not UTF-8")?.to_owned();
+            let path = path
+                .strip_prefix(top)?
+                .to_str()
+                .context("a file name that is not UTF-8")?
+                .to_owned();
             found.push(Source { path, text });
         }
     }
@@ -84,7 +93,10 @@ fn assert_words_absent(rule: &str, words: &[&str], applies: impl Fn(&str) -> boo
     let sources = sources();
     assert_no_violations(
         rule,
-        sources.iter().filter(|s| s.is_rust() && applies(&s.path)).flat_map(|s| s.find_words(words)),
+        sources
+            .iter()
+            .filter(|s| s.is_rust() && applies(&s.path))
+            .flat_map(|s| s.find_words(words)),
     );
 }
 
@@ -95,7 +107,11 @@ fn no_ignored_tests_or_todos() {
     let words = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X:")];
     let sources = sources();
     let marks = sources.iter().filter(|s| s.is_rust()).flat_map(|source| {
-        let lines = source.text.lines().enumerate().filter(|(_, line)| words.iter().any(|word| line.contains(word)));
+        let lines = source
+            .text
+            .lines()
+            .enumerate()
+            .filter(|(_, line)| words.iter().any(|word| line.contains(word)));
         lines.map(|(index, line)| format!("{}:{}: {}", source.path, index + 1, line.trim()))
     });
     assert_no_violations("open work belongs into an issue, not a comment", marks);
@@ -104,15 +120,18 @@ fn no_ignored_tests_or_todos() {
 #[test]
 fn no_blocking_sleeps() {
     let rule = "wait for an event, or until a point in time with tokio's timer";
-    // The supervisor is a separate process that has nothing else to do. Its tests have no runtime, and attempt files have no events.
-    // `schedcli step` has nothing else to do either, and no runtime.
+    // The supervisor is a separate process that has nothing else to do. Its tests have no runtime,
+    // and attempt files have no events. `schedcli step` has nothing else to do either, and no
+    // runtime.
     assert_words_absent(rule, &[concat!("thread::", "sleep")], |path| {
         !path.starts_with("worker/supervisor/") && path != "cli/src/step.rs"
     });
     // A test that sleeps for a fixed time is slow when it passes, and fails on a slow machine.
-    assert_words_absent(rule, &[concat!("sleep", "(Duration"), concat!("time::", "sleep(")], |path| {
-        path.starts_with("tests/tests/")
-    });
+    assert_words_absent(
+        rule,
+        &[concat!("sleep", "(Duration"), concat!("time::", "sleep(")],
+        |path| path.starts_with("tests/tests/"),
+    );
 }
 
 #[test]
@@ -129,13 +148,27 @@ fn core_has_no_clock_randomness_or_io() {
         "rand::",
         "getrandom",
     ];
-    assert_words_absent("core depends only on its inputs", &words, |path| path.starts_with("core/src/"));
-    assert_words_absent("core uses no unordered maps", &["HashMap", "HashSet"], |path| path.starts_with("core/src/"));
+    assert_words_absent("core depends only on its inputs", &words, |path| {
+        path.starts_with("core/src/")
+    });
+    assert_words_absent("core uses no unordered maps", &["HashMap", "HashSet"], |path| {
+        path.starts_with("core/src/")
+    });
 }
 
 #[test]
 fn engine_has_no_clock_randomness_or_io() {
-    let words = ["SystemTime", "Instant", "std::fs", "std::env", "std::net", "std::thread", "rand::", "tokio", "async"];
+    let words = [
+        "SystemTime",
+        "Instant",
+        "std::fs",
+        "std::env",
+        "std::net",
+        "std::thread",
+        "rand::",
+        "tokio",
+        "async",
+    ];
     assert_words_absent("the engine depends only on its inputs", &words, |path| {
         path.starts_with("clients/engine/src/")
     });
@@ -143,15 +176,23 @@ fn engine_has_no_clock_randomness_or_io() {
 
 #[test]
 fn only_one_file_reads_the_wall_clock() {
-    let rule = "only node/src/clock.rs reads the wall clock, and clients/rust/src/clock.rs for workers";
+    let rule =
+        "only node/src/clock.rs reads the wall clock, and clients/rust/src/clock.rs for workers";
     assert_words_absent(
         rule,
         &["SystemTime::now", "UNIX_EPOCH.elapsed", "Utc::now", "Local::now", "Timestamp::now"],
         |path| {
-            let daemon =
-                ["storage/src/", "proto/src/", "trust/src/", "raft/src/", "worker/src/", "web/src/", "node/src/"]
-                    .iter()
-                    .any(|folder| path.starts_with(folder));
+            let daemon = [
+                "storage/src/",
+                "proto/src/",
+                "trust/src/",
+                "raft/src/",
+                "worker/src/",
+                "web/src/",
+                "node/src/",
+            ]
+            .iter()
+            .any(|folder| path.starts_with(folder));
             daemon && path != "node/src/clock.rs" && !path.contains("/tests/")
         },
     );
@@ -159,7 +200,8 @@ fn only_one_file_reads_the_wall_clock() {
 
 #[test]
 fn only_one_module_uses_bincode() {
-    let is_other = |path: &str| !["core/src/tables/codec.rs", "tests/tests/tidy.rs"].contains(&path);
+    let is_other =
+        |path: &str| !["core/src/tables/codec.rs", "tests/tests/tidy.rs"].contains(&path);
     assert_words_absent("only one module uses bincode", &["bincode"], is_other);
 }
 
@@ -181,15 +223,20 @@ fn core_dependencies_are_known() {
         "thiserror",
     ]);
     let sources = sources();
-    let manifest = sources.iter().find(|s| s.path == "core/Cargo.toml").expect("core has a manifest");
-    let new: Vec<_> = dependencies(&manifest.text).into_iter().filter(|name| !known.contains(name.as_str())).collect();
+    let manifest =
+        sources.iter().find(|s| s.path == "core/Cargo.toml").expect("core has a manifest");
+    let new: Vec<_> = dependencies(&manifest.text)
+        .into_iter()
+        .filter(|name| !known.contains(name.as_str()))
+        .collect();
     assert!(new.is_empty(), "a new dependency of core is a design change: {new:?}");
 }
 
 /// Returns the names under `[dependencies]`.
 fn dependencies(manifest: &str) -> Vec<String> {
     let lines = manifest.lines().skip_while(|line| line.trim() != "[dependencies]").skip(1);
-    let lines = lines.take_while(|line| !line.starts_with('[')).filter(|line| !line.starts_with('#'));
+    let lines =
+        lines.take_while(|line| !line.starts_with('[')).filter(|line| !line.starts_with('#'));
     lines
         .filter_map(|line| line.split_once('='))
         .map(|(name, _)| name.trim().trim_end_matches(".workspace").to_owned())
@@ -198,7 +245,8 @@ fn dependencies(manifest: &str) -> Vec<String> {
 
 #[test]
 fn versions_appear_only_in_the_workspace_manifest() {
-    let is_number = |value: &str| value.starts_with(|c: char| c.is_ascii_digit() || "=^~<>*".contains(c));
+    let is_number =
+        |value: &str| value.starts_with(|c: char| c.is_ascii_digit() || "=^~<>*".contains(c));
     let states = |line: &&str| {
         let value = line.split_once(" = \"").or_else(|| line.split_once("version = \""));
         value.is_some_and(|(_, value)| is_number(value))
@@ -213,15 +261,21 @@ fn versions_appear_only_in_the_workspace_manifest() {
 
 #[test]
 fn no_machine_specific_paths() {
-    let words = [concat!("/ro", "ot/"), concat!("/wo", "rk/"), concat!("/ho", "me/"), concat!("/Us", "ers/")];
+    let words = [
+        concat!("/ro", "ot/"),
+        concat!("/wo", "rk/"),
+        concat!("/ho", "me/"),
+        concat!("/Us", "ers/"),
+    ];
     let sources = sources();
     let places = sources.iter().filter(|s| s.path != "Cargo.lock").flat_map(|source| {
         let lines = source.text.lines().enumerate();
         // Ignore such a name within a longer path.
         let hit = |line: &str| {
             words.iter().any(|word| {
-                line.match_indices(word)
-                    .any(|(at, _)| !line[..at].ends_with(|c: char| c.is_alphanumeric() || "_}\")".contains(c)))
+                line.match_indices(word).any(|(at, _)| {
+                    !line[..at].ends_with(|c: char| c.is_alphanumeric() || "_}\")".contains(c))
+                })
             })
         };
         lines
@@ -242,33 +296,42 @@ fn no_registry_is_configured() {
     ];
     let sources = sources();
     let places = sources.iter().filter(|s| !s.path.ends_with(".lock")).flat_map(|source| {
-        let lines = source.text.lines().enumerate().filter(|(_, line)| words.iter().any(|word| line.contains(word)));
+        let lines = source
+            .text
+            .lines()
+            .enumerate()
+            .filter(|(_, line)| words.iter().any(|word| line.contains(word)));
         lines.map(|(index, line)| format!("{}:{}: {}", source.path, index + 1, line.trim()))
     });
     assert_no_violations("no registry of one machine", places);
     let lock = sources.iter().find(|s| s.path == "Cargo.lock").expect("Cargo.lock is committed");
-    let other = lock
-        .text
-        .lines()
-        .filter(|line| line.starts_with("source = ") && !line.contains("github.com/rust-lang/crates.io-index"));
+    let other = lock.text.lines().filter(|line| {
+        line.starts_with("source = ") && !line.contains("github.com/rust-lang/crates.io-index")
+    });
     assert_no_violations("everything is from crates.io", other.map(str::to_owned));
 }
 
 #[test]
 fn every_crate_forbids_unsafe_code() {
     let sources = sources();
-    let roots = sources.iter().filter(|s| ["/src/lib.rs", "/src/main.rs"].iter().any(|root| s.path.ends_with(root)));
+    let roots = sources
+        .iter()
+        .filter(|s| ["/src/lib.rs", "/src/main.rs"].iter().any(|root| s.path.ends_with(root)));
     // The workspace denies unsafe code; each crate root must repeat it.
-    let wrong =
-        roots.filter(|s| !s.text.contains("#![forbid(unsafe_code)]") && !s.text.contains("#![deny(unsafe_code)]"));
+    let wrong = roots.filter(|s| {
+        !s.text.contains("#![forbid(unsafe_code)]") && !s.text.contains("#![deny(unsafe_code)]")
+    });
     assert_no_violations("#![forbid(unsafe_code)]", wrong.map(|s| s.path.clone()));
     let holes =
-        sources.iter().filter(|s| s.is_rust() && s.path != "tests/tests/tidy.rs").flat_map(|s| match s.path.as_str() {
-            // It exports one constant, the settings of its allocator.
-            "node/src/main.rs" => s.find_words(&["unsafe {", "unsafe fn", "unsafe impl"]),
-            _ => s.find_words(&["unsafe {", "unsafe fn", "unsafe impl", "#[unsafe("]),
+        sources.iter().filter(|s| s.is_rust() && s.path != "tests/tests/tidy.rs").flat_map(|s| {
+            match s.path.as_str() {
+                // It exports one constant, the settings of its allocator.
+                "node/src/main.rs" => s.find_words(&["unsafe {", "unsafe fn", "unsafe impl"]),
+                _ => s.find_words(&["unsafe {", "unsafe fn", "unsafe impl", "#[unsafe("]),
+            }
         });
-    let holes: Vec<String> = holes.filter(|place| !place.starts_with("worker/supervisor/src/")).collect();
+    let holes: Vec<String> =
+        holes.filter(|place| !place.starts_with("worker/supervisor/src/")).collect();
     assert_no_violations("unsafe code is in the supervisor or nowhere", holes);
 }
 
@@ -328,10 +391,12 @@ fn links_between_documents_work() {
         let is_here = |target: &&str| !target.contains("://") && !target.starts_with("mailto:");
         for target in links(&source.text).into_iter().filter(is_here) {
             let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
-            // Targets outside of the repository belong to the git host, such as its list of releases.
+            // Targets outside of the repository belong to the git host, such as its list of
+            // releases.
             let path = resolve(&source.path, file).unwrap_or_default();
             let text = sources.iter().find(|s| s.path == path).map_or("", |s| s.text.as_str());
-            let is_in_book = |path: &str| path.starts_with("docs/") && !path.starts_with("docs/contributing/");
+            let is_in_book =
+                |path: &str| path.starts_with("docs/") && !path.starts_with("docs/contributing/");
             let problem = if is_in_book(&source.path) && !is_in_book(&path) {
                 "the book has only what is in docs/, without contributing/"
             } else if !top.join(&path).exists() {
@@ -347,13 +412,15 @@ fn links_between_documents_work() {
     assert_no_violations("links must work on a git host and in the book", wrong);
 }
 
-/// A reader who follows the documents and then submits the example file must keep the tasks that they made before.
+/// A reader who follows the documents and then submits the example file must keep the tasks that
+/// they made before.
 #[test]
 fn example_task_names_do_not_collide_with_documented_tasks() {
     let sources = sources();
     let file = sched_tests::binaries::repository().join("examples/tasks.yaml");
     let examples = std::fs::read_to_string(file).expect("the example file");
-    let names: BTreeSet<&str> = examples.lines().filter_map(|line| line.strip_prefix("- name: ")).collect();
+    let names: BTreeSet<&str> =
+        examples.lines().filter_map(|line| line.strip_prefix("- name: ")).collect();
     assert!(!names.is_empty(), "the example file names no task");
     let mut places = Vec::new();
     for source in sources.iter().filter(|source| source.path.ends_with(".md")) {
@@ -373,7 +440,9 @@ fn every_page_is_in_the_book() {
     listed.sort_unstable();
     let pages = sources.iter().filter_map(|s| s.path.strip_prefix("docs/"));
     let mut pages: Vec<&str> = pages
-        .filter(|name| name.ends_with(".md") && *name != "SUMMARY.md" && !name.starts_with("contributing/"))
+        .filter(|name| {
+            name.ends_with(".md") && *name != "SUMMARY.md" && !name.starts_with("contributing/")
+        })
         .collect();
     pages.sort_unstable();
     assert_eq!(listed, pages, "docs/SUMMARY.md lists each page of docs/ once");
@@ -381,7 +450,14 @@ fn every_page_is_in_the_book() {
 
 #[test]
 fn links_and_anchors_are_found_in_documents() {
-    let text = "# A `b`, c\n[x](y.md#z) and\n```sh\n# no heading [no](link)\n```\n## Two\n## Two\n\n[t]: u/\n";
+    let text = "# A `b`, c\n\
+                [x](y.md#z) and\n\
+                ```sh\n\
+                # no heading [no](link)\n\
+                ```\n\
+                ## Two\n\
+                ## Two\n\n\
+                [t]: u/\n";
     assert_eq!(links(text), ["y.md#z", "u/"]);
     assert_eq!(anchors(text).into_iter().collect::<Vec<_>>(), ["a-b-c", "two", "two-1"]);
     assert_eq!(resolve("docs/a.md", "../b/c.md").as_deref(), Some("b/c.md"));
@@ -410,14 +486,11 @@ fn documented_flags_exist() {
     }
     let mut wrong = Vec::new();
     for (shown, place) in places {
-        let help = help(shown.program, &shown.verb).unwrap_or_else(|error| panic!("{place}: {error:?}"));
-        wrong.extend(
-            shown
-                .flags
-                .iter()
-                .filter(|flag| !has_flag(&help, flag))
-                .map(|flag| format!("{place}: `{} {}` has no flag {flag}", shown.program, shown.verb.join(" "))),
-        );
+        let help =
+            help(shown.program, &shown.verb).unwrap_or_else(|error| panic!("{place}: {error:?}"));
+        wrong.extend(shown.flags.iter().filter(|flag| !has_flag(&help, flag)).map(|flag| {
+            format!("{place}: `{} {}` has no flag {flag}", shown.program, shown.verb.join(" "))
+        }));
     }
     assert_no_violations("flags in the documentation must exist", wrong);
 }
@@ -431,10 +504,14 @@ fn commands(line: &str) -> Vec<DocumentedCommand> {
                 continue;
             }
             // Up to the end of the quote or command, or to the task's own command line.
-            let rest = line[at + program.len()..].split(['`', '|', ';', '#']).next().unwrap_or_default();
-            let words: Vec<&str> = rest.split_whitespace().take_while(|word| *word != "--" && *word != "&&").collect();
+            let rest =
+                line[at + program.len()..].split(['`', '|', ';', '#']).next().unwrap_or_default();
+            let words: Vec<&str> =
+                rest.split_whitespace().take_while(|word| *word != "--" && *word != "&&").collect();
             let is_verb = |word: &str| {
-                word.len() > 1 && word.chars().all(|c| c.is_ascii_lowercase() || c == '-') && !word.starts_with('-')
+                word.len() > 1
+                    && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')
+                    && !word.starts_with('-')
             };
             let Some(at) = words.iter().position(|word| is_verb(word)) else {
                 continue;
@@ -470,7 +547,8 @@ fn commands(line: &str) -> Vec<DocumentedCommand> {
 }
 
 fn help(program: &str, verb: &[String]) -> Result<String> {
-    let output = std::process::Command::new(binaries::path(program)?).args(verb).arg("--help").output()?;
+    let output =
+        std::process::Command::new(binaries::path(program)?).args(verb).arg("--help").output()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     ensure!(
         output.status.success(),
@@ -482,19 +560,25 @@ fn help(program: &str, verb: &[String]) -> Result<String> {
 }
 
 fn has_flag(help: &str, flag: &str) -> bool {
-    help.match_indices(flag)
-        .any(|(at, _)| !help[at + flag.len()..].starts_with(|c: char| c.is_alphanumeric() || c == '-'))
+    help.match_indices(flag).any(|(at, _)| {
+        !help[at + flag.len()..].starts_with(|c: char| c.is_alphanumeric() || c == '-')
+    })
 }
 
 #[test]
 fn command_lines_are_found_in_documents() {
-    let found = commands("`schednode run --data-dir D --listen=x`, then `schedcli enqueue --in 1s -- ls --all`");
+    let found = commands(
+        "`schednode run --data-dir D --listen=x`, then `schedcli enqueue --in 1s -- ls --all`",
+    );
     let shown = |program, verb: &str, flags: &[&str]| DocumentedCommand {
         program,
         verb: vec![verb.to_owned()],
         flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
     };
-    let expected = [shown("schednode", "run", &["--data-dir", "--listen"]), shown("schedcli", "enqueue", &["--in"])];
+    let expected = [
+        shown("schednode", "run", &["--data-dir", "--listen"]),
+        shown("schedcli", "enqueue", &["--in"]),
+    ];
     assert_eq!(found, expected);
     assert!(has_flag("  --in <D>", "--in") && !has_flag("  --initial", "--in"));
 }

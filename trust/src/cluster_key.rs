@@ -1,31 +1,39 @@
 //! The cluster key: the secret from which a cluster is created.
 //!
-//! The key signs the certificates of nodes. The admin token and the keys that encrypt secrets are derived from the cluster key, so an
-//! operator has only one file to protect.
+//! The key signs the certificates of nodes. The admin token and the keys that encrypt secrets are
+//! derived from the cluster key, so an operator has only one file to protect.
+
+use std::fmt;
+use std::path::Path;
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    PublicKeyData,
+};
+use ring::hkdf::{HKDF_SHA256, Prk, Salt};
+use rustls::pki_types::CertificateDer;
+use x509_parser::certificate::X509Certificate;
+use zeroize::Zeroizing;
 
 use crate::error::{Result, TrustError};
 use crate::fingerprint::{Fingerprint, encode_base32, sha256};
 use crate::node_key::{self, NodeCertificate, NodeKey, to_pem};
 use crate::token::{ADMIN_TOKEN_ID, Secret, SecretHash, Token};
 use crate::{files, pkcs8};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData};
-use ring::hkdf::{HKDF_SHA256, Prk, Salt};
-use rustls::pki_types::CertificateDer;
-use std::fmt;
-use std::path::Path;
-use x509_parser::certificate::X509Certificate;
-use zeroize::Zeroizing;
 
-/// HKDF salt. It ensures that this program derives different keys than other programs that use the same private key.
+/// HKDF salt. It ensures that this program derives different keys than other programs that use the
+/// same private key.
 const KEY_DERIVATION_SALT: &[u8] = b"sched cluster key 1";
-/// Maximum number of certificates in a key file: the cluster's own certificate plus its chain of issuing authorities.
-// The limit comes from rustls, which accepts six intermediate authorities between a node's certificate and the trusted certificate.
+/// Maximum number of certificates in a key file: the cluster's own certificate plus its chain of
+/// issuing authorities.
+// The limit comes from rustls, which accepts six intermediate authorities between a node's
+// certificate and the trusted certificate.
 const CERTIFICATES_MAX: usize = 7;
 
 /// A P-256 private key with its certificate, which is the cluster's certificate authority.
 ///
-/// The certificate is either self-signed or issued by another authority. If another authority issued it, the key file also contains the
-/// chain of issuer certificates, in order.
+/// The certificate is either self-signed or issued by another authority. If another authority
+/// issued it, the key file also contains the chain of issuer certificates, in order.
 pub struct ClusterKey {
     issuer: Issuer<'static, KeyPair>,
     /// The cluster's certificate, followed by the certificates of its issuing authorities.
@@ -48,16 +56,18 @@ impl ClusterKey {
         Self::new(key, vec![certificate.into()])
     }
 
-    /// Generates a new cluster key, and signs the new key's certificate with this key. Because of that signature, clients that know only
-    /// this key's fingerprint also accept nodes that use the new key.
+    /// Generates a new cluster key, and signs the new key's certificate with this key. Because of
+    /// that signature, clients that know only this key's fingerprint also accept nodes that use the
+    /// new key.
     ///
     /// # Errors
-    /// Fails if the system's random number generator is unavailable, the certificate chain would get too long, or this key's certificate
-    /// does not allow subordinate authorities.
+    /// Fails if the system's random number generator is unavailable, the certificate chain would
+    /// get too long, or this key's certificate does not allow subordinate authorities.
     pub fn generate_successor(&self) -> Result<Self> {
         if self.chain.len() >= CERTIFICATES_MAX {
             return Err(TrustError::Key(format!(
-                "there are {CERTIFICATES_MAX} keys, each signed by the one before, which is the maximum; invalidate them"
+                "there are {CERTIFICATES_MAX} keys, each signed by the one before, which is the \
+                 maximum; invalidate them"
             )));
         }
         let key = pkcs8::generate_private_key()?;
@@ -67,33 +77,39 @@ impl ClusterKey {
         let node = successor.issue_node_certificate(&NodeKey::generate()?, 0)?;
         match node.verify(self.fingerprint) {
             Ok(()) => Ok(successor),
-            Err(why) => {
-                Err(TrustError::Key(format!("clients that know the old fingerprint would refuse the new key: {why}")))
-            }
+            Err(why) => Err(TrustError::Key(format!(
+                "clients that know the old fingerprint would refuse the new key: {why}"
+            ))),
         }
     }
 
     /// Reads a key and its certificates in PEM.
     ///
     /// # Errors
-    /// Fails if the key is not a P-256 key in PKCS#8, or if the first certificate does not match the key or cannot issue node certificates.
+    /// Fails if the key is not a P-256 key in PKCS#8, or if the first certificate does not match
+    /// the key or cannot issue node certificates.
     pub fn from_pem(text: &str) -> Result<Self> {
         let blocks = pkcs8::parse_pem_blocks(text)?;
         let key = pkcs8::private_key(&blocks)?;
-        let certificates = blocks.into_iter().filter(|block| block.tag() == pkcs8::CERTIFICATE_PEM_LABEL);
-        let chain: Vec<CertificateDer<'static>> = certificates.map(|block| block.into_contents().into()).collect();
+        let certificates =
+            blocks.into_iter().filter(|block| block.tag() == pkcs8::CERTIFICATE_PEM_LABEL);
+        let chain: Vec<CertificateDer<'static>> =
+            certificates.map(|block| block.into_contents().into()).collect();
         check_chain(&chain, &key)?;
         let cluster = Self::new(key, chain)?;
-        // Issue a trial certificate, because the cluster's CA certificate may have constraints that the checks above do not cover.
+        // Issue a trial certificate, because the cluster's CA certificate may have constraints that
+        // the checks above do not cover.
         cluster.issue_node_certificate(&NodeKey::generate()?, 0)?;
         Ok(cluster)
     }
 
     fn new(key: KeyPair, chain: Vec<CertificateDer<'static>>) -> Result<Self> {
-        let root = Salt::new(HKDF_SHA256, KEY_DERIVATION_SALT).extract(pkcs8::private_scalar(&key)?.as_ref());
+        let root = Salt::new(HKDF_SHA256, KEY_DERIVATION_SALT)
+            .extract(pkcs8::private_scalar(&key)?.as_ref());
         let own = chain.first().ok_or_else(no_certificate_error)?;
         let issuer = Issuer::from_ca_cert_der(own, key);
-        let issuer = issuer.map_err(|_| TrustError::Key("the certificate's subject cannot be read".to_owned()))?;
+        let issuer = issuer
+            .map_err(|_| TrustError::Key("the certificate's subject cannot be read".to_owned()))?;
         Ok(Self {
             issuer,
             fingerprint: Fingerprint::from_certificate(own),
@@ -111,7 +127,8 @@ impl ClusterKey {
         text
     }
 
-    /// Returns the certificates in PEM format, starting with the cluster's own certificate. They contain nothing secret.
+    /// Returns the certificates in PEM format, starting with the cluster's own certificate. They
+    /// contain nothing secret.
     pub fn certificates(&self) -> String {
         to_pem(&self.chain)
     }
@@ -129,7 +146,8 @@ impl ClusterKey {
     /// Reads a key file. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// Fails if the file cannot be read, other users can read it, or [`from_pem`](Self::from_pem) rejects its contents.
+    /// Fails if the file cannot be read, other users can read it, or [`from_pem`](Self::from_pem)
+    /// rejects its contents.
     pub fn read(path: &Path) -> Result<Option<Self>> {
         let Some(text) = files::read_private(path)? else {
             return Ok(None);
@@ -137,8 +155,8 @@ impl ClusterKey {
         Self::from_pem(&text).map(Some).map_err(|e| e.with_file_path(path))
     }
 
-    /// Reads a key file, or creates it with a new key. If several processes try to create the file at the same time, they all get the same
-    /// key.
+    /// Reads a key file, or creates it with a new key. If several processes try to create the file
+    /// at the same time, they all get the same key.
     ///
     /// # Errors
     /// Fails in the same cases as [`read`](Self::read), or if the file cannot be written.
@@ -153,7 +171,8 @@ impl ClusterKey {
         Self::read(path)?.ok_or_else(|| TrustError::invalid_file(path, "disappeared"))
     }
 
-    /// Writes a key file that only this user can read. Does nothing if the file already contains this key.
+    /// Writes a key file that only this user can read. Does nothing if the file already contains
+    /// this key.
     ///
     /// # Errors
     /// Fails if the file cannot be written, or contains another key.
@@ -164,8 +183,11 @@ impl ClusterKey {
         match Self::read(path)? {
             Some(old) if old.fingerprint() == self.fingerprint() => Ok(()),
             Some(old) => {
-                let problem =
-                    format!("contains the key of cluster {}, not of {}", old.fingerprint(), self.fingerprint());
+                let problem = format!(
+                    "contains the key of cluster {}, not of {}",
+                    old.fingerprint(),
+                    self.fingerprint()
+                );
                 Err(TrustError::invalid_file(path, problem))
             }
             None => Err(TrustError::invalid_file(path, "disappeared")),
@@ -180,26 +202,35 @@ impl ClusterKey {
         let certificate = self.sign(&node_key::node_certificate_params(node)?, key)?;
         match certificate.verify(self.fingerprint) {
             Ok(()) => Ok(certificate),
-            Err(why) => Err(TrustError::Key(format!("clients would refuse certificates of this authority: {why}"))),
+            Err(why) => Err(TrustError::Key(format!(
+                "clients would refuse certificates of this authority: {why}"
+            ))),
         }
     }
 
-    pub(crate) fn sign(&self, params: &CertificateParams, key: &NodeKey) -> Result<NodeCertificate> {
+    pub(crate) fn sign(
+        &self,
+        params: &CertificateParams,
+        key: &NodeKey,
+    ) -> Result<NodeCertificate> {
         Ok(NodeCertificate::new(params.signed_by(key.key_pair(), &self.issuer)?, &self.chain, key))
     }
 
-    /// Returns the admin token. It is not stored anywhere, because anyone who has the cluster key can derive it.
+    /// Returns the admin token. It is not stored anywhere, because anyone who has the cluster key
+    /// can derive it.
     pub fn admin_token(&self) -> Token {
         Token::new(self.fingerprint(), ADMIN_TOKEN_ID, admin_secret(&self.root))
     }
 
-    /// Whether `token` is the admin token derived from this key. Only the token's id and secret are compared. Its cluster fingerprint just
-    /// tells the client which servers to trust, and a user may have replaced it through `SCHED_TRUST`.
+    /// Whether `token` is the admin token derived from this key. Only the token's id and secret are
+    /// compared. Its cluster fingerprint just tells the client which servers to trust, and a user
+    /// may have replaced it through `SCHED_TRUST`.
     pub fn is_admin_token(&self, token: &Token) -> bool {
         token.is_admin() && self.admin.matches(token)
     }
 
-    /// Returns the key that encrypts one version of a secret. `salt` is random and stored with the ciphertext.
+    /// Returns the key that encrypts one version of a secret. `salt` is random and stored with the
+    /// ciphertext.
     pub fn derive_secret_encryption_key(
         &self,
         salt: &[u8],
@@ -217,9 +248,12 @@ fn admin_secret(root: &Prk) -> Secret {
     Secret::from_bytes(derive_key_bytes(root, "admin token", &[]))
 }
 
-/// Derives a key from `root`, `label` and `parts`. Each part is prefixed with its length, so that `["ab", "c"]` and `["a", "bc"]` give
-/// different keys.
-#[allow(clippy::expect_used, reason = "HKDF fails only for more than 255 hashes of output; this is one")]
+/// Derives a key from `root`, `label` and `parts`. Each part is prefixed with its length, so that
+/// `["ab", "c"]` and `["a", "bc"]` give different keys.
+#[allow(
+    clippy::expect_used,
+    reason = "HKDF fails only for more than 255 hashes of output; this is one"
+)]
 fn derive_key_bytes(root: &Prk, label: &str, parts: &[&[u8]]) -> Zeroizing<[u8; 32]> {
     let mut info = Vec::new();
     for part in std::iter::once(&label.as_bytes()).chain(parts) {
@@ -242,7 +276,8 @@ impl fmt::Debug for ClusterKey {
 /// Returns the parameters for the cluster's CA certificate.
 fn ca_certificate_params(key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
-    // Put a hash of the key into the name, because browsers and OpenSSL confuse certificate authorities that have the same name.
+    // Put a hash of the key into the name, because browsers and OpenSSL confuse certificate
+    // authorities that have the same name.
     let id = encode_base32(&sha256(&key.subject_public_key_info())[..5]);
     params.distinguished_name.push(DnType::CommonName, format!("sched cluster {id}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -253,14 +288,21 @@ fn ca_certificate_params(key: &KeyPair) -> CertificateParams {
 }
 
 fn no_certificate_error() -> TrustError {
-    TrustError::Key("contains no certificate; expected the key and its certificate, as from `schednode key`".to_owned())
+    TrustError::Key(
+        "contains no certificate; expected the key and its certificate, as from `schednode key`"
+            .to_owned(),
+    )
 }
 
-/// Checks that the first certificate matches `key` and may issue certificates, and that each certificate names the next one as its issuer.
+/// Checks that the first certificate matches `key` and may issue certificates, and that each
+/// certificate names the next one as its issuer.
 fn check_chain(chain: &[CertificateDer<'_>], key: &KeyPair) -> Result<()> {
     let refuse = |problem: String| Err(TrustError::Key(problem));
     if chain.len() > CERTIFICATES_MAX {
-        return refuse(format!("contains {} certificates; at most {CERTIFICATES_MAX} are allowed", chain.len()));
+        return refuse(format!(
+            "contains {} certificates; at most {CERTIFICATES_MAX} are allowed",
+            chain.len()
+        ));
     }
     let mut parsed: Vec<X509Certificate<'_>> = Vec::with_capacity(chain.len());
     for (index, der) in chain.iter().enumerate() {
@@ -276,38 +318,48 @@ fn check_chain(chain: &[CertificateDer<'_>], key: &KeyPair) -> Result<()> {
     let usage = own.key_usage().ok().flatten();
     if !own.is_ca() || usage.is_some_and(|usage| !usage.value.key_cert_sign()) {
         return refuse(
-            "the first certificate is not that of a certificate authority, so it cannot certify nodes".to_owned(),
+            "the first certificate is not that of a certificate authority, so it cannot certify \
+             nodes"
+                .to_owned(),
         );
     }
-    // Reject subjects that rcgen cannot handle. It panics on an empty name component, and copies only one attribute of each type into node
-    // certificates.
+    // Reject subjects that rcgen cannot handle. It panics on an empty name component, and copies
+    // only one attribute of each type into node certificates.
     let kinds: Vec<_> = own.subject().iter_attributes().map(|part| part.attr_type()).collect();
     let is_repeated = kinds.iter().enumerate().any(|(index, kind)| kinds[..index].contains(kind));
     if is_repeated || own.subject().iter().any(|part| part.iter().count() != 1) {
-        let problem =
-            "the certificate's subject is too complex; use each kind of part once, as in `O=Example, CN=Scheduler`";
+        let problem = "the certificate's subject is too complex; use each kind of part once, as \
+                       in `O=Example, CN=Scheduler`";
         return refuse(problem.to_owned());
     }
-    // rcgen 0.14.12 also panics on some types of attributes. Those that names really use lie in the arcs up to 2.25.
+    // rcgen 0.14.12 also panics on some types of attributes. Those that names really use lie in the
+    // arcs up to 2.25.
     if kinds.iter().any(|kind| kind.as_bytes().first().is_none_or(|arcs| *arcs > 2 * 40 + 25)) {
         return refuse("the certificate's subject has a part of an unknown kind".to_owned());
     }
-    let gap = parsed.windows(2).position(|pair| pair[0].issuer().as_raw() != pair[1].subject().as_raw());
+    let gap =
+        parsed.windows(2).position(|pair| pair[0].issuer().as_raw() != pair[1].subject().as_raw());
     match gap {
-        Some(index) => refuse(format!("certificate {} is not from the issuer of certificate {}", index + 2, index + 1)),
+        Some(index) => refuse(format!(
+            "certificate {} is not from the issuer of certificate {}",
+            index + 2,
+            index + 1
+        )),
         None => Ok(()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use pem::Pem;
+
+    use super::*;
 
     #[test]
     fn subject_may_have_only_usual_kinds_of_parts() {
         for (kind, is_accepted) in [([2, 5, 4, 5], true), ([2, 27, 1, 1], false)] {
-            let (key, mut params) = (KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+            let (key, mut params) =
+                (KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
             params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
             params.distinguished_name.push(rcgen::DnType::CustomDnType(kind.to_vec()), "a");
             let certificate = params.self_signed(&key).unwrap().der().clone();
@@ -327,7 +379,10 @@ mod tests {
             node.verify(key.fingerprint()).unwrap();
         }
         node.verify(ClusterKey::generate().unwrap().fingerprint()).unwrap_err();
-        assert_eq!(ClusterKey::from_pem(&newest.to_pem()).unwrap().fingerprint(), newest.fingerprint());
+        assert_eq!(
+            ClusterKey::from_pem(&newest.to_pem()).unwrap().fingerprint(),
+            newest.fingerprint()
+        );
         let error = newest.generate_successor().unwrap_err().to_string();
         assert!(error.contains("which is the maximum"), "{error}");
     }
@@ -346,7 +401,8 @@ mod tests {
         assert!(!key.is_admin_token(&numbered));
     }
 
-    /// Mutates the bytes within the PEM blocks; a damaged PEM file seldom reaches the parsers behind it.
+    /// Mutates the bytes within the PEM blocks; a damaged PEM file seldom reaches the parsers
+    /// behind it.
     // Tier: ci.
     #[test]
     fn fuzz_key() {
@@ -358,9 +414,11 @@ mod tests {
                 Pem::new(pkcs8::PRIVATE_KEY_PEM_LABEL, private.as_slice()),
                 Pem::new(pkcs8::CERTIFICATE_PEM_LABEL, input),
             ];
-            let texts = [String::from_utf8_lossy(input).into_owned(), pem::encode_many(&as_certificate)];
-            let outcomes =
-                texts.map(|text| ClusterKey::from_pem(&text).map_or_else(|e| e.to_string(), |_| "a key".to_owned()));
+            let texts =
+                [String::from_utf8_lossy(input).into_owned(), pem::encode_many(&as_certificate)];
+            let outcomes = texts.map(|text| {
+                ClusterKey::from_pem(&text).map_or_else(|e| e.to_string(), |_| "a key".to_owned())
+            });
             outcomes.join("; ")
         });
     }

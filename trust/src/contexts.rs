@@ -1,14 +1,16 @@
 //! The clusters that a user has logged in to.
 //!
-//! Each login is a named *context* with addresses and a token. The contexts are stored in `contexts.toml`. That file contains secrets, so
-//! only its owner may read it.
+//! Each login is a named *context* with addresses and a token. The contexts are stored in
+//! `contexts.toml`. That file contains secrets, so only its owner may read it.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
 
 use crate::error::{Result, TrustError};
 use crate::{Token, files};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::path::Path;
-use zeroize::Zeroizing;
 
 /// A cluster and the user's token for it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -30,7 +32,8 @@ pub struct ClusterLogin {
 /// token = "sched_…"
 /// ```
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-// Reject unknown fields, because an older release would otherwise drop them silently when it rewrites the file.
+// Reject unknown fields, because an older release would otherwise drop them silently when it
+// rewrites the file.
 #[serde(deny_unknown_fields)]
 pub struct SavedClusterLogins {
     /// Name of the context to use by default.
@@ -45,15 +48,19 @@ impl SavedClusterLogins {
     /// Reads the file. If it does not exist, there are no contexts.
     ///
     /// # Errors
-    /// Fails if the file cannot be read, other users can read it, or it has an unknown field or a damaged token.
+    /// Fails if the file cannot be read, other users can read it, or it has an unknown field or a
+    /// damaged token.
     pub fn read(path: &Path) -> Result<Self> {
         match files::read_private(path)? {
-            Some(text) => Self::parse(&text).map_err(|problem| TrustError::invalid_file(path, problem)),
+            Some(text) => {
+                Self::parse(&text).map_err(|problem| TrustError::invalid_file(path, problem))
+            }
             None => Ok(Self::default()),
         }
     }
 
-    /// Reads the file, applies `change`, and writes the file back. A lock serializes concurrent updates from several processes.
+    /// Reads the file, applies `change`, and writes the file back. A lock serializes concurrent
+    /// updates from several processes.
     ///
     /// # Errors
     /// Fails in the same cases as [`read`](Self::read), or if the file cannot be written.
@@ -62,13 +69,15 @@ impl SavedClusterLogins {
         let mut contexts = Self::read(path)?;
         change(&mut contexts);
         let text = toml::to_string(&contexts).map(Zeroizing::new);
-        let text = text.map_err(|e| TrustError::invalid_file(path, format!("cannot be written: {e}")))?;
+        let text =
+            text.map_err(|e| TrustError::invalid_file(path, format!("cannot be written: {e}")))?;
         files::replace_private_file(path, &text, None)
     }
 
     fn parse(text: &str) -> Result<Self, String> {
         toml::from_str(text).map_err(|error| {
-            // Report only the line number and the message, because the full error quotes the line, which may contain a token.
+            // Report only the line number and the message, because the full error quotes the line,
+            // which may contain a token.
             let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
             format!("line {}: {}", before.matches('\n').count() + 1, error.message())
         })
@@ -115,7 +124,10 @@ mod tests {
         let good = format!("sched_{}_1_{secret}", Fingerprint([7; 16]));
         for (text, expected) in [
             ("current = 1".to_owned(), "line 1: invalid type: integer `1`, expected a string"),
-            (format!("\n[contexts.a]\nendpoints = []\ntoken = '{good}'\nuser = 'x'"), "line 5: unknown field `user`"),
+            (
+                format!("\n[contexts.a]\nendpoints = []\ntoken = '{good}'\nuser = 'x'"),
+                "line 5: unknown field `user`",
+            ),
             (
                 format!("\n[contexts.a]\nendpoints = []\ntoken = '{good}x'"),
                 "line 4: the token's secret has 53 characters",

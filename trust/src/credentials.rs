@@ -1,12 +1,15 @@
 //! Where a client finds its token.
 //!
-//! All clients search the same places in the same order: see [`Credentials::find`]. Files are read again for each connection, so a token
-//! can be replaced without a restart.
+//! All clients search the same places in the same order: see [`Credentials::find`]. Files are read
+//! again for each connection, so a token can be replaced without a restart.
+
+use std::path::{Path, PathBuf};
 
 use crate::error::TrustError;
 use crate::paths::{self, Environment};
-use crate::{ClusterKey, Fingerprint, ParseFingerprintError, SavedClusterLogins, Token, TokenError, files};
-use std::path::{Path, PathBuf};
+use crate::{
+    ClusterKey, Fingerprint, ParseFingerprintError, SavedClusterLogins, Token, TokenError, files,
+};
 
 const TOKEN_ENV_VAR: &str = "SCHED_TOKEN";
 const TOKEN_FILE_ENV_VAR: &str = "SCHED_TOKEN_FILE";
@@ -36,7 +39,8 @@ enum Source {
 pub enum CredentialsError {
     /// No token or cluster key was found in any of the places searched.
     #[error(
-        "no credentials found; run `schedcli login`, or set {TOKEN_ENV_VAR} or {TOKEN_FILE_ENV_VAR}, or on a node's machine {DATA_DIR_ENV_VAR}"
+        "no credentials found; run `schedcli login`, or set {TOKEN_ENV_VAR} or \
+         {TOKEN_FILE_ENV_VAR}, or on a node's machine {DATA_DIR_ENV_VAR}"
     )]
     Missing,
     /// The environment variable `SCHED_TOKEN` does not contain a valid token.
@@ -74,10 +78,13 @@ impl Credentials {
         Self::new(Source::Key(path.to_owned()))
     }
 
-    /// Whether these credentials come from the user's own cluster key file. That file holds the key for the clusters that the user starts
-    /// on this machine.
+    /// Whether these credentials come from the user's own cluster key file. That file holds the key
+    /// for the clusters that the user starts on this machine.
     pub fn is_own_cluster_key(&self, environment: Environment<'_>) -> bool {
-        matches!(&self.source, Source::Key(path) if Some(path) == paths::user_cluster_key_path(environment).as_ref())
+        matches!(
+            &self.source,
+            Source::Key(path) if Some(path) == paths::user_cluster_key_path(environment).as_ref()
+        )
     }
 
     /// Finds the credentials. It uses the first of these sources that exists:
@@ -92,9 +99,12 @@ impl Credentials {
     /// `SCHED_TRUST` replaces the fingerprint in the token.
     ///
     /// # Errors
-    /// Fails if no source exists, or if the first existing source is unusable. It does not fall back to a later source, because that source
-    /// may grant different rights.
-    pub fn find(environment: Environment<'_>, context: Option<&str>) -> Result<Self, CredentialsError> {
+    /// Fails if no source exists, or if the first existing source is unusable. It does not fall
+    /// back to a later source, because that source may grant different rights.
+    pub fn find(
+        environment: Environment<'_>,
+        context: Option<&str>,
+    ) -> Result<Self, CredentialsError> {
         let mut found = Self::find_token(environment, context)?;
         if let Some(trust) = environment(TRUST_ENV_VAR) {
             found.trust = Some(trust.to_string_lossy().parse().map_err(CredentialsError::Trust)?);
@@ -102,7 +112,10 @@ impl Credentials {
         Ok(found)
     }
 
-    fn find_token(environment: Environment<'_>, context: Option<&str>) -> Result<Self, CredentialsError> {
+    fn find_token(
+        environment: Environment<'_>,
+        context: Option<&str>,
+    ) -> Result<Self, CredentialsError> {
         if context.is_none() {
             if let Some(token) = environment(TOKEN_ENV_VAR) {
                 let token = token.to_string_lossy().parse::<Token>();
@@ -112,7 +125,8 @@ impl Credentials {
                 return Ok(Self::new(Source::File(file.into())));
             }
         }
-        let contexts = paths::contexts_file_path(environment).map(|path| SavedClusterLogins::read(&path));
+        let contexts =
+            paths::contexts_file_path(environment).map(|path| SavedClusterLogins::read(&path));
         let mut contexts = contexts.transpose()?.unwrap_or_default();
         let name = context.map(str::to_owned).or(contexts.current);
         if let Some(name) = name {
@@ -122,18 +136,23 @@ impl Credentials {
             };
             return Ok(Self { endpoints: context.endpoints, ..context.token.into() });
         }
-        let data = environment(DATA_DIR_ENV_VAR).map(|data| paths::cluster_key_path(Path::new(&data)));
+        let data =
+            environment(DATA_DIR_ENV_VAR).map(|data| paths::cluster_key_path(Path::new(&data)));
         let keys = data.into_iter().chain(paths::user_cluster_key_path(environment));
         let key = keys.into_iter().find(|path| files::exists(path));
         key.map(|path| Self::new(Source::Key(path))).ok_or(CredentialsError::Missing)
     }
 
-    /// Finds credentials for a cluster on this machine. If there are none, creates a cluster key for the current user. Normally the first
-    /// node creates this key. Creating it here too allows a client to start before the nodes.
+    /// Finds credentials for a cluster on this machine. If there are none, creates a cluster key
+    /// for the current user. Normally the first node creates this key. Creating it here too allows
+    /// a client to start before the nodes.
     ///
     /// # Errors
     /// Fails if [`find`](Self::find) finds unusable credentials, or if the key cannot be created.
-    pub fn find_or_create(environment: Environment<'_>, context: Option<&str>) -> Result<Self, CredentialsError> {
+    pub fn find_or_create(
+        environment: Environment<'_>,
+        context: Option<&str>,
+    ) -> Result<Self, CredentialsError> {
         match (Self::find(environment, context), paths::user_cluster_key_path(environment)) {
             (Err(CredentialsError::Missing), Some(path)) => {
                 ClusterKey::read_or_create(&path)?;
@@ -143,20 +162,23 @@ impl Credentials {
         }
     }
 
-    /// Whether these credentials come from a cluster key, which is the fallback if the user has no token.
+    /// Whether these credentials come from a cluster key, which is the fallback if the user has no
+    /// token.
     pub fn is_cluster_key(&self) -> bool {
         matches!(self.source, Source::Key(_))
     }
 
-    /// Returns the node addresses from the saved login (context). The list is empty if the credentials come from another source.
+    /// Returns the node addresses from the saved login (context). The list is empty if the
+    /// credentials come from another source.
     pub fn endpoints(&self) -> &[String] {
         &self.endpoints
     }
 
-    /// Returns the token. If the token comes from a file, each call reads the file again. Call this for each connection, so that a replaced
-    /// token takes effect.
+    /// Returns the token. If the token comes from a file, each call reads the file again. Call this
+    /// for each connection, so that a replaced token takes effect.
     ///
-    /// The client must verify that the server belongs to [`Token::cluster`] before it sends the token.
+    /// The client must verify that the server belongs to [`Token::cluster`] before it sends the
+    /// token.
     ///
     /// # Errors
     /// Fails if the file cannot be read or contains no token.
@@ -166,9 +188,12 @@ impl Credentials {
             Source::Token(token) => token.clone(),
             Source::File(path) => {
                 let text = files::read(path)?;
-                text.parse().map_err(|e: TokenError| TrustError::invalid_file(path, e.to_string()))?
+                text.parse()
+                    .map_err(|e: TokenError| TrustError::invalid_file(path, e.to_string()))?
             }
-            Source::Key(path) => ClusterKey::read(path)?.ok_or_else(|| missing(path))?.admin_token(),
+            Source::Key(path) => {
+                ClusterKey::read(path)?.ok_or_else(|| missing(path))?.admin_token()
+            }
         };
         if let Some(trust) = self.trust {
             token.cluster = trust;
@@ -179,11 +204,12 @@ impl Credentials {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::{ClusterLogin, Secret};
     use std::collections::BTreeMap;
     use std::ffi::OsString;
     use std::fs;
+
+    use super::*;
+    use crate::{ClusterLogin, Secret};
 
     fn token(id: u64) -> Token {
         Token::new(Fingerprint([id as u8; 16]), id, Secret::generate().unwrap())
@@ -203,7 +229,8 @@ mod tests {
         assert!(matches!(find(&variables, None), Err(CredentialsError::Missing)));
         let environment = variables.clone();
         let environment: Environment<'_> = &|name| environment.get(name).cloned();
-        let own = ClusterKey::read_or_create(&paths::user_cluster_key_path(environment).unwrap()).unwrap();
+        let own = ClusterKey::read_or_create(&paths::user_cluster_key_path(environment).unwrap())
+            .unwrap();
         let found = find(&variables, None).unwrap().token().unwrap();
         assert_eq!((found.id, found.cluster), (0, own.fingerprint()));
 
@@ -218,13 +245,18 @@ mod tests {
         SavedClusterLogins::update(&paths::contexts_file_path(environment).unwrap(), |contexts| {
             for id in [1, 2] {
                 let endpoints = vec![format!("node{id}:7400")];
-                contexts.contexts.insert(format!("c{id}"), ClusterLogin { endpoints, token: token(id) });
+                contexts
+                    .contexts
+                    .insert(format!("c{id}"), ClusterLogin { endpoints, token: token(id) });
             }
             contexts.current = Some("c1".to_owned());
         })
         .unwrap();
         let found = find(&variables, None).unwrap();
-        assert_eq!((found.token().unwrap().id, found.endpoints()), (1, &["node1:7400".to_owned()][..]));
+        assert_eq!(
+            (found.token().unwrap().id, found.endpoints()),
+            (1, &["node1:7400".to_owned()][..])
+        );
 
         variables.insert(TOKEN_FILE_ENV_VAR, at("token"));
         let credentials = find(&variables, None).unwrap();
@@ -250,11 +282,16 @@ mod tests {
     fn invalid_credentials_fail_without_fallback() {
         for (name, value, expected) in [
             (TOKEN_ENV_VAR, "", "SCHED_TOKEN: the token is empty"),
-            (TOKEN_ENV_VAR, "3.0", "SCHED_TOKEN: this is not a token; a token begins with `sched_`"),
+            (
+                TOKEN_ENV_VAR,
+                "3.0",
+                "SCHED_TOKEN: this is not a token; a token begins with `sched_`",
+            ),
             (
                 TRUST_ENV_VAR,
                 "x",
-                "SCHED_TRUST: \"x\" is not a fingerprint; expected 26 characters from a to z and 2 to 7",
+                "SCHED_TRUST: \"x\" is not a fingerprint; expected 26 characters from a to z and \
+                 2 to 7",
             ),
         ] {
             let token = token(1).to_text();

@@ -1,20 +1,24 @@
 //! Dialling a node.
 //!
-//! Every connection uses TLS. The server is recognized by a [`TrustAnchor`] instead of its address, so nodes can move without new
-//! certificates.
+//! Every connection uses TLS. The server is recognized by a [`TrustAnchor`] instead of its address,
+//! so nodes can move without new certificates.
 
-use crate::node_key::NodeCertificate;
-use crate::{CLUSTER_TLS_SERVER_NAME, TrustAnchor};
-use http::Uri;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+use http::Uri;
 use tonic::transport::{ClientTlsConfig, Endpoint, Error};
 
-/// Returns the endpoint for an address, `host:port`, ready to [`connect`](Endpoint::connect) after further options are set.
+use crate::node_key::NodeCertificate;
+use crate::{CLUSTER_TLS_SERVER_NAME, TrustAnchor};
+
+/// Returns the endpoint for an address, `host:port`, ready to [`connect`](Endpoint::connect) after
+/// further options are set.
 ///
-/// A node that dials another node passes its own `certificate`. All other callers pass `None`. The timeout applies to the TCP connection
-/// and again to the TLS handshake, because a suspended process still accepts connections, but never answers.
+/// A node that dials another node passes its own `certificate`. All other callers pass `None`. The
+/// timeout applies to the TCP connection and again to the TLS handshake, because a suspended
+/// process still accepts connections, but never answers.
 ///
 /// # Errors
 /// Fails if the address is invalid.
@@ -24,7 +28,8 @@ pub fn endpoint(
     certificate: Option<&NodeCertificate>,
     connect_timeout: Duration,
 ) -> Result<Endpoint, Error> {
-    let mut tls = ClientTlsConfig::new().domain_name(CLUSTER_TLS_SERVER_NAME).timeout(connect_timeout);
+    let mut tls =
+        ClientTlsConfig::new().domain_name(CLUSTER_TLS_SERVER_NAME).timeout(connect_timeout);
     if let Some(certificate) = certificate {
         tls = tls.identity(certificate.to_tonic_identity());
     }
@@ -34,8 +39,8 @@ pub fn endpoint(
         .tls_config_with_verifier(tls, Arc::new(trusted))
 }
 
-/// Whether an address, `host:port`, can be reached from this machine only. Returns `false` for all host names except `localhost`, because
-/// they may resolve to another machine.
+/// Whether an address, `host:port`, can be reached from this machine only. Returns `false` for all
+/// host names except `localhost`, because they may resolve to another machine.
 pub fn is_loopback(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_matches(['[', ']']);

@@ -1,18 +1,21 @@
 //! Files that contain secrets. Only their owner may read them.
 //!
-//! Files are created atomically: a new file appears complete and synced, or not at all. So a crash never leaves a partial key, and
-//! processes that start at the same time end up with the same key.
+//! Files are created atomically: a new file appears complete and synced, or not at all. So a crash
+//! never leaves a partial key, and processes that start at the same time end up with the same key.
 
-use crate::error::{Result, TrustError};
-use rustix::fs::OFlags;
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::Path;
+
+use rustix::fs::OFlags;
 use tempfile::{Builder, NamedTempFile};
 use zeroize::Zeroizing;
 
-/// Maximum file size. It is ample for a key, a certificate chain or a hundred saved logins (contexts).
+use crate::error::{Result, TrustError};
+
+/// Maximum file size. It is ample for a key, a certificate chain or a hundred saved logins
+/// (contexts).
 const FILE_BYTES_MAX: u64 = 256 * 1024;
 
 /// Reads a file that only its owner may read. Returns `None` if it does not exist.
@@ -31,14 +34,19 @@ pub(crate) fn read(path: &Path) -> Result<Zeroizing<String>> {
     read_checked(path, |_| Ok(()))?.ok_or_else(|| TrustError::invalid_file(path, "does not exist"))
 }
 
-fn read_checked(path: &Path, check: impl FnOnce(&Metadata) -> Result<()>) -> Result<Option<Zeroizing<String>>> {
-    // Open in non-blocking mode, because opening a named pipe that has no writer would otherwise hang.
+fn read_checked(
+    path: &Path,
+    check: impl FnOnce(&Metadata) -> Result<()>,
+) -> Result<Option<Zeroizing<String>>> {
+    // Open in non-blocking mode, because opening a named pipe that has no writer would otherwise
+    // hang.
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened.map_err(|e| TrustError::io(path, "open", e))?,
     };
-    // Read the metadata from the open file instead of the path, so that the file cannot be swapped between check and use.
+    // Read the metadata from the open file instead of the path, so that the file cannot be swapped
+    // between check and use.
     let meta = file.metadata().map_err(|e| TrustError::io(path, "read the owner", e))?;
     if !meta.is_file() {
         return Err(TrustError::invalid_file(path, "is not a file"));
@@ -47,17 +55,21 @@ fn read_checked(path: &Path, check: impl FnOnce(&Metadata) -> Result<()>) -> Res
     let mut text = Zeroizing::new(String::new());
     let read = file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text);
     match read {
-        Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(TrustError::invalid_file(path, "is not a text file")),
+        Err(e) if e.kind() == io::ErrorKind::InvalidData => {
+            Err(TrustError::invalid_file(path, "is not a text file"))
+        }
         Err(e) => Err(TrustError::io(path, "read", e)),
         Ok(bytes) if bytes as u64 > FILE_BYTES_MAX => {
-            let problem = format!("has more than {} KiB; it cannot be the right file", FILE_BYTES_MAX / 1024);
+            let problem =
+                format!("has more than {} KiB; it cannot be the right file", FILE_BYTES_MAX / 1024);
             Err(TrustError::invalid_file(path, problem))
         }
         Ok(_) => Ok(Some(text)),
     }
 }
 
-/// Checks that only the owner has access. As an exception, a file that root owns may be group-readable, as is common for mounted secrets.
+/// Checks that only the owner has access. As an exception, a file that root owns may be
+/// group-readable, as is common for mounted secrets.
 fn check_access(path: &Path, meta: &Metadata) -> Result<()> {
     let (owner, this) = (meta.uid(), rustix::process::geteuid());
     if owner != 0 && owner != this.as_raw() && !this.is_root() {
@@ -70,27 +82,33 @@ fn check_access(path: &Path, meta: &Metadata) -> Result<()> {
     let mode = meta.mode() & 0o777;
     let forbidden = if owner == 0 { 0o037 } else { 0o077 };
     if mode & forbidden != 0 {
-        let problem = format!("other users have access to it (mode {mode:04o}); run `chmod 600` on it");
+        let problem =
+            format!("other users have access to it (mode {mode:04o}); run `chmod 600` on it");
         return Err(TrustError::invalid_file(path, problem));
     }
     Ok(())
 }
 
-/// Creates a file that only this user may read, and creates its folder if needed. Returns `false` if the file exists already.
+/// Creates a file that only this user may read, and creates its folder if needed. Returns `false`
+/// if the file exists already.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
 pub(crate) fn create_private_file(path: &Path, text: &str) -> Result<bool> {
     let file = write_temp_file(path, text, None)?;
     match file.persist_noclobber(path) {
-        // The file already exists, but the process that created it may not have synced the folder yet. So sync the folder here too.
-        Err(e) if e.error.kind() == io::ErrorKind::AlreadyExists => sync_folder(path).map(|()| false),
+        // The file already exists, but the process that created it may not have synced the folder
+        // yet. So sync the folder here too.
+        Err(e) if e.error.kind() == io::ErrorKind::AlreadyExists => {
+            sync_folder(path).map(|()| false)
+        }
         Err(e) => Err(TrustError::io(path, "create", e.error)),
         Ok(_) => sync_folder(path).map(|()| true),
     }
 }
 
-/// Creates or replaces a file that only its owner may read. `owner` is the owner's user id; `None` means the current user.
+/// Creates or replaces a file that only its owner may read. `owner` is the owner's user id; `None`
+/// means the current user.
 ///
 /// # Errors
 /// Fails if the file cannot be written. An existing file is then unchanged.
@@ -100,7 +118,8 @@ pub fn replace_private_file(path: &Path, text: &str, owner: Option<u32>) -> Resu
     sync_folder(path)
 }
 
-/// Locks the folder that contains `path` until the returned value is dropped. Creates the folder if it does not exist.
+/// Locks the folder that contains `path` until the returned value is dropped. Creates the folder if
+/// it does not exist.
 ///
 /// # Errors
 /// Fails if the folder cannot be created or locked.
@@ -151,17 +170,18 @@ fn parent_folder(path: &Path) -> &Path {
     }
 }
 
-/// Whether a file exists. Also returns `true` if its folder is inaccessible, so that the caller tries to open the file and reports that
-/// error.
+/// Whether a file exists. Also returns `true` if its folder is inaccessible, so that the caller
+/// tries to open the file and reports that error.
 pub(crate) fn exists(path: &Path) -> bool {
     !matches!(fs::metadata(path), Err(e) if e.kind() == io::ErrorKind::NotFound)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::fs::Permissions;
     use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
 
     fn mode(path: &Path) -> u32 {
         fs::metadata(path).unwrap().mode() & 0o7777
@@ -220,7 +240,14 @@ mod tests {
         let path = dir.path().join("key");
         let refusal = |path: &Path| read_private(path).unwrap_err().to_string();
         let pipe = dir.path().join("pipe");
-        rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, rustix::fs::Mode::RUSR, 0).unwrap();
+        rustix::fs::mknodat(
+            rustix::fs::CWD,
+            &pipe,
+            rustix::fs::FileType::Fifo,
+            rustix::fs::Mode::RUSR,
+            0,
+        )
+        .unwrap();
         for not_a_file in [dir.path(), &pipe] {
             assert!(refusal(not_a_file).ends_with("is not a file"));
         }

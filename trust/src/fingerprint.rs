@@ -1,14 +1,17 @@
 //! The hashes that identify clusters and nodes, and the text form of keys and secrets.
 //!
-//! A fingerprint is short enough to be part of every token, so a client needs no certificate file to recognize its cluster.
+//! A fingerprint is short enough to be part of every token, so a client needs no certificate file
+//! to recognize its cluster.
+
+use std::fmt;
+use std::str::FromStr;
 
 use data_encoding::BASE32_NOPAD_NOCASE;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
-use std::fmt;
-use std::str::FromStr;
 
-/// Identifies a cluster: the first 128 bits of the SHA-256 of its certificate, written as 26 characters.
+/// Identifies a cluster: the first 128 bits of the SHA-256 of its certificate, written as 26
+/// characters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint(pub [u8; 16]);
 
@@ -42,8 +45,8 @@ impl FromStr for Fingerprint {
     type Err = ParseFingerprintError;
 
     fn from_str(text: &str) -> Result<Self, ParseFingerprintError> {
-        let bytes =
-            decode_base32(text.trim()).ok_or_else(|| ParseFingerprintError(text.chars().take(100).collect()))?;
+        let bytes = decode_base32(text.trim())
+            .ok_or_else(|| ParseFingerprintError(text.chars().take(100).collect()))?;
         Ok(Self(bytes))
     }
 }
@@ -54,12 +57,14 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
     hash
 }
 
-/// Encodes bytes as lower-case base32. Such a string can be selected with a double click, and is easy to read aloud.
+/// Encodes bytes as lower-case base32. Such a string can be selected with a double click, and is
+/// easy to read aloud.
 pub(crate) fn encode_base32(bytes: &[u8]) -> String {
     BASE32_NOPAD_NOCASE.encode(bytes).to_ascii_lowercase()
 }
 
-/// Decodes a base32 string into exactly `N` bytes. Accepts only the canonical encoding, in upper or lower case.
+/// Decodes a base32 string into exactly `N` bytes. Accepts only the canonical encoding, in upper or
+/// lower case.
 pub(crate) fn decode_base32<const N: usize>(text: &str) -> Option<[u8; N]> {
     // Check the length before decoding, so that a long input cannot cause a large allocation.
     if text.len() != BASE32_NOPAD_NOCASE.encode_len(N) {
@@ -68,7 +73,8 @@ pub(crate) fn decode_base32<const N: usize>(text: &str) -> Option<[u8; N]> {
     BASE32_NOPAD_NOCASE.decode(text.as_bytes()).ok()?.try_into().ok()
 }
 
-/// Identifies a node's key: the SHA-256 of the public key (`SubjectPublicKeyInfo`). The default value, all zeros, matches no real key.
+/// Identifies a node's key: the SHA-256 of the public key (`SubjectPublicKeyInfo`). The default
+/// value, all zeros, matches no real key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct KeyHash(pub [u8; 32]);
 

@@ -1,11 +1,12 @@
-//! Accepts connections on a port. TLS connections go to the server, and all other connections go to [`PlaintextHandler`].
+//! Accepts connections on a port. TLS connections go to the server, and all other connections go to
+//! [`PlaintextHandler`].
 //!
-//! A client is unauthenticated until its handshake is complete, so pending handshakes are limited in duration and number. When the limit is
-//! reached, the listener picks the source network with the most pending handshakes, and closes the oldest pending connection from that
-//! network. So a flood of connections locks out only the network that it comes from, and health checks are answered however busy the server
-//! is.
+//! A client is unauthenticated until its handshake is complete, so pending handshakes are limited
+//! in duration and number. When the limit is reached, the listener picks the source network with
+//! the most pending handshakes, and closes the oldest pending connection from that network. So a
+//! flood of connections locks out only the network that it comes from, and health checks are
+//! answered however busy the server is.
 
-use crate::{PlaintextHandler, ServerTls};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::error::Error;
@@ -13,6 +14,7 @@ use std::future::Future;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, Id, JoinSet};
@@ -20,15 +22,19 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Time within which a new TLS connection must complete its handshake and be handed to the server. A plaintext connection must receive its
-/// response within the same time.
+use crate::{PlaintextHandler, ServerTls};
+
+/// Time within which a new TLS connection must complete its handshake and be handed to the server.
+/// A plaintext connection must receive its response within the same time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limit on concurrent handshakes is never set lower than this. A handshake takes about a millisecond, so a port with few clients never
-/// reaches the limit.
+/// The limit on concurrent handshakes is never set lower than this. A handshake takes about a
+/// millisecond, so a port with few clients never reaches the limit.
 const HANDSHAKE_LIMIT_MIN: usize = 256;
-/// First byte of a TLS connection, which marks a handshake record. In contrast, a plain HTTP request begins with a letter.
+/// First byte of a TLS connection, which marks a handshake record. In contrast, a plain HTTP
+/// request begins with a letter.
 const TLS_HANDSHAKE_FIRST_BYTE: u8 = 22;
-/// Pause after a failed accept. Usually the process is out of file handles, and an immediate retry only wastes CPU time.
+/// Pause after a failed accept. Usually the process is out of file handles, and an immediate retry
+/// only wastes CPU time.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 type Connection = (TlsStream<TcpStream>, SocketAddr);
@@ -41,21 +47,23 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Starts to accept connections with the minimum handshake limit, which suits a port with few clients. Needs a tokio runtime.
+    /// Starts to accept connections with the minimum handshake limit, which suits a port with few
+    /// clients. Needs a tokio runtime.
     pub fn new(listener: TcpListener, tls: ServerTls, plain: PlaintextHandler) -> Self {
         Self::with_handshake_limit(0, listener, tls, plain)
     }
 
-    /// Starts to accept connections. The limit on concurrent handshakes is `clients` or 256, whichever is larger. A high limit matters
-    /// after a failover, when all workers connect at once. Needs a tokio runtime.
+    /// Starts to accept connections. The limit on concurrent handshakes is `clients` or 256,
+    /// whichever is larger. A high limit matters after a failover, when all workers connect at
+    /// once. Needs a tokio runtime.
     pub fn with_handshake_limit(
         clients: usize,
         listener: TcpListener,
         tls: ServerTls,
         plain: PlaintextHandler,
     ) -> Self {
-        // The channel holds only one connection. This limits the number of clients that have completed their handshake but must wait
-        // because the server is busy.
+        // The channel holds only one connection. This limits the number of clients that have
+        // completed their handshake but must wait because the server is busy.
         let (sender, ready) = mpsc::channel(1);
         let port = ConnectionHandler { tls, plain, sender };
         let handshakes = PendingHandshakes::new(clients.max(HANDSHAKE_LIMIT_MIN));
@@ -63,7 +71,8 @@ impl Listener {
         Self { ready, _accepting: AbortOnDropHandle::new(accepting) }
     }
 
-    /// Returns the next TLS connection, together with the client's address. Returns `None` only when the runtime ends.
+    /// Returns the next TLS connection, together with the client's address. Returns `None` only
+    /// when the runtime ends.
     ///
     /// Cancelling the call loses no connection.
     pub async fn accept(&mut self) -> Option<Connection> {
@@ -77,7 +86,11 @@ struct ConnectionHandler {
     sender: mpsc::Sender<Connection>,
 }
 
-async fn accept(listener: TcpListener, port: Arc<ConnectionHandler>, mut handshakes: PendingHandshakes) {
+async fn accept(
+    listener: TcpListener,
+    port: Arc<ConnectionHandler>,
+    mut handshakes: PendingHandshakes,
+) {
     loop {
         tokio::select! {
             Some(ended) = handshakes.tasks.join_next_with_id() => {
@@ -105,8 +118,8 @@ struct PendingHandshakes {
     running: HashMap<Id, (IpAddr, u64)>,
     /// For each source network, its handshake tasks by sequence number.
     by_network: HashMap<IpAddr, BTreeMap<u64, AbortHandle>>,
-    /// Candidates to abort when the limit is reached: the oldest handshake from each network. The network with the most handshakes sorts
-    /// first.
+    /// Candidates to abort when the limit is reached: the oldest handshake from each network. The
+    /// network with the most handshakes sorts first.
     surplus: BTreeSet<(Reverse<usize>, u64, IpAddr)>,
 }
 
@@ -124,7 +137,8 @@ impl PendingHandshakes {
             self.remove(task.id());
         }
         self.last += 1;
-        let (network, number, task) = (network_prefix(from.ip()), self.last, self.tasks.spawn(handshake));
+        let (network, number, task) =
+            (network_prefix(from.ip()), self.last, self.tasks.spawn(handshake));
         self.running.insert(task.id(), (network, number));
         self.update_handshakes_of_network(network, |tasks| drop(tasks.insert(number, task)));
     }
@@ -135,9 +149,15 @@ impl PendingHandshakes {
         }
     }
 
-    /// Applies `change` to the handshake tasks of a network, and updates the network's position in the eviction order (`surplus`).
-    fn update_handshakes_of_network(&mut self, network: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, AbortHandle>)) {
-        let place = |tasks: &BTreeMap<u64, _>| Some((Reverse(tasks.len()), *tasks.keys().next()?, network));
+    /// Applies `change` to the handshake tasks of a network, and updates the network's position in
+    /// the eviction order (`surplus`).
+    fn update_handshakes_of_network(
+        &mut self,
+        network: IpAddr,
+        change: impl FnOnce(&mut BTreeMap<u64, AbortHandle>),
+    ) {
+        let place =
+            |tasks: &BTreeMap<u64, _>| Some((Reverse(tasks.len()), *tasks.keys().next()?, network));
         let mut tasks = self.by_network.remove(&network).unwrap_or_default();
         if let Some(before) = place(&tasks) {
             self.surplus.remove(&before);
@@ -150,8 +170,8 @@ impl PendingHandshakes {
     }
 }
 
-/// Returns the part of an IP address that a client cannot choose. For IPv4 that is the whole address. For IPv6 it is the /64 prefix,
-/// because every host controls a whole /64.
+/// Returns the part of an IP address that a client cannot choose. For IPv4 that is the whole
+/// address. For IPv6 it is the /64 prefix, because every host controls a whole /64.
 fn network_prefix(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -163,7 +183,9 @@ impl ConnectionHandler {
     async fn serve(self: Arc<Self>, stream: TcpStream, from: SocketAddr) {
         match timeout(HANDSHAKE_TIMEOUT, self.handshake_or_serve_plain(stream, from)).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::debug!(%from, %error, "connection closed before the end of its handshake"),
+            Ok(Err(error)) => {
+                tracing::debug!(%from, %error, "connection closed before the end of its handshake")
+            }
             Err(_) => tracing::debug!(%from, "connection closed: no handshake in time"),
         }
     }
@@ -204,7 +226,8 @@ mod tests {
             let mut handshakes = PendingHandshakes::new(addresses.len());
             let mut ids = Vec::new();
             for address in addresses.iter().chain(&["10.0.0.9"]) {
-                handshakes.start(SocketAddr::new(address.parse().unwrap(), 1), std::future::pending());
+                handshakes
+                    .start(SocketAddr::new(address.parse().unwrap(), 1), std::future::pending());
                 let newest = handshakes.running.iter().max_by_key(|(_, (_, number))| *number);
                 ids.extend(newest.map(|(id, _)| *id));
             }

@@ -1,19 +1,22 @@
 //! A node's own key, and its certificate.
 //!
-//! The key identifies the node to the other members, and never changes. The certificate is issued again at each start, so it needs no file
-//! and no renewal.
+//! The key identifies the node to the other members, and never changes. The certificate is issued
+//! again at each start, so it needs no file and no renewal.
+
+use std::path::Path;
+
+use rcgen::{
+    CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PublicKeyData,
+    date_time_ymd,
+};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use tonic::transport::Identity;
+use zeroize::Zeroizing;
 
 use crate::error::{Result, TrustError};
 use crate::fingerprint::{Fingerprint, KeyHash};
 use crate::trusted::{UntrustedServerError, verify_chain};
 use crate::{CLUSTER_TLS_SERVER_NAME, files, pkcs8};
-use rcgen::{
-    CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PublicKeyData, date_time_ymd,
-};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-use std::path::Path;
-use tonic::transport::Identity;
-use zeroize::Zeroizing;
 
 /// Suffix that is appended to the node id to form a DNS name in the node's certificate.
 const NODE_CERTIFICATE_NAME_SUFFIX: &str = ".node.sched.internal";
@@ -30,7 +33,8 @@ impl NodeKey {
         pkcs8::generate_private_key().map(Self)
     }
 
-    /// Reads the key of a node, or creates it at the first start. See [`paths::node_key_path`](crate::paths::node_key_path).
+    /// Reads the key of a node, or creates it at the first start. See
+    /// [`paths::node_key_path`](crate::paths::node_key_path).
     ///
     /// # Errors
     /// Fails if the file cannot be read or written, other users can read it, or it is damaged.
@@ -40,7 +44,8 @@ impl NodeKey {
             // If another process has created the file meanwhile, that file is kept and read below.
             files::create_private_file(path, &text)?;
         }
-        let text = files::read_private(path)?.ok_or_else(|| TrustError::invalid_file(path, "disappeared"))?;
+        let text = files::read_private(path)?
+            .ok_or_else(|| TrustError::invalid_file(path, "disappeared"))?;
         let read = pkcs8::parse_pem_blocks(&text).and_then(|blocks| pkcs8::private_key(&blocks));
         read.map(Self).map_err(|e| e.with_file_path(path))
     }
@@ -50,8 +55,8 @@ impl NodeKey {
         KeyHash::from_public_key(&self.0.subject_public_key_info())
     }
 
-    /// Returns a self-signed certificate, for a node that does not have the cluster key. It proves only that the node holds its own private
-    /// key.
+    /// Returns a self-signed certificate, for a node that does not have the cluster key. It proves
+    /// only that the node holds its own private key.
     ///
     /// # Errors
     /// Fails if the system's random number generator is unavailable.
@@ -74,8 +79,16 @@ pub struct NodeCertificate {
 }
 
 impl NodeCertificate {
-    pub(crate) fn new(certificate: rcgen::Certificate, above: &[CertificateDer<'static>], key: &NodeKey) -> Self {
-        Self { certificate: certificate.into(), above: above.to_vec(), key: key.key_pair().serialize_der().into() }
+    pub(crate) fn new(
+        certificate: rcgen::Certificate,
+        above: &[CertificateDer<'static>],
+        key: &NodeKey,
+    ) -> Self {
+        Self {
+            certificate: certificate.into(),
+            above: above.to_vec(),
+            key: key.key_pair().serialize_der().into(),
+        }
     }
 
     /// Checks that a client that trusts `cluster` would accept this certificate.
@@ -94,19 +107,25 @@ impl NodeCertificate {
 
     /// Converts the certificate chain and the private key to a tonic `Identity`.
     pub(crate) fn to_tonic_identity(&self) -> Identity {
-        let key = pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY_PEM_LABEL, self.key.secret_pkcs8_der());
+        let key =
+            pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY_PEM_LABEL, self.key.secret_pkcs8_der());
         Identity::from_pem(to_pem(&self.chain()), Zeroizing::new(key).as_bytes())
     }
 }
 
 pub(crate) fn to_pem(certificates: &[CertificateDer<'_>]) -> String {
-    certificates.iter().map(|der| pkcs8::encode_pem_block(pkcs8::CERTIFICATE_PEM_LABEL, der)).collect()
+    certificates
+        .iter()
+        .map(|der| pkcs8::encode_pem_block(pkcs8::CERTIFICATE_PEM_LABEL, der))
+        .collect()
 }
 
 /// Returns the content of a node's certificate.
 pub(crate) fn node_certificate_params(node: u64) -> Result<CertificateParams> {
-    let mut params =
-        CertificateParams::new([CLUSTER_TLS_SERVER_NAME.to_owned(), format!("{node}{NODE_CERTIFICATE_NAME_SUFFIX}")])?;
+    let mut params = CertificateParams::new([
+        CLUSTER_TLS_SERVER_NAME.to_owned(),
+        format!("{node}{NODE_CERTIFICATE_NAME_SUFFIX}"),
+    ])?;
     params.distinguished_name.push(DnType::CommonName, format!("sched node {node}"));
     set_unlimited_validity(&mut params);
     set_tls_usages(&mut params);
@@ -116,13 +135,14 @@ pub(crate) fn node_certificate_params(node: u64) -> Result<CertificateParams> {
 /// Sets the key usages and extensions that all server certificates have in common.
 pub(crate) fn set_tls_usages(params: &mut CertificateParams) {
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     // OpenSSL needs this extension to distinguish certificate authorities with similar names.
     params.use_authority_key_identifier_extension = true;
 }
 
-/// Sets a validity period so long that the certificate is valid at any clock time. The Rust client ignores the clock, but clients in other
-/// languages check the dates.
+/// Sets a validity period so long that the certificate is valid at any clock time. The Rust client
+/// ignores the clock, but clients in other languages check the dates.
 pub(crate) fn set_unlimited_validity(params: &mut CertificateParams) {
     params.not_before = date_time_ymd(1970, 1, 1);
     params.not_after = date_time_ymd(4096, 1, 1);
@@ -130,5 +150,7 @@ pub(crate) fn set_unlimited_validity(params: &mut CertificateParams) {
 
 /// Extracts the node id from the names in a node's certificate.
 pub(crate) fn parse_node_id<'a>(names: impl Iterator<Item = &'a str>) -> Option<u64> {
-    names.filter_map(|name| name.strip_suffix(NODE_CERTIFICATE_NAME_SUFFIX)).find_map(|number| number.parse().ok())
+    names
+        .filter_map(|name| name.strip_suffix(NODE_CERTIFICATE_NAME_SUFFIX))
+        .find_map(|number| number.parse().ok())
 }

@@ -1,20 +1,26 @@
 //! Encrypts values with a passphrase. This protects the cluster key in a backup.
 //!
-//! Whoever gets a backup can guess passphrases offline, so the encryption key is derived slowly on purpose.
+//! Whoever gets a backup can guess passphrases offline, so the encryption key is derived slowly on
+//! purpose.
 
-use crate::error::TrustError;
-use crate::token::fill_random;
+use std::num::NonZeroU32;
+
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::pbkdf2::{PBKDF2_HMAC_SHA256, derive};
 use serde::{Deserialize, Serialize};
-use std::num::NonZeroU32;
 use zeroize::Zeroizing;
 
-/// Number of PBKDF2 iterations. Deriving a key takes a few tenths of a second, which an attacker must spend on every guess.
+use crate::error::TrustError;
+use crate::token::fill_random;
+
+/// Number of PBKDF2 iterations. Deriving a key takes a few tenths of a second, which an attacker
+/// must spend on every guess.
 const PBKDF2_ROUNDS: u32 = 600_000;
-/// Maximum number of PBKDF2 iterations that a file may specify, so that a malicious file cannot keep a processor busy.
+/// Maximum number of PBKDF2 iterations that a file may specify, so that a malicious file cannot
+/// keep a processor busy.
 const PBKDF2_ROUNDS_MAX: u32 = 10_000_000;
-/// Minimum length of a passphrase. A shorter passphrase could be guessed, however slow the key derivation is.
+/// Minimum length of a passphrase. A shorter passphrase could be guessed, however slow the key
+/// derivation is.
 const PASSPHRASE_BYTES_MIN: usize = 8;
 
 /// A value that is encrypted with a passphrase: AES-256-GCM, with a key derived by PBKDF2.
@@ -29,7 +35,8 @@ impl EncryptedValue {
     /// Encrypts a value.
     ///
     /// # Errors
-    /// Fails if the passphrase is too short, or the system's random number generator is unavailable.
+    /// Fails if the passphrase is too short, or the system's random number generator is
+    /// unavailable.
     pub fn new(value: &[u8], passphrase: &[u8]) -> Result<Self, TrustError> {
         if passphrase.len() < PASSPHRASE_BYTES_MIN {
             let problem = format!("the passphrase has less than {PASSPHRASE_BYTES_MIN} characters");
@@ -49,7 +56,8 @@ impl EncryptedValue {
     }
 }
 
-/// An AES-256-GCM key for one value. Derive it from a new random salt for each value, because the nonce is constant.
+/// An AES-256-GCM key for one value. Derive it from a new random salt for each value, because the
+/// nonce is constant.
 #[derive(Debug)]
 pub struct SingleUseKey(LessSafeKey);
 
@@ -61,7 +69,8 @@ impl SingleUseKey {
 
     /// Encrypts a value. Returns `None` if it is too large for the cipher.
     pub fn encrypt(self, value: &[u8]) -> Option<Vec<u8>> {
-        // Reserve room for the authentication tag, so that no reallocation leaves a copy of the value in memory.
+        // Reserve room for the authentication tag, so that no reallocation leaves a copy of the
+        // value in memory.
         let mut ciphertext = Vec::with_capacity(value.len() + AES_256_GCM.tag_len());
         ciphertext.extend_from_slice(value);
         self.0.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext).ok()?;
@@ -99,9 +108,11 @@ mod tests {
         let locked = EncryptedValue::new(b"canary", b"correct horse").unwrap();
         assert_eq!(locked.decrypt(b"correct horse").unwrap().as_slice(), b"canary");
         assert!(locked.decrypt(b"correct horsf").is_none());
-        for (rounds, ciphertext) in
-            [(0, locked.ciphertext.clone()), (PBKDF2_ROUNDS_MAX + 1, locked.ciphertext.clone()), (1, Vec::new())]
-        {
+        for (rounds, ciphertext) in [
+            (0, locked.ciphertext.clone()),
+            (PBKDF2_ROUNDS_MAX + 1, locked.ciphertext.clone()),
+            (1, Vec::new()),
+        ] {
             let hostile = EncryptedValue { rounds, ciphertext, ..locked.clone() };
             assert!(hostile.decrypt(b"correct horse").is_none(), "{rounds} rounds");
         }

@@ -1,6 +1,7 @@
 //! Paths of the files that store keys and saved logins (contexts).
 //!
-//! The functions take the environment as an argument. Programs pass `|name| std::env::var_os(name)`.
+//! The functions take the environment as an argument. Programs pass
+//! `|name| std::env::var_os(name)`.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -18,21 +19,23 @@ pub fn node_key_path(data: &Path) -> PathBuf {
     data.join("keys/node.key")
 }
 
-/// Returns the path of the user's own cluster key, `$XDG_STATE_HOME/sched/cluster.key`. All nodes and clients that the user runs on this
-/// machine share that key. Returns `None` if the user has no home folder.
+/// Returns the path of the user's own cluster key, `$XDG_STATE_HOME/sched/cluster.key`. All nodes
+/// and clients that the user runs on this machine share that key. Returns `None` if the user has no
+/// home folder.
 pub fn user_cluster_key_path(environment: Environment<'_>) -> Option<PathBuf> {
     Some(xdg_base_dir(environment, "XDG_STATE_HOME", ".local/state")?.join("sched/cluster.key"))
 }
 
-/// Returns the path of the file with the user's saved logins (contexts): `$XDG_CONFIG_HOME/sched/contexts.toml`. Returns `None` if the user
-/// has no home folder.
+/// Returns the path of the file with the user's saved logins (contexts):
+/// `$XDG_CONFIG_HOME/sched/contexts.toml`. Returns `None` if the user has no home folder.
 pub fn contexts_file_path(environment: Environment<'_>) -> Option<PathBuf> {
     Some(xdg_base_dir(environment, "XDG_CONFIG_HOME", ".config")?.join("sched/contexts.toml"))
 }
 
-/// Returns the XDG base folder that `variable` names, or else `default` within the home folder. Ignores relative paths, as the XDG
-/// specification requires.
+/// Returns the XDG base folder that `variable` names, or else `default` within the home folder.
+/// Ignores relative paths, as the XDG specification requires.
 fn xdg_base_dir(environment: Environment<'_>, variable: &str, default: &str) -> Option<PathBuf> {
-    let folder = |variable| environment(variable).map(PathBuf::from).filter(|folder| folder.is_absolute());
+    let folder =
+        |variable| environment(variable).map(PathBuf::from).filter(|folder| folder.is_absolute());
     folder(variable).or_else(|| Some(folder("HOME")?.join(default)))
 }

@@ -1,20 +1,24 @@
-//! Serves health checks and the cluster's certificate to clients that do not use TLS. Any other request gets an error that says to use TLS.
+//! Serves health checks and the cluster's certificate to clients that do not use TLS. Any other
+//! request gets an error that says to use TLS.
 //!
-//! These requests must work without TLS, because health probes often cannot verify a certificate, and a new client does not have the
-//! cluster's certificate yet. Nothing that needs authentication is served here.
+//! These requests must work without TLS, because health probes often cannot verify a certificate,
+//! and a new client does not have the cluster's certificate yet. Nothing that needs authentication
+//! is served here.
 
-use crate::ClusterKey;
+use std::convert::Infallible;
+use std::error::Error;
+use std::sync::Arc;
+
 use arc_swap::ArcSwap;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use std::convert::Infallible;
-use std::error::Error;
-use std::sync::Arc;
 use tokio::net::TcpStream;
 use tonic::Status;
 use tonic::body::Body;
+
+use crate::ClusterKey;
 
 /// Response to every plaintext request other than `/livez`, `/readyz` and `/trust`.
 const TLS_REQUIRED_MESSAGE: &str =
@@ -24,7 +28,8 @@ const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
 type ReadinessCheck = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
 
-/// The three paths that are served without TLS. They need no authentication and reveal nothing secret.
+/// The three paths that are served without TLS. They need no authentication and reveal nothing
+/// secret.
 ///
 /// | path | response |
 /// |---|---|
@@ -40,10 +45,16 @@ pub struct PlaintextHandler {
 }
 
 impl PlaintextHandler {
-    /// Creates the handler for a cluster. `ready` returns the response body for `/readyz`: in `Ok` if the node is ready, and in `Err`
-    /// otherwise.
-    pub fn new(cluster: &ClusterKey, ready: impl Fn() -> Result<String, String> + Send + Sync + 'static) -> Self {
-        Self { certificates: Arc::new(ArcSwap::from_pointee(cluster.certificates())), ready: Arc::new(ready) }
+    /// Creates the handler for a cluster. `ready` returns the response body for `/readyz`: in `Ok`
+    /// if the node is ready, and in `Err` otherwise.
+    pub fn new(
+        cluster: &ClusterKey,
+        ready: impl Fn() -> Result<String, String> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            certificates: Arc::new(ArcSwap::from_pointee(cluster.certificates())),
+            ready: Arc::new(ready),
+        }
     }
 
     /// Replaces the certificate that `/trust` serves. Call this after the cluster key has changed.
@@ -52,7 +63,10 @@ impl PlaintextHandler {
     }
 
     /// Serves a connection until the client closes it. The caller must apply a timeout.
-    pub(crate) async fn serve(&self, stream: TcpStream) -> Result<(), Box<dyn Error + Send + Sync>> {
+    pub(crate) async fn serve(
+        &self,
+        stream: TcpStream,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let service = service_fn(|request| {
             let response = self.respond(&request);
             async move { Ok::<_, Infallible>(response) }
@@ -72,7 +86,9 @@ impl PlaintextHandler {
                 Err(text) => (StatusCode::SERVICE_UNAVAILABLE, text),
             },
             "/trust" if is_read => (StatusCode::OK, self.certificates.load().to_string()),
-            _ if is_grpc(request) => return Status::unauthenticated(TLS_REQUIRED_MESSAGE).into_http(),
+            _ if is_grpc(request) => {
+                return Status::unauthenticated(TLS_REQUIRED_MESSAGE).into_http();
+            }
             _ => (StatusCode::BAD_REQUEST, format!("{TLS_REQUIRED_MESSAGE}\n")),
         };
         plain_text_response(status, Body::new(text))
@@ -83,12 +99,14 @@ impl PlaintextHandler {
 pub fn plain_text_response<B>(status: StatusCode, body: B) -> Response<B> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     response
 }
 
-/// Whether a gRPC client sent the request. Such a client needs a gRPC status, because it would report a plain HTTP response as a broken
-/// connection.
+/// Whether a gRPC client sent the request. Such a client needs a gRPC status, because it would
+/// report a plain HTTP response as a broken connection.
 fn is_grpc<B>(request: &Request<B>) -> bool {
     let kind = request.headers().get(header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))

@@ -1,12 +1,12 @@
 //! The server side of TLS, for the client port and the peer port.
 //!
-//! The server name that a client asks for (SNI) selects the certificate. The cluster's internal name selects the node certificate. Any
-//! other name selects the web certificate, if the port has one. Both certificates can be replaced while the port is open.
+//! The server name that a client asks for (SNI) selects the certificate. The cluster's internal
+//! name selects the node certificate. Any other name selects the web certificate, if the port has
+//! one. Both certificates can be replaced while the port is open.
 
-use crate::error::Result;
-use crate::node_key::NodeCertificate;
-use crate::tls::{build_server_config, signature_algorithms, tls13_required_error};
-use crate::{CLUSTER_TLS_SERVER_NAME, WebCertificate};
+use std::io;
+use std::sync::Arc;
+
 use arc_swap::ArcSwap;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::verify_tls13_signature;
@@ -14,11 +14,14 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::Acceptor;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
-use std::io;
-use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
+
+use crate::error::Result;
+use crate::node_key::NodeCertificate;
+use crate::tls::{build_server_config, signature_algorithms, tls13_required_error};
+use crate::{CLUSTER_TLS_SERVER_NAME, WebCertificate};
 
 /// The TLS certificates that a port presents. All clones of this value share the same certificates.
 #[derive(Clone)]
@@ -28,8 +31,8 @@ pub struct ServerTls {
 }
 
 impl ServerTls {
-    /// Creates TLS settings that present the node's certificate to every client. Other nodes can present a client certificate: see
-    /// [`Peer`](crate::Peer).
+    /// Creates TLS settings that present the node's certificate to every client. Other nodes can
+    /// present a client certificate: see [`Peer`](crate::Peer).
     ///
     /// # Errors
     /// Fails if the certificate cannot be used.
@@ -38,7 +41,8 @@ impl ServerTls {
         Ok(Self { node, web: None })
     }
 
-    /// Replaces the certificate that new connections get. Call this after the cluster key has changed.
+    /// Replaces the certificate that new connections get. Call this after the cluster key has
+    /// changed.
     ///
     /// # Errors
     /// Fails if the certificate cannot be used. The old certificate then stays in use.
@@ -47,8 +51,8 @@ impl ServerTls {
         Ok(())
     }
 
-    /// Adds a certificate for browsers, monitoring systems and load balancers. The server presents it to every client that does not ask for
-    /// the cluster's internal server name.
+    /// Adds a certificate for browsers, monitoring systems and load balancers. The server presents
+    /// it to every client that does not ask for the cluster's internal server name.
     #[must_use]
     pub fn with_web_certificate(self, web: Arc<WebCertificate>) -> Self {
         let web = Some(web);
@@ -58,8 +62,12 @@ impl ServerTls {
     /// Does the handshake with a client. The caller must apply a timeout.
     ///
     /// # Errors
-    /// Fails if the client is not compatible, does not trust this server, or has closed the connection.
-    pub async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(&self, io: IO) -> io::Result<TlsStream<IO>> {
+    /// Fails if the client is not compatible, does not trust this server, or has closed the
+    /// connection.
+    pub async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        io: IO,
+    ) -> io::Result<TlsStream<IO>> {
         let start = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
         let config = match &self.web {
             Some(web) if !is_cluster_name(start.client_hello().server_name()) => web.config(),
@@ -78,8 +86,9 @@ fn is_cluster_name(name: Option<&str>) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
-/// Accepts any client certificate, and also clients without a certificate. rustls still verifies that a client holds its certificate's
-/// private key. [`Peer`](crate::Peer) then determines the client's identity.
+/// Accepts any client certificate, and also clients without a certificate. rustls still verifies
+/// that a client holds its certificate's private key. [`Peer`](crate::Peer) then determines the
+/// client's identity.
 #[derive(Debug)]
 struct AnyClientVerifier;
 

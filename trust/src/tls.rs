@@ -1,12 +1,14 @@
 //! The TLS settings that all servers and clients share.
 //!
-//! They are in one place so that every connection gets the same settings: TLS 1.3 only, with the cryptography of `ring`.
+//! They are in one place so that every connection gets the same settings: TLS 1.3 only, with the
+//! cryptography of `ring`.
+
+use std::sync::Arc;
 
 use rustls::ServerConfig;
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::danger::ClientCertVerifier;
-use std::sync::Arc;
 
 /// Protocols offered by ALPN. gRPC clients reject a server that does not use ALPN.
 const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
@@ -15,12 +17,14 @@ pub(crate) fn signature_algorithms() -> WebPkiSupportedAlgorithms {
     ring::default_provider().signature_verification_algorithms
 }
 
-/// Returns the error with which certificate verifiers reject TLS 1.2. Servers in this crate offer only TLS 1.3.
+/// Returns the error with which certificate verifiers reject TLS 1.2. Servers in this crate offer
+/// only TLS 1.3.
 pub(crate) fn tls13_required_error() -> rustls::Error {
     rustls::Error::General("TLS 1.3 is required".to_owned())
 }
 
-/// Returns the TLS server configuration for one certificate. Fails if the key does not belong to the certificate.
+/// Returns the TLS server configuration for one certificate. Fails if the key does not belong to
+/// the certificate.
 pub(crate) fn build_server_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -30,8 +34,8 @@ pub(crate) fn build_server_config(
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
     let mut config = builder.with_client_cert_verifier(clients).with_single_cert(chain, key)?;
     config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-    // Disable session resumption, because a removed node could resume an old session and still be authenticated. Doing without resumption
-    // costs little, because clients connect rarely.
+    // Disable session resumption, because a removed node could resume an old session and still be
+    // authenticated. Doing without resumption costs little, because clients connect rarely.
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
 }

@@ -1,17 +1,20 @@
 //! Bearer tokens.
 //!
-//! A token contains its cluster's fingerprint, so a client can verify the server before it sends the secret. The cluster stores only a hash
-//! of the secret. Roles and expiry are not part of the token: they are in its record in the cluster.
+//! A token contains its cluster's fingerprint, so a client can verify the server before it sends
+//! the secret. The cluster stores only a hash of the secret. Roles and expiry are not part of the
+//! token: they are in its record in the cluster.
 
-use crate::TrustError;
-use crate::fingerprint::{Fingerprint, decode_base32, encode_base32, sha256};
-use ring::rand::{SecureRandom, SystemRandom};
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
+
+use ring::rand::{SecureRandom, SystemRandom};
+use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 use tonic::metadata::{Ascii, MetadataValue};
 use zeroize::Zeroizing;
+
+use crate::TrustError;
+use crate::fingerprint::{Fingerprint, decode_base32, encode_base32, sha256};
 
 /// Prefix of every token, so that people and secret scanners can recognize tokens.
 const PREFIX: &str = "sched_";
@@ -21,13 +24,16 @@ const SECRET_CHARACTERS: usize = 52;
 pub(crate) const ADMIN_TOKEN_ID: u64 = 0;
 
 pub(crate) fn fill_random(bytes: &mut [u8]) -> Result<(), TrustError> {
-    SystemRandom::new().fill(bytes).map_err(|_| TrustError::Key("the system has no random numbers".to_owned()))
+    SystemRandom::new()
+        .fill(bytes)
+        .map_err(|_| TrustError::Key("the system has no random numbers".to_owned()))
 }
 
 /// The secret part of a token: 256 random bits.
 ///
-/// The creator of a token also creates its secret, and sends only the hash to the cluster. So no other program sees the secret when the
-/// token is created. The request can also be retried safely, because the creator still has the secret if the reply is lost.
+/// The creator of a token also creates its secret, and sends only the hash to the cluster. So no
+/// other program sees the secret when the token is created. The request can also be retried safely,
+/// because the creator still has the secret if the reply is lost.
 #[derive(Clone)]
 pub struct Secret(Zeroizing<[u8; 32]>);
 
@@ -46,7 +52,8 @@ impl Secret {
         Self(bytes)
     }
 
-    /// Returns the hash that the cluster stores. A slow hash is unnecessary, because the secret cannot be guessed.
+    /// Returns the hash that the cluster stores. A slow hash is unnecessary, because the secret
+    /// cannot be guessed.
     pub fn hash(&self) -> SecretHash {
         SecretHash(sha256(self.0.as_ref()))
     }
@@ -58,7 +65,8 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The SHA-256 of a token's secret. The type does not implement `==`, because it must only be compared in constant time.
+/// The SHA-256 of a token's secret. The type does not implement `==`, because it must only be
+/// compared in constant time.
 #[derive(Clone, Copy, Debug)]
 pub struct SecretHash(pub [u8; 32]);
 
@@ -91,7 +99,8 @@ impl Token {
         self.id == ADMIN_TOKEN_ID
     }
 
-    /// Returns the whole token as text, with its secret. There is no `Display`, so that no log shows it by accident.
+    /// Returns the whole token as text, with its secret. There is no `Display`, so that no log
+    /// shows it by accident.
     pub fn to_text(&self) -> Zeroizing<String> {
         let secret = Zeroizing::new(encode_base32(self.secret.0.as_ref()));
         Zeroizing::new(format!("{PREFIX}{}_{}_{}", self.cluster, self.id, *secret))
@@ -160,7 +169,10 @@ pub enum TokenError {
     #[error("the token's second part is not a number; copy the token again")]
     Id,
     /// The secret has the wrong length.
-    #[error("the token's secret has {0} characters, expected {SECRET_CHARACTERS}; was it copied completely?")]
+    #[error(
+        "the token's secret has {0} characters, expected {SECRET_CHARACTERS}; was it copied \
+         completely?"
+    )]
     Length(usize),
     /// The secret has invalid characters.
     #[error("the token's secret is damaged; copy the token again")]
@@ -177,12 +189,14 @@ impl FromStr for Token {
         }
         let rest = text.strip_prefix(PREFIX).ok_or(TokenError::NoPrefix)?;
         let mut parts = rest.split('_');
-        let (Some(cluster), Some(id), Some(secret), None) = (parts.next(), parts.next(), parts.next(), parts.next())
+        let (Some(cluster), Some(id), Some(secret), None) =
+            (parts.next(), parts.next(), parts.next(), parts.next())
         else {
             return Err(TokenError::Parts(rest.split('_').filter(|part| !part.is_empty()).count()));
         };
         let cluster = decode_base32(cluster).map(Fingerprint).ok_or(TokenError::Fingerprint)?;
-        // Accept only the canonical form of the number. `parse` alone would also accept `+7` and `007`.
+        // Accept only the canonical form of the number. `parse` alone would also accept `+7` and
+        // `007`.
         let number = id.parse().ok().filter(|number: &u64| number.to_string() == id);
         let id = number.ok_or(TokenError::Id)?;
         if secret.chars().count() != SECRET_CHARACTERS {

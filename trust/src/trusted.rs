@@ -1,30 +1,37 @@
-//! Decides whether a client trusts a server. The decision does not depend on the current date or on the address that the client dialled.
+//! Decides whether a client trusts a server. The decision does not depend on the current date or on
+//! the address that the client dialled.
 
-use crate::fingerprint::{Fingerprint, KeyHash};
-use crate::{CLUSTER_TLS_SERVER_NAME, tls};
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::verify_tls13_signature;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme};
-use std::error::Error;
-use std::io;
-use std::sync::Arc;
-use std::time::Duration;
 
-/// Certificates are always verified as if the date were 1 January 2000. All of a cluster's certificates are valid on that date.
+use crate::fingerprint::{Fingerprint, KeyHash};
+use crate::{CLUSTER_TLS_SERVER_NAME, tls};
+
+/// Certificates are always verified as if the date were 1 January 2000. All of a cluster's
+/// certificates are valid on that date.
 const VERIFICATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(946_684_800));
 
 /// The servers that a client trusts.
 ///
-/// In addition to the checks described below, rustls verifies that the server holds the private key for its certificate.
+/// In addition to the checks described below, rustls verifies that the server holds the private key
+/// for its certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TrustAnchor {
-    /// Trusts every node of a cluster. The server's chain must include the cluster certificate with this fingerprint. The server's own
-    /// certificate must chain to that cluster certificate, and be valid for [`CLUSTER_TLS_SERVER_NAME`].
+    /// Trusts every node of a cluster. The server's chain must include the cluster certificate with
+    /// this fingerprint. The server's own certificate must chain to that cluster certificate, and
+    /// be valid for [`CLUSTER_TLS_SERVER_NAME`].
     Cluster(Fingerprint),
-    /// Trusts only the node with this key. Cluster members use this, because they know each other's keys.
+    /// Trusts only the node with this key. Cluster members use this, because they know each other's
+    /// keys.
     Node(KeyHash),
 }
 
@@ -33,14 +40,15 @@ pub enum TrustAnchor {
 pub enum UntrustedServerError {
     /// The server's certificate lacks the server name that all node certificates contain.
     #[error(
-        "the server is not a node: its certificate is not for {CLUSTER_TLS_SERVER_NAME}; check the address, or make the proxy pass TCP through \
-         instead of ending TLS"
+        "the server is not a node: its certificate is not for {CLUSTER_TLS_SERVER_NAME}; check \
+         the address, or make the proxy pass TCP through instead of ending TLS"
     )]
     NotANode,
     /// The server belongs to another cluster.
     #[error(
-        "the server does not belong to cluster {expected}: its certificate has the fingerprint {found}; check the address and the token, or \
-         if the cluster has a new key, ask its admin for the new fingerprint and set SCHED_TRUST"
+        "the server does not belong to cluster {expected}: its certificate has the fingerprint \
+         {found}; check the address and the token, or if the cluster has a new key, ask its \
+         admin for the new fingerprint and set SCHED_TRUST"
     )]
     Cluster {
         /// The trusted fingerprint.
@@ -50,8 +58,9 @@ pub enum UntrustedServerError {
     },
     /// The server's key differs from the expected node's key.
     #[error(
-        "another node answers at this address: its key is {found}, expected {expected}; if one of the two has the folder of another \
-         cluster, start it with its own folder, or with an empty one and --join"
+        "another node answers at this address: its key is {found}, expected {expected}; if one \
+         of the two has the folder of another cluster, start it with its own folder, or with an \
+         empty one and --join"
     )]
     Node {
         /// The trusted key.
@@ -65,8 +74,8 @@ pub enum UntrustedServerError {
 }
 
 impl UntrustedServerError {
-    /// Searches a connection error and its sources for an error of this type. The search is needed because rustls and tonic wrap the error
-    /// several times.
+    /// Searches a connection error and its sources for an error of this type. The search is needed
+    /// because rustls and tonic wrap the error several times.
     pub fn find_in_error_chain<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
         let mut next = Some(error);
         while let Some(error) = next {
@@ -100,7 +109,9 @@ impl TrustAnchor {
         match self {
             Self::Cluster(fingerprint) => verify_chain(node, above, fingerprint),
             Self::Node(expected) => {
-                let found = KeyHash::from_public_key(&ParsedCertificate::try_from(node)?.subject_public_key_info());
+                let found = KeyHash::from_public_key(
+                    &ParsedCertificate::try_from(node)?.subject_public_key_info(),
+                );
                 let is_same = found == expected;
                 is_same.then_some(()).ok_or(UntrustedServerError::Node { expected, found })
             }
@@ -108,17 +119,19 @@ impl TrustAnchor {
     }
 }
 
-/// Checks that `above` contains the certificate with the fingerprint `cluster`, and that the node's certificate chains to that certificate.
+/// Checks that `above` contains the certificate with the fingerprint `cluster`, and that the node's
+/// certificate chains to that certificate.
 pub(crate) fn verify_chain(
     node: &CertificateDer<'_>,
     above: &[CertificateDer<'_>],
     cluster: Fingerprint,
 ) -> Result<(), UntrustedServerError> {
     let parsed = ParsedCertificate::try_from(node)?;
-    let name =
-        ServerName::try_from(CLUSTER_TLS_SERVER_NAME).map_err(|e| UntrustedServerError::Invalid(e.to_string()))?;
+    let name = ServerName::try_from(CLUSTER_TLS_SERVER_NAME)
+        .map_err(|e| UntrustedServerError::Invalid(e.to_string()))?;
     verify_server_name(&parsed, &name).map_err(|_| UntrustedServerError::NotANode)?;
-    let Some(anchor) = above.iter().find(|der| Fingerprint::from_certificate(der) == cluster) else {
+    let Some(anchor) = above.iter().find(|der| Fingerprint::from_certificate(der) == cluster)
+    else {
         let found = Fingerprint::from_certificate(above.last().unwrap_or(node));
         return Err(UntrustedServerError::Cluster { expected: cluster, found });
     };

@@ -1,11 +1,13 @@
-//! The certificate that a node presents to browsers, monitoring and load balancers. Nothing in the cluster depends on this certificate.
+//! The certificate that a node presents to browsers, monitoring and load balancers. Nothing in the
+//! cluster depends on this certificate.
 //!
-//! The node does not ask such clients for a client certificate, because a browser would ask its user to choose one.
+//! The node does not ask such clients for a client certificate, because a browser would ask its
+//! user to choose one.
 
-use crate::error::{Result, TrustError};
-use crate::fingerprint::sha256;
-use crate::node_key::{NodeKey, set_tls_usages};
-use crate::{ClusterKey, files, tls};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, date_time_ymd};
@@ -13,19 +15,24 @@ use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::NoClientAuth;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
+
+use crate::error::{Result, TrustError};
+use crate::fingerprint::sha256;
+use crate::node_key::{NodeKey, set_tls_usages};
+use crate::{ClusterKey, files, tls};
 
 const DAY_S: u64 = 24 * 60 * 60;
-/// Lifetime of a generated certificate. It is short, because browsers reject long-lived certificates.
+/// Lifetime of a generated certificate. It is short, because browsers reject long-lived
+/// certificates.
 const GENERATED_LIFETIME_S: u64 = 30 * DAY_S;
-/// Age at which a generated certificate is replaced, so that the served certificate always has weeks of validity left.
+/// Age at which a generated certificate is replaced, so that the served certificate always has
+/// weeks of validity left.
 const RENEWAL_AGE_S: u64 = 10 * DAY_S;
-/// Time by which a new certificate is backdated, so that a client whose clock is behind still accepts it.
+/// Time by which a new certificate is backdated, so that a client whose clock is behind still
+/// accepts it.
 const CLOCK_SKEW_MARGIN_S: u64 = DAY_S;
-/// Upper limit for the issue time of a generated certificate. It keeps all dates well within the years that the certificate format can
-/// express.
+/// Upper limit for the issue time of a generated certificate. It keeps all dates well within the
+/// years that the certificate format can express.
 const CERTIFICATE_UNIX_TIME_S_MAX: u64 = 2000 * 365 * DAY_S;
 
 /// The operator's own certificate: two files in PEM.
@@ -37,10 +44,12 @@ pub struct WebCertificateFiles {
     pub key: PathBuf,
 }
 
-/// The certificate for browsers, and for any other client that does not request the cluster's internal server name in the TLS handshake.
-/// Either the operator supplies the certificate in files, or the node generates it and signs it with the cluster key.
+/// The certificate for browsers, and for any other client that does not request the cluster's
+/// internal server name in the TLS handshake. Either the operator supplies the certificate in
+/// files, or the node generates it and signs it with the cluster key.
 ///
-/// A mistake in the operator's files never stops a node, because the node serves the generated certificate until the files are usable.
+/// A mistake in the operator's files never stops a node, because the node serves the generated
+/// certificate until the files are usable.
 pub struct WebCertificate {
     cluster: Arc<ClusterKey>,
     names: Vec<String>,
@@ -57,8 +66,8 @@ enum ActiveCertificate {
 }
 
 impl WebCertificate {
-    /// Generates a certificate for the host names and IP addresses in `names`. The operator's `files` are not loaded until
-    /// [`refresh`](Self::refresh) is called.
+    /// Generates a certificate for the host names and IP addresses in `names`. The operator's
+    /// `files` are not loaded until [`refresh`](Self::refresh) is called.
     ///
     /// # Errors
     /// Fails if a name is not valid in a certificate.
@@ -78,19 +87,20 @@ impl WebCertificate {
         })
     }
 
-    /// Loads the operator's certificate files if they have changed, or renews the generated certificate. Call this every 10 s. It reads
-    /// files, so call it from a thread that may block.
+    /// Loads the operator's certificate files if they have changed, or renews the generated
+    /// certificate. Call this every 10 s. It reads files, so call it from a thread that may block.
     ///
     /// # Errors
-    /// Fails if the files are unusable or the key does not match the certificate. The previous certificate then stays in use. Also fails if
-    /// the operator's certificate has expired.
+    /// Fails if the files are unusable or the key does not match the certificate. The previous
+    /// certificate then stays in use. Also fails if the operator's certificate has expired.
     pub fn refresh(&self, now_unix_s: u64) -> Result<()> {
         let mut served = self.served.lock();
         let loaded = match &self.files {
             Some(files) => self.load(files, &mut served, now_unix_s),
             None => Ok(()),
         };
-        // Renew the generated certificate if it is old, or if the clock was set back to before its issue time.
+        // Renew the generated certificate if it is old, or if the clock was set back to before its
+        // issue time.
         if let ActiveCertificate::Generated { at } = *served
             && !(at..at.saturating_add(RENEWAL_AGE_S)).contains(&now_unix_s)
         {
@@ -100,7 +110,12 @@ impl WebCertificate {
         loaded
     }
 
-    fn load(&self, files: &WebCertificateFiles, served: &mut ActiveCertificate, now_unix_s: u64) -> Result<()> {
+    fn load(
+        &self,
+        files: &WebCertificateFiles,
+        served: &mut ActiveCertificate,
+        now_unix_s: u64,
+    ) -> Result<()> {
         let (certificate, key) = (files::read(&files.certificate)?, files::read(&files.key)?);
         let hash = [sha256(certificate.as_bytes()), sha256(key.as_bytes())];
         let expires_at = match *served {
@@ -115,7 +130,10 @@ impl WebCertificate {
         if i64::try_from(now_unix_s).is_ok_and(|now| now < expires_at) {
             return Ok(());
         }
-        Err(TrustError::invalid_file(&files.certificate, "the certificate has expired; replace it and its key"))
+        Err(TrustError::invalid_file(
+            &files.certificate,
+            "the certificate has expired; replace it and its key",
+        ))
     }
 
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
@@ -126,33 +144,50 @@ impl WebCertificate {
 impl WebCertificateFiles {
     /// Returns the TLS server configuration, and the time at which the certificate expires.
     fn parse(&self, certificate: &str, key: &str) -> Result<(Arc<ServerConfig>, i64)> {
-        let chain = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>();
+        let chain =
+            CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>();
         let chain = chain.ok().filter(|chain| !chain.is_empty());
-        let chain = chain
-            .ok_or_else(|| TrustError::invalid_file(&self.certificate, "contains no certificate in PEM format"))?;
+        let chain = chain.ok_or_else(|| {
+            TrustError::invalid_file(&self.certificate, "contains no certificate in PEM format")
+        })?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
-        let key =
-            key.map_err(|_| TrustError::invalid_file(&self.key, "contains no unencrypted private key in PEM format"))?;
+        let key = key.map_err(|_| {
+            TrustError::invalid_file(&self.key, "contains no unencrypted private key in PEM format")
+        })?;
         let expires_at = match x509_parser::parse_x509_certificate(&chain[0]) {
             Ok((_, parsed)) => parsed.validity().not_after.timestamp(),
             Err(_) => {
-                return Err(TrustError::invalid_file(&self.certificate, "the first certificate is damaged"));
+                return Err(TrustError::invalid_file(
+                    &self.certificate,
+                    "the first certificate is damaged",
+                ));
             }
         };
-        let config = tls::build_server_config(chain, key, Arc::new(NoClientAuth)).map_err(|error| {
-            let problem = match error {
-                rustls::Error::InconsistentKeys(_) => {
-                    format!("does not belong to the certificate in {}", self.certificate.display())
-                }
-                other => format!("cannot be used with the certificate in {}: {other}", self.certificate.display()),
-            };
-            TrustError::invalid_file(&self.key, problem)
-        })?;
+        let config =
+            tls::build_server_config(chain, key, Arc::new(NoClientAuth)).map_err(|error| {
+                let problem = match error {
+                    rustls::Error::InconsistentKeys(_) => {
+                        format!(
+                            "does not belong to the certificate in {}",
+                            self.certificate.display()
+                        )
+                    }
+                    other => format!(
+                        "cannot be used with the certificate in {}: {other}",
+                        self.certificate.display()
+                    ),
+                };
+                TrustError::invalid_file(&self.key, problem)
+            })?;
         Ok((config, expires_at))
     }
 }
 
-fn generate_server_config(cluster: &ClusterKey, names: &[String], now_unix_s: u64) -> Result<Arc<ServerConfig>> {
+fn generate_server_config(
+    cluster: &ClusterKey,
+    names: &[String],
+    now_unix_s: u64,
+) -> Result<Arc<ServerConfig>> {
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name.push(DnType::CommonName, "sched");
     set_tls_usages(&mut params);

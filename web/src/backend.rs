@@ -1,9 +1,13 @@
 //! The interface through which the HTTP API and the dashboard reach their node.
 //!
-//! The node implements [`Backend`], so this crate does not depend on the node's crate. The trait gives no access to the tables. Instead,
-//! [`InProcessTransport`] makes ordinary gRPC calls without a network, so HTTP requests pass the same checks as all other clients.
+//! The node implements [`Backend`], so this crate does not depend on the node's crate. The trait
+//! gives no access to the tables. Instead, [`InProcessTransport`] makes ordinary gRPC calls without
+//! a network, so HTTP requests pass the same checks as all other clients.
 
-use crate::problem::Problem;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap, Request, Response, Uri, header};
 use futures::future::BoxFuture;
@@ -16,29 +20,30 @@ use sched_proto::metadata::TRACEPARENT;
 use sched_proto::rpc::{Rpc, Stub, UnaryRpc};
 use sched_trust::{Fingerprint, Token};
 use serde::{Deserialize, Serialize};
-use std::convert::Infallible;
-use std::sync::Arc;
-use std::task::{Context, Poll};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tonic::body::Body;
 use tonic::{Status, Streaming};
 use tower::Service;
 
+use crate::problem::Problem;
+
 /// Maximum memory for one request body and the values parsed from it.
 pub(crate) const BODY_MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The node that serves HTTP. This crate accesses the node's state only through gRPC calls, so HTTP requests get the same authentication,
-/// limits and leader forwarding as gRPC clients.
+/// The node that serves HTTP. This crate accesses the node's state only through gRPC calls, so HTTP
+/// requests get the same authentication, limits and leader forwarding as gRPC clients.
 #[tonic::async_trait]
 pub trait Backend: Send + Sync {
     /// Serves a gRPC call as if it had arrived on the client port.
     async fn call(&self, request: Request<Body>) -> Response<Body>;
 
-    /// Whether a request for this call may have its message in an [`Unencoded`] extension instead of its body. The reply then has one too.
+    /// Whether a request for this call may have its message in an [`Unencoded`] extension instead
+    /// of its body. The reply then has one too.
     fn takes_unencoded(&self, call: Call) -> bool;
 
-    /// Authenticates the caller of a request before its body is read. If the request changes state, the caller needs permission for all
-    /// `calls`, and the request counts against the token's rate limit.
+    /// Authenticates the caller of a request before its body is read. If the request changes state,
+    /// the caller needs permission for all `calls`, and the request counts against the token's rate
+    /// limit.
     async fn authenticate(&self, request: &Parts, calls: &[Call]) -> Result<Access, Status>;
 
     /// Waits until a caller's token has expired or was revoked.
@@ -47,16 +52,23 @@ pub trait Backend: Send + Sync {
     /// Waits until the node begins to stop.
     async fn wait_for_shutdown(&self);
 
-    /// Brings the node's tables up to date. Returns whether a quorum has confirmed that they are current.
+    /// Brings the node's tables up to date. Returns whether a quorum has confirmed that they are
+    /// current.
     async fn sync_with_quorum(&self) -> bool;
 
     /// Returns a stream that yields an item whenever the cluster's state or its leader changes.
     fn subscribe_to_changes(&self) -> BoxStream<'static, ()>;
 
-    /// Runs blocking work on another thread, with fair queuing among callers. Fails if the work panics.
-    async fn run_blocking(&self, caller: Principal, work: Box<dyn FnOnce() + Send>) -> Result<(), Status>;
+    /// Runs blocking work on another thread, with fair queuing among callers. Fails if the work
+    /// panics.
+    async fn run_blocking(
+        &self,
+        caller: Principal,
+        work: Box<dyn FnOnce() + Send>,
+    ) -> Result<(), Status>;
 
-    /// Reserves memory until the permit is dropped. Fails if other requests have already reserved too much memory.
+    /// Reserves memory until the permit is dropped. Fails if other requests have already reserved
+    /// too much memory.
     fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status>;
 
     /// Returns the leader's client address, if the node knows it.
@@ -78,7 +90,8 @@ pub trait Backend: Send + Sync {
     fn sign_on(&self) -> &dyn SignOn;
 }
 
-/// A message that stays in this process, and so needs no encoding. Its request passes the same checks as any other.
+/// A message that stays in this process, and so needs no encoding. Its request passes the same
+/// checks as any other.
 #[derive(Clone)]
 pub struct Unencoded<T>(pub T);
 
@@ -97,7 +110,8 @@ pub trait SignOn: Send + Sync {
     /// Returns the names of the identity providers.
     fn providers(&self) -> Vec<String>;
 
-    /// Returns the URL of the provider's login page, and a ticket that the browser must bring back to `redirect_url`.
+    /// Returns the URL of the provider's login page, and a ticket that the browser must bring back
+    /// to `redirect_url`.
     async fn begin(
         &self,
         request: &Parts,
@@ -106,8 +120,9 @@ pub trait SignOn: Send + Sync {
         goal: SignOnGoal,
     ) -> Result<(String, String), Status>;
 
-    /// Completes a sign-on by exchanging the ticket from `begin` for an access token. `answer` holds what the identity provider sent back:
-    /// the `state` parameter, and either a `code` or an error.
+    /// Completes a sign-on by exchanging the ticket from `begin` for an access token. `answer`
+    /// holds what the identity provider sent back: the `state` parameter, and either a `code` or an
+    /// error.
     async fn finish(
         &self,
         request: &Parts,
@@ -131,8 +146,8 @@ pub(crate) async fn run_blocking_with_result<T: Send + 'static>(
     result.await.map_err(|_| Problem::internal("the work has no result"))
 }
 
-/// Passes gRPC calls to the node that runs in this process. Each call carries the token, trace and connection details of the original HTTP
-/// request.
+/// Passes gRPC calls to the node that runs in this process. Each call carries the token, trace and
+/// connection details of the original HTTP request.
 #[derive(Clone)]
 pub(crate) struct InProcessTransport {
     pub(crate) node: Arc<dyn Backend>,
@@ -142,7 +157,8 @@ pub(crate) struct InProcessTransport {
 
 impl InProcessTransport {
     pub(crate) fn new(node: &Arc<dyn Backend>, request: &Parts) -> Self {
-        let is_passed_on = |name: &header::HeaderName| name == header::AUTHORIZATION || name == TRACEPARENT;
+        let is_passed_on =
+            |name: &header::HeaderName| name == header::AUTHORIZATION || name == TRACEPARENT;
         let headers = request.headers.iter().filter(|(name, _)| is_passed_on(name));
         Self {
             node: node.clone(),
@@ -169,9 +185,9 @@ impl InProcessTransport {
         let mut response = self.node.call(request).await;
         match response.extensions_mut().remove() {
             Some(Unencoded(reply)) => Ok(reply),
-            None => {
-                Err(Status::from_header_map(response.headers()).unwrap_or_else(|| Status::internal("no reply")).into())
-            }
+            None => Err(Status::from_header_map(response.headers())
+                .unwrap_or_else(|| Status::internal("no reply"))
+                .into()),
         }
     }
 }

@@ -1,10 +1,11 @@
-//! Computes the next occurrences of a task definition, for the API and for the preview in the task editor.
+//! Computes the next occurrences of a task definition, for the API and for the preview in the task
+//! editor.
 //!
-//! The definition need not be stored yet, so only its calendars are fetched from the node. The search can be slow, and runs on another
-//! thread.
+//! The definition need not be stored yet, so only its calendars are fetched from the node. The
+//! search can be slow, and runs on another thread.
 
-use crate::backend::{InProcessTransport, run_blocking_with_result};
-use crate::problem::Problem;
+use std::sync::Arc;
+
 use sched_core::access::Principal;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, ScheduleError, explain};
 use sched_core::task::{TaskSpec, compile_schedule};
@@ -12,7 +13,9 @@ use sched_core::{Rejection, Timestamp, hash};
 use sched_document::{ScheduleExplanation, next_occurrences};
 use sched_proto::convert::from_wire;
 use sched_proto::v1::GetCalendarRequest;
-use std::sync::Arc;
+
+use crate::backend::{InProcessTransport, run_blocking_with_result};
+use crate::problem::Problem;
 
 /// Returns up to `count` occurrences after an instant, and a description of the schedule.
 pub(crate) async fn explain_schedule(
@@ -22,7 +25,8 @@ pub(crate) async fn explain_schedule(
     after: Timestamp,
     count: u32,
 ) -> Result<ScheduleExplanation, Problem> {
-    // Seed the jitter with the task's name. If the task has no name, leave out the jitter, because only the cluster knows the seed.
+    // Seed the jitter with the task's name. If the task has no name, leave out the jitter, because
+    // only the cluster knows the seed.
     spec.bounds.jitter = spec.bounds.jitter.zip(spec.name.as_ref()).map(|(mut jitter, name)| {
         jitter.seed = hash::stable_hash(name.as_bytes());
         jitter
@@ -45,7 +49,13 @@ pub(crate) async fn explain_schedule(
         let (times, _) = next_occurrences(&Occurrences::new(&recurrence, &calendars), after, count);
         let name = spec.name.clone().unwrap_or_else(|| spec.schedule.to_string());
         let meaning = explain(&spec.schedule, &name, &*zones).map_err(invalid)?;
-        Ok::<_, Rejection>(ScheduleExplanation::new(&spec.schedule, &recurrence, after, meaning, times))
+        Ok::<_, Rejection>(ScheduleExplanation::new(
+            &spec.schedule,
+            &recurrence,
+            after,
+            meaning,
+            times,
+        ))
     };
     Ok(run_blocking_with_result(&*transport.node, caller, search).await??)
 }

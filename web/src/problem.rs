@@ -1,7 +1,8 @@
 //! The error type of this crate: a [`Failure`] with an HTTP status.
 //!
-//! Rejections and gRPC errors convert into it and keep their message, so all front ends use the same words. The API sends it as
-//! `application/problem+json` (RFC 9457), and the dashboard shows the message on a page.
+//! Rejections and gRPC errors convert into it and keep their message, so all front ends use the
+//! same words. The API sends it as `application/problem+json` (RFC 9457), and the dashboard shows
+//! the message on a page.
 
 use axum::body::Body;
 use axum::http::{Response, StatusCode, header};
@@ -18,7 +19,8 @@ pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
 /// Default `Retry-After` value in seconds, used if a failure does not say how long to wait.
 const RETRY_AFTER_S: u64 = 1;
 
-/// The error of a failed request. The HTTP status is 500 if the node is at fault. Any other status tells the caller how to react.
+/// The error of a failed request. The HTTP status is 500 if the node is at fault. Any other status
+/// tells the caller how to react.
 #[derive(Clone, Debug)]
 pub(crate) struct Problem {
     pub(crate) status: StatusCode,
@@ -33,7 +35,8 @@ pub(crate) struct ProblemDocument<'a> {
     status: u16,
     /// The HTTP status in words.
     title: &'static str,
-    /// Machine-readable error code, for example `not_found`, `invalid`, `overloaded` or `outcome_unknown`.
+    /// Machine-readable error code, for example `not_found`, `invalid`, `overloaded` or
+    /// `outcome_unknown`.
     code: String,
     /// What was wrong, and what would be accepted.
     detail: &'a str,
@@ -59,9 +62,11 @@ impl Problem {
         Self::new(FailureKind::Internal, detail.to_string())
     }
 
-    /// Creates the error for a request that cannot be parsed. Its HTTP status is 400, whereas other invalid requests get 422.
+    /// Creates the error for a request that cannot be parsed. Its HTTP status is 400, whereas other
+    /// invalid requests get 422.
     pub(crate) fn malformed(field: &str, detail: impl Into<String>) -> Self {
-        let failure = Failure { field: field.to_owned(), ..convert::failure(FailureKind::Invalid, detail) };
+        let failure =
+            Failure { field: field.to_owned(), ..convert::failure(FailureKind::Invalid, detail) };
         Self { status: StatusCode::BAD_REQUEST, failure }
     }
 
@@ -77,7 +82,8 @@ impl Problem {
 
     /// Returns the value of `Retry-After`, if trying again can help.
     pub(crate) fn retry_after_s(&self) -> Option<u64> {
-        let is_passing = matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
+        let is_passing =
+            matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
         is_passing.then(|| self.failure.retry_after_ms.div_ceil(1000).max(RETRY_AFTER_S))
     }
 
@@ -119,7 +125,8 @@ impl From<Status> for Problem {
     }
 }
 
-/// Maps a gRPC code to a kind, for errors without an attached [`Failure`], such as tonic's "message too large".
+/// Maps a gRPC code to a kind, for errors without an attached [`Failure`], such as tonic's "message
+/// too large".
 fn to_failure_kind(code: Code) -> FailureKind {
     match code {
         Code::InvalidArgument | Code::OutOfRange => FailureKind::Invalid,
@@ -140,8 +147,10 @@ impl IntoResponse for Problem {
     fn into_response(self) -> Response<Body> {
         let body = format!("{}\n", self.to_value());
         let retry = self.retry_after_s().map(|seconds| [(header::RETRY_AFTER, seconds)]);
-        let challenge = (self.status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
-        (self.status, [(header::CONTENT_TYPE, PROBLEM_JSON)], retry, challenge, body).into_response()
+        let challenge = (self.status == StatusCode::UNAUTHORIZED)
+            .then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
+        (self.status, [(header::CONTENT_TYPE, PROBLEM_JSON)], retry, challenge, body)
+            .into_response()
     }
 }
 
@@ -169,7 +178,11 @@ mod tests {
             let response = problem.into_response();
             assert_eq!(response.status().as_u16(), status, "{kind:?}");
             let headers = response.headers();
-            assert_eq!(headers.contains_key(header::RETRY_AFTER), [429, 503].contains(&status), "{kind:?}");
+            assert_eq!(
+                headers.contains_key(header::RETRY_AFTER),
+                [429, 503].contains(&status),
+                "{kind:?}"
+            );
             assert_eq!(headers.contains_key(header::WWW_AUTHENTICATE), status == 401, "{kind:?}");
         }
     }

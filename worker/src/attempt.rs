@@ -1,7 +1,19 @@
 //! Runs one attempt: calls the executor under the time limit, and builds the result.
 //!
-//! This module does the steps that all kinds of actions share: it checks that the action is allowed, masks secrets, enforces the time limit
-//! and records the trace. So an executor only has to run its action. The journal and the report to the leader are left to the engine.
+//! This module does the steps that all kinds of actions share: it checks that the action is
+//! allowed, masks secrets, enforces the time limit and records the trace. So an executor only has
+//! to run its action. The journal and the report to the leader are left to the engine.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use sched_core::AttemptToken;
+use sched_core::limits::RESULT_BYTES_MAX;
+use sched_core::run::{RunResult, Verdict};
+use sched_core::task::trace::TraceContext;
+use sched_proto::action::{Action, CommandAction, secret_names, with_action_summary};
 
 use super::WorkerClock;
 use super::config::OwnerRules;
@@ -13,15 +25,6 @@ use super::stop::{StopCause, StopRequester, StopUrgency};
 use super::survival;
 use super::traces::{KeyValue, Span, SpanKind, Tracer};
 use super::wire::Job;
-use futures::FutureExt;
-use sched_core::AttemptToken;
-use sched_core::limits::RESULT_BYTES_MAX;
-use sched_core::run::{RunResult, Verdict};
-use sched_core::task::trace::TraceContext;
-use sched_proto::action::{Action, CommandAction, secret_names, with_action_summary};
-use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
-use std::time::Duration;
 
 /// Runs attempts, and holds the resources that all attempts on a worker share.
 pub(crate) struct AttemptRunner {
@@ -38,15 +41,18 @@ pub(crate) struct AttemptRunner {
 }
 
 impl AttemptRunner {
-    /// Runs an attempt to its end. Returns `None` if the attempt was detached, which means that it keeps running without this process.
-    /// Dropping the future kills the attempt, unless it is one of the [`DetachedAttempts`].
+    /// Runs an attempt to its end. Returns `None` if the attempt was detached, which means that it
+    /// keeps running without this process. Dropping the future kills the attempt, unless it is one
+    /// of the [`DetachedAttempts`].
     pub(crate) async fn run(&self, job: &Job, stopper: &StopRequester) -> Option<RunResult> {
         log_step(job, "run started");
         let started = StartTime::now(&self.clock);
-        let Some(parent) = job.trace.filter(|trace| trace.sampled && self.tracer.is_enabled()) else {
+        let Some(parent) = job.trace.filter(|trace| trace.sampled && self.tracer.is_enabled())
+        else {
             return self.run_with_start_time(started, job, stopper).await;
         };
-        // Give the attempt its own trace span. Spans that the task's command creates become children of this span.
+        // Give the attempt its own trace span. Spans that the task's command creates become
+        // children of this span.
         let context = parent.child(job.token.to_string().as_bytes());
         let job = Job { trace: Some(context), ..job.clone() };
         let result = self.run_with_start_time(started, &job, stopper).await?;
@@ -54,14 +60,24 @@ impl AttemptRunner {
         Some(result)
     }
 
-    /// If cron or systemd runs the job again, returns the result of an attempt that does not start. An alarm reports the originals that the
-    /// worker watches. For other tasks the run fails, which opens a problem.
-    pub(crate) async fn give_way_to_original(&self, job: &Job, is_watched: bool) -> Option<RunResult> {
-        let Action::Command(CommandAction { replaces: Some(_), .. }) = job.action else { return None };
+    /// If cron or systemd runs the job again, returns the result of an attempt that does not start.
+    /// An alarm reports the originals that the worker watches. For other tasks the run fails, which
+    /// opens a problem.
+    pub(crate) async fn give_way_to_original(
+        &self,
+        job: &Job,
+        is_watched: bool,
+    ) -> Option<RunResult> {
+        let Action::Command(CommandAction { replaces: Some(_), .. }) = job.action else {
+            return None;
+        };
         self.check_action_allowed(job).ok()?;
         let action = job.action.clone();
-        let place = tokio::task::spawn_blocking(move || cron::find_active_original(&action)).await.ok()??;
-        let (reason, now) = (format!("skipped: {place} runs this job again"), self.clock.wall_clock_time());
+        let place = tokio::task::spawn_blocking(move || cron::find_active_original(&action))
+            .await
+            .ok()??;
+        let (reason, now) =
+            (format!("skipped: {place} runs this job again"), self.clock.wall_clock_time());
         Some(RunResult::new(
             if is_watched { Verdict::Terminated { reason } } else { Verdict::GiveUp { reason } },
             now,
@@ -69,8 +85,9 @@ impl AttemptRunner {
         ))
     }
 
-    /// Runs or resumes an attempt. `started` is the time at which the attempt began, which may be before the worker's last restart. An
-    /// attempt that is resumed after a restart gets no trace span, because the parent span is no longer known.
+    /// Runs or resumes an attempt. `started` is the time at which the attempt began, which may be
+    /// before the worker's last restart. An attempt that is resumed after a restart gets no trace
+    /// span, because the parent span is no longer known.
     pub(crate) async fn run_with_start_time(
         &self,
         started: StartTime,
@@ -80,9 +97,18 @@ impl AttemptRunner {
         let started_at = started.wall;
         let run = AssertUnwindSafe(self.execute(job, stopper, started)).catch_unwind();
         let result = run.await.unwrap_or_else(|_| {
-            tracing::error!(run = %job.run, attempt = %job.token, kind = job.action.name(), "executor panicked");
+            tracing::error!(
+                run = %job.run,
+                attempt = %job.token,
+                kind = job.action.name(),
+                "executor panicked"
+            );
             let reason = "the executor failed inside; the log of the worker says where".to_owned();
-            Some(RunResult::new(Verdict::Failure { reason }, started_at, self.clock.wall_clock_time()))
+            Some(RunResult::new(
+                Verdict::Failure { reason },
+                started_at,
+                self.clock.wall_clock_time(),
+            ))
         });
         match &result {
             Some(result) => log_end(job, result),
@@ -91,28 +117,38 @@ impl AttemptRunner {
         result
     }
 
-    /// Removes the container and the attempt file after the cluster has recorded the attempt's end. If the removal fails, the worker tries
-    /// again when it next starts.
+    /// Removes the container and the attempt file after the cluster has recorded the attempt's end.
+    /// If the removal fails, the worker tries again when it next starts.
     pub(crate) async fn clean_up_attempt(&self, token: AttemptToken) {
         let record = self.outside.record(token);
-        if let Some(record) = record.filter(|record| matches!(record.job.action, Action::Container(_)))
+        if let Some(record) =
+            record.filter(|record| matches!(record.job.action, Action::Container(_)))
             && let Err(problem) = self.executors.container.remove(&record).await
         {
-            return tracing::warn!(attempt = %token, problem, "a container that has ended was not removed");
+            return tracing::warn!(
+                attempt = %token,
+                problem,
+                "a container that has ended was not removed"
+            );
         }
         let outside = self.outside.clone();
         // Ignore the error, because it occurs only while the tokio runtime shuts down.
         let _ = tokio::task::spawn_blocking(move || outside.delete_file(token)).await;
     }
 
-    async fn execute(&self, job: &Job, stopper: &StopRequester, started: StartTime) -> Option<RunResult> {
+    async fn execute(
+        &self,
+        job: &Job,
+        stopper: &StopRequester,
+        started: StartTime,
+    ) -> Option<RunResult> {
         let started_at = started.wall;
         let mut output = OutputWriter::new(&self.output, job.run, job.attempt_number);
         if !secret_names(&job.action).is_empty() {
             output.set_secret_mask(SecretRedactor::new(job.secrets.values()));
         }
-        // Skip the rule check for an attempt that was adopted after a worker restart. It was checked when it started, and newer rules do
-        // not apply to it.
+        // Skip the rule check for an attempt that was adopted after a worker restart. It was
+        // checked when it started, and newer rules do not apply to it.
         let is_adopted = self.outside.file(job.token).is_some();
         let mut outcome = match if is_adopted { Ok(()) } else { self.check_action_allowed(job) } {
             Ok(()) => self.execute_with_time_limit(job, stopper, &mut output, started).await,
@@ -125,24 +161,35 @@ impl AttemptRunner {
         if outcome.verdict == Some(Verdict::Success) {
             self.collect_result(job, &mut outcome, &mut output).await;
         }
-        // Mask secrets in the reason, because it can quote a server's response that contains a secret.
-        if let Some(Verdict::Failure { reason } | Verdict::Snooze { reason, .. }) = &mut outcome.verdict {
-            *reason = String::from_utf8_lossy(&output.redact(reason.clone().into_bytes())).into_owned();
+        // Mask secrets in the reason, because it can quote a server's response that contains a
+        // secret.
+        if let Some(Verdict::Failure { reason } | Verdict::Snooze { reason, .. }) =
+            &mut outcome.verdict
+        {
+            *reason =
+                String::from_utf8_lossy(&output.redact(reason.clone().into_bytes())).into_owned();
         }
         let verdict = outcome
             .verdict
             .or_else(|| Some(outcome.cause.or(stopper.cause())?.verdict()))
-            .unwrap_or_else(|| Verdict::Failure { reason: "the executor ended without an answer".to_owned() });
+            .unwrap_or_else(|| Verdict::Failure {
+                reason: "the executor ended without an answer".to_owned(),
+            });
         let mut result = RunResult {
             exit_code: outcome.exit_code,
             output_tail: output.finish().await,
             result: outcome.result,
             usage: outcome.usage,
-            ..RunResult::new(verdict, started_at, outcome.ended_at.unwrap_or_else(|| self.clock.wall_clock_time()))
+            ..RunResult::new(
+                verdict,
+                started_at,
+                outcome.ended_at.unwrap_or_else(|| self.clock.wall_clock_time()),
+            )
         };
         cron::apply_rule(job, &mut result, &self.output).await;
-        if let Verdict::Failure { reason } | Verdict::Abandoned { reason, .. } | Verdict::Terminated { reason } =
-            &mut result.verdict
+        if let Verdict::Failure { reason }
+        | Verdict::Abandoned { reason, .. }
+        | Verdict::Terminated { reason } = &mut result.verdict
             && matches!(job.action, Action::Command(_))
             && survival::is_shutting_down().await
         {
@@ -152,7 +199,8 @@ impl AttemptRunner {
         Some(result.truncate_to_limits())
     }
 
-    /// Collects the result of a successful attempt and masks its secrets. Commands and containers leave their result in a file.
+    /// Collects the result of a successful attempt and masks its secrets. Commands and containers
+    /// leave their result in a file.
     async fn collect_result(&self, job: &Job, outcome: &mut Outcome, output: &mut OutputWriter) {
         if matches!(job.action, Action::Command(_) | Action::Container(_)) {
             match self.outside.results.read(job.token).await {
@@ -163,15 +211,17 @@ impl AttemptRunner {
                 }
             }
         }
-        // Do not mask secrets in an oversized result. Such a result was only partly read. Masking could shrink it below the size limit, and
-        // it would then be mistaken for a complete result.
+        // Do not mask secrets in an oversized result. Such a result was only partly read. Masking
+        // could shrink it below the size limit, and it would then be mistaken for a complete
+        // result.
         if outcome.result.len() <= RESULT_BYTES_MAX {
             outcome.result = output.redact(std::mem::take(&mut outcome.result));
         }
     }
 
-    /// Checks an action against the namespace's rules, and against the rules that the worker's owner has set. The check runs whenever an
-    /// attempt starts, because the rules may have changed since the task was submitted.
+    /// Checks an action against the namespace's rules, and against the rules that the worker's
+    /// owner has set. The check runs whenever an attempt starts, because the rules may have changed
+    /// since the task was submitted.
     fn check_action_allowed(&self, job: &Job) -> Result<(), String> {
         self.rules.check(&job.action)?;
         with_action_summary(&job.action, |activity| job.rules.check(&job.namespace, activity))
@@ -187,13 +237,14 @@ impl AttemptRunner {
     ) -> Outcome {
         let mut signal = stopper.signal();
         let execution = self.executors.execute(job, &mut signal, output);
-        // Leave the time limit of a Kubernetes Job to its executor. That limit counts from the start of the pod, which may first have to
-        // wait for a Kubernetes node.
+        // Leave the time limit of a Kubernetes Job to its executor. That limit counts from the
+        // start of the pod, which may first have to wait for a Kubernetes node.
         let limit = job.time_limit.filter(|_| !matches!(job.action, Action::Kubernetes(_)));
         let passed = self.clock.time_since_boot().saturating_sub(started.boot);
         let limits = enforce_time_limit(stopper, limit, passed, self.grace);
         tokio::select! {
-            // Poll the execution first, so that an attempt that has already ended is not asked to end.
+            // Poll the execution first, so that an attempt that has already ended is not asked to
+            // end.
             biased;
             outcome = execution => outcome,
             never = limits => never,
@@ -201,7 +252,8 @@ impl AttemptRunner {
     }
 }
 
-/// Logs a step of an attempt. `Sample` actions are not logged, because they do no real work and run in large numbers.
+/// Logs a step of an attempt. `Sample` actions are not logged, because they do no real work and run
+/// in large numbers.
 pub(crate) fn log_step(job: &Job, step: &'static str) {
     if !matches!(job.action, Action::Sample(_)) {
         let (name, kind) = (job.task_name.as_deref(), job.action.name());
@@ -209,7 +261,8 @@ pub(crate) fn log_step(job: &Job, step: &'static str) {
             Action::Command(command) => Some(command),
             _ => None,
         };
-        // Log the program without its arguments. Arguments can contain passwords, so only users who may view the task should see them.
+        // Log the program without its arguments. Arguments can contain passwords, so only users who
+        // may view the task should see them.
         let program = command.and_then(|command| command.argv.first());
         let user = command.and_then(|command| command.user.as_deref());
         tracing::info!(run = %job.run, name, kind, user, program, attempt = %job.token, "{step}");
@@ -223,15 +276,21 @@ fn log_end(job: &Job, result: &RunResult) {
     let (run, name, attempt) = (job.run, job.task_name.as_deref(), job.token);
     let (verdict, exit_code) = (result.verdict.as_str(), result.exit_code);
     match failure_reason(&result.verdict) {
-        Some(reason) => tracing::warn!(%run, name, %attempt, verdict, exit_code, reason, "run ended"),
+        Some(reason) => {
+            tracing::warn!(%run, name, %attempt, verdict, exit_code, reason, "run ended")
+        }
         None => tracing::info!(%run, name, %attempt, verdict, exit_code, "run ended"),
     }
 }
 
-/// Returns the reason why an attempt failed or was cancelled, or `None` if it succeeded or was snoozed.
+/// Returns the reason why an attempt failed or was cancelled, or `None` if it succeeded or was
+/// snoozed.
 fn failure_reason(verdict: &Verdict) -> Option<&str> {
     match verdict {
-        Verdict::Success | Verdict::Printed | Verdict::Snooze { .. } | Verdict::Terminated { .. } => None,
+        Verdict::Success
+        | Verdict::Printed
+        | Verdict::Snooze { .. }
+        | Verdict::Terminated { .. } => None,
         Verdict::Failure { reason }
         | Verdict::GiveUp { reason }
         | Verdict::Unfit { reason }
@@ -243,7 +302,12 @@ fn failure_reason(verdict: &Verdict) -> Option<&str> {
     }
 }
 
-fn build_attempt_span(job: &Job, context: TraceContext, parent: TraceContext, result: &RunResult) -> Span {
+fn build_attempt_span(
+    job: &Job,
+    context: TraceContext,
+    parent: TraceContext,
+    result: &RunResult,
+) -> Span {
     let mut attributes = vec![
         KeyValue::new("task", job.run.task.to_string()),
         KeyValue::new("run", job.run.to_string()),
@@ -265,8 +329,8 @@ fn build_attempt_span(job: &Job, context: TraceContext, parent: TraceContext, re
     }
 }
 
-/// Asks the attempt to terminate when its time limit expires. After any request to terminate, whatever the cause, waits for `grace` and
-/// then kills the attempt.
+/// Asks the attempt to terminate when its time limit expires. After any request to terminate,
+/// whatever the cause, waits for `grace` and then kills the attempt.
 async fn enforce_time_limit<T>(
     stopper: &StopRequester,
     limit: Option<Duration>,

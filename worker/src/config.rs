@@ -1,7 +1,9 @@
-//! The settings of the stand-alone worker. Like a node, the worker reads its settings from a file, the environment and flags.
+//! The settings of the stand-alone worker. Like a node, the worker reads its settings from a file,
+//! the environment and flags.
 //!
-//! Each source gives a [`WorkerSettings`], in which everything is optional. The sources are merged and checked once, into a
-//! [`WorkerConfig`], so mistakes are reported before anything starts. Settings are not reloaded while the worker runs.
+//! Each source gives a [`WorkerSettings`], in which everything is optional. The sources are merged
+//! and checked once, into a [`WorkerConfig`], so mistakes are reported before anything starts.
+//! Settings are not reloaded while the worker runs.
 
 mod checks;
 mod common;
@@ -10,51 +12,56 @@ mod owner;
 pub mod print;
 mod source;
 
-pub use checks::*;
-pub use common::CommonSettings;
-pub use mail::MailConfig;
-pub use owner::{EngineChoice, OwnerRules};
-
-use crate::supervisor_client::ProcessContainment;
-use clap::Args as _;
-use sched_core::limits::WORKER_SLOTS_MAX;
-use sched_trust::is_loopback;
-use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
+
+pub use checks::*;
+use clap::Args as _;
+pub use common::CommonSettings;
+pub use mail::MailConfig;
+pub use owner::{EngineChoice, OwnerRules};
+use sched_core::limits::WORKER_SLOTS_MAX;
+use sched_trust::is_loopback;
+use serde::Serialize;
+
+use crate::supervisor_client::ProcessContainment;
 
 /// Default log filter.
 const LOG_DEFAULT: &str = "info";
 
 crate::define_settings! {
-    /// Worker settings as read from one source: the file, the environment or the flags. A field is `None` if that source does not set it.
+    /// Worker settings as read from one source: the file, the environment or the flags. A field is
+    /// `None` if that source does not set it.
     ///
-    /// The file is TOML, and its keys are the field names in `snake_case`. Environment variables use the same names in capitals, with the
-    /// prefix `SCHED_`. A flag overrides the environment, and the environment overrides the file.
+    /// The file is TOML, and its keys are the field names in `snake_case`. Environment variables
+    /// use the same names in capitals, with the prefix `SCHED_`. A flag overrides the environment,
+    /// and the environment overrides the file.
     pub struct WorkerSettings {
-        /// Folder for all data of this worker: its name, its journal, and the files and output of runs. There is no default, to
-        /// guard against accidental data loss.
+        /// Folder for all data of this worker: its name, its journal, and the files and output of
+        /// runs. There is no default, to guard against accidental data loss.
         #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
         pub data_dir: Option<PathBuf>,
 
-        /// Client addresses of one or more nodes, `host:port`. Host names are resolved again for each connection.
+        /// Client addresses of one or more nodes, `host:port`. Host names are resolved again for
+        /// each connection.
         #[arg(long, env = "SCHED_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
         pub join: Option<Vec<String>>,
 
-        /// Name of the worker, unique in the cluster. Default: the host name and eight characters that are generated when the data folder
-        /// is created.
+        /// Name of the worker, unique in the cluster. Default: the host name and eight characters
+        /// that are generated when the data folder is created.
         #[arg(long, env = "SCHED_NAME", value_name = "NAME")]
         pub name: Option<String>,
 
-        /// File with this worker's access token, read again for each connection. The token is sent only to the cluster that issued it.
-        /// Default: the token in `SCHED_TOKEN`, or the cluster key if this machine runs a node. `schedcli token create NAME --role worker`
-        /// creates a token.
+        /// File with this worker's access token, read again for each connection. The token is sent
+        /// only to the cluster that issued it. Default: the token in `SCHED_TOKEN`, or the cluster
+        /// key if this machine runs a node. `schedcli token create NAME --role worker` creates a
+        /// token.
         #[arg(long, env = "SCHED_TOKEN_FILE", value_name = "FILE")]
         pub token_file: Option<PathBuf>,
 
-        /// File with the cluster key, for a worker on a node's machine. Used if there is no `token_file`, and read again for each
-        /// connection.
+        /// File with the cluster key, for a worker on a node's machine. Used if there is no
+        /// `token_file`, and read again for each connection.
         #[arg(long, env = "SCHED_CLUSTER_KEY_FILE", value_name = "FILE")]
         pub cluster_key_file: Option<PathBuf>,
 
@@ -66,13 +73,14 @@ crate::define_settings! {
         #[arg(long, env = "SCHED_LABELS", value_name = "KEY=VALUE,…", value_delimiter = ',')]
         pub labels: Option<Vec<String>>,
 
-        /// Takes only runs of tasks that require at least one of this worker's labels (`--require`).
+        /// Takes only runs of tasks that require at least one of this worker's labels
+        /// (`--require`).
         #[arg(long, env = "SCHED_DEDICATED", value_name = "BOOL", num_args = 0..=1, require_equals = true,
             default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
         pub dedicated: Option<bool>,
 
-        /// Makes the cluster forget this worker once the worker is gone, so that tasks with `--each-worker` do not wait for it. Use this
-        /// for workers that come and go.
+        /// Makes the cluster forget this worker once the worker is gone, so that tasks with
+        /// `--each-worker` do not wait for it. Use this for workers that come and go.
         #[arg(long, env = "SCHED_TEMPORARY", value_name = "BOOL", num_args = 0..=1, require_equals = true,
             default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
         pub temporary: Option<bool>,
@@ -110,7 +118,8 @@ pub struct WorkerConfig {
     pub temporary: bool,
     /// See [`CommonSettings::containment`].
     pub containment: ProcessContainment,
-    /// Restrictions on tasks. See [`CommonSettings::allow_actions`] and the settings declared after it.
+    /// Restrictions on tasks. See [`CommonSettings::allow_actions`] and the settings declared after
+    /// it.
     #[serde(flatten)]
     pub owner: OwnerRules,
     /// See [`CommonSettings::drain_timeout`].
@@ -131,15 +140,18 @@ impl WorkerConfig {
     /// Checks settings and fills in defaults.
     ///
     /// # Errors
-    /// Fails if a setting is missing or invalid. The error names the first such setting, and says what would be accepted.
+    /// Fails if a setting is missing or invalid. The error names the first such setting, and says
+    /// what would be accepted.
     pub fn resolve(settings: WorkerSettings) -> Result<Self, ConfigError> {
         let mut common = settings.common;
         common.allow_users.get_or_insert_with(|| vec!["none".to_owned()]);
         let mail = MailConfig::resolve(&common)?;
-        let data_dir = settings.data_dir.filter(|dir| !dir.as_os_str().is_empty()).ok_or(ConfigError::Missing {
-            setting: "data_dir",
-            hint: "give --data-dir FOLDER, or set SCHED_DATA_DIR",
-        })?;
+        let data_dir = settings.data_dir.filter(|dir| !dir.as_os_str().is_empty()).ok_or(
+            ConfigError::Missing {
+                setting: "data_dir",
+                hint: "give --data-dir FOLDER, or set SCHED_DATA_DIR",
+            },
+        )?;
         let join = check_member_addresses("join", settings.join)?;
         if join.is_empty() {
             return Err(ConfigError::Missing {
@@ -149,13 +161,15 @@ impl WorkerConfig {
         }
         let name = settings.name.unwrap_or_default();
         check_name(&name)?;
-        let slots = check_at_most("slots", settings.slots.unwrap_or(SLOTS_DEFAULT), WORKER_SLOTS_MAX)?;
+        let slots =
+            check_at_most("slots", settings.slots.unwrap_or(SLOTS_DEFAULT), WORKER_SLOTS_MAX)?;
         let labels = parse_labels(settings.labels.unwrap_or_default())?;
         let dedicated = settings.dedicated.unwrap_or(false);
         if dedicated && labels.is_empty() {
             return Err(ConfigError::Missing {
                 setting: "labels",
-                hint: "a dedicated worker takes only runs that require one of its labels; give --labels KEY=VALUE",
+                hint: "a dedicated worker takes only runs that require one of its labels; give \
+                       --labels KEY=VALUE",
             });
         }
         Ok(Self {
@@ -188,7 +202,8 @@ impl WorkerConfig {
         self.join.iter().all(|address| is_loopback(address))
     }
 
-    /// Returns the configuration as a TOML config file, with a documentation comment above each setting.
+    /// Returns the configuration as a TOML config file, with a documentation comment above each
+    /// setting.
     pub fn to_toml(&self) -> String {
         print::to_documented_toml(&settings_command(), self)
     }
@@ -227,14 +242,19 @@ mod tests {
     #[test]
     fn boolean_settings_accept_one_for_true() {
         let command = <WorkerSettings as clap::Args>::augment_args(clap::Command::new("worker"));
-        let given = command.try_get_matches_from(["worker", "--dedicated=1", "--online-only=1"]).unwrap();
+        let given =
+            command.try_get_matches_from(["worker", "--dedicated=1", "--online-only=1"]).unwrap();
         assert_eq!(given.get_one::<bool>("online_only"), Some(&true));
     }
 
     #[test]
     fn only_data_dir_and_join_are_required() {
-        let config = WorkerConfig::resolve(settings("127.0.0.1:7400,[::1]:7400,localhost:1")).unwrap();
-        assert_eq!((config.slots, config.drain_ms, config.name.as_str()), (SLOTS_DEFAULT, 10_000, ""));
+        let config =
+            WorkerConfig::resolve(settings("127.0.0.1:7400,[::1]:7400,localhost:1")).unwrap();
+        assert_eq!(
+            (config.slots, config.drain_ms, config.name.as_str()),
+            (SLOTS_DEFAULT, 10_000, "")
+        );
         assert!(config.joins_by_loopback());
         let no_dir = WorkerSettings { data_dir: None, ..settings("127.0.0.1:1") };
         assert!(resolve_error(no_dir).contains("data_dir is not set"));
@@ -247,7 +267,10 @@ mod tests {
         let none = WorkerSettings { slots: Some(0), ..settings("127.0.0.1:1") };
         assert!(resolve_error(none).contains("slots"));
         let long = WorkerSettings {
-            common: CommonSettings { drain_timeout: Some("2d".into()), ..CommonSettings::default() },
+            common: CommonSettings {
+                drain_timeout: Some("2d".into()),
+                ..CommonSettings::default()
+            },
             ..settings("127.0.0.1:1")
         };
         assert!(resolve_error(long).contains("from 0s to 1d"));
@@ -255,9 +278,12 @@ mod tests {
 
     #[test]
     fn log_filter_with_unknown_level_is_refused() {
-        for (filter, is_valid) in
-            [("warning", false), ("warning,x=debug", false), ("WARN", true), ("info,schednode=debug", true)]
-        {
+        for (filter, is_valid) in [
+            ("warning", false),
+            ("warning,x=debug", false),
+            ("WARN", true),
+            ("info,schednode=debug", true),
+        ] {
             assert_eq!(check_log_filter(filter.to_owned()).is_ok(), is_valid, "{filter}");
         }
     }

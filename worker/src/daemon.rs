@@ -1,25 +1,27 @@
-//! Code that the daemons `schednode` and `schedworker` share: logging, printing, the tokio runtime, and the immediate exit on a second stop
-//! signal.
+//! Code that the daemons `schednode` and `schedworker` share: logging, printing, the tokio runtime,
+//! and the immediate exit on a second stop signal.
 //!
-//! Sharing this code makes both programs behave alike for operators. Nothing here panics on a closed terminal or a full disk, because a
-//! daemon must keep running in both cases.
+//! Sharing this code makes both programs behave alike for operators. Nothing here panics on a
+//! closed terminal or a full disk, because a daemon must keep running in both cases.
 
-use crate::config::LogFormat;
-use crate::signals::Signals;
-use clap::{Command, Parser};
 use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
+
+use clap::{Command, Parser};
+pub use sched_manual::short_help;
 use tokio::runtime::Runtime;
 
-pub use sched_manual::short_help;
+use crate::config::LogFormat;
+use crate::signals::Signals;
 
 /// Exit code for invalid arguments or settings.
 pub const EXIT_USAGE: u8 = 2;
 /// Exit code for a failure.
 pub const EXIT_FAILED: u8 = 1;
-/// Number of tasks that a busy thread polls before it checks sockets and timers. With tokio's default of 61, a message can go unnoticed for
-/// milliseconds under load. A check takes about a microsecond.
+/// Number of tasks that a busy thread polls before it checks sockets and timers. With tokio's
+/// default of 61, a message can go unnoticed for milliseconds under load. A check takes about a
+/// microsecond.
 const EVENT_INTERVAL: u32 = 16;
 
 /// Prints a line to stdout and ignores write errors.
@@ -46,15 +48,15 @@ pub fn print(text: &str) -> io::Result<()> {
     out.flush()
 }
 
-/// Runs a daemon with this name and command line. On success, `run` returns the exit code. On failure, it returns an exit code and an error
-/// message.
+/// Runs a daemon with this name and command line. On success, `run` returns the exit code. On
+/// failure, it returns an exit code and an error message.
 pub fn main(
     program: &str,
     command: impl FnOnce() -> Command,
     run: impl FnOnce() -> Result<ExitCode, (u8, String)>,
 ) -> ExitCode {
-    // Act as a supervisor if the first argument is `SUPERVISOR_ARG`. The worker starts its own binary with that argument to supervise a
-    // run's processes.
+    // Act as a supervisor if the first argument is `SUPERVISOR_ARG`. The worker starts its own
+    // binary with that argument to supervise a run's processes.
     let first = std::env::args_os().nth(1);
     if first.is_some_and(|argument| argument == sched_supervisor::SUPERVISOR_ARG) {
         return sched_supervisor::main(std::env::args_os().skip(2));
@@ -73,8 +75,8 @@ pub fn main(
     })
 }
 
-/// Parses the command line, and exits if it is invalid. An empty environment variable counts as unset, because Compose files pass an unset
-/// variable as an empty string.
+/// Parses the command line, and exits if it is invalid. An empty environment variable counts as
+/// unset, because Compose files pass an unset variable as an empty string.
 pub fn parse_arguments<T: Parser>() -> T {
     T::from_arg_matches(&parse_matches(T::command())).unwrap_or_else(|error| error.exit())
 }
@@ -92,17 +94,20 @@ fn without_empty_variables(command: Command) -> Command {
     })
 }
 
-/// Creates a daemon's tokio runtime. It has half as many threads as there are cores, unless `TOKIO_WORKER_THREADS` is set.
+/// Creates a daemon's tokio runtime. It has half as many threads as there are cores, unless
+/// `TOKIO_WORKER_THREADS` is set.
 ///
-/// The other cores are left for the Raft log, the tables and the users' tasks. Runtime threads wake each other for every message, which is
-/// only worthwhile if the woken thread finds a free core.
+/// The other cores are left for the Raft log, the tables and the users' tasks. Runtime threads wake
+/// each other for every message, which is only worthwhile if the woken thread finds a free core.
 ///
 /// # Errors
 /// Fails if the operating system cannot provide threads or file descriptors.
 pub fn runtime() -> Result<Runtime, String> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
-        builder.worker_threads(std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)));
+        builder.worker_threads(
+            std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)),
+        );
     }
     builder
         .event_interval(EVENT_INTERVAL)
@@ -129,7 +134,8 @@ pub fn exit_on_next_signal(program: &'static str, mut signals: Signals) {
     });
 }
 
-/// Starts logging to stderr, with a filter that [`check_log_filter`](crate::config::check_log_filter) has checked.
+/// Starts logging to stderr, with a filter that
+/// [`check_log_filter`](crate::config::check_log_filter) has checked.
 pub fn init_logging(filter: &str, form: LogFormat) {
     use tracing_subscriber::filter::Targets;
     use tracing_subscriber::layer::SubscriberExt;
@@ -138,8 +144,8 @@ pub fn init_logging(filter: &str, form: LogFormat) {
     let registry = tracing_subscriber::registry().with(filter);
     let layer = tracing_subscriber::fmt::layer()
         .with_ansi(io::stderr().is_terminal())
-        // Do not report a failure to write the log to stderr. The report would go to stderr too, and failing to print it would cause a
-        // panic.
+        // Do not report a failure to write the log to stderr. The report would go to stderr too,
+        // and failing to print it would cause a panic.
         .log_internal_errors(false)
         .with_writer(io::stderr);
     match form {

@@ -1,32 +1,37 @@
-//! Tracks the attempts that run outside this process: commands and containers. They keep running when the worker exits, and the next worker
-//! process that uses the same data folder adopts them.
+//! Tracks the attempts that run outside this process: commands and containers. They keep running
+//! when the worker exits, and the next worker process that uses the same data folder adopts them.
 //!
-//! Each such attempt has an [`AttemptFile`] in the folder `outside`. The file is created before the command or container starts, and is
-//! kept until the cluster has recorded the attempt's end. A record in the file identifies the attempt, and contains no secrets. File names
-//! are random, so that a short command's file can be reused for the next command without being renamed.
+//! Each such attempt has an [`AttemptFile`] in the folder `outside`. The file is created before the
+//! command or container starts, and is kept until the cluster has recorded the attempt's end. A
+//! record in the file identifies the attempt, and contains no secrets. File names are random, so
+//! that a short command's file can be reused for the next command without being renamed.
 
-use crate::WorkerClock;
-use crate::results::ResultFolders;
-use crate::wire::{Job, job_from_wire, job_to_wire};
-use parking_lot::Mutex;
-use prost::Message as _;
-use sched_core::{AttemptToken, Timestamp};
-use sched_proto::action::Action;
-use sched_proto::worker as pb;
-use sched_supervisor::AttemptFile;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
+use prost::Message as _;
+use sched_core::{AttemptToken, Timestamp};
+use sched_proto::action::Action;
+use sched_proto::worker as pb;
+use sched_supervisor::AttemptFile;
 use tokio::task::spawn_blocking;
+
+use crate::WorkerClock;
+use crate::results::ResultFolders;
+use crate::wire::{Job, job_from_wire, job_to_wire};
 
 /// Name of the folder of attempt files, inside the worker's folder.
 const FOLDER: &str = "outside";
-/// File with an id that changes at each boot. A different id shows that all earlier processes are gone.
+/// File with an id that changes at each boot. A different id shows that all earlier processes are
+/// gone.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// Maximum number of attempt files that are kept open for reuse. This is enough for all short commands that run at the same time.
+/// Maximum number of attempt files that are kept open for reuse. This is enough for all short
+/// commands that run at the same time.
 const REUSABLE_FILES_MAX: usize = 128;
 
 /// The start time of an attempt, both as wall clock time and as time since boot.
@@ -43,8 +48,8 @@ impl StartTime {
         Self { wall: clock.wall_clock_time(), boot: clock.time_since_boot() }
     }
 
-    /// Converts `boot`, a time since the machine booted, to wall clock time. `boot` must be later than the start time in `self`, with no
-    /// reboot in between.
+    /// Converts `boot`, a time since the machine booted, to wall clock time. `boot` must be later
+    /// than the start time in `self`, with no reboot in between.
     pub(crate) fn to_wall_clock_time(self, boot: Duration) -> Timestamp {
         let passed = boot.saturating_sub(self.boot).as_millis();
         self.wall.plus_millis(i64::try_from(passed).unwrap_or(0))
@@ -68,7 +73,8 @@ pub(crate) struct AttemptRecord {
 struct Entry {
     path: PathBuf,
     file: Arc<AttemptFile>,
-    /// The record stored in the attempt file. `None` if the current worker process started the command itself.
+    /// The record stored in the attempt file. `None` if the current worker process started the
+    /// command itself.
     record: Option<AttemptRecord>,
     /// Whether the file can be reused for another command.
     is_reusable: bool,
@@ -86,13 +92,15 @@ pub(crate) struct DetachedAttempts {
     dir: PathBuf,
     boot: String,
     files: Mutex<Files>,
-    /// The folders with the results and inputs of attempts. An attempt's folder is kept as long as its attempt file exists.
+    /// The folders with the results and inputs of attempts. An attempt's folder is kept as long as
+    /// its attempt file exists.
     pub(crate) results: ResultFolders,
 }
 
 impl DetachedAttempts {
-    /// Opens a worker's folder of attempt files. Deletes any file that has no valid record. A supervisor that still uses such a file ends
-    /// its attempt when the file is deleted. The folders with results and inputs are in `commands_dir`.
+    /// Opens a worker's folder of attempt files. Deletes any file that has no valid record. A
+    /// supervisor that still uses such a file ends its attempt when the file is deleted. The
+    /// folders with results and inputs are in `commands_dir`.
     ///
     /// # Errors
     /// Fails if the folder cannot be created or read.
@@ -109,7 +117,10 @@ impl DetachedAttempts {
             let path = found?.path();
             let file = AttemptFile::from(open(&path)?);
             let Some(record) = file.record()?.and_then(|bytes| decode(&bytes, boot)) else {
-                tracing::warn!(path = %path.display(), "attempt file without a valid record, deleted");
+                tracing::warn!(
+                    path = %path.display(),
+                    "attempt file without a valid record, deleted"
+                );
                 fs::remove_file(path)?;
                 continue;
             };
@@ -133,15 +144,19 @@ impl DetachedAttempts {
         Some(self.files.lock().used.get(&token)?.file.clone())
     }
 
-    /// Returns an attempt's record, if this process has [written](Self::write_record) it or an earlier worker process started the attempt.
+    /// Returns an attempt's record, if this process has [written](Self::write_record) it or an
+    /// earlier worker process started the attempt.
     pub(crate) fn record(&self, token: AttemptToken) -> Option<AttemptRecord> {
         self.files.lock().used.get(&token)?.record.clone()
     }
 
-    /// Returns an attempt's record if the attempt can be adopted. After a reboot, an attempt can be adopted only if it ran a command,
-    /// because only a command's attempt file can still hold a result.
+    /// Returns an attempt's record if the attempt can be adopted. After a reboot, an attempt can be
+    /// adopted only if it ran a command, because only a command's attempt file can still hold a
+    /// result.
     pub(crate) fn adoptable_record(&self, token: AttemptToken) -> Option<AttemptRecord> {
-        let is_live = |record: &AttemptRecord| !record.is_over || matches!(record.job.action, Action::Command(_));
+        let is_live = |record: &AttemptRecord| {
+            !record.is_over || matches!(record.job.action, Action::Command(_))
+        };
         self.record(token).filter(is_live)
     }
 
@@ -159,19 +174,26 @@ impl DetachedAttempts {
     }
 
     /// Writes the record of a container or Job, and returns once it is on disk. Blocks.
-    pub(crate) fn write_record(&self, job: &Job, cluster: &str, started: StartTime) -> io::Result<()> {
+    pub(crate) fn write_record(
+        &self,
+        job: &Job,
+        cluster: &str,
+        started: StartTime,
+    ) -> io::Result<()> {
         let bytes = self.encode(job, cluster, started);
         let (path, file) = create(&self.dir)?;
         let entry = Entry::new(path, file.into(), decode(&bytes, &self.boot));
         let file = entry.file.clone();
-        // Register the file before writing it, so that it is deleted with the attempt even if the write fails.
+        // Register the file before writing it, so that it is deleted with the attempt even if the
+        // write fails.
         self.files.lock().used.insert(job.token, entry);
         file.initialize_with_record(&bytes)?;
         file.sync()?;
         File::open(&self.dir)?.sync_all()
     }
 
-    /// Opens and locks the attempt file of a container for a new supervisor. Returns `None` if a supervisor holds the lock already.
+    /// Opens and locks the attempt file of a container for a new supervisor. Returns `None` if a
+    /// supervisor holds the lock already.
     pub(crate) fn reopen_locked_file(&self, token: AttemptToken) -> io::Result<Option<File>> {
         let path = self.files.lock().used.get(&token).map(|entry| entry.path.clone());
         let file = open(&path.ok_or(ErrorKind::NotFound)?)?;
@@ -182,9 +204,12 @@ impl DetachedAttempts {
         }
     }
 
-    /// Reserves a locked attempt file for a command. The command's supervisor writes the attempt's record into the file, so that the worker
-    /// does not have to wait for the disk.
-    pub(crate) async fn reserve_command_file(&self, token: AttemptToken) -> io::Result<Arc<AttemptFile>> {
+    /// Reserves a locked attempt file for a command. The command's supervisor writes the attempt's
+    /// record into the file, so that the worker does not have to wait for the disk.
+    pub(crate) async fn reserve_command_file(
+        &self,
+        token: AttemptToken,
+    ) -> io::Result<Arc<AttemptFile>> {
         let spare = self.files.lock().spare.pop();
         let entry = match spare {
             Some(entry) => entry,
@@ -200,22 +225,24 @@ impl DetachedAttempts {
         Ok(file)
     }
 
-    /// Marks a command's attempt file as reusable. The file is not reused until the cluster has recorded the attempt's end. Call this only
-    /// if the supervisor has finished with the file, and the file contains no output.
+    /// Marks a command's attempt file as reusable. The file is not reused until the cluster has
+    /// recorded the attempt's end. Call this only if the supervisor has finished with the file, and
+    /// the file contains no output.
     pub(crate) fn allow_reuse(&self, token: AttemptToken) {
         if let Some(entry) = self.files.lock().used.get_mut(&token) {
             entry.is_reusable = true;
         }
     }
 
-    /// Tries to keep an attempt's file for reuse, after the cluster has recorded the attempt's end. Returns `false` if the caller still has
-    /// to delete the file.
+    /// Tries to keep an attempt's file for reuse, after the cluster has recorded the attempt's end.
+    /// Returns `false` if the caller still has to delete the file.
     pub(crate) fn try_recycle(&self, token: AttemptToken) -> bool {
         let files = &mut *self.files.lock();
         let Some(entry) = files.used.get_mut(&token) else {
             return true;
         };
-        let is_taken = std::mem::take(&mut entry.is_reusable) && files.spare.len() < REUSABLE_FILES_MAX;
+        let is_taken =
+            std::mem::take(&mut entry.is_reusable) && files.spare.len() < REUSABLE_FILES_MAX;
         if is_taken {
             files.spare.extend(files.used.remove(&token));
         }
@@ -228,7 +255,11 @@ impl DetachedAttempts {
         if let Some(Entry { path, .. }) = entry
             && let Err(e) = fs::remove_file(&path)
         {
-            tracing::warn!(path = %path.display(), error = %e, "attempt file not deleted; the next start tries again");
+            tracing::warn!(
+                path = %path.display(),
+                error = %e,
+                "attempt file not deleted; the next start tries again"
+            );
         }
     }
 }
@@ -279,8 +310,10 @@ mod tests {
     fn records_survive_a_restart_of_the_worker_without_secrets() {
         let dir = tempfile::tempdir().unwrap();
         let outside = DetachedAttempts::open(dir.path(), dir.path()).unwrap();
-        let job =
-            Job { secrets: [("db".to_owned(), "canary".into())].into_iter().collect(), ..job(3, command(&["true"])) };
+        let job = Job {
+            secrets: [("db".to_owned(), "canary".into())].into_iter().collect(),
+            ..job(3, command(&["true"]))
+        };
         let started = StartTime::now(&clock());
         outside.write_record(&job, "c1", started).unwrap();
         let file = fs::read(&paths(&outside)[0]).unwrap();
@@ -313,7 +346,10 @@ mod tests {
         }
         let again = DetachedAttempts::open_in_boot(dir.path(), dir.path(), "another").unwrap();
         assert_eq!((again.attempt_tokens(), paths(&again).len()), (vec![token(3), token(4)], 2));
-        assert!(again.adoptable_record(token(3)).is_some() && again.adoptable_record(token(4)).is_none());
+        assert!(
+            again.adoptable_record(token(3)).is_some()
+                && again.adoptable_record(token(4)).is_none()
+        );
     }
 
     #[tokio::test]

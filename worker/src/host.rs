@@ -1,8 +1,25 @@
-//! The host, which connects the worker's protocol engine to this machine: it writes the journal to disk, and runs attempts through the
-//! executors.
+//! The host, which connects the worker's protocol engine to this machine: it writes the journal to
+//! disk, and runs attempts through the executors.
 //!
-//! The engine makes all decisions of the protocol, but does no I/O. The host carries out the engine's commands, and reports the results as
-//! events. The connection to the leader is left to the driver in `sched-client`.
+//! The engine makes all decisions of the protocol, but does no I/O. The host carries out the
+//! engine's commands, and reports the results as events. The connection to the leader is left to
+//! the driver in `sched-client`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, pending};
+use sched_client::worker::driver::{WorkerHost, output_error_chunk};
+use sched_core::AttemptToken;
+use sched_core::run::{RunResult, Verdict};
+use sched_engine::{AwaitedRecord, Engine, EngineCommand, Event, Record};
+use sched_proto::convert::worker::attempt_to_wire;
+use sched_proto::worker as pb;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 
 use crate::WorkerStatus;
 use crate::attempt::{AttemptRunner, log_step};
@@ -14,23 +31,10 @@ use crate::output::{OutputStore, ReadError};
 use crate::stop::StopRequester;
 use crate::supervisor_client::{Lease, SupervisorManager};
 use crate::wire::{job_from_wire, run_id_from_wire};
-use futures::FutureExt as _;
-use futures::future::{BoxFuture, pending};
-use sched_client::worker::driver::{WorkerHost, output_error_chunk};
-use sched_core::AttemptToken;
-use sched_core::run::{RunResult, Verdict};
-use sched_engine::{AwaitedRecord, Engine, EngineCommand, Event, Record};
-use sched_proto::convert::worker::attempt_to_wire;
-use sched_proto::worker as pb;
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
 
-/// Maximum time that a command's result is held back for batching while the machine is busy starting commands. Batched results share one
-/// disk sync, one report to the leader and one log entry. If the worker dies meanwhile, the result is still in the attempt file.
+/// Maximum time that a command's result is held back for batching while the machine is busy
+/// starting commands. Batched results share one disk sync, one report to the leader and one log
+/// entry. If the worker dies meanwhile, the result is still in the attempt file.
 const RESULT_BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// Carries out the engine's commands on this machine.
@@ -45,7 +49,8 @@ pub(crate) struct LocalAttemptHost {
     nodes: watch::Receiver<Vec<String>>,
     leave: mpsc::Receiver<Duration>,
     status: watch::Sender<WorkerStatus>,
-    /// One async task per running attempt. Each async task returns the attempt's result, or `None` if the attempt was detached.
+    /// One async task per running attempt. Each async task returns the attempt's result, or `None`
+    /// if the attempt was detached.
     runs: JoinSet<(AttemptToken, Option<RunResult>)>,
     stoppers: BTreeMap<AttemptToken, StopRequester>,
     started: u64,
@@ -66,7 +71,8 @@ impl LocalAttemptHost {
         leave: mpsc::Receiver<Duration>,
         status: watch::Sender<WorkerStatus>,
     ) -> Self {
-        // Treat the initial node addresses as a change, so that the engine gets an event for them too.
+        // Treat the initial node addresses as a change, so that the engine gets an event for them
+        // too.
         nodes.mark_changed();
         Self {
             journal,
@@ -93,8 +99,8 @@ impl LocalAttemptHost {
         tokio::spawn(local::run(dir, self.local_copy.subscribe(), self.active_originals.clone()));
     }
 
-    /// Starts an attempt. If this worker's version cannot decode the run, the attempt fails with an explanation, so that the run is not
-    /// passed from worker to worker.
+    /// Starts an attempt. If this worker's version cannot decode the run, the attempt fails with an
+    /// explanation, so that the run is not passed from worker to worker.
     fn start(&mut self, token: AttemptToken, run: pb::Run) {
         self.started += 1;
         let (runner, stopper) = (self.runner.clone(), StopRequester::new());
@@ -125,7 +131,9 @@ impl LocalAttemptHost {
             log_step(&job, "run adopted");
             let (runner, stopper) = (self.runner.clone(), StopRequester::new());
             self.stoppers.insert(job.token, stopper.clone());
-            self.runs.spawn(async move { (job.token, runner.run_with_start_time(started, &job, &stopper).await) });
+            self.runs.spawn(async move {
+                (job.token, runner.run_with_start_time(started, &job, &stopper).await)
+            });
         }
     }
 
@@ -138,7 +146,8 @@ impl LocalAttemptHost {
         }
     }
 
-    /// Aborts the tokio tasks of all remaining attempts, closes the journal, and releases the lock on the worker's folder.
+    /// Aborts the tokio tasks of all remaining attempts, closes the journal, and releases the lock
+    /// on the worker's folder.
     pub(crate) async fn shut_down(mut self) {
         self.runs.shutdown().await;
         self.journal.close();
@@ -146,7 +155,8 @@ impl LocalAttemptHost {
 }
 
 impl Drop for LocalAttemptHost {
-    /// Marks the worker as gone in its published status. This also runs if the worker is aborted, so that no caller waits for ever.
+    /// Marks the worker as gone in its published status. This also runs if the worker is aborted,
+    /// so that no caller waits for ever.
     fn drop(&mut self) {
         self.status.send_modify(|status| {
             status.gone = true;
@@ -187,7 +197,8 @@ impl WorkerHost for LocalAttemptHost {
     async fn next_event(&mut self) -> Event {
         tokio::select! {
             event = self.journal.next_event() => {
-                // The leader may not record an offline attempt for days. Its open file is not needed once the journal has its end.
+                // The leader may not record an offline attempt for days. Its open file is not
+                // needed once the journal has its end.
                 if let Event::Written(marks, _) = &event {
                     for mark in marks {
                         if let AwaitedRecord::Over(token) = *mark && token.is_offline() {
@@ -197,7 +208,8 @@ impl WorkerHost for LocalAttemptHost {
                 }
                 event
             }
-            // Join errors are ignored, because an attempt's tokio task is aborted only when the worker itself ends.
+            // Join errors are ignored, because an attempt's tokio task is aborted only when the
+            // worker itself ends.
             Some(Ok((token, result))) = self.runs.join_next() => {
                 self.stoppers.remove(&token);
                 match result {
@@ -237,15 +249,18 @@ impl WorkerHost for LocalAttemptHost {
 
     fn machine_status(&self) -> Option<pb::MachineStatus> {
         let active_originals = self.active_originals.borrow().clone();
-        Some(pb::MachineStatus { local_version: self.local_copy.borrow().1.version, active_originals })
+        Some(pb::MachineStatus {
+            local_version: self.local_copy.borrow().1.version,
+            active_originals,
+        })
     }
 
     fn cluster_id(&self) -> String {
         (self.cluster)()
     }
 
-    /// Passes the current lease to the supervisors, and publishes the worker's status. If the lease is not renewed in time, the supervisors
-    /// enforce it on their own.
+    /// Passes the current lease to the supervisors, and publishes the worker's status. If the lease
+    /// is not renewed in time, the supervisors enforce it on their own.
     fn observe_engine(&mut self, engine: &Engine) {
         if let Some((since, length)) = engine.lease() {
             self.supervision.extend_lease(Lease { since, length });
@@ -262,13 +277,17 @@ impl WorkerHost for LocalAttemptHost {
             gone: false,
         };
         if let Some(cluster) = new.engine.cluster.clone() {
-            self.known_cluster.send_if_modified(|known| std::mem::replace(known, cluster) != *known);
+            self.known_cluster
+                .send_if_modified(|known| std::mem::replace(known, cluster) != *known);
         }
         self.status.send_if_modified(|status| std::mem::replace(status, new) != *status);
     }
 }
 
-async fn read_output_chunk(output: Arc<OutputStore>, request: pb::OutputRequest) -> pb::OutputChunk {
+async fn read_output_chunk(
+    output: Arc<OutputStore>,
+    request: pb::OutputRequest,
+) -> pb::OutputChunk {
     let run = match run_id_from_wire(request.run) {
         Ok(run) => run,
         Err(e) => return output_error_chunk(&request, pb::OutputStatus::Failed, e.to_string()),
@@ -277,24 +296,34 @@ async fn read_output_chunk(output: Arc<OutputStore>, request: pb::OutputRequest)
     let wait = Duration::from_millis(request.wait_ms.into());
     let chunk = output.read(run, request.attempt_number, request.offset, limit, wait);
     match chunk.await {
-        Ok(chunk) => pb::OutputChunk { request: request.request, status: pb::OutputStatus::Ok.into(), ..chunk },
-        Err(ReadError::NotFound) => output_error_chunk(&request, pb::OutputStatus::NotFound, String::new()),
-        Err(e @ ReadError::Failed(_)) => output_error_chunk(&request, pb::OutputStatus::Failed, e.to_string()),
+        Ok(chunk) => pb::OutputChunk {
+            request: request.request,
+            status: pb::OutputStatus::Ok.into(),
+            ..chunk
+        },
+        Err(ReadError::NotFound) => {
+            output_error_chunk(&request, pb::OutputStatus::NotFound, String::new())
+        }
+        Err(e @ ReadError::Failed(_)) => {
+            output_error_chunk(&request, pb::OutputStatus::Failed, e.to_string())
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use sched_core::Timestamp;
+    use tokio::time::Instant;
+
     use super::*;
     use crate::supervisor_client::ProcessContainment;
     use crate::tests::{RunnerHarness, inline_journal_options, token};
-    use sched_core::Timestamp;
-    use tokio::time::Instant;
 
     #[tokio::test(start_paused = true)]
     async fn attempt_end_is_not_delayed_while_start_permits_are_exhausted() {
         let RunnerHarness { dir, runner } = RunnerHarness::new();
-        let (journal, _) = Journal::open(dir.path(), inline_journal_options(), Timestamp::EPOCH).unwrap();
+        let (journal, _) =
+            Journal::open(dir.path(), inline_journal_options(), Timestamp::EPOCH).unwrap();
         let supervision = SupervisorManager::new(
             "/no/such/program".into(),
             dir.path(),

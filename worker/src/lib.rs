@@ -1,5 +1,5 @@
-//! The worker. It receives attempts from the leader, carries them out, and reports how they ended. An attempt may start a process, make a
-//! request or send a mail.
+//! The worker. It receives attempts from the leader, carries them out, and reports how they ended.
+//! An attempt may start a process, make a request or send a mail.
 //!
 //! ```text
 //! leader  <->  driver (sched-client)  <->  engine (sched-engine): the protocol, and every decision
@@ -8,12 +8,13 @@
 //!                             ->  attempts (one task each)  ->  executors  ->  supervisors  ->  processes
 //! ```
 //!
-//! [`Worker`] runs inside a node, or in the program `schedworker`, which is built from [`standalone`] and [`config`].
+//! [`Worker`] runs inside a node, or in the program `schedworker`, which is built from
+//! [`standalone`] and [`config`].
 //!
 //! The worker runs only on Linux, because its supervisors rely on subreapers, pidfds and `/proc`.
 #![forbid(unsafe_code)]
-// Forbid `println!` and `eprintln!`, because they panic if the write fails. A daemon must keep running when its terminal is closed or the
-// disk is full.
+// Forbid `println!` and `eprintln!`, because they panic if the write fails. A daemon must keep
+// running when its terminal is closed or the disk is full.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod attempt;
@@ -37,21 +38,30 @@ pub mod traces;
 pub mod umask;
 mod users;
 
-use crate::config::OwnerRules;
-use crate::users::{CommandPaths, CommandUsers, WorkFolders};
 use sched_client::worker::stop;
 pub use sched_client::worker::{WorkerClock, WorkerCredentials};
 use sched_core::workers::session::ANY_QUEUE;
 use sched_proto::convert::worker as wire;
 
+use crate::config::OwnerRules;
+use crate::users::{CommandPaths, CommandUsers, WorkFolders};
+
 #[cfg(test)]
 mod tests;
+
+use std::collections::BTreeMap;
+use std::fs::DirBuilder;
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use attempt::AttemptRunner;
 use detached::DetachedAttempts;
 use executors::{
-    BaseEnvironment, CommandExecutor, ContainerExecutor, Executor, Executors, HttpExecutor, KubernetesExecutor,
-    MailExecutor, MailOptions, StepServer,
+    BaseEnvironment, CommandExecutor, ContainerExecutor, Executor, Executors, HttpExecutor,
+    KubernetesExecutor, MailExecutor, MailOptions, StepServer,
 };
 use host::LocalAttemptHost;
 use journal::{Journal, JournalError, JournalOptions};
@@ -62,13 +72,6 @@ use sched_core::run::queue::NODE_QUEUE;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::{AttemptToken, NodeId};
 use sched_engine::{Engine, Identity, Record, RecoveredState, Status};
-use std::collections::BTreeMap;
-use std::fs::DirBuilder;
-use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
 use supervisor_client::{ProcessContainment, SupervisorManager};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -91,16 +94,19 @@ pub struct WorkerOptions {
     pub temporary: bool,
     /// The node inside which this worker runs. It is `None` for a stand-alone worker.
     pub node: Option<NodeId>,
-    /// The worker's folder. It holds the journal, the working files of runs (`work`) and their output (`output`).
+    /// The worker's folder. It holds the journal, the working files of runs (`work`) and their
+    /// output (`output`).
     pub dir: PathBuf,
-    /// Client addresses (`host:port`) of the nodes to connect to. If the leader is known, the list holds the leader's address. If not, the
-    /// list holds the addresses of nodes that may know the leader.
+    /// Client addresses (`host:port`) of the nodes to connect to. If the leader is known, the list
+    /// holds the leader's address. If not, the list holds the addresses of nodes that may know the
+    /// leader.
     pub nodes: watch::Receiver<Vec<String>>,
     /// Source of the wall clock time and the time since boot.
     pub clock: WorkerClock,
     /// Path of the supervisor program: see [`supervisor_client::supervisor_program_path`].
     pub supervisor: PathBuf,
-    /// The mechanism, such as a cgroup, with which supervisors keep a run's processes from escaping.
+    /// The mechanism, such as a cgroup, with which supervisors keep a run's processes from
+    /// escaping.
     pub containment: ProcessContainment,
     /// Settings for sending mail.
     pub mail: MailOptions,
@@ -108,7 +114,8 @@ pub struct WorkerOptions {
     pub tasks: TaskOptions,
     /// Records a trace span for each attempt.
     pub tracer: Tracer,
-    /// Runs the cluster's internal tasks, such as backups. Only the worker inside a node has this executor.
+    /// Runs the cluster's internal tasks, such as backups. Only the worker inside a node has this
+    /// executor.
     pub node_tasks: Option<Arc<dyn Executor>>,
 }
 
@@ -127,7 +134,12 @@ pub struct TaskOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum WorkerError {
     /// The worker's folder cannot be created.
-    #[error("the worker's folder {dir} cannot be made: {source}; check its owner and the disk", dir = dir.display())]
+    #[
+        error(
+            "the worker's folder {dir} cannot be made: {source}; check its owner and the disk",
+            dir = dir.display()
+        )
+    ]
     Dir {
         /// The folder.
         dir: PathBuf,
@@ -149,7 +161,8 @@ pub struct WorkerStatus {
     pub engine: Status,
     /// Number of attempts started so far.
     pub started: u64,
-    /// The reason why the journal can no longer be written. While this is set, the worker takes no new attempts.
+    /// The reason why the journal can no longer be written. While this is set, the worker takes no
+    /// new attempts.
     pub journal_failure: Option<String>,
     /// Whether the worker has ended.
     pub gone: bool,
@@ -159,8 +172,9 @@ pub struct WorkerStatus {
 pub struct Worker;
 
 impl Worker {
-    /// Starts a worker that authenticates to the nodes with `credentials`. Must be called within a tokio runtime. The worker connects as
-    /// soon as it knows a node's address, and retries for ever.
+    /// Starts a worker that authenticates to the nodes with `credentials`. Must be called within a
+    /// tokio runtime. The worker connects as soon as it knows a node's address, and retries for
+    /// ever.
     ///
     /// # Errors
     /// Fails if the folder or the journal cannot be used.
@@ -186,7 +200,8 @@ fn start(
     let rules = options.tasks.rules.with_cluster_defaults(options.tasks.is_local && !is_root);
     let switches_users = is_root && rules.allow_actions.allows("command");
 
-    // Open the journal before the other files, because its lock detects another process in this folder.
+    // Open the journal before the other files, because its lock detects another process in this
+    // folder.
     DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(dir_error)?;
     let (journal, mut recovered) = Journal::open(&dir, journal, options.clock.wall_clock_time())?;
 
@@ -202,7 +217,8 @@ fn start(
     let outside = Arc::new(DetachedAttempts::open(&dir, &paths.files).map_err(dir_error)?);
     let (adopted, forgotten) = find_detached_attempts(&outside, &mut recovered);
     let output_dir = dir.join("output");
-    let output = OutputStore::open(output_dir.clone(), OutputLimits::default(), options.clock.clone());
+    let output =
+        OutputStore::open(output_dir.clone(), OutputLimits::default(), options.clock.clone());
     let output = output.map_err(|source| WorkerError::Dir { dir: output_dir, source })?;
     let mut queues = rules.queues();
     if options.node_tasks.is_some() {
@@ -212,12 +228,14 @@ fn start(
     }
     if rules.allow_actions.allows("command") && !is_root && !options.tasks.is_local {
         tracing::warn!(
-            "commands run as the worker's user, and can read its token; a worker that runs as root separates them"
+            "commands run as the worker's user, and can read its token; a worker that runs as \
+             root separates them"
         );
     }
     let users = CommandUsers::new(folders, rules.allow_users.clone(), is_root);
-    let supervision = SupervisorManager::new(options.supervisor, &dir, GRACE_DEFAULT, options.containment)
-        .map_err(WorkerError::NotHeld)?;
+    let supervision =
+        SupervisorManager::new(options.supervisor, &dir, GRACE_DEFAULT, options.containment)
+            .map_err(WorkerError::NotHeld)?;
     let cluster = options.mail.cluster.clone();
     let clock = options.clock;
     let (known_cluster, cluster_id) = watch::channel(String::new());
@@ -252,7 +270,8 @@ fn start(
     let mut background = orphans::start_reaper();
     if let Some(dialer) = step_dialer.filter(|_| runner.rules.allow_actions.allows("command")) {
         // Start even without steps, because another command may be the one that frees a full disk.
-        let server = StepServer::start(&dir, &paths.files, dialer, runner.outside.clone(), &mut background);
+        let server =
+            StepServer::start(&dir, &paths.files, dialer, runner.outside.clone(), &mut background);
         runner.executors.command.steps =
             server.inspect_err(|error| tracing::warn!(%error, "commands cannot use steps")).ok();
     }
@@ -267,7 +286,8 @@ fn start(
         dedicated: options.dedicated,
         temporary: options.temporary,
     };
-    let mut engine = Engine::new(identity, journal.state().clone(), recovered, clock.time_since_boot());
+    let mut engine =
+        Engine::new(identity, journal.state().clone(), recovered, clock.time_since_boot());
     if !runner.rules.online_only {
         engine.enable_offline_starts(local::load(&dir, journal.state().id));
     }
@@ -285,14 +305,21 @@ fn start(
     machine.keep_local_tasks(dir, &engine);
     let of_handle = supervision.clone();
     let task = tokio::spawn(async move {
-        // Kill leftover processes first, so that they are really gone when the worker reports their attempts as ended.
+        // Kill leftover processes first, so that they are really gone when the worker reports their
+        // attempts as ended.
         supervision.clear_cgroups(adopted.iter().map(|record| record.job.token)).await;
         machine.adopt_attempts(adopted);
         forgotten.into_iter().for_each(|token| machine.clean_up_attempt(token));
         run_worker_loop(engine, &clock, &*dial, &mut machine).await;
         machine.shut_down().await;
     });
-    Ok(WorkerHandle { leave, status: watched, task, supervision: of_handle, _background: background })
+    Ok(WorkerHandle {
+        leave,
+        status: watched,
+        task,
+        supervision: of_handle,
+        _background: background,
+    })
 }
 
 /// Returns paths that commands of all users can reach, or the given paths if there are none. The
@@ -302,7 +329,10 @@ fn bring_within_reach(own_paths: CommandPaths, data_dir: &Path) -> CommandPaths 
     match own_paths.for_all_users(&data_dir) {
         Ok(paths) => {
             if paths.files != own_paths.files {
-                tracing::info!(folder = %paths.files.display(), "commands keep their files outside the data folder");
+                tracing::info!(
+                    folder = %paths.files.display(),
+                    "commands keep their files outside the data folder"
+                );
             }
             paths
         }
@@ -317,8 +347,8 @@ fn bring_within_reach(own_paths: CommandPaths, data_dir: &Path) -> CommandPaths 
     }
 }
 
-/// Returns the attempts to adopt after a restart, and adds them to `recovered`. Also returns the tokens of finished attempts whose files
-/// still have to be removed.
+/// Returns the attempts to adopt after a restart, and adds them to `recovered`. Also returns the
+/// tokens of finished attempts whose files still have to be removed.
 fn find_detached_attempts(
     outside: &DetachedAttempts,
     recovered: &mut RecoveredState,
@@ -326,7 +356,9 @@ fn find_detached_attempts(
     let (mut adopted, mut forgotten) = (Vec::new(), Vec::new());
     for token in outside.attempt_tokens() {
         let is_it = |record: &&Record| match record {
-            Record::Started { token: other, .. } | Record::Ended { token: other, .. } => *other == token,
+            Record::Started { token: other, .. } | Record::Ended { token: other, .. } => {
+                *other == token
+            }
             _ => false,
         };
         match recovered.open.iter().find(is_it) {
@@ -334,7 +366,8 @@ fn find_detached_attempts(
                 if let Some(record) = outside.adoptable_record(token) {
                     recovered.followed.insert(
                         token,
-                        (record.job.delivery == DeliveryGuarantee::AtLeastOnce).then_some(record.job.lease),
+                        (record.job.delivery == DeliveryGuarantee::AtLeastOnce)
+                            .then_some(record.job.lease),
                     );
                     adopted.push(record);
                 }
@@ -369,9 +402,10 @@ impl WorkerHandle {
         let _ = self.leave.try_send(timeout);
     }
 
-    /// Shuts the worker down gracefully. The worker takes no new runs. Current runs get `timeout` to finish, and are then asked to
-    /// terminate. The worker reports their results, and tells the leader that it is leaving. Returns when the worker has ended, at most a
-    /// few seconds after the timeout plus the grace period.
+    /// Shuts the worker down gracefully. The worker takes no new runs. Current runs get `timeout`
+    /// to finish, and are then asked to terminate. The worker reports their results, and tells the
+    /// leader that it is leaving. Returns when the worker has ended, at most a few seconds after
+    /// the timeout plus the grace period.
     ///
     /// May be called again to shorten the timeout.
     pub async fn drain(&self, timeout: Duration) {
@@ -380,14 +414,18 @@ impl WorkerHandle {
         let _ = self.status.clone().wait_for(|status| status.gone).await;
     }
 
-    /// Stops the worker because its daemon is stopping. Commands and containers keep running, and the next worker process that uses this
-    /// folder adopts them. Other runs are [drained](Self::drain). If no run can outlive the daemon, for example because the machine shuts
-    /// down, all runs are drained.
+    /// Stops the worker because its daemon is stopping. Commands and containers keep running, and
+    /// the next worker process that uses this folder adopts them. Other runs are
+    /// [drained](Self::drain). If no run can outlive the daemon, for example because the machine
+    /// shuts down, all runs are drained.
     pub async fn stop(&self, timeout: Duration) {
-        // Stop taking new runs. Let the current runs continue while we find out whether they can outlive the daemon.
+        // Stop taking new runs. Let the current runs continue while we find out whether they can
+        // outlive the daemon.
         self.begin_drain(Duration::MAX);
         match survival::reason_runs_cannot_survive().await {
-            Some(reason) => tracing::info!(reason, patience = ?timeout, "runs cannot survive; waiting for them"),
+            Some(reason) => {
+                tracing::info!(reason, patience = ?timeout, "runs cannot survive; waiting for them")
+            }
             None => self.supervision.announce_shutdown(),
         }
         self.drain(timeout).await;

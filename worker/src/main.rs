@@ -1,20 +1,24 @@
 //! `schedworker`: parses the command line, then starts and stops a stand-alone worker.
 //!
-//! The worker itself is in the library, which nodes use too. This file only adds the subcommands, the start message and the signals.
+//! The worker itself is in the library, which nodes use too. This file only adds the subcommands,
+//! the start message and the signals.
 #![forbid(unsafe_code)]
-// Forbid `println!` and `eprintln!`, because they panic if the write fails. A daemon must keep running when its terminal is closed or the
-// disk is full.
+// Forbid `println!` and `eprintln!`, because they panic if the write fails. A daemon must keep
+// running when its terminal is closed or the disk is full.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
+
+use std::path::PathBuf;
+use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
 use sched_manual::short_help;
 use sched_worker::config::{self, WorkerConfig, WorkerSettings};
-use sched_worker::daemon::{self, EXIT_FAILED, EXIT_USAGE, exit_on_next_signal, init_logging, print, runtime};
+use sched_worker::daemon::{
+    self, EXIT_FAILED, EXIT_USAGE, exit_on_next_signal, init_logging, print, runtime,
+};
 use sched_worker::signals::Signals;
 use sched_worker::standalone::StandaloneWorker;
 use sched_worker::{out, service, umask};
-use std::path::PathBuf;
-use std::process::ExitCode;
 
 const NAME: &str = "schedworker";
 
@@ -31,7 +35,8 @@ const COMMON_FLAGS: &[(&str, &str)] = &[
     ("file", "Settings file; see `schedworker config`"),
 ];
 
-/// A sched worker. It executes runs for a cluster, but does not store the cluster's state or vote in elections.
+/// A sched worker. It executes runs for a cluster, but does not store the cluster's state or vote
+/// in elections.
 #[derive(Parser)]
 #[command(name = NAME, version, about, arg_required_else_help = true, args_conflicts_with_subcommands = true, after_help = "Example:\n  \
     schedworker --data-dir /var/lib/schedworker --join node1:7400,node2:7400 --labels gpu=yes")]
@@ -67,7 +72,8 @@ enum Command {
     #[command(
         mut_args(short_help(COMMON_FLAGS)),
         after_help = "Example:\n  sudo schedworker setup --allow-users root,postgres\n\n\
-        `schedcli token create NAME --role worker` prints the command with which a new server joins."
+                      `schedcli token create NAME --role worker` prints the command with which a \
+                      new server joins."
     )]
     Setup {
         /// Reads the worker's token from standard input.
@@ -78,7 +84,8 @@ enum Command {
         _settings: WorkerSettings,
     },
     /// Prints the configuration from file, environment and flags, with documentation.
-    #[command(after_help = "Example:\n  schedworker config --data-dir /var/lib/schedworker --join node1:7400")]
+    #[command(after_help = "Example:\n  schedworker config --data-dir /var/lib/schedworker \
+                            --join node1:7400")]
     Config {
         #[command(flatten)]
         source: SettingsArgs,
@@ -117,7 +124,8 @@ fn set_up(reads_token: bool) -> Result<ExitCode, String> {
 fn run_worker(config: WorkerConfig) -> Result<ExitCode, String> {
     init_logging(&config.log, config.log_format);
     runtime()?.block_on(async {
-        let mut signals = Signals::install().map_err(|e| format!("signals cannot be received: {e}"))?;
+        let mut signals =
+            Signals::install().map_err(|e| format!("signals cannot be received: {e}"))?;
         umask::keep_files_private();
         let worker = StandaloneWorker::start(config).map_err(|e| e.to_string())?;
         let config = worker.config();
@@ -130,7 +138,8 @@ fn run_worker(config: WorkerConfig) -> Result<ExitCode, String> {
         out!("  data     {}", config.data_dir.display());
         out!("  join     {}", config.join.join(","));
         out!("  slots    {}", config.slots);
-        // Announce readiness without a connection, so that the machine can boot while the cluster is unreachable.
+        // Announce readiness without a connection, so that the machine can boot while the cluster
+        // is unreachable.
         daemon::announce_ready();
         let mut status = worker.status();
         tokio::select! {

@@ -1,10 +1,13 @@
-//! Moves the blocking work of runs to separate threads, and limits the number of threads for each namespace.
+//! Moves the blocking work of runs to separate threads, and limits the number of threads for each
+//! namespace.
 //!
-//! Such work cannot be cancelled, so it can outlive its run. Without a limit, one namespace could take all threads of the process.
+//! Such work cannot be cancelled, so it can outlive its run. Without a limit, one namespace could
+//! take all threads of the process.
 
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 /// Limits how many threads each namespace may use for one kind of blocking work.
@@ -18,7 +21,8 @@ impl NamespaceThreads {
         Self { per_namespace, in_use: Mutex::new(BTreeMap::new()) }
     }
 
-    /// Does the work as soon as the namespace has a free thread. Returns `None` if the runtime stops.
+    /// Does the work as soon as the namespace has a free thread. Returns `None` if the runtime
+    /// stops.
     pub(crate) async fn offload<T: Send + 'static>(
         &self,
         namespace: &str,
@@ -42,12 +46,14 @@ impl NamespaceThreads {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use futures::FutureExt as _;
+
+    use super::*;
 
     #[tokio::test]
     async fn abandoned_work_keeps_the_thread_of_its_own_namespace() {
-        let (threads, (release, released)) = (NamespaceThreads::new(1), std::sync::mpsc::channel::<()>());
+        let (threads, (release, released)) =
+            (NamespaceThreads::new(1), std::sync::mpsc::channel::<()>());
         assert!(threads.offload("shop", move || released.recv()).now_or_never().is_none());
         assert_eq!(threads.threads_of("shop").available_permits(), 0);
         assert_eq!(threads.offload("bank", || 1).await, Some(1));

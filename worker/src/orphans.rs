@@ -1,36 +1,46 @@
 //! Reaps orphaned processes if this process is init, as in a container that has no other init.
 //!
-//! A process that a run leaves behind becomes a child of init, and stays a zombie until init reaps it. This module must not reap every
-//! child, because attempts need the exit status of their own processes. An attempt reaps its process within seconds. So a zombie counts as
-//! an orphan only if two consecutive scans find it.
+//! A process that a run leaves behind becomes a child of init, and stays a zombie until init reaps
+//! it. This module must not reap every child, because attempts need the exit status of their own
+//! processes. An attempt reaps its process within seconds. So a zombie counts as an orphan only if
+//! two consecutive scans find it.
 
-use rustix::process::{Pid, WaitOptions, getpid, waitpid};
-use sched_supervisor::{ProcessStat, processes};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
+
+use rustix::process::{Pid, WaitOptions, getpid, waitpid};
+use sched_supervisor::{ProcessStat, processes};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
-/// Interval between scans for zombie processes. It is much longer than an attempt needs to reap its own process.
+/// Interval between scans for zombie processes. It is much longer than an attempt needs to reap its
+/// own process.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Reaps orphans until the returned `JoinSet` is dropped. Does nothing unless this process is init. Must be called within a runtime.
+/// Reaps orphans until the returned `JoinSet` is dropped. Does nothing unless this process is init.
+/// Must be called within a runtime.
 pub(crate) fn start_reaper() -> JoinSet<()> {
     let mut reaper = JoinSet::new();
     if getpid().is_init() {
         match signal(SignalKind::child()) {
             Ok(child_ended) => drop(reaper.spawn(reap_orphans(child_ended))),
-            Err(e) => tracing::warn!(error = %e, "orphans are not collected; run an init above this process"),
+            Err(e) => {
+                tracing::warn!(
+                    error = %e,
+                    "orphans are not collected; run an init above this process"
+                )
+            }
         }
     }
     reaper
 }
 
 async fn reap_orphans(mut child_ended: Signal) {
-    // Wait a while after `SIGCHLD` before scanning, because children often exit in bursts and one scan then covers them all.
+    // Wait a while after `SIGCHLD` before scanning, because children often exit in bursts and one
+    // scan then covers them all.
     while child_ended.recv().await.is_some() {
         let mut seen = BTreeSet::new();
         loop {
@@ -39,7 +49,10 @@ async fn reap_orphans(mut child_ended: Signal) {
             let now = match look {
                 Ok(Ok(now)) => now,
                 Ok(Err(e)) => {
-                    tracing::warn!(error = %e, "the process table cannot be read; orphans are not collected");
+                    tracing::warn!(
+                        error = %e,
+                        "the process table cannot be read; orphans are not collected"
+                    );
                     return;
                 }
                 // The runtime is shutting down.
@@ -65,8 +78,9 @@ fn zombie_children(proc: &Path, parent: Pid) -> io::Result<BTreeSet<i32>> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::fs;
+
+    use super::*;
 
     #[test]
     fn scan_finds_only_own_zombie_children() {

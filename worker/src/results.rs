@@ -1,15 +1,10 @@
 //! The files in which a command or container receives its inputs and writes its result.
 //!
-//! Each attempt has a folder `results/TOKEN`. The folder is kept until the cluster has recorded the attempt's end, so a restarted worker
-//! can still find the result. The worker's user owns the folder. A command that runs as another user owns only the files inside, so it
-//! cannot replace them or add new files.
+//! Each attempt has a folder `results/TOKEN`. The folder is kept until the cluster has recorded the
+//! attempt's end, so a restarted worker can still find the result. The worker's user owns the
+//! folder. A command that runs as another user owns only the files inside, so it cannot replace
+//! them or add new files.
 
-use crate::offload::NamespaceThreads;
-use crate::wire::Job;
-use parking_lot::Mutex;
-use sched_core::AttemptToken;
-use sched_core::limits::RESULT_BYTES_MAX;
-use sched_supervisor::{RESULT_VARIABLE, read_result};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
@@ -17,9 +12,18 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use sched_core::AttemptToken;
+use sched_core::limits::RESULT_BYTES_MAX;
+use sched_supervisor::{RESULT_VARIABLE, read_result};
 use tokio::task::spawn_blocking;
 
-/// Name of the folder that holds the results of all attempts. It is a subfolder of the folder for the files of commands.
+use crate::offload::NamespaceThreads;
+use crate::wire::Job;
+
+/// Name of the folder that holds the results of all attempts. It is a subfolder of the folder for
+/// the files of commands.
 const FOLDER: &str = "results";
 /// Name of the result file in an attempt's folder.
 pub(crate) const RESULT_FILE: &str = "result";
@@ -28,7 +32,8 @@ pub(crate) const INPUTS_FOLDER: &str = "inputs";
 /// Longest file name on Linux.
 const FILE_NAME_BYTES_MAX: usize = 255;
 
-/// Threads that delete folders. A deletion can block while a leftover process of the command holds the result file's lock.
+/// Threads that delete folders. A deletion can block while a leftover process of the command holds
+/// the result file's lock.
 static DELETE_THREADS: NamespaceThreads = NamespaceThreads::new(16);
 
 /// The user who needs access to an attempt's result and input files.
@@ -38,8 +43,9 @@ pub(crate) enum FileUser {
     Worker,
     /// Another user, given by user id and group id.
     Other(u32, u32),
-    /// The user that a container runs as. Because this can be any user, the files' permissions allow access to everyone. However, users
-    /// other than the worker's own user can reach the files only through the container's mounts.
+    /// The user that a container runs as. Because this can be any user, the files' permissions
+    /// allow access to everyone. However, users other than the worker's own user can reach the
+    /// files only through the container's mounts.
     Container,
 }
 
@@ -52,16 +58,19 @@ pub(crate) struct ResultFolders {
 }
 
 impl ResultFolders {
-    /// Opens a worker's `results` folder. In the background, deletes each subfolder that does not belong to an attempt in `used`.
+    /// Opens a worker's `results` folder. In the background, deletes each subfolder that does not
+    /// belong to an attempt in `used`.
     pub(crate) fn open(commands_dir: &Path, used: BTreeSet<AttemptToken>) -> io::Result<Self> {
         let dir = commands_dir.join(FOLDER);
         let is_root = rustix::process::geteuid().is_root();
         create_folder(&dir, if is_root { 0o711 } else { 0o700 })?;
-        let kept: BTreeSet<PathBuf> = used.iter().map(|token| dir.join(format_token(*token))).collect();
+        let kept: BTreeSet<PathBuf> =
+            used.iter().map(|token| dir.join(format_token(*token))).collect();
         let found = fs::read_dir(&dir)?.map(|found| Ok(found?.path()));
         for path in found.collect::<io::Result<BTreeSet<PathBuf>>>()?.difference(&kept) {
-            // Rename the folder before deleting it. If the worker receives the same attempt again, it can then create a folder with the
-            // original name while the deletion is still running.
+            // Rename the folder before deleting it. If the worker receives the same attempt again,
+            // it can then create a folder with the original name while the deletion is still
+            // running.
             let aside = dir.join(format!("old-{:016x}", rand::random::<u64>()));
             if fs::rename(path, &aside).is_ok() {
                 delete_in_background(aside);
@@ -105,8 +114,8 @@ impl ResultFolders {
         spawn_blocking(create).await?
     }
 
-    /// Reads an attempt's result file. If the result is too large, reading stops one byte past the size limit, so that the caller can
-    /// detect the excess.
+    /// Reads an attempt's result file. If the result is too large, reading stops one byte past the
+    /// size limit, so that the caller can detect the excess.
     pub(crate) async fn read(&self, token: AttemptToken) -> io::Result<Vec<u8>> {
         let path = self.path(token).join(RESULT_FILE);
         match spawn_blocking(move || read_result(&path, false, RESULT_BYTES_MAX)).await? {
@@ -116,7 +125,8 @@ impl ResultFolders {
         }
     }
 
-    /// Deletes an attempt's folder in the background. Called after the cluster has recorded the attempt's end.
+    /// Deletes an attempt's folder in the background. Called after the cluster has recorded the
+    /// attempt's end.
     pub(crate) fn delete(&self, token: AttemptToken) {
         if self.used.lock().remove(&token) {
             delete_in_background(self.path(token));
@@ -124,8 +134,8 @@ impl ResultFolders {
     }
 }
 
-/// Returns the environment variables with the paths of an attempt's result file and inputs. `folder` is the attempt's folder as the command
-/// or container sees it.
+/// Returns the environment variables with the paths of an attempt's result file and inputs.
+/// `folder` is the attempt's folder as the command or container sees it.
 pub(crate) fn path_variables(job: &Job, folder: &Path) -> Vec<(&'static str, PathBuf)> {
     let mut variables = vec![(RESULT_VARIABLE, folder.join(RESULT_FILE))];
     if !job.inputs.is_empty() {
@@ -134,8 +144,8 @@ pub(crate) fn path_variables(job: &Job, folder: &Path) -> Vec<(&'static str, Pat
     variables
 }
 
-/// Returns the name of the input file that holds an upstream task's result. Escapes the task's name, because it may not be a valid file
-/// name.
+/// Returns the name of the input file that holds an upstream task's result. Escapes the task's
+/// name, because it may not be a valid file name.
 fn file_name(task: &str) -> OsString {
     let name = match task {
         "." | ".." => task.replace('.', "%2E"),
@@ -157,7 +167,11 @@ fn delete_folder(path: &Path) {
     if let Err(e) = fs::remove_dir_all(path)
         && e.kind() != ErrorKind::NotFound
     {
-        tracing::warn!(path = %path.display(), error = %e, "result folder not deleted; the next start tries again");
+        tracing::warn!(
+            path = %path.display(),
+            error = %e,
+            "result folder not deleted; the next start tries again"
+        );
     }
 }
 

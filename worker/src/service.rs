@@ -1,18 +1,21 @@
-//! Configures the systemd services that the sched package installs. `schednode setup` and `schedworker setup` use this module.
+//! Configures the systemd services that the sched package installs. `schednode setup` and
+//! `schedworker setup` use this module.
 //!
-//! Both commands check everything before they write. Each file is replaced atomically. If a setup is interrupted, running the command again
-//! completes it.
+//! Both commands check everything before they write. Each file is replaced atomically. If a setup
+//! is interrupted, running the command again completes it.
 
-use crate::config::{WorkerConfig, WorkerSettings, read_toml, settings_command};
+use std::error::Error;
+use std::fs;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
 use clap::parser::ValueSource;
 use clap::{ArgMatches, FromArgMatches as _};
 use sched_client::machine::systemctl;
 use sched_client::{Client, v1};
 use sched_trust::{Token, replace_private_file};
-use std::error::Error;
-use std::fs;
-use std::io::{self, Read as _};
-use std::path::{Path, PathBuf};
+
+use crate::config::{WorkerConfig, WorkerSettings, read_toml, settings_command};
 
 /// Folder of settings, keys and tokens.
 pub const SETTINGS_DIR: &str = "/etc/sched";
@@ -40,14 +43,17 @@ impl Service {
         systemctl(&["show-environment"]).map_err(installed)?;
         systemctl(&["cat", name]).map_err(installed)?;
         let path = Path::new(SETTINGS_DIR).join(format!("{name}.env"));
-        let text = fs::read_to_string(&path).map_err(|e| installed(format!("{}: {e}", path.display())))?;
+        let text =
+            fs::read_to_string(&path).map_err(|e| installed(format!("{}: {e}", path.display())))?;
         let lines = text.lines().map(str::to_owned).collect();
         Ok(Self { name, path, lines })
     }
 
-    /// Returns the value of a setting. Does not undo escaping, so use it only for values without special characters.
+    /// Returns the value of a setting. Does not undo escaping, so use it only for values without
+    /// special characters.
     pub fn get(&self, variable: &str) -> Option<&str> {
-        let mut values = self.lines.iter().filter_map(|line| line.strip_prefix(variable)?.strip_prefix('='));
+        let mut values =
+            self.lines.iter().filter_map(|line| line.strip_prefix(variable)?.strip_prefix('='));
         values.next_back().map(|value| value.trim().trim_matches(['"', '\'']))
     }
 
@@ -67,13 +73,15 @@ impl Service {
         }
     }
 
-    /// Returns the configuration with which the worker's service would start. The environment of this process has no part in it.
+    /// Returns the configuration with which the worker's service would start. The environment of
+    /// this process has no part in it.
     fn worker_config(&self) -> Result<WorkerConfig, Box<dyn Error>> {
         let command = settings_command().no_binary_name(true);
         let flags = Vec::from_iter(command.get_arguments().filter_map(|flag| {
             let name = flag.get_long()?;
             // If no labels are set, the systemd unit supplies the label `host`.
-            let value = self.get(flag.get_env()?.to_str()?).or((name == "labels").then_some("host=HOST"))?;
+            let value =
+                self.get(flag.get_env()?.to_str()?).or((name == "labels").then_some("host=HOST"))?;
             (!value.is_empty()).then(|| format!("--{name}={value}"))
         }));
         let matches = command.mut_args(|flag| flag.env(None)).try_get_matches_from(flags)?;
@@ -89,21 +97,26 @@ impl Service {
     /// # Errors
     /// Fails if the file cannot be replaced. The old file is then unchanged.
     pub fn save(&self) -> Result<(), String> {
-        replace_private_file(&self.path, &(self.lines.join("\n") + "\n"), None).map_err(|e| e.to_string())
+        replace_private_file(&self.path, &(self.lines.join("\n") + "\n"), None)
+            .map_err(|e| e.to_string())
     }
 
-    /// Enables the service at boot, and starts or restarts it with the saved settings. Task commands that are already running survive the
-    /// restart.
+    /// Enables the service at boot, and starts or restarts it with the saved settings. Task
+    /// commands that are already running survive the restart.
     ///
     /// # Errors
     /// Fails if the service does not start.
     pub fn start(&self) -> Result<(), String> {
-        let started = systemctl(&["enable", self.name]).and_then(|_| systemctl(&["restart", self.name]));
-        started.map(drop).map_err(|e| format!("{e}; `journalctl --unit {}` has the reason", self.name))
+        let started =
+            systemctl(&["enable", self.name]).and_then(|_| systemctl(&["restart", self.name]));
+        started
+            .map(drop)
+            .map_err(|e| format!("{e}; `journalctl --unit {}` has the reason", self.name))
     }
 }
 
-/// Reads a token or key from standard input. Unlike an argument, standard input does not show up in process listings.
+/// Reads a token or key from standard input. Unlike an argument, standard input does not show up in
+/// process listings.
 ///
 /// # Errors
 /// Fails if the input is not text.
@@ -114,21 +127,29 @@ pub fn read_input() -> Result<String, String> {
     Ok(text.trim().to_owned())
 }
 
-/// Saves the command-line flags as settings of the worker's systemd service, and starts the service. If `reads_token` is set, first reads a
-/// token from standard input and checks that the cluster accepts it.
+/// Saves the command-line flags as settings of the worker's systemd service, and starts the
+/// service. If `reads_token` is set, first reads a token from standard input and checks that the
+/// cluster accepts it.
 ///
 /// # Errors
-/// Fails if a flag is invalid, the cluster does not reply or rejects the token, or the service does not start.
+/// Fails if a flag is invalid, the cluster does not reply or rejects the token, or the service does
+/// not start.
 pub async fn set_up_worker(given: &ArgMatches, reads_token: bool) -> Result<(), Box<dyn Error>> {
     let mut service = Service::open("schedworker")?;
     for flag in settings_command().get_arguments() {
         let id = flag.get_id().as_str();
-        if let (Some(variable), Some(ValueSource::CommandLine)) = (flag.get_env(), given.value_source(id)) {
-            let values = given.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy());
+        if let (Some(variable), Some(ValueSource::CommandLine)) =
+            (flag.get_env(), given.value_source(id))
+        {
+            let values =
+                given.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy());
             let mut value = values.collect::<Vec<_>>().join(",");
             // The service has another working directory.
             if let Ok(Some(path)) = given.try_get_one::<PathBuf>(id) {
-                value = std::path::absolute(path).map_err(|e| format!("{id}: {e}"))?.display().to_string();
+                value = std::path::absolute(path)
+                    .map_err(|e| format!("{id}: {e}"))?
+                    .display()
+                    .to_string();
             }
             if value.contains(char::is_control) {
                 return Err(format!("{id}: {value:?} has a control character").into());
@@ -141,7 +162,8 @@ pub async fn set_up_worker(given: &ArgMatches, reads_token: bool) -> Result<(), 
         let token = read_input()?.parse::<Token>()?;
         let client = Client::builder().endpoints(&config.join).credentials(token.clone()).build();
         match client?.status().await {
-            // "Denied" counts as success: a worker's token is valid, but has no right to read the status.
+            // "Denied" counts as success: a worker's token is valid, but has no right to read the
+            // status.
             Err(e) if e.refusal() != Some(v1::FailureKind::Denied) => return Err(e.into()),
             _ => {}
         }
@@ -167,8 +189,11 @@ mod tests {
             ("SCHED_CONFIG=/nonexistent", false),
         ] {
             let text = format!("SCHED_DATA_DIR=/d SCHED_JOIN=a:1,b:1 {more}");
-            let service =
-                Service { name: "", path: PathBuf::new(), lines: text.split(' ').map(str::to_owned).collect() };
+            let service = Service {
+                name: "",
+                path: PathBuf::new(),
+                lines: text.split(' ').map(str::to_owned).collect(),
+            };
             let config = service.worker_config();
             assert_eq!(config.is_ok(), is_valid, "{more}: {config:?}");
         }

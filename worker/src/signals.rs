@@ -1,6 +1,8 @@
-//! Signal handling: which signals stop the daemon, and which it ignores. Without a handler, most signals would kill the daemon immediately.
+//! Signal handling: which signals stop the daemon, and which it ignores. Without a handler, most
+//! signals would kill the daemon immediately.
 
 use std::io::{self, IsTerminal};
+
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Name of the signal that a process receives when its terminal closes.
@@ -14,11 +16,13 @@ pub struct Signals {
     /// Receivers for the signals that stop the process: `TERM`, `INT` and `QUIT`.
     stop: [Signal; 3],
     hang_up: Signal,
-    /// `USR1` and `USR2`, which this daemon ignores. Many other daemons use them as a request to reopen log files.
+    /// `USR1` and `USR2`, which this daemon ignores. Many other daemons use them as a request to
+    /// reopen log files.
     others: [Signal; 2],
-    /// Whether `HUP` stops this process. The field is true if the process was started from a terminal. Without a terminal, `HUP` comes from
-    /// log rotation or a reload, and is ignored. A second stop signal normally forces an immediate exit. `HUP` never has that effect,
-    /// because a closing terminal sends it several times.
+    /// Whether `HUP` stops this process. The field is true if the process was started from a
+    /// terminal. Without a terminal, `HUP` comes from log rotation or a reload, and is ignored. A
+    /// second stop signal normally forces an immediate exit. `HUP` never has that effect, because a
+    /// closing terminal sends it several times.
     hang_up_stops: bool,
 }
 
@@ -29,7 +33,11 @@ impl Signals {
     /// Fails if the system refuses to install a handler.
     pub fn install() -> io::Result<Self> {
         Ok(Self {
-            stop: [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::quit())?],
+            stop: [
+                signal(SignalKind::terminate())?,
+                signal(SignalKind::interrupt())?,
+                signal(SignalKind::quit())?,
+            ],
             hang_up: signal(SignalKind::hangup())?,
             others: [signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?],
             hang_up_stops: io::stdin().is_terminal(),
@@ -66,8 +74,9 @@ impl Signals {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rustix::process::{Signal, getpid, kill_process};
+
+    use super::*;
 
     #[tokio::test]
     async fn repeated_sighup_counts_as_one_stop_signal() {

@@ -1,21 +1,25 @@
-//! The stand-alone worker, `schedworker`. It stores no cluster state, opens no port, and finds the leader through any node.
+//! The stand-alone worker, `schedworker`. It stores no cluster state, opens no port, and finds the
+//! leader through any node.
 //!
-//! `schedworker` runs the same code as a node's built-in worker, and adds the things that the built-in worker gets from its node: a locked
-//! data folder, a name and credentials. The data folder stores the cluster's id, so that the worker's journal is never used with another
-//! cluster.
+//! `schedworker` runs the same code as a node's built-in worker, and adds the things that the
+//! built-in worker gets from its node: a locked data folder, a name and credentials. The data
+//! folder stores the cluster's id, so that the worker's journal is never used with another cluster.
 
-use crate::config::WorkerConfig;
-use crate::traces::Tracer;
-use crate::{
-    TaskOptions, Worker, WorkerClock, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus, supervisor_client,
-};
-use sched_client::{ClientError, Credentials};
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use sched_client::{ClientError, Credentials};
 use tokio::sync::watch;
+
+use crate::config::WorkerConfig;
+use crate::traces::Tracer;
+use crate::{
+    TaskOptions, Worker, WorkerClock, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus,
+    supervisor_client,
+};
 
 /// The file that a worker locks while it uses the data folder.
 const LOCK_FILE: &str = "LOCK";
@@ -23,7 +27,8 @@ const LOCK_FILE: &str = "LOCK";
 const NAME_FILE: &str = "NAME";
 /// The file that stores the id of the cluster to which the data folder belongs.
 const CLUSTER_FILE: &str = "CLUSTER";
-/// A file that exists only in a node's data folder. A worker rejects any data folder that contains this file.
+/// A file that exists only in a node's data folder. A worker rejects any data folder that contains
+/// this file.
 const NODE_FILE: &str = "IDENTITY";
 /// Maximum size of the files `NAME` and `CLUSTER`.
 const FILE_BYTES_MAX: u64 = 1024;
@@ -71,8 +76,8 @@ struct Folder {
 }
 
 impl Folder {
-    /// Opens or creates the data folder, makes it private, and locks it against other workers. If `name` is not empty, it is used instead
-    /// of the generated worker name.
+    /// Opens or creates the data folder, makes it private, and locks it against other workers. If
+    /// `name` is not empty, it is used instead of the generated worker name.
     fn open(dir: &Path, name: &str) -> Result<Self, StandaloneError> {
         let failed = |path: &Path| {
             let path = path.to_owned();
@@ -82,16 +87,22 @@ impl Folder {
         if dir.join(NODE_FILE).exists() {
             return Err(StandaloneError::OfANode(dir.to_owned()));
         }
-        // Reject a mistyped path before its files lose their permissions. A new volume or home folder may have hidden files.
+        // Reject a mistyped path before its files lose their permissions. A new volume or home
+        // folder may have hidden files.
         let is_foreign = |file: &str| {
-            !file.starts_with('.') && ![LOCK_FILE, NAME_FILE, CLUSTER_FILE, "worker", "lost+found"].contains(&file)
+            !file.starts_with('.')
+                && ![LOCK_FILE, NAME_FILE, CLUSTER_FILE, "worker", "lost+found"].contains(&file)
         };
         let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        if entries.any(|entry| is_foreign(&entry.file_name().to_string_lossy())) && !dir.join(LOCK_FILE).exists() {
+        if entries.any(|entry| is_foreign(&entry.file_name().to_string_lossy()))
+            && !dir.join(LOCK_FILE).exists()
+        {
             return Err(StandaloneError::NotEmpty(dir.to_owned()));
         }
-        // Exempt these folders from the ownership check, because runs put symbolic links and files owned by other users into them.
-        let files_of_runs = ["work", "namespaces", "output", "results"].map(|folder| dir.join("worker").join(folder));
+        // Exempt these folders from the ownership check, because runs put symbolic links and files
+        // owned by other users into them.
+        let files_of_runs = ["work", "namespaces", "output", "results"]
+            .map(|folder| dir.join("worker").join(folder));
         sched_ownership::restrict_to_owner(dir, &files_of_runs)?;
         let path = dir.join(LOCK_FILE);
         let lock = File::options().create(true).append(true).open(&path).map_err(failed(&path))?;
@@ -115,13 +126,15 @@ impl Folder {
         Ok(Self { dir, name, _lock: lock })
     }
 
-    /// Returns the id of the cluster that the folder belongs to, or an empty string if the id is not known yet.
+    /// Returns the id of the cluster that the folder belongs to, or an empty string if the id is
+    /// not known yet.
     fn cluster(&self) -> String {
         let known = read(&self.dir.join(CLUSTER_FILE));
         known.ok().flatten().unwrap_or_default()
     }
 
-    /// Stores the id of the folder's cluster, unless the folder has one. From then on, the leaders of other clusters refuse the worker.
+    /// Stores the id of the folder's cluster, unless the folder has one. From then on, the leaders
+    /// of other clusters refuse the worker.
     fn bind_to_cluster(&self, cluster: &str) -> io::Result<()> {
         if read(&self.dir.join(CLUSTER_FILE))?.is_none() {
             write(&self.dir, CLUSTER_FILE, format!("{cluster}\n"))?;
@@ -133,7 +146,9 @@ impl Folder {
 /// Reads a one-line file. Returns `None` if the file is missing or empty.
 fn read(path: &Path) -> io::Result<Option<String>> {
     match fs::metadata(path) {
-        Ok(meta) if meta.len() > FILE_BYTES_MAX => Err(io::Error::other("is larger than it can be")),
+        Ok(meta) if meta.len() > FILE_BYTES_MAX => {
+            Err(io::Error::other("is larger than it can be"))
+        }
         Ok(_) => {
             let text = fs::read_to_string(path)?;
             Ok(Some(text.trim().to_owned()).filter(|text| !text.is_empty()))
@@ -146,7 +161,8 @@ fn read(path: &Path) -> io::Result<Option<String>> {
 /// Writes a file atomically.
 pub(crate) fn write(dir: &Path, file: &str, content: impl AsRef<[u8]>) -> io::Result<()> {
     let draft = dir.join(format!("{file}.new"));
-    let mut new = File::options().write(true).create(true).truncate(true).mode(0o600).open(&draft)?;
+    let mut new =
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(&draft)?;
     new.write_all(content.as_ref())?;
     new.sync_all()?;
     fs::rename(&draft, dir.join(file))?;
@@ -157,14 +173,19 @@ pub(crate) fn write(dir: &Path, file: &str, content: impl AsRef<[u8]>) -> io::Re
 pub(crate) fn hostname() -> String {
     let name = sched_client::machine::host_name().unwrap_or_default();
     let plain = name.chars().filter(|c| c.is_ascii_alphanumeric() || ".-_".contains(*c));
-    // Truncate the host name, so that the worker's name stays within 256 bytes after the random suffix is added.
+    // Truncate the host name, so that the worker's name stays within 256 bytes after the random
+    // suffix is added.
     let short: String = plain.take(200).collect();
     if short.is_empty() { "worker".to_owned() } else { short }
 }
 
-/// Returns the worker's credentials. They come from the token file if it is set, else from the cluster key file, else from the environment.
-/// Reads the token once, so that a mistake shows at startup.
-fn credentials(token_file: Option<&Path>, key_file: Option<&Path>) -> Result<Credentials, ClientError> {
+/// Returns the worker's credentials. They come from the token file if it is set, else from the
+/// cluster key file, else from the environment. Reads the token once, so that a mistake shows at
+/// startup.
+fn credentials(
+    token_file: Option<&Path>,
+    key_file: Option<&Path>,
+) -> Result<Credentials, ClientError> {
     let environment = |name: &str| match token_file {
         Some(file) if name == "SCHED_TOKEN_FILE" => Some(file.as_os_str().to_owned()),
         Some(_) if name == "SCHED_TOKEN" => None,
@@ -178,14 +199,18 @@ fn credentials(token_file: Option<&Path>, key_file: Option<&Path>) -> Result<Cre
     Ok(credentials)
 }
 
-/// Waits until a leader sends the cluster's id, and then stores the id in the worker's data folder. If the folder already has a cluster id,
-/// that id is kept.
+/// Waits until a leader sends the cluster's id, and then stores the id in the worker's data folder.
+/// If the folder already has a cluster id, that id is kept.
 async fn store_cluster_id(folder: Arc<Folder>, mut status: watch::Receiver<WorkerStatus>) {
     let named = status.wait_for(|status| status.engine.cluster.is_some()).await;
     if let Some(cluster) = named.ok().and_then(|status| status.engine.cluster.clone())
         && let Err(error) = folder.bind_to_cluster(&cluster)
     {
-        tracing::error!(dir = %folder.dir.display(), %error, "the cluster of the folder was not noted");
+        tracing::error!(
+            dir = %folder.dir.display(),
+            %error,
+            "the cluster of the folder was not noted"
+        );
     }
 }
 
@@ -199,22 +224,29 @@ pub struct StandaloneWorker {
 }
 
 impl StandaloneWorker {
-    /// Opens the data folder, loads the credentials, and starts the worker. Does not wait for the cluster.
+    /// Opens the data folder, loads the credentials, and starts the worker. Does not wait for the
+    /// cluster.
     ///
     /// # Errors
-    /// Fails if the folder, the credentials or the journal cannot be used. The error says how to fix the problem.
+    /// Fails if the folder, the credentials or the journal cannot be used. The error says how to
+    /// fix the problem.
     pub fn start(mut config: WorkerConfig) -> Result<Self, StandaloneError> {
         let folder = Arc::new(Folder::open(&config.data_dir, &config.name)?);
         config.name.clone_from(&folder.name);
         for file in config.token_file.iter().chain([&config.mail.password_file]) {
             if fs::metadata(file).is_ok_and(|meta| meta.mode() & READABLE_BY_ALL != 0) {
-                tracing::warn!(file = %file.display(), "commands can read this file; run `chmod 600` on it");
+                tracing::warn!(
+                    file = %file.display(),
+                    "commands can read this file; run `chmod 600` on it"
+                );
             }
         }
-        let credentials = credentials(config.token_file.as_deref(), config.cluster_key_file.as_deref())?;
+        let credentials =
+            credentials(config.token_file.as_deref(), config.cluster_key_file.as_deref())?;
         let known = folder.clone();
         let mut join = config.join.clone();
-        // Begin at a random address, so that workers that start together do not all contact the same node first.
+        // Begin at a random address, so that workers that start together do not all contact the
+        // same node first.
         let first = rand::random_range(0..join.len());
         join.rotate_left(first);
         let (_, nodes) = watch::channel(join);
@@ -234,9 +266,11 @@ impl StandaloneWorker {
             tasks: TaskOptions {
                 rules: config.owner.clone(),
                 data_dir: folder.dir.clone(),
-                // The cluster counts as local only if the worker also uses this user's own cluster key. Loopback addresses alone do not
-                // prove it, because a shared cluster can have a node on this machine.
-                is_local: config.joins_by_loopback() && credentials.is_own_cluster_key(&|name| std::env::var_os(name)),
+                // The cluster counts as local only if the worker also uses this user's own cluster
+                // key. Loopback addresses alone do not prove it, because a shared cluster can have
+                // a node on this machine.
+                is_local: config.joins_by_loopback()
+                    && credentials.is_own_cluster_key(&|name| std::env::var_os(name)),
             },
             tracer: tracer.clone(),
             mail: config.mail.options(move || known.cluster()),
@@ -274,7 +308,10 @@ mod tests {
         let path = dir.path().join("w");
         let folder = Folder::open(&path, "").unwrap();
         let name = folder.name.clone();
-        assert!(name.rsplit_once('-').is_some_and(|(host, made)| !host.is_empty() && made.len() == 8), "{name}");
+        assert!(
+            name.rsplit_once('-').is_some_and(|(host, made)| !host.is_empty() && made.len() == 8),
+            "{name}"
+        );
         assert!(matches!(Folder::open(&path, ""), Err(StandaloneError::InUse(_))));
         assert_eq!(folder.cluster(), "");
         folder.bind_to_cluster("c1").unwrap();

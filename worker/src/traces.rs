@@ -1,21 +1,22 @@
-//! Exports traces over OTLP. A run's waiting time and execution appear as spans in the caller's trace.
+//! Exports traces over OTLP. A run's waiting time and execution appear as spans in the caller's
+//! trace.
 //!
-//! Export is best effort, and never delays other work. Spans wait in a bounded queue, and are dropped if the collector is slow or
-//! unreachable.
+//! Export is best effort, and never delays other work. Spans wait in a bounded queue, and are
+//! dropped if the collector is slow or unreachable.
 
-pub use opentelemetry::KeyValue;
-pub use opentelemetry::trace::SpanKind;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
 
 use opentelemetry::InstrumentationScope;
+pub use opentelemetry::KeyValue;
+pub use opentelemetry::trace::SpanKind;
 use opentelemetry::trace::{Link, SpanContext, SpanId, Status, TraceFlags, TraceId, TraceState};
 use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig as _, WithHttpConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks};
 use sched_core::Timestamp;
 use sched_core::task::trace::TraceContext;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -65,7 +66,8 @@ pub struct Span {
     pub parent: Option<TraceContext>,
     /// A span in another trace that caused this span.
     pub cause: Option<TraceContext>,
-    /// Name of the operation, such as `attempt`. All spans for the same kind of operation share the name.
+    /// Name of the operation, such as `attempt`. All spans for the same kind of operation share the
+    /// name.
     pub name: &'static str,
     /// The OpenTelemetry span kind, such as producer or consumer.
     pub kind: SpanKind,
@@ -80,22 +82,29 @@ pub struct Span {
 }
 
 impl Tracer {
-    /// Starts sending spans to a collector. `endpoint` is its base URL, without `/v1/traces`. An empty `endpoint` disables tracing. An
-    /// unusable `endpoint` also disables it, and logs an error. Must be called within a runtime.
+    /// Starts sending spans to a collector. `endpoint` is its base URL, without `/v1/traces`. An
+    /// empty `endpoint` disables tracing. An unusable `endpoint` also disables it, and logs an
+    /// error. Must be called within a runtime.
     ///
-    /// The variable `OTEL_EXPORTER_OTLP_HEADERS` can contain headers for the collector, such as a token.
+    /// The variable `OTEL_EXPORTER_OTLP_HEADERS` can contain headers for the collector, such as a
+    /// token.
     pub fn start(endpoint: &str, service: &'static str, name: &str) -> Self {
         if endpoint.is_empty() {
             return Self::default();
         }
         Self::connect(endpoint, service, name).unwrap_or_else(|problem| {
-            tracing::error!(endpoint, problem, "no traces are sent: the address of the collector cannot be used");
+            tracing::error!(
+                endpoint,
+                problem,
+                "no traces are sent: the address of the collector cannot be used"
+            );
             Self::default()
         })
     }
 
     fn connect(endpoint: &str, service: &'static str, name: &str) -> Result<Self, String> {
-        // Check for a TLS provider, because building the client would panic without it. The daemon installs the provider at startup.
+        // Check for a TLS provider, because building the client would panic without it. The daemon
+        // installs the provider at startup.
         if rustls::crypto::CryptoProvider::get_default().is_none() {
             return Err("no TLS provider is installed in this process".to_owned());
         }
@@ -134,13 +143,15 @@ impl Tracer {
         }
     }
 
-    /// Waits until all recorded spans are sent or dropped, for at most two seconds. Call this before the process exits.
+    /// Waits until all recorded spans are sent or dropped, for at most two seconds. Call this
+    /// before the process exits.
     pub async fn flush(&self) {
         let Some(queue) = &self.0 else { return };
         let (done, sent) = oneshot::channel();
         let flushed = async {
             if queue.items.send(ExportQueueItem::Flush(done)).await.is_ok() {
-                // Ignore the error. It only means that the exporter has ended, so there is nothing to wait for.
+                // Ignore the error. It only means that the exporter has ended, so there is nothing
+                // to wait for.
                 let _ = sent.await;
             }
         };
@@ -152,14 +163,19 @@ impl Tracer {
         self.0.as_ref().map_or(0, |queue| queue.counts.exported.load(Ordering::Relaxed))
     }
 
-    /// Returns the number of spans that were dropped, because the queue was full or the collector did not accept them.
+    /// Returns the number of spans that were dropped, because the queue was full or the collector
+    /// did not accept them.
     pub fn dropped_count(&self) -> u64 {
         self.0.as_ref().map_or(0, |queue| queue.counts.dropped.load(Ordering::Relaxed))
     }
 }
 
 /// Sends spans in batches until no [`Tracer`] is left.
-async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<ExportQueueItem>, counts: Arc<SpanCounts>) {
+async fn export(
+    exporter: SpanExporter,
+    mut queue: mpsc::Receiver<ExportQueueItem>,
+    counts: Arc<SpanCounts>,
+) {
     let mut is_failing = false;
     let mut items = Vec::with_capacity(BATCH_MAX);
     while queue.recv_many(&mut items, BATCH_MAX).await > 0 {
@@ -180,9 +196,13 @@ async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<ExportQueueIte
             }
             Err(error) => {
                 counts.dropped.fetch_add(count, Ordering::Relaxed);
-                // If several exports fail in a row, log only the first failure, because the collector may be down for a long time.
+                // If several exports fail in a row, log only the first failure, because the
+                // collector may be down for a long time.
                 if !is_failing {
-                    tracing::warn!(%error, "the collector does not accept traces; they are dropped until it does");
+                    tracing::warn!(
+                        %error,
+                        "the collector does not accept traces; they are dropped until it does"
+                    );
                 }
                 is_failing = true;
             }
@@ -194,11 +214,13 @@ async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<ExportQueueIte
     }
 }
 
-/// Adds queued items to the batch. Stops when the batch is full, when the batch contains a flush request, or when `SPAN_BATCH_DELAY` has
-/// passed.
+/// Adds queued items to the batch. Stops when the batch is full, when the batch contains a flush
+/// request, or when `SPAN_BATCH_DELAY` has passed.
 async fn fill_batch(items: &mut Vec<ExportQueueItem>, queue: &mut mpsc::Receiver<ExportQueueItem>) {
     let until = Instant::now() + SPAN_BATCH_DELAY;
-    while items.len() < BATCH_MAX && !items.iter().any(|item| matches!(item, ExportQueueItem::Flush(_))) {
+    while items.len() < BATCH_MAX
+        && !items.iter().any(|item| matches!(item, ExportQueueItem::Flush(_)))
+    {
         let left = BATCH_MAX - items.len();
         match timeout_at(until, queue.recv_many(items, left)).await {
             Ok(count) if count > 0 => {}
@@ -209,7 +231,9 @@ async fn fill_batch(items: &mut Vec<ExportQueueItem>, queue: &mut mpsc::Receiver
 
 fn to_span_data(span: Span) -> SpanData {
     let mut links = SpanLinks::default();
-    links.links.extend(span.cause.map(|cause| Link::new(to_span_context(cause, true), Vec::new(), 0)));
+    links
+        .links
+        .extend(span.cause.map(|cause| Link::new(to_span_context(cause, true), Vec::new(), 0)));
     SpanData {
         span_context: to_span_context(span.context, false),
         parent_span_id: span.parent.map_or(SpanId::INVALID, |parent| SpanId::from(parent.span)),

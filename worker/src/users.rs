@@ -5,35 +5,38 @@
 //! | runs as root | runs as the user of its namespace, in the namespace's work folder | runs as that user, in a session as under cron |
 //! | runs as another user | runs as the worker's user, in the namespace's work folder | runs only if that is the worker's user |
 //!
-//! User ids are the only isolation mechanism. The kernel keeps a process from reading, signalling, tracing and limiting the processes of
-//! other users. So if the worker runs as root, a command cannot touch the worker, its supervisor, a node, or the commands of another
-//! namespace.
+//! User ids are the only isolation mechanism. The kernel keeps a process from reading, signalling,
+//! tracing and limiting the processes of other users. So if the worker runs as root, a command
+//! cannot touch the worker, its supervisor, a node, or the commands of another namespace.
 
 mod accounts;
 mod folders;
 mod reach;
 
-pub(crate) use folders::WorkFolders;
-pub(crate) use reach::CommandPaths;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 
-use crate::umask;
 use accounts::{User, UserCache};
+pub(crate) use folders::WorkFolders;
 use folders::is_reserved_id;
+pub(crate) use reach::CommandPaths;
 use rustix::process::geteuid;
 use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use sched_core::access::AllowList;
 use sched_supervisor::Credentials;
 use sched_supervisor::Login;
-use std::ffi::OsString;
-use std::path::{Path, PathBuf};
 
-/// Name of the system account that a node runs as. A namespace's account is named `sched-NAMESPACE`.
+use crate::umask;
+
+/// Name of the system account that a node runs as. A namespace's account is named
+/// `sched-NAMESPACE`.
 const SCHED_ACCOUNT: &str = "sched";
 const ROOT_ACCOUNT: &str = "root";
-/// Umask for commands that run as their namespace's user. It makes new files private, because namespaces share folders such as `/tmp`.
+/// Umask for commands that run as their namespace's user. It makes new files private, because
+/// namespaces share folders such as `/tmp`.
 const NAMESPACE_UMASK: u32 = 0o077;
-/// PAM services to try, in order. They are installed by Debian's cron, by cronie, and by the sched package. The first service that exists
-/// on the machine is used.
+/// PAM services to try, in order. They are installed by Debian's cron, by cronie, and by the sched
+/// package. The first service that exists on the machine is used.
 const PAM_SERVICES: [&str; 3] = ["cron", "crond", "schedworker"];
 const PAM_FOLDERS: [&str; 2] = ["/etc/pam.d", "/usr/lib/pam.d"];
 
@@ -48,7 +51,8 @@ pub(crate) struct ProcessContext {
     pub(crate) credentials: Option<Credentials>,
     /// A folder that the new process enters before it switches user.
     pub(crate) entry: Option<PathBuf>,
-    /// Candidates for the working directory. The command starts in the last candidate that its user may enter.
+    /// Candidates for the working directory. The command starts in the last candidate that its user
+    /// may enter.
     pub(crate) dirs: Vec<PathBuf>,
     pub(crate) umask: Option<u32>,
     pub(crate) login: Option<Login>,
@@ -70,8 +74,13 @@ pub(crate) struct CommandUsers {
 }
 
 impl CommandUsers {
-    /// Creates the object that looks up which user a command runs as. `folders` holds the commands' working directories.
-    pub(crate) fn new(folders: WorkFolders, allowed: AllowList, separates_namespaces: bool) -> Self {
+    /// Creates the object that looks up which user a command runs as. `folders` holds the commands'
+    /// working directories.
+    pub(crate) fn new(
+        folders: WorkFolders,
+        allowed: AllowList,
+        separates_namespaces: bool,
+    ) -> Self {
         let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
         Self {
             home: home.unwrap_or_else(|| folders.default_dir().into()),
@@ -94,14 +103,16 @@ impl CommandUsers {
         }
     }
 
-    /// Whether [`process_context`](Self::process_context) will be fast for a command that sets neither a user nor a folder. In the fast
-    /// case, `process_context` only reads a few cached inodes, which is cheaper than handing the call to another thread.
+    /// Whether [`process_context`](Self::process_context) will be fast for a command that sets
+    /// neither a user nor a folder. In the fast case, `process_context` only reads a few cached
+    /// inodes, which is cheaper than handing the call to another thread.
     pub(crate) fn is_context_cached(&self, namespace: &str) -> bool {
-        (!self.separates_namespaces || self.of_namespaces.has(namespace)) && self.folders.path(namespace).is_dir()
+        (!self.separates_namespaces || self.of_namespaces.has(namespace))
+            && self.folders.path(namespace).is_dir()
     }
 
-    /// Returns the user and working directory for a command in `namespace`. Blocks, because it accesses files and may look up users in a
-    /// directory service.
+    /// Returns the user and working directory for a command in `namespace`. Blocks, because it
+    /// accesses files and may look up users in a directory service.
     pub(crate) fn process_context(
         &self,
         namespace: &str,
@@ -115,7 +126,8 @@ impl CommandUsers {
         if let Some(dir) = dir {
             if inspect_as(context.credentials.as_ref(), || Path::new(dir).is_dir()) != Some(true) {
                 return Err(format!(
-                    "the working directory {dir} does not exist on this worker, or its user cannot reach it"
+                    "the working directory {dir} does not exist on this worker, or its user \
+                     cannot reach it"
                 ));
             }
             context.dirs = vec![dir.into()];
@@ -126,7 +138,8 @@ impl CommandUsers {
     fn namespace_context(&self, namespace: &str) -> Result<ProcessContext, String> {
         let failed = |e| format!("the work folder of namespace {namespace:?} cannot be made: {e}");
         Ok(if self.separates_namespaces {
-            let user = self.of_namespaces.find(namespace, |namespace| self.namespace_user(namespace))?;
+            let user =
+                self.of_namespaces.find(namespace, |namespace| self.namespace_user(namespace))?;
             let work = self.folders.get_or_create(namespace, Some(&user.credentials));
             let work = work.map_err(failed)?;
             ProcessContext {
@@ -154,18 +167,21 @@ impl CommandUsers {
         }
     }
 
-    /// Returns the user for a namespace's commands. This is the account `sched-NAMESPACE` if it exists. Otherwise it is a user id from a
-    /// reserved range.
+    /// Returns the user for a namespace's commands. This is the account `sched-NAMESPACE` if it
+    /// exists. Otherwise it is a user id from a reserved range.
     fn namespace_user(&self, namespace: &str) -> Result<User, String> {
         let name = format!("{SCHED_ACCOUNT}-{namespace}");
         match accounts::find_by_name(&name)? {
-            Some(user) if user.credentials.uid == 0 => Err(format!("the account {name:?} must not have root's id")),
+            Some(user) if user.credentials.uid == 0 => {
+                Err(format!("the account {name:?} must not have root's id"))
+            }
             Some(user) => Ok(user),
             None => match self.folders.reserve_id(namespace, accounts::is_id_unused) {
                 Ok(id) => Ok(User::without_account(name, id)),
-                Err(e) => {
-                    Err(format!("namespace {namespace:?} has no user on this worker: {e}; create the account {name:?}"))
-                }
+                Err(e) => Err(format!(
+                    "namespace {namespace:?} has no user on this worker: {e}; create the account \
+                     {name:?}"
+                )),
             },
         }
     }
@@ -176,7 +192,8 @@ impl CommandUsers {
             check_privileged_user(name, &user, &self.allowed)?;
             let service = pam_service().filter(|_| user.has_account);
             ProcessContext {
-                login: service.map(|service| Login { service: service.to_owned(), user: user.name.clone() }),
+                login: service
+                    .map(|service| Login { service: service.to_owned(), user: user.name.clone() }),
                 name: user.name.into(),
                 home: user.home.into(),
                 credentials: Some(user.credentials),
@@ -186,43 +203,54 @@ impl CommandUsers {
             self.own_context()
         } else {
             return Err(format!(
-                "the task is to run as user {name:?}, for which the worker must run as root; it does not"
+                "the task is to run as user {name:?}, for which the worker must run as root; it \
+                 does not"
             ));
         };
-        // Fall back to `/`, because service accounts often have no home folder, or lack permission to enter it.
+        // Fall back to `/`, because service accounts often have no home folder, or lack permission
+        // to enter it.
         let dirs = vec!["/".into(), context.home.clone().into()];
         Ok(ProcessContext { dirs, ..context })
     }
 }
 
-/// Rejects sensitive users unless `allowed` lists them by name; `any` is not enough. The sensitive users are root, the node's user, the
-/// namespaces' users, and ids without an account. The check looks at the resolved account, because a task could refer to root by id or by
-/// an alias.
+/// Rejects sensitive users unless `allowed` lists them by name; `any` is not enough. The sensitive
+/// users are root, the node's user, the namespaces' users, and ids without an account. The check
+/// looks at the resolved account, because a task could refer to root by id or by an alias.
 fn check_privileged_user(given: &str, user: &User, allowed: &AllowList) -> Result<(), String> {
     let is_root = user.credentials.uid == 0;
     if is_root && given != ROOT_ACCOUNT {
         return Err(format!("the user {given:?} is root, and must be named so"));
     }
-    let is_ours = user.name.split('-').next() == Some(SCHED_ACCOUNT) || is_reserved_id(user.credentials.uid);
-    if (is_root || is_ours || !user.has_account) && !allowed.names().is_some_and(|names| names.contains(given)) {
+    let is_ours =
+        user.name.split('-').next() == Some(SCHED_ACCOUNT) || is_reserved_id(user.credentials.uid);
+    if (is_root || is_ours || !user.has_account)
+        && !allowed.names().is_some_and(|names| names.contains(given))
+    {
         return Err(format!(
-            "the owner of this worker does not allow the user {given:?}, which must be named in schedworker's --allow-users"
+            "the owner of this worker does not allow the user {given:?}, which must be named in \
+             schedworker's --allow-users"
         ));
     }
     Ok(())
 }
 
 fn pam_service() -> Option<&'static str> {
-    let exists = |service: &&str| PAM_FOLDERS.iter().any(|folder| Path::new(folder).join(service).exists());
+    let exists =
+        |service: &&str| PAM_FOLDERS.iter().any(|folder| Path::new(folder).join(service).exists());
     PAM_SERVICES.into_iter().find(exists)
 }
 
-/// Runs `inspect` with the file permissions of a command's user, so that a run's failure reason reveals nothing that the command could not
-/// see. If `user` is `None`, uses the worker's own user. Returns `None` if switching to the user fails.
+/// Runs `inspect` with the file permissions of a command's user, so that a run's failure reason
+/// reveals nothing that the command could not see. If `user` is `None`, uses the worker's own user.
+/// Returns `None` if switching to the user fails.
 ///
-/// The switch happens on a temporary thread, because Linux keeps credentials per thread. The thread's real user id stays root, so that the
-/// user cannot signal it.
-pub(crate) fn inspect_as<T: Send>(user: Option<&Credentials>, inspect: impl FnOnce() -> T + Send) -> Option<T> {
+/// The switch happens on a temporary thread, because Linux keeps credentials per thread. The
+/// thread's real user id stays root, so that the user cannot signal it.
+pub(crate) fn inspect_as<T: Send>(
+    user: Option<&Credentials>,
+    inspect: impl FnOnce() -> T + Send,
+) -> Option<T> {
     let Some(user) = user else { return Some(inspect()) };
     let as_user = || {
         set_thread_groups(&Vec::from_iter(user.groups.iter().copied().map(Gid::from_raw))).ok()?;
@@ -230,7 +258,9 @@ pub(crate) fn inspect_as<T: Send>(user: Option<&Credentials>, inspect: impl FnOn
         set_thread_res_uid(None, Uid::from_raw(user.uid), None).ok()?;
         Some(inspect())
     };
-    std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, as_user).ok()?.join().ok()?)
+    std::thread::scope(|scope| {
+        std::thread::Builder::new().spawn_scoped(scope, as_user).ok()?.join().ok()?
+    })
 }
 
 #[cfg(test)]
@@ -253,8 +283,10 @@ mod tests {
             ("60706", "60706", reserved, false, true),
             ("4711", "4711", 4711, false, true),
         ] {
-            let user =
-                User { has_account: name.parse::<u32>().is_err(), ..User::without_account(name.to_owned(), uid) };
+            let user = User {
+                has_account: name.parse::<u32>().is_err(),
+                ..User::without_account(name.to_owned(), uid)
+            };
             let is_allowed = |list| check_privileged_user(given, &user, &list).is_ok();
             let found = (is_allowed(AllowList::ANY), is_allowed(AllowList::from_names([given])));
             assert_eq!(found, (by_any, by_name), "{given}");
@@ -267,10 +299,11 @@ mod tests {
             return println!("skipped: only root can give away folders");
         }
         let dir = tempfile::tempdir().unwrap();
-        let start = || CommandUsers::new(WorkFolders::create(dir.path()).unwrap(), AllowList::ANY, true);
+        let start =
+            || CommandUsers::new(WorkFolders::create(dir.path()).unwrap(), AllowList::ANY, true);
         let ids = |users: CommandUsers| -> Vec<u32> {
-            let contexts =
-                (0..=RESERVED_IDS.count()).map(|number| users.process_context(&format!("n{number}"), None, None));
+            let contexts = (0..=RESERVED_IDS.count())
+                .map(|number| users.process_context(&format!("n{number}"), None, None));
             contexts.map_while(|context| Some(context.ok()?.credentials?.uid)).collect()
         };
         let mut first = ids(start());

@@ -1,13 +1,15 @@
 //! `calendar` and its verbs.
 
-use clap::{Args, Subcommand};
 use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum CalendarVerb {
     /// Create a calendar, or replace all of it
     Set(SetCalendarArgs),
-    /// Create or replace a calendar from an iCalendar file, and keep it up to date if the file comes from a URL
+    /// Create or replace a calendar from an iCalendar file, and keep it up to date if the file
+    /// comes from a URL
     Import(Import),
     /// Show a calendar
     #[command(after_help = "Example:\n  schedcli calendar get holidays")]
@@ -39,9 +41,9 @@ pub(crate) struct ChangeOptions {
 
 #[derive(Args, Debug)]
 #[command(after_help = "Without days and intervals the calendar closes nothing.\n\n\
-                  Examples:\n  \
-                  schedcli calendar set holidays --tz Europe/Zurich --day 2027-01-01 --day 2027-12-24..2027-12-26\n  \
-                  schedcli calendar set freeze --interval 2027-03-01T18:00/2027-03-02T06:00 --tz Europe/Zurich")]
+                        Examples:\n  schedcli calendar set holidays --tz Europe/Zurich --day \
+                        2027-01-01 --day 2027-12-24..2027-12-26\n  schedcli calendar set freeze \
+                        --interval 2027-03-01T18:00/2027-03-02T06:00 --tz Europe/Zurich")]
 pub(crate) struct SetCalendarArgs {
     /// The calendar's name
     pub(crate) name: String,
@@ -57,14 +59,16 @@ pub(crate) struct SetCalendarArgs {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Events close their time: all-day events whole days, others from start to end. Events that cannot be read are left out \
-                  and named. Import a file again before --until: `schedcli check` warns when a calendar runs out. An address is read \
+    after_help = "Events close their time: all-day events whole days, others from start to end. \
+                  Events that cannot be read are left out and named. Import a file again before \
+                  --until: `schedcli check` warns when a calendar runs out. An address is read \
                   again by the cluster, every day.\n\n\
-                  Examples:\n  \
-                  schedcli calendar import holidays --url https://example.org/holidays.ics --tz Europe/Zurich\n  \
-                  schedcli calendar import holidays public-holidays.ics --tz Europe/Zurich --except 'school holiday'\n  \
-                  schedcli calendar import holidays team.ics --only holiday --open 2027-12-24T00:00/2027-12-24T12:00\n  \
-                  schedcli calendar import outside-maintenance windows.ics --invert"
+                  Examples:\n  schedcli calendar import holidays --url \
+                  https://example.org/holidays.ics --tz Europe/Zurich\n  schedcli calendar \
+                  import holidays public-holidays.ics --tz Europe/Zurich --except 'school \
+                  holiday'\n  schedcli calendar import holidays team.ics --only holiday --open \
+                  2027-12-24T00:00/2027-12-24T12:00\n  schedcli calendar import \
+                  outside-maintenance windows.ics --invert"
 )]
 pub(crate) struct Import {
     /// The calendar's name

@@ -1,9 +1,11 @@
 //! Arguments of `schedcli import`, which imports the jobs of other schedulers.
 
-use crate::flags::parse_key_value;
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand, ValueEnum};
 use sched_proto::action::parse_user_name;
-use std::path::PathBuf;
+
+use crate::flags::parse_key_value;
 
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -16,25 +18,25 @@ pub(crate) struct ImportArgs {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ImportVerb {
-    /// Undo --take-over on this machine: give the jobs back to cron and systemd, and dequeue their tasks
+    /// Undo --take-over on this machine: give the jobs back to cron and systemd, and dequeue their
+    /// tasks
     Undo,
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Shows a plan: each job, its schedule in words, the next starts there and here, and what differs. `-o yaml` writes the \
-                  tasks instead, for `enqueue -f`. A second import updates the tasks of the first one.\n\n\
-                  Examples:\n  \
-                  schedcli import crontab --compare /var/log/syslog\n  \
-                  schedcli import crontab --take-over\n  \
-                  schedcli import systemd /etc/systemd/system /lib/systemd/system -o yaml > tasks.yaml\n  \
-                  kubectl get cronjobs -A -o yaml | schedcli import kubernetes - --apply\n  \
-                  schedcli import kubernetes cronjobs/ --as container"
-)]
+#[command(after_help = "Shows a plan: each job, its schedule in words, the next starts there and \
+                        here, and what differs. `-o yaml` writes the tasks instead, for `enqueue \
+                        -f`. A second import updates the tasks of the first one.\n\n\
+                        Examples:\n  schedcli import crontab --compare /var/log/syslog\n  \
+                        schedcli import crontab --take-over\n  schedcli import systemd \
+                        /etc/systemd/system /lib/systemd/system -o yaml > tasks.yaml\n  kubectl \
+                        get cronjobs -A -o yaml | schedcli import kubernetes - --apply\n  \
+                        schedcli import kubernetes cronjobs/ --as container")]
 pub(crate) struct Import {
     /// The system that the files come from
     pub(crate) system: SourceSystem,
-    /// Files and folders to import; - for standard input [default for crontab and systemd: this machine's]
+    /// Files and folders to import; - for standard input [default for crontab and systemd: this
+    /// machine's]
     #[arg(value_name = "PATH")]
     pub(crate) paths: Vec<PathBuf>,
     /// The cron implementation that reads the crontabs [default: this machine's]
@@ -46,7 +48,8 @@ pub(crate) struct Import {
     /// Treat the files as system-wide crontabs or units, in which each job names its user
     #[arg(long = "system", conflicts_with = "user", requires = "paths")]
     pub(crate) is_of_system: bool,
-    /// For kubernetes: run each Job in Kubernetes, or as a container on a worker's machine [default: job]
+    /// For kubernetes: run each Job in Kubernetes, or as a container on a worker's machine
+    /// [default: job]
     #[arg(long = "as", value_name = "WHAT", value_parser = ["job", "container"])]
     pub(crate) carrier: Option<String>,
     /// IANA time zone for schedules without a zone [default: this machine's; for kubernetes UTC]
@@ -58,13 +61,16 @@ pub(crate) struct Import {
     /// Create the new tasks, and update the existing tasks
     #[arg(long)]
     pub(crate) apply: bool,
-    /// Dequeue tasks imported earlier from this system if their jobs are no longer in the files; without --apply, only list them
+    /// Dequeue tasks imported earlier from this system if their jobs are no longer in the files;
+    /// without --apply, only list them
     #[arg(long)]
     pub(crate) prune: bool,
-    /// Compare the schedules with the start times in this syslog or journalctl output; - for standard input
+    /// Compare the schedules with the start times in this syslog or journalctl output; - for
+    /// standard input
     #[arg(long, value_name = "LOG", conflicts_with_all = ["apply", "prune", "take_over"])]
     pub(crate) compare: Option<PathBuf>,
-    /// Create the tasks for this machine and disable the original jobs, without losing or duplicating a run
+    /// Create the tasks for this machine and disable the original jobs, without losing or
+    /// duplicating a run
     #[arg(long, conflicts_with_all = ["prune", "user", "is_of_system"])]
     pub(crate) take_over: bool,
 }

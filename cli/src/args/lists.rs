@@ -1,11 +1,13 @@
 //! Arguments for the verbs that print tasks, either as a table or as documents.
 
-use super::Paging;
 use clap::{Args, ValueEnum};
 use sched_document::request;
 
+use super::Paging;
+
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  schedcli list backup\n  schedcli list --failing --label team=billing")]
+#[command(after_help = "Examples:\n  schedcli list backup\n  schedcli list --failing --label \
+                        team=billing")]
 pub(crate) struct ListTasksArgs {
     /// Only tasks in this state; may be repeated
     #[arg(long, value_name = "S", ignore_case = true)]
@@ -19,7 +21,8 @@ pub(crate) struct ListTasksArgs {
     pub(crate) page: Paging,
 }
 
-/// Values of the STATE column in the task list, and states of the API. The aliases are synonyms that users are likely to type.
+/// Values of the STATE column in the task list, and states of the API. The aliases are synonyms
+/// that users are likely to type.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 #[value(rename_all = "UPPER")]
 pub(crate) enum TaskStateArg {
@@ -51,13 +54,10 @@ pub(crate) enum TaskStateArg {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Writes YAML, or JSON with -o json. Each task comes after those that it follows. Calendars, settings, pauses and runs are not \
-                  included.\n\n\
-                  Examples:\n  \
-                  schedcli export > tasks.yaml\n  \
-                  schedcli export report nightly-backup -o json"
-)]
+#[command(after_help = "Writes YAML, or JSON with -o json. Each task comes after those that it \
+                        follows. Calendars, settings, pauses and runs are not included.\n\n\
+                        Examples:\n  schedcli export > tasks.yaml\n  schedcli export report \
+                        nightly-backup -o json")]
 pub(crate) struct Export {
     /// The tasks [default: all that have not ended, except jobs of applications]
     #[arg(value_name = "ID|NAME")]

@@ -1,23 +1,27 @@
 //! Arguments for the verbs that manage the cluster's members, backups and keys.
 
-use super::access::RotateClusterKeyArgs;
-use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-pub(super) const HELP: &str = "A new node is started with `schednode run --join HOST:PORT,…`; it is a learner until it is promoted.\n\n\
-    Example, a dead node replaced:\n  \
-    schednode run --data-dir n4 --join 127.0.0.1:7501 …\n  \
-    schedcli cluster nodes\n  \
-    schedcli cluster replace n3 n4\n\n\
-    Example, a backup, and a new cluster from it:\n  \
-    schedcli cluster backup sched.backup --passphrase-file passphrase\n  \
-    schednode restore sched.backup --passphrase-file passphrase --data-dir /var/lib/sched";
+use clap::{Args, Subcommand};
+
+use super::access::RotateClusterKeyArgs;
+
+pub(super) const HELP: &str = "A new node is started with `schednode run --join HOST:PORT,…`; it \
+                               is a learner until it is promoted.\n\n\
+                               Example, a dead node replaced:\n  schednode run --data-dir n4 \
+                               --join 127.0.0.1:7501 …\n  schedcli cluster nodes\n  schedcli \
+                               cluster replace n3 n4\n\n\
+                               Example, a backup, and a new cluster from it:\n  schedcli cluster \
+                               backup sched.backup --passphrase-file passphrase\n  schednode \
+                               restore sched.backup --passphrase-file passphrase --data-dir \
+                               /var/lib/sched";
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ClusterVerb {
     /// List the nodes
     Nodes,
-    /// Make a node a voter, after waiting for it to catch up. A cluster has at most five voters; use three or five
+    /// Make a node a voter, after waiting for it to catch up. A cluster has at most five voters;
+    /// use three or five
     Promote(NodeId),
     /// Turn a voter into a learner, which does not vote
     Demote(NodeId),
@@ -34,14 +38,16 @@ pub(crate) enum ClusterVerb {
     HandOver,
     /// Copy the state to a file, from which `schednode restore` makes a new cluster
     Backup(Backup),
-    /// Enable the features of a new release now, instead of a day after the last node is upgraded. Nodes cannot be downgraded afterwards
+    /// Enable the features of a new release now, instead of a day after the last node is upgraded.
+    /// Nodes cannot be downgraded afterwards
     Upgrade,
     /// Show the fingerprints of the valid cluster keys, and the progress of a rotation
     Keys,
     /// Give the cluster a new key
     RotateKey(RotateClusterKeyArgs),
     /// Reset the cluster's time after a node with a wrong clock has set it far ahead
-    #[command(after_help = "Refused unless the time is ahead of the clocks of a majority. Your name is recorded.")]
+    #[command(after_help = "Refused unless the time is ahead of the clocks of a majority. Your \
+                            name is recorded.")]
     ResetClock,
 }
 
@@ -49,7 +55,8 @@ pub(crate) enum ClusterVerb {
 pub(crate) struct Backup {
     /// The new file, or `-` for standard output
     pub(crate) file: PathBuf,
-    /// Encrypt the cluster key with the passphrase in this file. Without encryption, anyone who reads the backup gains admin access
+    /// Encrypt the cluster key with the passphrase in this file. Without encryption, anyone who
+    /// reads the backup gains admin access
     #[arg(long, value_name = "FILE")]
     pub(crate) passphrase_file: Option<PathBuf>,
     /// Leave the cluster key out. After a restore, you must set all secrets again

@@ -1,14 +1,15 @@
 //! Verbs that trigger, list, explain, read and wait for runs.
 
-use super::{Paging, TimeZoneArgs, parse_positive};
-use crate::flags::{parse_integer, parse_key_value};
 use clap::Args;
 use sched_document::request;
 
+use super::{Paging, TimeZoneArgs, parse_positive};
+use crate::flags::{parse_integer, parse_key_value};
+
 #[derive(Args, Debug)]
-#[command(
-    after_help = "The task declares its parameters; `schedcli get` shows them. They reach the process as SCHED_PARAM_K.\n\nExample:\n  schedcli run report --param DAY=2027-03-01 --wait"
-)]
+#[command(after_help = "The task declares its parameters; `schedcli get` shows them. They reach \
+                        the process as SCHED_PARAM_K.\n\n\
+                        Example:\n  schedcli run report --param DAY=2027-03-01 --wait")]
 pub(crate) struct RunNow {
     /// The task
     #[arg(value_name = "ID|NAME")]
@@ -19,16 +20,18 @@ pub(crate) struct RunNow {
     /// Wait until the run has ended; exit with 1 when it failed
     #[arg(long)]
     pub(crate) wait: bool,
-    /// Makes this command safe to repeat for 24 hours: a repeat with the same id gets the original reply
+    /// Makes this command safe to repeat for 24 hours: a repeat with the same id gets the original
+    /// reply
     #[arg(long, value_name = "ID")]
     pub(crate) request_id: Option<String>,
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "Occurrences that have finished or have an unfinished run are left out.\n\
-                  Each run gets its scheduled time as SCHED_SCHEDULED_AT.\n\
-                  `schedcli cancel --all --backfills TASK` ends a backfill.\n\n\
-                  Example:\n  schedcli backfill report --from 2027-03-01T00:00:00Z --to 2027-03-07T23:59:59Z")]
+                        Each run gets its scheduled time as SCHED_SCHEDULED_AT.\n\
+                        `schedcli cancel --all --backfills TASK` ends a backfill.\n\n\
+                        Example:\n  schedcli backfill report --from 2027-03-01T00:00:00Z --to \
+                        2027-03-07T23:59:59Z")]
 pub(crate) struct Backfill {
     /// The tasks
     #[arg(value_name = "ID|NAME", required = true)]
@@ -40,10 +43,10 @@ pub(crate) struct Backfill {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Runs are listed as long as they are kept. Of the other lines, the newest 100 are listed. The outcomes of older\n\
-                  occurrences are listed for 400 days.\n\nExample:\n  schedcli ledger report --limit 20"
-)]
+#[command(after_help = "Runs are listed as long as they are kept. Of the other lines, the newest \
+                        100 are listed. The outcomes of older\n\
+                        occurrences are listed for 400 days.\n\n\
+                        Example:\n  schedcli ledger report --limit 20")]
 pub(crate) struct LedgerArgs {
     /// The task
     #[arg(value_name = "ID|NAME")]
@@ -76,7 +79,8 @@ pub(crate) struct CallSelection {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  schedcli retry 42:3 backup\n  schedcli retry shop.send --error Timeout")]
+#[command(after_help = "Examples:\n  schedcli retry 42:3 backup\n  schedcli retry shop.send \
+                        --error Timeout")]
 pub(crate) struct Retry {
     #[command(flatten)]
     pub(crate) runs: RunIdsArgs,
@@ -90,7 +94,8 @@ pub(crate) struct Retry {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  schedcli answer migrate approval no")]
 pub(crate) struct Answer {
-    /// The run, as TASK:NUMBER; giving only a task selects its oldest unfinished run; a job needs --key
+    /// The run, as TASK:NUMBER; giving only a task selects its oldest unfinished run; a job needs
+    /// --key
     #[arg(value_name = "RUN|TASK")]
     pub(crate) what: String,
     /// Name of the step
@@ -104,7 +109,8 @@ pub(crate) struct Answer {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  schedcli dismiss failing:12 42:7\n  schedcli dismiss shop.send --all")]
+#[command(after_help = "Examples:\n  schedcli dismiss failing:12 42:7\n  schedcli dismiss \
+                        shop.send --all")]
 pub(crate) struct Dismiss {
     /// Problems, by the ids that `schedcli status` shows; failed calls; or a job
     #[arg(value_name = "PROBLEM|RUN|JOB", required = true)]
@@ -136,12 +142,12 @@ pub(crate) struct Cancel {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "A run that was started at most once and whose worker vanished is LOST: its outcome is unknown. If the worker\n\
-                  comes back and reports it, that is noted as a stale report. A run whose worker is silent can be resolved\n\
-                  before its lease ends, if you know that the machine is dead.\n\n\
-                  Example:\n  schedcli resolve 42:3 --as failed"
-)]
+#[command(after_help = "A run that was started at most once and whose worker vanished is LOST: \
+                        its outcome is unknown. If the worker\n\
+                        comes back and reports it, that is noted as a stale report. A run whose \
+                        worker is silent can be resolved\n\
+                        before its lease ends, if you know that the machine is dead.\n\n\
+                        Example:\n  schedcli resolve 42:3 --as failed")]
 pub(crate) struct ResolveLostRunArgs {
     #[command(flatten)]
     pub(crate) runs: RunIdsArgs,
@@ -150,7 +156,8 @@ pub(crate) struct ResolveLostRunArgs {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  schedcli runs report --limit 10\n  schedcli runs --state FAILED --since 24h")]
+#[command(after_help = "Example:\n  schedcli runs report --limit 10\n  schedcli runs --state \
+                        FAILED --since 24h")]
 pub(crate) struct ListRuns {
     #[command(flatten)]
     pub(crate) request: request::ListRuns,
@@ -161,10 +168,10 @@ pub(crate) struct ListRuns {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Control characters are made visible on a terminal and passed on to a file or pipe. A worker keeps at most 16 MiB of one \
-                  attempt, its beginning and its end, and 1 GiB or 7 days in total.\n\nExample:\n  schedcli logs 42:3 -f"
-)]
+#[command(after_help = "Control characters are made visible on a terminal and passed on to a \
+                        file or pipe. A worker keeps at most 16 MiB of one attempt, its \
+                        beginning and its end, and 1 GiB or 7 days in total.\n\n\
+                        Example:\n  schedcli logs 42:3 -f")]
 pub(crate) struct Logs {
     /// The run, as TASK:NUMBER; giving only a task selects its newest run
     #[arg(value_name = "RUN|ID|NAME")]
@@ -184,10 +191,9 @@ pub(crate) struct Logs {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Exits with 0 when it finished, with 1 when it failed, was cancelled, or the timeout passed.\n\n\
-                        Example:\n  schedcli wait 42 --timeout 10m"
-)]
+#[command(after_help = "Exits with 0 when it finished, with 1 when it failed, was cancelled, or \
+                        the timeout passed.\n\n\
+                        Example:\n  schedcli wait 42 --timeout 10m")]
 pub(crate) struct WaitArgs {
     /// The task, or a run as TASK:NUMBER
     #[arg(value_name = "ID|NAME|RUN")]

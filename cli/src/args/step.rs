@@ -1,7 +1,8 @@
 //! Arguments of `schedcli step`.
 
-use sched_core::schedule::parse_duration;
 use std::ffi::OsString;
+
+use sched_core::schedule::parse_duration;
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum StepVerb {
@@ -9,7 +10,8 @@ pub(crate) enum StepVerb {
     Run {
         /// The step's name, unique in the run
         name: String,
-        /// Store standard output (text, at most 64 KiB, secrets not masked), and print it again in later attempts
+        /// Store standard output (text, at most 64 KiB, secrets not masked), and print it again in
+        /// later attempts
         #[arg(long)]
         keep_result: bool,
         /// Program and arguments; $SCHED_STEP_KEY is its idempotency key

@@ -1,6 +1,7 @@
+use sched_document::ValueKind;
+
 use super::*;
 use crate::flags::{flag_name, replace_fields_with_flags};
-use sched_document::ValueKind;
 
 #[allow(dead_code, reason = "the values are for the tests of the program")]
 #[path = "../../tests/command_line/wrong_values.rs"]
@@ -109,9 +110,14 @@ fn task_field_table() -> String {
     let mut table = String::from("| flag | field | meaning |\n|---|---|---|\n");
     let cell = |text: &str| text.replace('|', "\\|");
     for field in sched_document::fields() {
-        let dashes = if field.form == ValueKind::Command { "--" } else { &format!("--{}", flag_name(&field.name)) };
+        let dashes = if field.form == ValueKind::Command {
+            "--"
+        } else {
+            &format!("--{}", flag_name(&field.name))
+        };
         let flag = format!("{dashes} {}", field.value);
-        let (flag, name, help) = (cell(flag.trim()), &field.name, cell(&replace_fields_with_flags(&field.help)));
+        let (flag, name, help) =
+            (cell(flag.trim()), &field.name, cell(&replace_fields_with_flags(&field.help)));
         table.push_str(&format!("| `{flag}` | `{name}` | {help} |\n"));
     }
     table
@@ -125,7 +131,8 @@ fn task_docs_list_every_flag_and_field() {
 /// Compares the end of a page with what the program says, or rewrites it.
 fn assert_page_ends_with_table(page: &str, table: &str) {
     const MARK: &str = "from the program itself. -->\n\n";
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(page);
+    let path =
+        std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(page);
     let page = std::fs::read_to_string(&path).expect("the page");
     let (text, listed) = page.split_once(MARK).expect("the mark");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
@@ -161,7 +168,11 @@ const FREE_FORM_FLAGS: &[(&str, &str, &str)] = &[
 ];
 
 /// Returns every flag of every verb that takes a value, under the words of its verb.
-fn collect_flags_with_values(command: &clap::Command, path: &str, found: &mut Vec<(String, String)>) {
+fn collect_flags_with_values(
+    command: &clap::Command,
+    path: &str,
+    found: &mut Vec<(String, String)>,
+) {
     for arg in command.get_arguments() {
         if let Some(long) = arg.get_long()
             && arg.get_action().takes_values()
@@ -194,9 +205,13 @@ fn every_value_flag_has_an_invalid_value_case() {
     };
     let missing: Vec<_> = flags.iter().filter(|(verb, flag)| !known(verb, flag)).collect();
     assert!(missing.is_empty(), "add rows to cli/tests/command_line/wrong_values.rs: {missing:?}");
-    let is_flag = |verb: &str, flag: &str| flags.iter().any(|known| *known == (verb.to_owned(), flag.to_owned()));
-    for (verb, flag) in
-        rows.iter().map(|row| (row.verb, row.flag)).chain(FREE_FORM_FLAGS.iter().map(|row| (row.0, row.1)))
+    let is_flag = |verb: &str, flag: &str| {
+        flags.iter().any(|known| *known == (verb.to_owned(), flag.to_owned()))
+    };
+    for (verb, flag) in rows
+        .iter()
+        .map(|row| (row.verb, row.flag))
+        .chain(FREE_FORM_FLAGS.iter().map(|row| (row.0, row.1)))
     {
         assert!(is_flag(verb, flag), "{verb} --{flag} is in the table and does not exist");
     }

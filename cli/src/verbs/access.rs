@@ -1,4 +1,5 @@
-//! Verbs that manage access control: logins, tokens, single sign-on, rules of namespaces, secrets, cluster keys and the audit log.
+//! Verbs that manage access control: logins, tokens, single sign-on, rules of namespaces, secrets,
+//! cluster keys and the audit log.
 
 pub(super) mod audit;
 pub(super) mod contexts;

@@ -1,26 +1,41 @@
 //! Verbs that manage alert channels and dismiss problems.
 
+use sched_client::v1;
+use sched_core::limits::NOTIFY_URL_BYTES_MAX;
+
 use super::CommandContext;
 use crate::args::alerts::ChannelVerb;
 use crate::error::{CliError, REFUSED};
 use crate::table::Table;
 use crate::view::or_dash;
 use crate::{input, output};
-use sched_client::v1;
-use sched_core::limits::NOTIFY_URL_BYTES_MAX;
 
-pub(super) async fn run_channel_command(cluster: &CommandContext, verb: ChannelVerb) -> Result<(), CliError> {
+pub(super) async fn run_channel_command(
+    cluster: &CommandContext,
+    verb: ChannelVerb,
+) -> Result<(), CliError> {
     let client = &cluster.client;
     match verb {
         ChannelVerb::Set { name, address, format } => {
             let address = match address {
                 Some(address) => address,
-                None => String::from_utf8_lossy(&input::read_secret("Address: ", NOTIFY_URL_BYTES_MAX)?).into_owned(),
+                None => {
+                    String::from_utf8_lossy(&input::read_secret("Address: ", NOTIFY_URL_BYTES_MAX)?)
+                        .into_owned()
+                }
             };
-            let request = v1::SetChannelRequest { request: None, name, address, format: format.unwrap_or_default() };
+            let request = v1::SetChannelRequest {
+                request: None,
+                name,
+                address,
+                format: format.unwrap_or_default(),
+            };
             let channel = client.call(request).await?;
             if !channel.is_default {
-                output::print_hint(&format!("to send all problems there: schedcli config set notify={}", channel.name));
+                output::print_hint(&format!(
+                    "to send all problems there: schedcli config set notify={}",
+                    channel.name
+                ));
             }
             cluster.print_one(&channel, format_channels)
         }
@@ -43,14 +58,18 @@ pub(super) async fn run_channel_command(cluster: &CommandContext, verb: ChannelV
 
 pub(super) async fn dismiss(cluster: &CommandContext, ids: &[String]) -> Result<(), CliError> {
     let namespace = cluster.global.namespace();
-    let request =
-        |id: &str| v1::DismissProblemRequest { request: None, namespace: namespace.to_owned(), id: id.to_owned() };
+    let request = |id: &str| v1::DismissProblemRequest {
+        request: None,
+        namespace: namespace.to_owned(),
+        id: id.to_owned(),
+    };
     cluster.call_for_each(ids.iter().map(|id| (id, request(id)))).await.1
 }
 
 fn format_channels(channels: &[v1::Channel]) -> String {
     Table::format(["NAME", "FORMAT", "DESTINATION", "DEFAULT", "PROBLEM"], channels, |channel| {
-        let (default, problem) = (if channel.is_default { "yes" } else { "no" }, or_dash(Some(&channel.problem)));
+        let (default, problem) =
+            (if channel.is_default { "yes" } else { "no" }, or_dash(Some(&channel.problem)));
         [&channel.name, &channel.format, &channel.destination, default, &problem].map(str::to_owned)
     })
 }

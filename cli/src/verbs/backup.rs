@@ -1,23 +1,25 @@
 //! `cluster backup`: writes the state of the cluster to a file.
 
+use std::fs::File;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use futures::StreamExt as _;
+use sched_client::v1::{BackupEnd, BackupRequest};
+use sched_core::Timestamp;
+use serde::Serialize;
+use tempfile::NamedTempFile;
+
 use super::CommandContext;
 use crate::args::Backup;
 use crate::error::CliError;
 use crate::machine::file_error;
 use crate::{input, output};
-use futures::StreamExt as _;
-use sched_client::v1::{BackupEnd, BackupRequest};
-use sched_core::Timestamp;
-use serde::Serialize;
-use std::fs::File;
-use std::io::Write as _;
-use std::path::{Path, PathBuf};
-use tempfile::NamedTempFile;
 
 /// Maximum length of a passphrase, in bytes.
 const PASSPHRASE_BYTES_MAX: usize = 4096;
-/// Number of bytes to write between two syncs. The backup may be on the same disk as a node's log. One large sync at the end would then
-/// stall the log until the whole backup is on disk.
+/// Number of bytes to write between two syncs. The backup may be on the same disk as a node's log.
+/// One large sync at the end would then stall the log until the whole backup is on disk.
 const BYTES_BETWEEN_SYNCS: usize = 1 << 20;
 
 /// Summary of a written backup.
@@ -53,12 +55,16 @@ pub(super) async fn back_up(cluster: &CommandContext, args: &Backup) -> Result<(
     if !args.without_key && args.passphrase_file.is_none() {
         output::print_hint("the file contains the cluster key: every reader of it is an admin");
     }
-    cluster.print(&written, |written| format!("{}: {} bytes, as of {}\n", written.file, written.bytes, written.at))
+    cluster.print(&written, |written| {
+        format!("{}: {} bytes, as of {}\n", written.file, written.bytes, written.at)
+    })
 }
 
 fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, CliError> {
     let Some(file) = file else { return Ok(Vec::new()) };
-    let bad = |problem: &str| CliError::Usage(format!("--passphrase-file: {}: {problem}", file.display()));
+    let bad = |problem: &str| {
+        CliError::Usage(format!("--passphrase-file: {}: {problem}", file.display()))
+    };
     let read = input::read_file(file, PASSPHRASE_BYTES_MAX).map_err(|problem| bad(&problem))?;
     match read.trim_ascii_end() {
         [] => Err(bad("is empty")),
@@ -83,7 +89,8 @@ async fn stream_backup(
     Err(CliError::Failed("the backup ended early; try again".to_owned()))
 }
 
-/// A file that has a temporary name while it is being written, and gets its final name once it is complete. Only its owner can read it.
+/// A file that has a temporary name while it is being written, and gets its final name once it is
+/// complete. Only its owner can read it.
 struct AtomicFile {
     path: PathBuf,
     folder: PathBuf,
@@ -94,7 +101,9 @@ struct AtomicFile {
 
 impl AtomicFile {
     fn create(path: &Path) -> Result<Self, CliError> {
-        let failed = |problem: &dyn std::fmt::Display| CliError::Usage(format!("{}: {problem}", path.display()));
+        let failed = |problem: &dyn std::fmt::Display| {
+            CliError::Usage(format!("{}: {problem}", path.display()))
+        };
         if path.symlink_metadata().is_ok() {
             return Err(failed(&"exists already; choose another name, or delete it first"));
         }
@@ -103,7 +112,12 @@ impl AtomicFile {
             _ => PathBuf::from("."),
         };
         let file = tempfile::Builder::new().prefix(".sched-backup-").tempfile_in(&folder);
-        Ok(Self { file: file.map_err(|error| failed(&error))?, path: path.to_owned(), folder, unsynced: 0 })
+        Ok(Self {
+            file: file.map_err(|error| failed(&error))?,
+            path: path.to_owned(),
+            folder,
+            unsynced: 0,
+        })
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {

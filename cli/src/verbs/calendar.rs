@@ -1,5 +1,12 @@
 //! Verbs that manage calendars.
 
+use sched_client::v1;
+use sched_core::calendar::{CalendarSource, CalendarSpec};
+use sched_core::schedule::Interval;
+use sched_core::task::validate;
+use sched_document::{parse_day_range, parse_interval};
+use sched_import::calendar::{self, EventEffect, SkippedEntry};
+
 use super::{CommandContext, find_zone, parse_instant_flag};
 use crate::args::calendar::{CalendarVerb, Import, SetCalendarArgs};
 use crate::error::CliError;
@@ -8,17 +15,14 @@ use crate::view::{
     time::{ZONES, now},
 };
 use crate::{input, output};
-use sched_client::v1;
-use sched_core::calendar::{CalendarSource, CalendarSpec};
-use sched_core::schedule::Interval;
-use sched_core::task::validate;
-use sched_document::{parse_day_range, parse_interval};
-use sched_import::calendar::{self, EventEffect, SkippedEntry};
 
 /// Maximum number of skipped iCalendar entries to print individually.
 const SKIPPED_ENTRIES_PRINTED_MAX: usize = 20;
 
-pub(super) async fn run_calendar_command(cluster: &CommandContext, verb: &CalendarVerb) -> Result<(), CliError> {
+pub(super) async fn run_calendar_command(
+    cluster: &CommandContext,
+    verb: &CalendarVerb,
+) -> Result<(), CliError> {
     let (client, namespace) = (&cluster.client, cluster.global.namespace().to_owned());
     match verb {
         CalendarVerb::Set(args) => set(cluster, args).await,
@@ -57,7 +61,8 @@ async fn set(cluster: &CommandContext, args: &SetCalendarArgs) -> Result<(), Cli
 }
 
 async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
-    // Check `--open` before the file is read. The flag is parsed again below, in the file's own time zone.
+    // Check `--open` before the file is read. The flag is parsed again below, in the file's own
+    // time zone.
     let given = args.change.tz.as_deref().unwrap_or("UTC");
     find_zone(given)?;
     parse_open_times(&args.open, given)?;
@@ -71,7 +76,9 @@ async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError>
     let from = at("--from", &args.from, -calendar::RETENTION_MS)?;
     let until = at("--until", &args.until, calendar::HORIZON_MS)?;
     if until <= from {
-        let problem = format!("--until: {until} is not after {from}, from when on the events count; --from sets that");
+        let problem = format!(
+            "--until: {until} is not after {from}, from when on the events count; --from sets that"
+        );
         return Err(CliError::Usage(problem));
     }
     let (file, bytes) = input::read_file_or_stdin(file, calendar::FILE_BYTES_MAX)?;
@@ -93,16 +100,22 @@ async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError>
     let spec = CalendarSpec { description: args.change.description.clone(), ..spec };
     save_calendar(cluster, &args.name, &spec).await?;
     if events.assumes_utc {
-        output::print_warning("the file names no time zone, so days and local times are in UTC; --tz sets another");
+        output::print_warning(
+            "the file names no time zone, so days and local times are in UTC; --tz sets another",
+        );
     }
     if spec.entry_count() == 0 {
         output::print_warning(&format!("the calendar closes no time from {from} to {until}"));
     }
-    output::print_hint(&format!("{} events, recurring ones up to {until}, in time zone {}", events.count, events.zone));
+    output::print_hint(&format!(
+        "{} events, recurring ones up to {until}, in time zone {}",
+        events.count, events.zone
+    ));
     Ok(())
 }
 
-/// Saves a calendar whose iCalendar file the cluster fetches from a URL, first immediately and then daily.
+/// Saves a calendar whose iCalendar file the cluster fetches from a URL, first immediately and then
+/// daily.
 async fn import_from_url(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     let source = CalendarSource {
         url: args.url.clone().unwrap_or_default(),
@@ -114,23 +127,37 @@ async fn import_from_url(cluster: &CommandContext, args: &Import) -> Result<(), 
         strict: args.strict,
     };
     // The error begins with a field name, so prefixing `--` turns that name into the matching flag.
-    validate::validate_calendar_source(&source).map_err(|reject| CliError::Usage(format!("--{reject}")))?;
+    validate::validate_calendar_source(&source)
+        .map_err(|reject| CliError::Usage(format!("--{reject}")))?;
     let spec = CalendarSpec {
         source: Some(Box::new(source)),
-        ..CalendarSpec::new(args.change.description.clone(), "UTC".to_owned(), Vec::new(), Vec::new())
+        ..CalendarSpec::new(
+            args.change.description.clone(),
+            "UTC".to_owned(),
+            Vec::new(),
+            Vec::new(),
+        )
     };
     save_calendar(cluster, &args.name, &spec).await?;
-    output::print_hint("the leader reads the address again every day; `schedcli calendar get` shows how that goes");
+    output::print_hint(
+        "the leader reads the address again every day; `schedcli calendar get` shows how that goes",
+    );
     Ok(())
 }
 
 /// Parses the values of `--open`.
 fn parse_open_times(texts: &[String], zone_name: &str) -> Result<Vec<Interval>, CliError> {
-    sched_document::parse_open_times(texts, zone_name, &*ZONES).map_err(CliError::usage_of("--open"))
+    sched_document::parse_open_times(texts, zone_name, &*ZONES)
+        .map_err(CliError::usage_of("--open"))
 }
 
-/// Prints the iCalendar entries that were skipped. If `is_strict` is set, any skipped entry makes the import fail.
-fn report_skipped_entries(file: &str, left_out: &[SkippedEntry], is_strict: bool) -> Result<(), CliError> {
+/// Prints the iCalendar entries that were skipped. If `is_strict` is set, any skipped entry makes
+/// the import fail.
+fn report_skipped_entries(
+    file: &str,
+    left_out: &[SkippedEntry],
+    is_strict: bool,
+) -> Result<(), CliError> {
     for one in left_out.iter().take(SKIPPED_ENTRIES_PRINTED_MAX) {
         output::print_notice(&format!("left out: {file}, {one}"));
     }
@@ -147,7 +174,11 @@ fn report_skipped_entries(file: &str, left_out: &[SkippedEntry], is_strict: bool
     Ok(())
 }
 
-async fn save_calendar(cluster: &CommandContext, name: &str, spec: &CalendarSpec) -> Result<(), CliError> {
+async fn save_calendar(
+    cluster: &CommandContext,
+    name: &str,
+    spec: &CalendarSpec,
+) -> Result<(), CliError> {
     validate::validate_name("name", name).map_err(CliError::usage)?;
     validate::validate_calendar(spec).map_err(CliError::usage)?;
     let namespace = cluster.global.namespace();

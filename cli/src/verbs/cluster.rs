@@ -1,12 +1,13 @@
 //! Verbs that act on the scheduler as a whole.
 
+use sched_client::v1;
+use sched_document::view::SchedulerState;
+use sched_proto::show::Instant;
+
 use super::{CommandContext, confirm, fetch_list, require_terminal};
 use crate::args::Paging;
 use crate::error::{CliError, REFUSED};
 use crate::{output, view};
-use sched_client::v1;
-use sched_document::view::SchedulerState;
-use sched_proto::show::Instant;
 
 pub(super) async fn status(cluster: &CommandContext) -> Result<(), CliError> {
     let status = cluster.client.status().await?;
@@ -33,11 +34,17 @@ pub(super) async fn show_spool(cluster: &CommandContext, paging: &Paging) -> Res
     cluster.print(&ops[..], view::format_spool_table)
 }
 
-pub(super) async fn clear_spool(cluster: &CommandContext, is_confirmed: bool) -> Result<(), CliError> {
+pub(super) async fn clear_spool(
+    cluster: &CommandContext,
+    is_confirmed: bool,
+) -> Result<(), CliError> {
     if !is_confirmed {
         require_terminal("clear-spool removes accepted operations for good")?;
         let spooled = cluster.client.confirmed_status().await?.spooled;
-        confirm(&format!("Remove all {spooled} operations from the spool for good?"), "nothing was removed")?;
+        confirm(
+            &format!("Remove all {spooled} operations from the spool for good?"),
+            "nothing was removed",
+        )?;
     }
     let cleared = cluster.client.call(v1::ClearSpoolRequest::default()).await?;
     cluster.print(&cleared, |cleared| format!("{} operations removed\n", cleared.removed))

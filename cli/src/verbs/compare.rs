@@ -1,4 +1,11 @@
-//! `import --compare`: compares the imported schedules with the job start times that cron or systemd has logged.
+//! `import --compare`: compares the imported schedules with the job start times that cron or
+//! systemd has logged.
+
+use std::io::{self, BufRead, BufReader, Read as _};
+use std::path::Path;
+
+use sched_import::{Comparison, Context, JobComparison, LogComparer};
+use sched_proto::show::{format_count, format_number};
 
 use super::import;
 use crate::args::{GlobalOptions, Import, SourceSystem};
@@ -6,17 +13,19 @@ use crate::error::CliError;
 use crate::table::Table;
 use crate::view::time::{ZONES, localize_instants, now};
 use crate::{machine, output};
-use sched_import::{Comparison, Context, JobComparison, LogComparer};
-use sched_proto::show::{format_count, format_number};
-use std::io::{self, BufRead, BufReader, Read as _};
-use std::path::Path;
 
 /// Maximum length of a log line, in bytes. A systemd journal entry has about one kilobyte.
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Prints how the job start times in a log differ from the times at which the imported tasks would have started.
-pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path) -> Result<(), CliError> {
-    let failed = |problem: String| CliError::Usage(format!("--compare: {}: {problem}", log.display()));
+/// Prints how the job start times in a log differ from the times at which the imported tasks would
+/// have started.
+pub(super) fn compare_with_log(
+    global: &GlobalOptions,
+    args: &Import,
+    log: &Path,
+) -> Result<(), CliError> {
+    let failed =
+        |problem: String| CliError::Usage(format!("--compare: {}: {problem}", log.display()));
     let system = match args.system {
         SourceSystem::Crontab => "cron",
         SourceSystem::Systemd => "systemd",
@@ -27,17 +36,22 @@ pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path
             return Err(failed("standard input cannot have both the jobs and the log".to_owned()));
         }
         true => Box::new(BufReader::new(io::stdin())),
-        false => Box::new(BufReader::new(std::fs::File::open(log).map_err(|error| failed(error.to_string()))?)),
+        false => Box::new(BufReader::new(
+            std::fs::File::open(log).map_err(|error| failed(error.to_string()))?,
+        )),
     };
     let jobs = import::read_jobs(args)?;
     let zone = args.tz.clone().map_or_else(import::system_zone_name, Ok)?;
     let context = Context { zones: &*ZONES, zone: &zone, now: now() };
-    // Ignore a failure to get the host name, because the name is needed only if the log covers several hosts.
+    // Ignore a failure to get the host name, because the name is needed only if the log covers
+    // several hosts.
     let host = machine::host_name(args).unwrap_or_default();
     let mut comparer = LogComparer::new(&jobs, &host, &context);
     read_log(reader, &mut comparer).map_err(|error| failed(error.to_string()))?;
     let comparison = comparer.finish().map_err(failed)?;
-    output::print_data(global.output, &comparison, |comparison| format_comparison(comparison, system, &zone))
+    output::print_data(global.output, &comparison, |comparison| {
+        format_comparison(comparison, system, &zone)
+    })
 }
 
 /// Feeds the lines of a log to the comparer. Overlong lines are cut.
@@ -54,13 +68,19 @@ fn read_log(mut log: impl BufRead, comparer: &mut LogComparer<'_>) -> io::Result
 }
 
 fn format_comparison(comparison: &Comparison, system: &str, zone: &str) -> String {
-    let sum = |count: fn(&JobComparison) -> usize| comparison.jobs.iter().map(count).sum::<usize>() as u64;
-    let mut text = localize_instants(&format!("From {} to {}:\n", comparison.from, comparison.until), zone);
+    let sum = |count: fn(&JobComparison) -> usize| {
+        comparison.jobs.iter().map(count).sum::<usize>() as u64
+    };
+    let mut text =
+        localize_instants(&format!("From {} to {}:\n", comparison.from, comparison.until), zone);
     text += &format!("the same {}", format_count(sum(|job| job.same), "start"));
     text += &format!("; {system} missed {}", format_number(sum(|job| job.missed)));
     if comparison.reboots > 0 {
         let missed = format_number(sum(|job| job.missed_during_reboots));
-        text += &format!(", {missed} of them during {}", format_count(comparison.reboots as u64, "reboot"));
+        text += &format!(
+            ", {missed} of them during {}",
+            format_count(comparison.reboots as u64, "reboot")
+        );
     }
     text += &match sum(|job| job.extra) {
         0 => "\n".to_owned(),
@@ -68,10 +88,11 @@ fn format_comparison(comparison: &Comparison, system: &str, zone: &str) -> Strin
     };
     let differs = |job: &&JobComparison| job.missed + job.extra > 0;
     if comparison.jobs.iter().any(|job| differs(&job)) {
-        let mut table = Table::new(&["TASK", "SAME", "MISSED", "IN REBOOTS", "ONLY THERE", "FIRST DIFFERENCE"]);
+        let mut table =
+            Table::new(&["TASK", "SAME", "MISSED", "IN REBOOTS", "ONLY THERE", "FIRST DIFFERENCE"]);
         for job in comparison.jobs.iter().filter(differs) {
-            let counts =
-                [job.same, job.missed, job.missed_during_reboots, job.extra].map(|count| format_number(count as u64));
+            let counts = [job.same, job.missed, job.missed_during_reboots, job.extra]
+                .map(|count| format_number(count as u64));
             let first = job.first_missed_at.iter().chain(&job.first_extra_at).min();
             let first = first.map(|at| localize_instants(at, zone));
             table.add_row(std::iter::once(job.name.clone()).chain(counts).chain(first));
@@ -93,7 +114,10 @@ fn format_comparison(comparison: &Comparison, system: &str, zone: &str) -> Strin
         text += &format!("\nLeft out: {lines} outside this period; at most a month is compared\n");
     }
     if comparison.lines_not_understood > 0 {
-        text += &format!("\nNot understood: {}\n", format_count(comparison.lines_not_understood as u64, "line"));
+        text += &format!(
+            "\nNot understood: {}\n",
+            format_count(comparison.lines_not_understood as u64, "line")
+        );
     }
     text
 }

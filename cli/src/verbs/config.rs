@@ -1,12 +1,16 @@
 //! `config`: the settings of the cluster.
 
+use sched_client::v1;
+
 use super::CommandContext;
 use crate::args::ConfigVerb;
 use crate::error::CliError;
 use crate::view;
-use sched_client::v1;
 
-pub(super) async fn run_config_command(cluster: &CommandContext, verb: &ConfigVerb) -> Result<(), CliError> {
+pub(super) async fn run_config_command(
+    cluster: &CommandContext,
+    verb: &ConfigVerb,
+) -> Result<(), CliError> {
     let client = &cluster.client;
     let settings = match verb {
         ConfigVerb::List => client.call(v1::GetConfigRequest {}).await?.settings,
@@ -18,5 +22,6 @@ pub(super) async fn run_config_command(cluster: &CommandContext, verb: &ConfigVe
         ConfigVerb::Set { settings } => settings.iter().any(|(key, _)| *key == setting.key),
         ConfigVerb::Unset { keys } => keys.contains(&setting.key),
     };
-    cluster.print(&settings, |settings| view::format_settings_table(settings.iter().filter(is_named)))
+    cluster
+        .print(&settings, |settings| view::format_settings_table(settings.iter().filter(is_named)))
 }

@@ -1,12 +1,5 @@
 //! `enqueue`: submits one task that the flags describe, or all tasks in a file.
 
-use super::{CommandContext, TaskOrRun, apply, current_folder, document_context, runs, to_submission, warnings};
-use crate::args::Enqueue;
-use crate::error::CliError;
-use crate::flags::{expand_file_references, replace_fields_with_flags};
-use crate::output;
-use crate::view::format_handle_state;
-use crate::view::time::{format_duration, format_in_zone, localize_instants, now};
 use sched_client::{ClientError, Submission, v1};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::task::TaskSpec;
@@ -14,13 +7,25 @@ use sched_document::view::AppliedTaskView;
 use sched_document::{Document, name};
 use sched_proto::show::{Condition, Instant, State, next_run_time};
 
+use super::{
+    CommandContext, TaskOrRun, apply, current_folder, document_context, runs, to_submission,
+    warnings,
+};
+use crate::args::Enqueue;
+use crate::error::CliError;
+use crate::flags::{expand_file_references, replace_fields_with_flags};
+use crate::output;
+use crate::view::format_handle_state;
+use crate::view::time::{format_duration, format_in_zone, localize_instants, now};
+
 pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(), CliError> {
     if let Some(file) = &args.file {
         return apply::apply(cluster, file, &args).await;
     }
     let folder = current_folder()?;
     let context = document_context(&folder, cluster.global.namespace());
-    let submission = to_submission(expand_file_references(&args.task.0, &folder)?.to_task(&context)?);
+    let submission =
+        to_submission(expand_file_references(&args.task.0, &folder)?.to_task(&context)?);
     if args.dry_run {
         return dry_run(cluster, &submission).await;
     }
@@ -49,7 +54,8 @@ pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(
 
 /// Prints what would happen if the task were submitted, without submitting it.
 async fn dry_run(cluster: &CommandContext, submission: &Submission) -> Result<(), CliError> {
-    let request = v1::ApplyRequest { dry_run: true, generation: Some(0), ..submission.to_apply_request() };
+    let request =
+        v1::ApplyRequest { dry_run: true, generation: Some(0), ..submission.to_apply_request() };
     let applied = match cluster.client.call(request).await {
         Ok(reply) => apply::dry_run_result(reply, &submission.spec),
         Err(error) => return Err(add_name_taken_advice(cluster, error).await),
@@ -66,20 +72,29 @@ fn report_due_time(spec: &TaskSpec, document: &Document, handle: &v1::TaskReply)
             let zone = spec.time_zone().unwrap_or_default();
             let clock = format_in_zone(due, zone);
             let here = jiff::tz::TimeZone::system();
-            let local = here.iana_name().map(|name| format_in_zone(due, name)).filter(|local| *local != clock);
+            let local = here
+                .iana_name()
+                .map(|name| format_in_zone(due, name))
+                .filter(|local| *local != clock);
             let local = local.map(|local| format!(" ({local} here)")).unwrap_or_default();
-            let wait =
-                u64::try_from(wait).map_or_else(|_| "now".to_owned(), |ms| format!("in {}", format_duration(ms)));
+            let wait = u64::try_from(wait)
+                .map_or_else(|_| "now".to_owned(), |ms| format!("in {}", format_duration(ms)));
             output::print_message(&format!("task {} is due {clock}{local}, {wait}", handle.id));
         }
-        None => output::print_hint(&format!("task {} is {}", handle.id, format_handle_state(handle))),
+        None => {
+            output::print_hint(&format!("task {} is {}", handle.id, format_handle_state(handle)))
+        }
     }
-    if document.has(name::ACTION_COMMAND) && !document.has(name::ACTION_DIR) && !document.has(name::ACTION_IMAGE) {
+    if document.has(name::ACTION_COMMAND)
+        && !document.has(name::ACTION_DIR)
+        && !document.has(name::ACTION_IMAGE)
+    {
         output::print_hint("it runs in the work folder of its worker; --dir PATH names another");
     }
 }
 
-/// If `error` says that the task's name is already taken, replaces its message with advice on what to do.
+/// If `error` says that the task's name is already taken, replaces its message with advice on what
+/// to do.
 async fn add_name_taken_advice(cluster: &CommandContext, error: ClientError) -> CliError {
     let ClientError::Refused(mut failure) = error else {
         return error.into();
@@ -93,13 +108,15 @@ async fn add_name_taken_advice(cluster: &CommandContext, error: ClientError) -> 
     ClientError::Refused(failure).into()
 }
 
-/// Returns a message that says that `task` already has the requested name, and what the user can do about it.
+/// Returns a message that says that `task` already has the requested name, and what the user can do
+/// about it.
 fn name_taken_message(task: &v1::Task) -> String {
     let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
     let (id, name, state) = (task.id, name.unwrap_or_default(), State(task.state()).to_string());
     if task.ended_at_unix_ms.is_some() {
         format!(
-            "task {id} {name:?} has {state}; to run it again: schedcli run {name}; to free the name: schedcli dequeue {name}"
+            "task {id} {name:?} has {state}; to run it again: schedcli run {name}; to free the \
+             name: schedcli dequeue {name}"
         )
     } else {
         format!(

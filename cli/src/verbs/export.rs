@@ -1,11 +1,7 @@
 //! `export`: prints tasks as documents that `enqueue -f` accepts.
 
-use super::CommandContext;
-use super::order::{prerequisites, sort_upstream_first};
-use crate::args::{Export, Format};
-use crate::error::{CliError, REFUSED};
-use crate::output;
-use crate::view::time::now;
+use std::collections::BTreeSet;
+
 use sched_client::{ClientError, v1};
 use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
@@ -14,7 +10,13 @@ use sched_core::{Rejection, TaskId};
 use sched_document::{Document, name};
 use sched_proto::show::decode_task_spec;
 use sched_proto::v1::TaskState;
-use std::collections::BTreeSet;
+
+use super::CommandContext;
+use super::order::{prerequisites, sort_upstream_first};
+use crate::args::{Export, Format};
+use crate::error::{CliError, REFUSED};
+use crate::output;
+use crate::view::time::now;
 
 /// States of tasks that have not ended.
 const ACTIVE_STATES: [TaskState; 3] = [TaskState::Spooled, TaskState::Queued, TaskState::Running];
@@ -52,9 +54,11 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
     }
     warn_about_other_clusters(&exported, &specs);
     let references: Vec<&TaskSpec> = specs.iter().collect();
-    // Updates can leave tasks that depend on each other in a cycle. No valid order exists then, so the tasks stay in their current order.
+    // Updates can leave tasks that depend on each other in a cycle. No valid order exists then, so
+    // the tasks stay in their current order.
     let order = sort_upstream_first(&references).unwrap_or_else(|_| (0..specs.len()).collect());
-    let documents: Vec<Document> = order.into_iter().map(|place| Document::from_spec(&specs[place])).collect();
+    let documents: Vec<Document> =
+        order.into_iter().map(|place| Document::from_spec(&specs[place])).collect();
     let format = match cluster.global.output {
         Format::Json => Format::Json,
         Format::Table | Format::Wide | Format::Yaml => Format::Yaml,
@@ -63,10 +67,12 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
     if is_complete { Ok(()) } else { Err(CliError::AlreadyReported(REFUSED)) }
 }
 
-/// Warns about exported tasks that would run again, or be rejected, if they were applied to another cluster. The export does not adjust
-/// these tasks, because applying the exported documents to this cluster must change nothing.
+/// Warns about exported tasks that would run again, or be rejected, if they were applied to another
+/// cluster. The export does not adjust these tasks, because applying the exported documents to this
+/// cluster must change nothing.
 fn warn_about_other_clusters(tasks: &[&v1::Task], specs: &[TaskSpec]) {
-    let names: BTreeSet<_> = specs.iter().map(|spec| (&spec.namespace, spec.name.as_ref())).collect();
+    let names: BTreeSet<_> =
+        specs.iter().map(|spec| (&spec.namespace, spec.name.as_ref())).collect();
     for (task, spec) in tasks.iter().zip(specs) {
         let warn = |problem: &str| {
             let called = spec.name.clone().unwrap_or_else(|| task.id.to_string());
@@ -76,14 +82,18 @@ fn warn_about_other_clusters(tasks: &[&v1::Task], specs: &[TaskSpec]) {
         if task.ended_at_unix_ms.is_some() || runs_once && task.newest_run > 0 {
             warn("has started or ended; another cluster would run it again, or refuse it");
         } else if spec.schedule.instant().is_some_and(|at| at < now()) {
-            warn("is overdue; another cluster would run it at once, or refuse it without `late_ok: true`");
+            warn(
+                "is overdue; another cluster would run it at once, or refuse it without \
+                 `late_ok: true`",
+            );
         }
         for parent in prerequisites(spec) {
             if let TaskRef::Name { namespace, name } = &parent
                 && !names.contains(&(namespace, Some(name)))
             {
                 warn(&format!(
-                    "depends on {name}, which is not in the file; a cluster without that task would refuse it"
+                    "depends on {name}, which is not in the file; a cluster without that task \
+                     would refuse it"
                 ));
             }
         }
@@ -105,7 +115,10 @@ pub(super) async fn fetch_active_tasks(
 }
 
 /// Fetches tasks by id or name, and drops duplicates.
-async fn fetch_tasks(cluster: &CommandContext, words: &[String]) -> Result<Vec<v1::Task>, ClientError> {
+async fn fetch_tasks(
+    cluster: &CommandContext,
+    words: &[String],
+) -> Result<Vec<v1::Task>, ClientError> {
     let mut tasks: Vec<v1::Task> = Vec::with_capacity(words.len());
     for word in words {
         let task = cluster.fetch_task(word).await?;
@@ -116,8 +129,9 @@ async fn fetch_tasks(cluster: &CommandContext, words: &[String]) -> Result<Vec<v
     Ok(tasks)
 }
 
-/// Replaces the ids of upstream tasks by their names, because another cluster assigns other ids. Fails with [`ClientError::Invalid`] if an
-/// upstream task no longer exists, has no name, or is in another namespace.
+/// Replaces the ids of upstream tasks by their names, because another cluster assigns other ids.
+/// Fails with [`ClientError::Invalid`] if an upstream task no longer exists, has no name, or is in
+/// another namespace.
 async fn replace_upstream_ids_with_names(
     cluster: &CommandContext,
     mut spec: TaskSpec,
@@ -133,7 +147,10 @@ async fn replace_upstream_ids_with_names(
         };
         let task = match exported.iter().find(|task| task.id == id) {
             Some(task) => task.clone(),
-            None => cluster.find_task(parent).await?.ok_or_else(|| invalid(format!("task {id} no longer exists")))?,
+            None => cluster
+                .find_task(parent)
+                .await?
+                .ok_or_else(|| invalid(format!("task {id} no longer exists")))?,
         };
         let named = decode_task_spec(&task).and_then(|spec| Some((spec.namespace, spec.name?)));
 

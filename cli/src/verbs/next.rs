@@ -1,11 +1,9 @@
-//! `next`: prints the next occurrences of a schedule. They are computed locally, with this machine's time zone data. A cluster is needed
-//! only to fetch calendars.
+//! `next`: prints the next occurrences of a schedule. They are computed locally, with this
+//! machine's time zone data. A cluster is needed only to fetch calendars.
 
-use super::{CommandContext, document_context, find_zone, parse_instant_flag};
-use crate::args::{Format, NextOccurrencesArgs};
-use crate::error::CliError;
-use crate::output;
-use crate::view::time::{ZONES, format_in_zone, format_occurrence, localize_instants};
+use std::path::Path;
+use std::sync::Arc;
+
 use sched_core::Timestamp;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, explain};
 use sched_core::task::validate;
@@ -14,8 +12,12 @@ use sched_import::{Context, Dialect, TranslationError};
 use sched_proto::convert::from_wire;
 use sched_proto::show::Instant;
 use serde::Serialize;
-use std::path::Path;
-use std::sync::Arc;
+
+use super::{CommandContext, document_context, find_zone, parse_instant_flag};
+use crate::args::{Format, NextOccurrencesArgs};
+use crate::error::CliError;
+use crate::output;
+use crate::view::time::{ZONES, format_in_zone, format_occurrence, localize_instants};
 
 /// Prints the next occurrences of a schedule that names calendars, which are read from the cluster.
 pub(super) async fn next_with_cluster_calendars(
@@ -41,7 +43,10 @@ pub(super) fn print_next_occurrences(
     let (input, context) = (&args.schedule.0, document_context(Path::new(""), "default"));
     let tz = input.text(name::SCHEDULE_TZ);
     let zone = tz.unwrap_or("UTC");
-    let after = args.after.as_ref().map_or(Ok(context.now), |after| parse_instant_flag("--after", after, tz))?;
+    let after = args
+        .after
+        .as_ref()
+        .map_or(Ok(context.now), |after| parse_instant_flag("--after", after, tz))?;
     if let Some(from) = &args.from {
         return explain_expression(format, from, args, zone, after);
     }
@@ -57,8 +62,11 @@ pub(super) fn print_next_occurrences(
     let (times, gave_up) = next_occurrences(&open, after, args.count);
     if args.explain {
         let meaning = explain(&schedule, &args.name, &*ZONES).map_err(CliError::usage)?;
-        let explained = ScheduleExplanation::new(&schedule, &recurrence, after, meaning, times.clone());
-        output::print_data(format, &explained, |explained| format_explanation(explained, format, zone))?;
+        let explained =
+            ScheduleExplanation::new(&schedule, &recurrence, after, meaning, times.clone());
+        output::print_data(format, &explained, |explained| {
+            format_explanation(explained, format, zone)
+        })?;
     } else {
         output::print_data(format, &times, |times| format_occurrences(times, format, zone))?;
     }
@@ -88,7 +96,8 @@ fn format_occurrences(times: &[Instant], format: Format, zone: &str) -> String {
 fn format_explanation(explained: &ScheduleExplanation, format: Format, zone: &str) -> String {
     let note = match explained.clock {
         "absolute" => {
-            "absolute time: runs in both passes of an hour that the clock repeats, and not in one it leaves out\n"
+            "absolute time: runs in both passes of an hour that the clock repeats, and not in \
+             one it leaves out\n"
         }
         _ => "",
     };

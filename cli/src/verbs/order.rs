@@ -1,9 +1,11 @@
-//! Orders tasks that depend on each other. The cluster accepts a task only if its upstream tasks exist.
+//! Orders tasks that depend on each other. The cluster accepts a task only if its upstream tasks
+//! exist.
+
+use std::collections::BTreeMap;
 
 use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
 use sched_core::task::TaskSpec;
-use std::collections::BTreeMap;
 
 /// Returns the upstream tasks that `spec` names in `after`, `after_each` or `needs`.
 pub(super) fn prerequisites(spec: &TaskSpec) -> Vec<TaskRef> {
@@ -14,7 +16,8 @@ pub(super) fn prerequisites(spec: &TaskSpec) -> Vec<TaskRef> {
     needs.map(|(_, name)| TaskRef::parse(name, &spec.namespace)).collect()
 }
 
-/// Returns the indexes of the tasks, sorted so that each task comes after its upstream tasks. Apart from that, the tasks keep their order.
+/// Returns the indexes of the tasks, sorted so that each task comes after its upstream tasks. Apart
+/// from that, the tasks keep their order.
 ///
 /// # Errors
 /// Fails if tasks depend on each other in a cycle. The error holds the indexes of those tasks.
@@ -27,15 +30,17 @@ pub(super) fn sort_upstream_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec
     // Upstream tasks are listed in reverse, because the search pops them from the end.
     let parents = |place: usize| -> Vec<usize> {
         let place_of = |parent: &TaskRef| match parent {
-            TaskRef::Name { namespace, name } => places.get(&(namespace.as_str(), name.as_str())).copied(),
+            TaskRef::Name { namespace, name } => {
+                places.get(&(namespace.as_str(), name.as_str())).copied()
+            }
             TaskRef::Id(_) => None,
         };
         prerequisites(specs[place]).iter().rev().filter_map(place_of).collect()
     };
     let mut order = Vec::with_capacity(specs.len());
     let (mut is_done, mut is_on_path) = (vec![false; specs.len()], vec![false; specs.len()]);
-    // Explicit stack for a depth-first search, because recursion could overflow on a long chain. Each entry holds a task and its unvisited
-    // upstream tasks.
+    // Explicit stack for a depth-first search, because recursion could overflow on a long chain.
+    // Each entry holds a task and its unvisited upstream tasks.
     let mut path: Vec<(usize, Vec<usize>)> = Vec::new();
     for (start, _) in specs.iter().enumerate() {
         if !is_done[start] {
@@ -67,15 +72,19 @@ pub(super) fn sort_upstream_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::schedule::RequiredOutcome;
     use sched_core::task::EncodedAction;
+
+    use super::*;
 
     /// Reads `b:a` as a task `b` that follows `a`.
     fn order(tasks: &str) -> Result<String, String> {
         let spec = |text: &str| {
             let (name, parents) = text.split_once(':').unwrap_or((text, ""));
-            let parent = |name: &str| TaskRef::Name { namespace: "default".to_owned(), name: name.to_owned() };
+            let parent = |name: &str| TaskRef::Name {
+                namespace: "default".to_owned(),
+                name: name.to_owned(),
+            };
             let schedule = match parents {
                 "" => Schedule::Manual,
                 parents => Schedule::After {
@@ -84,7 +93,10 @@ mod tests {
                     each: true,
                 },
             };
-            TaskSpec { name: Some(name.to_owned()), ..TaskSpec::new(schedule, EncodedAction::default()) }
+            TaskSpec {
+                name: Some(name.to_owned()),
+                ..TaskSpec::new(schedule, EncodedAction::default())
+            }
         };
         let specs: Vec<TaskSpec> = tasks.split(' ').map(spec).collect();
         let names = |places: Vec<usize>| {

@@ -1,5 +1,7 @@
 //! Verbs that list queues, and retry or dismiss their failures.
 
+use sched_client::v1;
+
 use super::CommandContext;
 use crate::args::queues::QueuesVerb;
 use crate::error::CliError;
@@ -7,16 +9,22 @@ use crate::output;
 use crate::table::Table;
 use crate::view::or_dash;
 use crate::view::time::format_age;
-use sched_client::v1;
 
-pub(super) async fn run_queues_command(cluster: &CommandContext, verb: Option<QueuesVerb>) -> Result<(), CliError> {
+pub(super) async fn run_queues_command(
+    cluster: &CommandContext,
+    verb: Option<QueuesVerb>,
+) -> Result<(), CliError> {
     let (queue, retry, done) = match verb {
         None => return list(cluster).await,
         Some(QueuesVerb::Retry { queue }) => (queue, true, "retried"),
         Some(QueuesVerb::Dismiss { queue }) => (queue, false, "dismissed"),
     };
-    let request =
-        v1::SettleQueueRequest { request: None, namespace: cluster.global.namespace().to_owned(), queue, retry };
+    let request = v1::SettleQueueRequest {
+        request: None,
+        namespace: cluster.global.namespace().to_owned(),
+        queue,
+        retry,
+    };
     let reply = cluster.client.call(request).await?;
     if reply.jobs == 0 {
         output::print_hint("`schedcli queues` lists the queues and their failures");
@@ -25,7 +33,8 @@ pub(super) async fn run_queues_command(cluster: &CommandContext, verb: Option<Qu
 }
 
 async fn list(cluster: &CommandContext) -> Result<(), CliError> {
-    let request = v1::ListQueuesRequest { namespace: cluster.global.namespace.clone(), ..Default::default() };
+    let request =
+        v1::ListQueuesRequest { namespace: cluster.global.namespace.clone(), ..Default::default() };
     let queues = cluster.client.list_all(request).await?;
     cluster.print(&queues[..], format_queues)
 }

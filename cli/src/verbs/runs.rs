@@ -1,25 +1,29 @@
 //! Verbs that start, change, list and wait for runs.
 
-use super::order::sort_upstream_first;
-use super::{CommandContext, TaskOrRun, alerts, calls, confirm, fetch_list, require_terminal, to_core_run_id};
-use crate::args::{
-    Answer, Backfill, Cancel, DeleteHistory, Dismiss, Format, ListRuns, Logs, ResolveLostRunArgs, Retry, RunNow,
-    WaitArgs,
-};
-use crate::error::{CliError, REFUSED};
-use crate::output::{self, TerminalFilter};
-use crate::view::{self, time::localize_instants};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use futures::StreamExt as _;
 use sched_client::{ClientError, WaitOutcome, v1};
 use sched_core::ids::{RunId, TaskId};
 use sched_proto::convert::to_wire;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::show::{Instant, State, answer_to_json, decode_task_spec, format_run_id};
-use std::collections::BTreeSet;
-use std::time::Duration;
 
-/// How often `--wait` checks whether a try has failed. This interval does not delay the final result, which the node reports as soon as the
-/// run ends.
+use super::order::sort_upstream_first;
+use super::{
+    CommandContext, TaskOrRun, alerts, calls, confirm, fetch_list, require_terminal, to_core_run_id,
+};
+use crate::args::{
+    Answer, Backfill, Cancel, DeleteHistory, Dismiss, Format, ListRuns, Logs, ResolveLostRunArgs,
+    Retry, RunNow, WaitArgs,
+};
+use crate::error::{CliError, REFUSED};
+use crate::output::{self, TerminalFilter};
+use crate::view::{self, time::localize_instants};
+
+/// How often `--wait` checks whether a try has failed. This interval does not delay the final
+/// result, which the node reports as soon as the run ends.
 const TRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Result<(), CliError> {
@@ -32,16 +36,21 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
         && let Some(spec) = decode_task_spec(&task)
     {
         if spec.policy.get("needs").is_some() {
-            output::print_notice("a manual run does not wait for the tasks of --needs, and gets no inputs");
+            output::print_notice(
+                "a manual run does not wait for the tasks of --needs, and gets no inputs",
+            );
         }
         for warning in warnings {
             output::print_warning(&warning);
         }
     }
     match run {
-        Some(run) if args.wait => wait_and_report(cluster, TaskOrRun::Run(to_core_run_id(run))).await,
+        Some(run) if args.wait => {
+            wait_and_report(cluster, TaskOrRun::Run(to_core_run_id(run))).await
+        }
         None if args.wait => Err(CliError::Failed(
-            "the scheduler is shut down: the run waits in the spool until `schedcli start`".to_owned(),
+            "the scheduler is shut down: the run waits in the spool until `schedcli start`"
+                .to_owned(),
         )),
         _ => Ok(()),
     }
@@ -54,9 +63,12 @@ pub(super) async fn retry(cluster: &CommandContext, args: &Retry) -> Result<(), 
     }
     for word in &mut words {
         if let TaskOrRun::Task(task) = cluster.resolve_task_or_run(word).await? {
-            let pending = super::newest_runs(client, &task, &[v1::RunState::Pending], PAGE_ITEMS_MAX).await?;
-            let can_rewind = |run: &v1::Run| args.from.is_some() && run.pending() == v1::Pending::Suspended;
-            let delayed = pending.iter().find(|run| run.pending() == v1::Pending::Delayed || can_rewind(run));
+            let pending =
+                super::newest_runs(client, &task, &[v1::RunState::Pending], PAGE_ITEMS_MAX).await?;
+            let can_rewind =
+                |run: &v1::Run| args.from.is_some() && run.pending() == v1::Pending::Suspended;
+            let delayed =
+                pending.iter().find(|run| run.pending() == v1::Pending::Delayed || can_rewind(run));
             if let Some(id) = delayed.and_then(|run| run.id) {
                 *word = format_run_id(id);
             }
@@ -71,11 +83,20 @@ pub(super) async fn answer(
     Answer { what, name, value, key }: Answer,
 ) -> Result<(), CliError> {
     let (run, task) = match cluster.resolve_task_or_run(&what).await? {
-        TaskOrRun::Run(_) if key.is_some() => return Err(CliError::usage("--key: expected a job, not a run")),
+        TaskOrRun::Run(_) if key.is_some() => {
+            return Err(CliError::usage("--key: expected a job, not a run"));
+        }
         TaskOrRun::Run(run) => (Some(to_wire::run_id(run)), None),
         TaskOrRun::Task(task) => (None, Some(to_wire::task_ref(&task))),
     };
-    let request = v1::AnswerRequest { request: None, run, task, key, name, value_json: answer_to_json(&value) };
+    let request = v1::AnswerRequest {
+        request: None,
+        run,
+        task,
+        key,
+        name,
+        value_json: answer_to_json(&value),
+    };
     let reply = cluster.client.call(request).await?;
     for warning in &reply.warnings {
         output::print_warning(warning);
@@ -83,21 +104,31 @@ pub(super) async fn answer(
     cluster.print_one(&reply, format_run_handles)
 }
 
-pub(super) async fn resolve_lost_runs(cluster: &CommandContext, args: &ResolveLostRunArgs) -> Result<(), CliError> {
-    let options = v1::ChangeRunsRequest { resolution: args.request.resolution(), ..Default::default() };
+pub(super) async fn resolve_lost_runs(
+    cluster: &CommandContext,
+    args: &ResolveLostRunArgs,
+) -> Result<(), CliError> {
+    let options =
+        v1::ChangeRunsRequest { resolution: args.request.resolution(), ..Default::default() };
     change_runs(cluster, &args.runs.runs, v1::RunChange::Resolve, options).await
 }
 
 pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<(), CliError> {
     let words = &args.runs.runs;
-    if !args.backfills && calls::sweep(cluster, words, &args.calls, v1::CallChange::Cancel, args.yes).await? {
+    if !args.backfills
+        && calls::sweep(cluster, words, &args.calls, v1::CallChange::Cancel, args.yes).await?
+    {
         return Ok(());
     }
     if args.calls.all {
         return cancel_all(cluster, words, args.backfills).await;
     }
     for word in words.iter().filter(|word| !word.contains(':')) {
-        if cluster.fetch_task(word).await.is_ok_and(|task| task.live.len() + task.deferred.len() > 1) {
+        if cluster
+            .fetch_task(word)
+            .await
+            .is_ok_and(|task| task.live.len() + task.deferred.len() > 1)
+        {
             output::print_notice(&format!("{word} has more runs; --all cancels them too"));
         }
     }
@@ -108,15 +139,19 @@ pub(super) async fn dismiss(cluster: &CommandContext, args: &Dismiss) -> Result<
     if calls::sweep(cluster, &args.ids, &args.calls, v1::CallChange::Dismiss, args.yes).await? {
         return Ok(());
     }
-    // A call begins with its job's id, or with its job's name, which has a dot. A problem begins with a plain word, as in `failing:12`.
-    let is_call =
-        |id: &String| id.split_once(':').is_some_and(|(job, _)| job.contains('.')) || id.parse::<RunId>().is_ok();
+    // A call begins with its job's id, or with its job's name, which has a dot. A problem begins
+    // with a plain word, as in `failing:12`.
+    let is_call = |id: &String| {
+        id.split_once(':').is_some_and(|(job, _)| job.contains('.')) || id.parse::<RunId>().is_ok()
+    };
     let (runs, problems): (Vec<_>, Vec<_>) = args.ids.iter().cloned().partition(is_call);
     // `Cancel` dismisses a failed call, but it would also stop a run that has not ended.
     for word in &runs {
         let run = cluster.client.run(cluster.resolve_run(word, &[]).await?).await?.run;
         if run.and_then(|run| run.call?.cause).is_none() {
-            return Err(CliError::Failed(format!("run {word} is not a failed call, or is already dismissed")));
+            return Err(CliError::Failed(format!(
+                "run {word} is not a failed call, or is already dismissed"
+            )));
         }
     }
     alerts::dismiss(cluster, &problems)
@@ -124,13 +159,19 @@ pub(super) async fn dismiss(cluster: &CommandContext, args: &Dismiss) -> Result<
         .and(change_runs(cluster, &runs, v1::RunChange::Cancel, Default::default()).await)
 }
 
-async fn cancel_all(cluster: &CommandContext, tasks: &[String], backfills: bool) -> Result<(), CliError> {
+async fn cancel_all(
+    cluster: &CommandContext,
+    tasks: &[String],
+    backfills: bool,
+) -> Result<(), CliError> {
     if let Some(run) = tasks.iter().find(|word| word.parse::<RunId>().is_ok()) {
-        return Err(CliError::Usage(format!("--all: {run} is a run; expected the id or name of a task")));
+        return Err(CliError::Usage(format!(
+            "--all: {run} is a run; expected the id or name of a task"
+        )));
     }
-    let requests = tasks
-        .iter()
-        .map(|task| (task, v1::CancelAllRequest { request: None, task: cluster.wire_task_ref(task), backfills }));
+    let requests = tasks.iter().map(|task| {
+        (task, v1::CancelAllRequest { request: None, task: cluster.wire_task_ref(task), backfills })
+    });
     let (replies, outcome) = cluster.call_for_each(requests).await;
     let runs = replies.into_iter().flat_map(|reply| reply.runs);
     let handles: Vec<v1::RunReply> = runs.map(v1::RunReply::from).collect();
@@ -143,7 +184,8 @@ async fn cancel_all(cluster: &CommandContext, tasks: &[String], backfills: bool)
 pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Result<(), CliError> {
     let mut requests: Vec<(&str, v1::BackfillRequest)> = Vec::new();
     for task in sort_needed_first(cluster, &args.tasks).await? {
-        let request = cluster.build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(task, scope))?;
+        let request = cluster
+            .build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(task, scope))?;
         requests.push((task, request));
     }
     let (is_dry_run, has_several) = (args.request.dry_run, requests.len() > 1);
@@ -166,47 +208,60 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
         if done.left_out > 0 {
             let count = done.left_out;
             output::print_notice(&format!(
-                "{task}: occurrences left out: {count}; they have finished or have an unfinished run, and --repeat runs them too"
+                "{task}: occurrences left out: {count}; they have finished or have an unfinished \
+                 run, and --repeat runs them too"
             ));
         }
         runs.extend(done.runs);
     }
     let line = |one: &v1::BackfilledRun| match one.run.map(format_run_id) {
         Some(run) => format!("{run}\n"),
-        None => format!("task {} would run for {}\n", one.task, Instant::from(one.scheduled_at_unix_ms)),
+        None => {
+            format!("task {} would run for {}\n", one.task, Instant::from(one.scheduled_at_unix_ms))
+        }
     };
     cluster.print(&runs, |runs| runs.iter().map(line).collect())?;
     outcome
 }
 
-/// Removes duplicate tasks, and sorts the rest so that each task comes after the upstream tasks in its `needs`. If a downstream task were
-/// backfilled first, its new run would use the old upstream run instead of the backfilled upstream run.
-async fn sort_needed_first<'a>(cluster: &CommandContext, words: &'a [String]) -> Result<Vec<&'a str>, CliError> {
+/// Removes duplicate tasks, and sorts the rest so that each task comes after the upstream tasks in
+/// its `needs`. If a downstream task were backfilled first, its new run would use the old upstream
+/// run instead of the backfilled upstream run.
+async fn sort_needed_first<'a>(
+    cluster: &CommandContext,
+    words: &'a [String],
+) -> Result<Vec<&'a str>, CliError> {
     if let [word] = words {
         return Ok(vec![word.as_str()]);
     }
-    let requests = words.iter().map(|word| (word, v1::GetTaskRequest { task: cluster.wire_task_ref(word) }));
+    let requests =
+        words.iter().map(|word| (word, v1::GetTaskRequest { task: cluster.wire_task_ref(word) }));
     let (replies, outcome) = cluster.call_for_each(requests).await;
     outcome?;
     let (mut seen, mut names, mut specs) = (BTreeSet::new(), Vec::new(), Vec::new());
     for (word, reply) in words.iter().zip(replies) {
         let task = reply.task.unwrap_or_default();
         if seen.insert(task.id) {
-            let unknown = || CliError::Usage(format!("task {} has a form that this release does not know", task.id));
+            let unknown = || {
+                CliError::Usage(format!(
+                    "task {} has a form that this release does not know",
+                    task.id
+                ))
+            };
             specs.push(decode_task_spec(&task).ok_or_else(unknown)?);
             names.push(word.as_str());
         }
     }
-    // If there is a cycle, keep the given order. Only tasks with `after` or `after_each` can form a cycle, and the cluster rejects a
-    // backfill of such tasks anyway.
+    // If there is a cycle, keep the given order. Only tasks with `after` or `after_each` can form a
+    // cycle, and the cluster rejects a backfill of such tasks anyway.
     Ok(match sort_upstream_first(&specs.iter().collect::<Vec<_>>()) {
         Ok(order) => order.into_iter().map(|place| names[place]).collect(),
         Err(_) => names,
     })
 }
 
-/// Retries, cancels or resolves runs. If an argument names a task, the change applies to the task's newest run in a suitable state. The
-/// first rejection determines the exit code.
+/// Retries, cancels or resolves runs. If an argument names a task, the change applies to the task's
+/// newest run in a suitable state. The first rejection determines the exit code.
 async fn change_runs(
     cluster: &CommandContext,
     words: &[String],
@@ -220,7 +275,8 @@ async fn change_runs(
     }
     let (mut changed, mut outcome) = (Vec::new(), Ok(()));
     for page in runs.chunks(PAGE_ITEMS_MAX as usize) {
-        let request = v1::ChangeRunsRequest { change: change.into(), runs: page.to_vec(), ..options.clone() };
+        let request =
+            v1::ChangeRunsRequest { change: change.into(), runs: page.to_vec(), ..options.clone() };
         let reply = cluster.client.call(request).await?;
         changed.extend(reply.changed.into_iter().map(v1::RunReply::from));
         for v1::RejectedRun { run, failure } in reply.rejected {
@@ -236,13 +292,15 @@ async fn change_runs(
 }
 
 fn format_run_handles(handles: &[v1::RunReply]) -> String {
-    let line =
-        |handle: &v1::RunReply| format!("{}\n", handle.run.map(format_run_id).as_deref().unwrap_or("in the spool"));
+    let line = |handle: &v1::RunReply| {
+        format!("{}\n", handle.run.map(format_run_id).as_deref().unwrap_or("in the spool"))
+    };
     handles.iter().map(line).collect()
 }
 
 pub(super) async fn list(cluster: &CommandContext, args: &ListRuns) -> Result<(), CliError> {
-    let request = cluster.build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(scope))?;
+    let request =
+        cluster.build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(scope))?;
     let runs = fetch_list(cluster, request, &args.page, |_| true).await?;
     cluster.print(&runs, |runs| match cluster.global.output {
         Format::Wide => view::format_wide_run_table(runs),
@@ -276,16 +334,23 @@ pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), Cl
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
         if let Some(expected) = expected.filter(|expected| *expected < chunk.offset) {
-            output::print_notice(&format!("{} bytes are gone from the worker's file", chunk.offset - expected));
+            output::print_notice(&format!(
+                "{} bytes are gone from the worker's file",
+                chunk.offset - expected
+            ));
         }
         if chunk.all_attempts && args.attempt.is_some() {
-            output::print_notice("this is the output of all attempts; no worker keeps this one apart");
+            output::print_notice(
+                "this is the output of all attempts; no worker keeps this one apart",
+            );
         }
         if chunk.tail_only && expected.is_none() {
             if chunk.data.is_empty() {
                 output::print_hint("no output");
             } else {
-                output::print_notice("this is the end of the output; its worker has no more, or is out of reach");
+                output::print_notice(
+                    "this is the end of the output; its worker has no more, or is out of reach",
+                );
             }
         }
         expected = Some(chunk.offset + chunk.data.len() as u64);
@@ -300,30 +365,43 @@ pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), Cl
     }
 }
 
-/// Returns the child run of `parent` that belongs to `worker`. If `worker` is empty, returns all child runs.
+/// Returns the child run of `parent` that belongs to `worker`. If `worker` is empty, returns all
+/// child runs.
 pub(super) async fn list_children(
     cluster: &CommandContext,
     parent: RunId,
     worker: &str,
 ) -> Result<Vec<v1::Run>, CliError> {
-    let request =
-        v1::ListRunsRequest { parent: Some(to_wire::run_id(parent)), worker: worker.to_owned(), ..Default::default() };
+    let request = v1::ListRunsRequest {
+        parent: Some(to_wire::run_id(parent)),
+        worker: worker.to_owned(),
+        ..Default::default()
+    };
     Ok(cluster.client.list_all(request).await?)
 }
 
-async fn child_on_worker(cluster: &CommandContext, parent: RunId, worker: &str) -> Result<RunId, CliError> {
+async fn child_on_worker(
+    cluster: &CommandContext,
+    parent: RunId,
+    worker: &str,
+) -> Result<RunId, CliError> {
     if worker.is_empty() {
         return Err(CliError::usage("--worker: is empty; expected the name of a worker"));
     }
     let child = list_children(cluster, parent, worker).await?.pop().and_then(|child| child.id);
-    child
-        .map(to_core_run_id)
-        .ok_or_else(|| CliError::NotFound(format!("run {parent} has no child on worker {worker:?}")))
+    child.map(to_core_run_id).ok_or_else(|| {
+        CliError::NotFound(format!("run {parent} has no child on worker {worker:?}"))
+    })
 }
 
 pub(super) async fn wait(cluster: &CommandContext, args: &WaitArgs) -> Result<(), CliError> {
-    let timeout = args.timeout.as_ref().map(|timeout| super::parse_duration_flag("--timeout", timeout)).transpose()?;
-    let waited = wait_once(cluster, &cluster.resolve_task_or_run(&args.what).await?, timeout).await?;
+    let timeout = args
+        .timeout
+        .as_ref()
+        .map(|timeout| super::parse_duration_flag("--timeout", timeout))
+        .transpose()?;
+    let waited =
+        wait_once(cluster, &cluster.resolve_task_or_run(&args.what).await?, timeout).await?;
     if let Some(task) = &waited.task {
         cluster.print(task, |task| format!("{}\n", State(task.state())))?;
     } else if let Some(run) = &waited.run {
@@ -344,9 +422,12 @@ async fn wait_once(
     }
 }
 
-/// Implements `--wait`. The outcome and the reason for each further attempt go to standard error, because the command has already printed
-/// its result to standard output.
-pub(super) async fn wait_and_report(cluster: &CommandContext, subject: TaskOrRun) -> Result<(), CliError> {
+/// Implements `--wait`. The outcome and the reason for each further attempt go to standard error,
+/// because the command has already printed its result to standard output.
+pub(super) async fn wait_and_report(
+    cluster: &CommandContext,
+    subject: TaskOrRun,
+) -> Result<(), CliError> {
     let mut reported = 0;
     loop {
         let waited = wait_once(cluster, &subject, Some(TRY_POLL_INTERVAL)).await?;
@@ -356,7 +437,9 @@ pub(super) async fn wait_and_report(cluster: &CommandContext, subject: TaskOrRun
                 (TaskOrRun::Run(id), _, Some(run)) => {
                     output::print_message(&format!("run {id} is {}", State(run.state())))
                 }
-                (_, Some(task), _) => output::print_message(&format!("task {} is {}", task.id, State(task.state()))),
+                (_, Some(task), _) => {
+                    output::print_message(&format!("task {} is {}", task.id, State(task.state())))
+                }
                 _ => {}
             }
             return check_wait_outcome(&waited);
@@ -387,7 +470,8 @@ fn check_wait_outcome(waited: &WaitOutcome) -> Result<(), CliError> {
             reason => localize_instants(reason, &run.zone),
         };
         let name = run.id.map(format_run_id).unwrap_or_default();
-        // Suggest `schedcli logs` only if the run had an attempt, because otherwise there is no output.
+        // Suggest `schedcli logs` only if the run had an attempt, because otherwise there is no
+        // output.
         let logs = match run.attempts_count {
             0 if run.children.is_some() => format!("; workers: schedcli get {name}"),
             0 => String::new(),
@@ -399,8 +483,13 @@ fn check_wait_outcome(waited: &WaitOutcome) -> Result<(), CliError> {
     Err(CliError::AlreadyReported(REFUSED))
 }
 
-pub(super) async fn delete_history(cluster: &CommandContext, args: &DeleteHistory) -> Result<(), CliError> {
-    let request = cluster.build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(&args.task, scope))?;
+pub(super) async fn delete_history(
+    cluster: &CommandContext,
+    args: &DeleteHistory,
+) -> Result<(), CliError> {
+    let request = cluster.build_request(args.zone.tz.as_deref(), |scope| {
+        args.request.to_message(&args.task, scope)
+    })?;
     if !args.yes {
         require_terminal("delete-history deletes for good")?;
         confirm(
@@ -409,6 +498,7 @@ pub(super) async fn delete_history(cluster: &CommandContext, args: &DeleteHistor
         )?;
     }
     let deleted = cluster.client.call(request).await?;
-    cluster
-        .print(&deleted, |deleted| format!("{} runs and {} ledger lines deleted\n", deleted.runs, deleted.ledger_lines))
+    cluster.print(&deleted, |deleted| {
+        format!("{} runs and {} ledger lines deleted\n", deleted.runs, deleted.ledger_lines)
+    })
 }

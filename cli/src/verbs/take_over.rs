@@ -1,27 +1,32 @@
-//! `import --take-over` and `import undo`: move the jobs of this machine to the cluster and back, so that each occurrence starts once.
+//! `import --take-over` and `import undo`: move the jobs of this machine to the cluster and back,
+//! so that each occurrence starts once.
 //!
-//! All checks come first. Then the jobs move one by one, so that an interruption leaves at most one of them stopped:
+//! All checks come first. Then the jobs move one by one, so that an interruption leaves at most one
+//! of them stopped:
 //!
 //! 1. The job is written to the record, a file on this machine that tracks the progress.
-//! 2. The original crontab line or timer is switched off. The original has handled all occurrences up to that instant.
-//! 3. The job's task is created, with the next occurrence as `not_before`. That time excludes jitter, which differs between the two
-//!    systems.
+//! 2. The original crontab line or timer is switched off. The original has handled all occurrences
+//!    up to that instant.
+//! 3. The job's task is created, with the next occurrence as `not_before`. That time excludes
+//!    jitter, which differs between the two systems.
 //! 4. Occurrences that have passed since step 2 are backfilled.
 //!
-//! Each step is safe to repeat, so after an interruption the next take-over or undo continues from the record. Once a job has moved, it is
-//! never imported again, because its task is now the source of truth. If a take-over fails, it gives back the jobs that it has moved, as an
-//! undo does. Jobs from a user's crontab are an exception: if such a job cannot be moved, it stays with cron and the take-over continues.
-//! Without this exception, any user could block the whole take-over.
+//! Each step is safe to repeat, so after an interruption the next take-over or undo continues from
+//! the record. Once a job has moved, it is never imported again, because its task is now the source
+//! of truth. If a take-over fails, it gives back the jobs that it has moved, as an undo does. Jobs
+//! from a user's crontab are an exception: if such a job cannot be moved, it stays with cron and
+//! the take-over continues. Without this exception, any user could block the whole take-over.
 //!
-//! A task names its original in `replaces`, and its worker skips it while that original is active. So a job still starts once if a playbook
-//! restores its line, if the machine is reinstalled, or if an undo cannot reach the cluster. The next take-over finds the task by that value.
+//! A task names its original in `replaces`, and its worker skips it while that original is active.
+//! So a job still starts once if a playbook restores its line, if the machine is reinstalled, or if
+//! an undo cannot reach the cluster. The next take-over finds the task by that value.
 
-use super::{CommandContext, document_context, import, newest_runs, to_submission, warnings};
-use crate::args::Import;
-use crate::error::{CliError, UNREACHABLE};
-use crate::machine::{self, TimerState, file_error};
-use crate::view::time::{ZONES, now};
-use crate::{output, view};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{File, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
 use sched_client::{Submission, v1};
 use sched_core::ids::TaskRef;
 use sched_core::schedule::{Recurrence, Schedule};
@@ -35,27 +40,30 @@ use sched_proto::action::{Action, CommandAction};
 use sched_proto::convert::to_wire;
 use sched_proto::show::{decode_task_spec, next_run_time};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{File, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
-use std::time::{Duration, Instant};
 use tempfile::NamedTempFile;
+
+use super::{CommandContext, document_context, import, newest_runs, to_submission, warnings};
+use crate::args::Import;
+use crate::error::{CliError, UNREACHABLE};
+use crate::machine::{self, TimerState, file_error};
+use crate::view::time::{ZONES, now};
+use crate::{output, view};
 
 const RECORD_FOLDER: &str = "var/lib/sched-import";
 const RECORD_FILE: &str = "var/lib/sched-import/taken-over.json";
-/// After an interrupted take-over, missed occurrences up to this age are backfilled. If all missed occurrences are older, only the latest
-/// is backfilled.
+/// After an interrupted take-over, missed occurrences up to this age are backfilled. If all missed
+/// occurrences are older, only the latest is backfilled.
 const BACKFILL_AGE_MS_MAX: i64 = 300_000;
 /// How long to wait for this machine's worker to connect, and how often to check for it.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(15);
 const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A trial run checks whether a user can run commands. These two constants set the trial's timeout, and how long the cluster keeps the
-/// record of the trial.
+/// A trial run checks whether a user can run commands. These two constants set the trial's timeout,
+/// and how long the cluster keeps the record of the trial.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
 const TRIAL_KEEP_FOR: &str = "3s";
 
-/// The on-disk record of the cron and systemd jobs that have moved from this machine to the cluster.
+/// The on-disk record of the cron and systemd jobs that have moved from this machine to the
+/// cluster.
 #[derive(Serialize, Deserialize, Default)]
 struct Record {
     /// The id of the cluster that now runs the jobs.
@@ -74,21 +82,26 @@ struct Handover {
     task: Document,
     /// All of the job's occurrences up to this time have already been started.
     handled_until: Timestamp,
-    /// The id of the job's task. It is `None` at first, and is set when the take-over completes or when an undo looks up the task.
+    /// The id of the job's task. It is `None` at first, and is set when the take-over completes or
+    /// when an undo looks up the task.
     id: Option<u64>,
-    /// Whether the job has a task already and has not changed since, so that the task keeps what operators have made of it.
+    /// Whether the job has a task already and has not changed since, so that the task keeps what
+    /// operators have made of it.
     #[serde(skip)]
     keeps_task: bool,
 }
 
 impl Record {
-    /// Locks and reads the take-over record. The returned file holds the lock. Until that file is dropped, any other take-over or undo on
-    /// this machine fails. The record must belong to `cluster`, unless that is empty.
+    /// Locks and reads the take-over record. The returned file holds the lock. Until that file is
+    /// dropped, any other take-over or undo on this machine fails. The record must belong to
+    /// `cluster`, unless that is empty.
     fn open(cluster: String) -> Result<(Self, File), CliError> {
         let (folder, path) = (machine::resolve(RECORD_FOLDER), machine::resolve(RECORD_FILE));
-        // Make the folder private. Otherwise any user could open and lock it, and thus block every take-over.
+        // Make the folder private. Otherwise any user could open and lock it, and thus block every
+        // take-over.
         let close = |()| std::fs::set_permissions(&folder, Permissions::from_mode(0o700));
-        let lock = std::fs::create_dir_all(&folder).and_then(close).and_then(|()| File::open(&folder));
+        let lock =
+            std::fs::create_dir_all(&folder).and_then(close).and_then(|()| File::open(&folder));
         let lock = lock.map_err(file_error(&folder))?;
         if lock.try_lock().is_err() {
             return Err(refuse("another take-over or undo runs on this machine"));
@@ -97,12 +110,14 @@ impl Record {
             let record = Self { cluster, ..Self::default() };
             return Ok((record, lock));
         }
-        let read = std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Self>(&bytes)?));
+        let read =
+            std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Self>(&bytes)?));
         let record = read.map_err(file_error(&path))?;
         if record.cluster != cluster && !cluster.is_empty() {
             let (path, other) = (path.display(), &record.cluster);
             return Err(refuse(&format!(
-                "{path}: the jobs of this machine are in cluster {other}, not in {cluster}; log in to that one"
+                "{path}: the jobs of this machine are in cluster {other}, not in {cluster}; log \
+                 in to that one"
             )));
         }
         Ok((record, lock))
@@ -111,13 +126,18 @@ impl Record {
     fn save(&self) -> Result<(), CliError> {
         let path = machine::resolve(RECORD_FILE);
         if self.jobs.is_empty() {
-            return if path.exists() { std::fs::remove_file(&path).map_err(file_error(&path)) } else { Ok(()) };
+            return if path.exists() {
+                std::fs::remove_file(&path).map_err(file_error(&path))
+            } else {
+                Ok(())
+            };
         }
         let text = serde_json::to_string_pretty(self).map_err(CliError::usage)?;
         machine::replace_file(&path, &text, 0o600)
     }
 
-    /// Checks that the originals can be changed, and deletes the marked copies of lines that have come back.
+    /// Checks that the originals can be changed, and deletes the marked copies of lines that have
+    /// come back.
     fn prepare_undo(&mut self) -> Result<(), CliError> {
         for job in self.jobs.iter().filter(|_| !self.is_undoing) {
             if machine::exists(&job.origin, &job.name)? {
@@ -150,10 +170,17 @@ impl Handover {
         self.id.map_or_else(|| self.by_name(), |id| TaskRef::Id(TaskId(id)))
     }
 
-    /// Whether `error` should fail only this job, and not the whole take-over. This is true for a job from a user's crontab, because the
-    /// user may have caused the error. An unreachable cluster always fails the whole take-over.
+    /// Whether `error` should fail only this job, and not the whole take-over. This is true for a
+    /// job from a user's crontab, because the user may have caused the error. An unreachable
+    /// cluster always fails the whole take-over.
     fn fails_alone(&self, error: &CliError) -> bool {
-        let is_of_user = matches!(&self.origin, Origin::CronLine { path, .. } if matches!(CrontabPlace::of(path), CrontabPlace::Spool(_)));
+        let is_of_user = matches!(
+            &self.origin,
+            Origin::CronLine { path, .. } if matches!(
+                CrontabPlace::of(path),
+                CrontabPlace::Spool(_)
+            )
+        );
         is_of_user && error.exit_code() != UNREACHABLE
     }
 
@@ -165,18 +192,20 @@ impl Handover {
         self.id.is_some_and(|id| tasks.contains(&id))
     }
 
-    /// Returns the task to submit, and its recurrence without jitter. The task begins with the first occurrence that has not started yet.
+    /// Returns the task to submit, and its recurrence without jitter. The task begins with the
+    /// first occurrence that has not started yet.
     fn compile(&self) -> Result<(Submission, Recurrence), CliError> {
         let context = document_context(Path::new("/"), &self.namespace);
         let mut submission = to_submission(self.task.to_task(&context).map_err(CliError::usage)?);
-        let recurrence =
-            Recurrence::compile(&submission.spec.schedule, &self.name, &*ZONES).map_err(CliError::usage)?;
+        let recurrence = Recurrence::compile(&submission.spec.schedule, &self.name, &*ZONES)
+            .map_err(CliError::usage)?;
         submission.spec.bounds.not_before = recurrence.next_after(self.handled_until).at();
         Ok((submission, recurrence))
     }
 }
 
-/// Moves this machine's cron or systemd jobs to the cluster, except for the jobs that have already moved.
+/// Moves this machine's cron or systemd jobs to the cluster, except for the jobs that have already
+/// moved.
 pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     let host = machine::host_name(args)?;
     let mut jobs = import::read_jobs(args)?;
@@ -201,19 +230,23 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
         return Err(refuse("an undo was interrupted; repeat `schedcli import undo` first"));
     }
 
-    let earlier: BTreeSet<u64> = record.jobs.iter().chain(&planned).filter_map(|job| job.id).collect();
+    let earlier: BTreeSet<u64> =
+        record.jobs.iter().chain(&planned).filter_map(|job| job.id).collect();
     let moved = move_jobs(cluster, &mut record, planned).await;
     if moved.is_err() {
         output::print_message(&roll_back(cluster, &mut record, &earlier).await);
     }
     let moved = moved?;
     warnings::print_from_node(cluster, moved.iter().map(|moved| &moved.task));
-    let moved_names: BTreeSet<String> = moved.iter().filter_map(|moved| moved.task.name.clone()).collect();
+    let moved_names: BTreeSet<String> =
+        moved.iter().filter_map(|moved| moved.task.name.clone()).collect();
     let staying = planned_names.difference(&moved_names).count();
     cluster.print(&moved, |moved| match moved.is_empty() {
         true if staying > 0 => String::new(),
         true => "There is nothing more to take over.\n".to_owned(),
-        false => view::format_apply_results(moved) + "\n`schedcli import undo` gives the jobs back.\n",
+        false => {
+            view::format_apply_results(moved) + "\n`schedcli import undo` gives the jobs back.\n"
+        }
     })?;
     match staying {
         0 => Ok(()),
@@ -224,26 +257,35 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
     }
 }
 
-/// Gives the jobs of a failed take-over back to cron or systemd. `earlier` holds the ids of the tasks that previous take-overs created, and
-/// these tasks are kept. Returns a message that describes the resulting state.
-async fn roll_back(cluster: &CommandContext, record: &mut Record, earlier: &BTreeSet<u64>) -> String {
+/// Gives the jobs of a failed take-over back to cron or systemd. `earlier` holds the ids of the
+/// tasks that previous take-overs created, and these tasks are kept. Returns a message that
+/// describes the resulting state.
+async fn roll_back(
+    cluster: &CommandContext,
+    record: &mut Record,
+    earlier: &BTreeSet<u64>,
+) -> String {
     // Check first that the cluster replies, because an undo must be completed once it has begun.
     let returned = match running_cluster_id(cluster).await {
         Ok(_) => return_jobs(cluster, record, earlier).await,
         Err(error) => Err(error),
     };
     let Err(error) = returned else {
-        return "schedcli: the take-over has failed and is rolled back: its originals run, and its tasks are dequeued"
+        return "schedcli: the take-over has failed and is rolled back: its originals run, and \
+                its tasks are dequeued"
             .to_owned();
     };
     let is_off = |job: &&Handover| machine::is_switched_off(&job.origin, &job.name).unwrap_or(true);
     let own = record.jobs.iter().filter(|job| !job.is_among(earlier));
     let names: Vec<&str> = own.filter(is_off).map(|job| job.name.as_str()).collect();
     match names.last() {
-        None => "schedcli: the take-over has failed. It has left no original switched off".to_owned(),
+        None => {
+            "schedcli: the take-over has failed. It has left no original switched off".to_owned()
+        }
         Some(last) => format!(
             "schedcli: the take-over is incomplete, and its rollback has failed: {error}\n\
-             The originals of {} are switched off, and {last} may have no task. `schedcli import undo` restores all originals",
+             The originals of {} are switched off, and {last} may have no task. `schedcli import \
+             undo` restores all originals",
             names.join(", ")
         ),
     }
@@ -269,10 +311,16 @@ impl ExistingTask {
     }
 }
 
-async fn read_existing_tasks(cluster: &CommandContext, host: &str) -> Result<Vec<ExistingTask>, CliError> {
+async fn read_existing_tasks(
+    cluster: &CommandContext,
+    host: &str,
+) -> Result<Vec<ExistingTask>, CliError> {
     let labels = [(TAKE_OVER_LABEL.to_owned(), host.to_owned())].into();
-    let request =
-        v1::ListTasksRequest { labels, namespace: Some(cluster.global.namespace().to_owned()), ..Default::default() };
+    let request = v1::ListTasksRequest {
+        labels,
+        namespace: Some(cluster.global.namespace().to_owned()),
+        ..Default::default()
+    };
     let read = |task: v1::Task| {
         let is_alive = matches!(task.state(), v1::TaskState::Queued | v1::TaskState::Running);
         let spec = task.spec.filter(|_| is_alive)?;
@@ -282,7 +330,8 @@ async fn read_existing_tasks(cluster: &CommandContext, host: &str) -> Result<Vec
     Ok(cluster.client.list_all(request).await?.into_iter().filter_map(read).collect())
 }
 
-/// Plans a task that runs the job on this machine only. Returns `None` if the job has to stay with cron or systemd.
+/// Plans a task that runs the job on this machine only. Returns `None` if the job has to stay with
+/// cron or systemd.
 fn plan_handover(
     job: &mut Job,
     host: &str,
@@ -297,12 +346,16 @@ fn plan_handover(
     };
     let (handled_until, reason_to_stay) = match &origin {
         Origin::CronLine { command, .. } => {
-            let why = "stays with cron: it tests for systemd, which usually has a timer for the same work";
+            let why = "stays with cron: it tests for systemd, which usually has a timer for the \
+                       same work";
             (None, command.contains("/run/systemd/system").then_some(why))
         }
         Origin::Timer { unit, .. } => {
             let state = TimerState::read(unit)?;
-            (state.handled_until, (!state.is_active).then_some("stays with systemd: the timer is not active"))
+            (
+                state.handled_until,
+                (!state.is_active).then_some("stays with systemd: the timer is not active"),
+            )
         }
     };
     let is_single = !task.schedule.is_periodic();
@@ -310,21 +363,32 @@ fn plan_handover(
         job.skip(why.to_owned());
         return Ok(None);
     }
-    let crontab = if let Origin::CronLine { path, .. } = &origin { machine::read_crontab(path)? } else { Vec::new() };
+    let crontab = if let Origin::CronLine { path, .. } = &origin {
+        machine::read_crontab(path)?
+    } else {
+        Vec::new()
+    };
     let (crontab, wanted) = (String::from_utf8_lossy(&crontab), format!("{host}.{}", job.name));
-    let mut names = std::iter::once(wanted.clone()).chain((2..).map(|number| format!("{wanted}-{number}")));
-    job.name = names.find(|name| existing.iter().all(|task| task.name != *name)).unwrap_or_default();
+    let mut names =
+        std::iter::once(wanted.clone()).chain((2..).map(|number| format!("{wanted}-{number}")));
+    job.name =
+        names.find(|name| existing.iter().all(|task| task.name != *name)).unwrap_or_default();
     let own = existing.iter_mut().find(|task| task.replaces(&origin, &crontab));
     own.iter().for_each(|own| job.name.clone_from(&own.name));
-    let Ok(Action::Command(mut action)) = Action::decode(&task.action.bytes) else { return Ok(None) };
+    let Ok(Action::Command(mut action)) = Action::decode(&task.action.bytes) else {
+        return Ok(None);
+    };
     action.replaces = Some(match &origin {
-        Origin::CronLine { path, number, .. } => Original::describe_line(path, &crontab, *number, &job.name),
+        Origin::CronLine { path, number, .. } => {
+            Original::describe_line(path, &crontab, *number, &job.name)
+        }
         Origin::Timer { unit, .. } => unit.clone(),
     });
     let id = own.as_ref().map(|own| own.id);
     // Taking the value keeps a second, equal line from getting the same task.
-    let keeps_task =
-        own.is_some_and(|own| own.action.replaces.take() == action.replaces && own.action.env == action.env);
+    let keeps_task = own.is_some_and(|own| {
+        own.action.replaces.take() == action.replaces && own.action.env == action.env
+    });
     // Reserve the name for the following jobs.
     existing.push(ExistingTask { id: 0, name: job.name.clone(), action: CommandAction::default() });
     task.action = Action::Command(action).check_and_encode().map_err(CliError::usage)?;
@@ -351,7 +415,8 @@ fn required_labels(task: &TaskSpec) -> Vec<&str> {
     required.map(|(_, label)| label).collect()
 }
 
-/// Returns the id of the cluster. Fails if the scheduler is shut down, because changes would then wait in the spool.
+/// Returns the id of the cluster. Fails if the scheduler is shut down, because changes would then
+/// wait in the spool.
 async fn running_cluster_id(cluster: &CommandContext) -> Result<String, CliError> {
     let status = cluster.client.confirmed_status().await?;
     if status.state() != v1::SchedulerState::Running {
@@ -360,11 +425,15 @@ async fn running_cluster_id(cluster: &CommandContext) -> Result<String, CliError
     Ok(status.cluster)
 }
 
-/// Waits until this machine's worker is connected, because it may have been set up only a moment ago. Returns the list of all workers, even
-/// if the wait times out.
-async fn wait_for_own_worker(cluster: &CommandContext, host: &str) -> Result<Vec<v1::Worker>, CliError> {
+/// Waits until this machine's worker is connected, because it may have been set up only a moment
+/// ago. Returns the list of all workers, even if the wait times out.
+async fn wait_for_own_worker(
+    cluster: &CommandContext,
+    host: &str,
+) -> Result<Vec<v1::Worker>, CliError> {
     let is_own = |worker: &v1::Worker| {
-        worker.state() == v1::WorkerState::Connected && worker.labels.get("host").is_some_and(|label| label == host)
+        worker.state() == v1::WorkerState::Connected
+            && worker.labels.get("host").is_some_and(|label| label == host)
     };
     let end = Instant::now() + WORKER_TIMEOUT;
     loop {
@@ -401,7 +470,8 @@ async fn check_handovers(
     Ok(passed)
 }
 
-/// Checks that exactly one worker can run the job's task, and that no existing task would run the job too.
+/// Checks that exactly one worker can run the job's task, and that no existing task would run the
+/// job too.
 async fn check_handover(
     cluster: &CommandContext,
     job: &Handover,
@@ -420,29 +490,38 @@ async fn check_handover(
     };
     let (suitable, labels) = (workers.iter().filter(is_suitable), required.join(" "));
     if !suitable.clone().any(takes_runs) {
-        return Err(CliError::Failed(format!("no worker with {labels} takes runs now; see `schedcli workers`")));
+        return Err(CliError::Failed(format!(
+            "no worker with {labels} takes runs now; see `schedcli workers`"
+        )));
     }
-    // Make sure that only one worker matches, because machines in different domains can have the same short host name.
+    // Make sure that only one worker matches, because machines in different domains can have the
+    // same short host name.
     let names = BTreeSet::from_iter(suitable.map(|worker| worker.name.as_str()));
     if names.len() > 1 {
         return Err(CliError::Failed(format!(
-            "the workers {} all have {labels}, and it could run on each; --require another label that only this machine has",
+            "the workers {} all have {labels}, and it could run on each; --require another label \
+             that only this machine has",
             Vec::from_iter(names).join(", ")
         )));
     }
     let request = v1::ApplyRequest { dry_run: true, ..submission.to_apply_request() };
-    if cluster.client.call(request).await?.result() != v1::ApplyResult::Created && job.id.is_none() {
-        return Err(CliError::Failed("another task has its name; rename or dequeue that task".to_owned()));
+    if cluster.client.call(request).await?.result() != v1::ApplyResult::Created && job.id.is_none()
+    {
+        return Err(CliError::Failed(
+            "another task has its name; rename or dequeue that task".to_owned(),
+        ));
     }
     if !job.keeps_task
-        && let Some(stored) = cluster.find_task(&job.by_name()).await?.as_ref().and_then(decode_task_spec)
+        && let Some(stored) =
+            cluster.find_task(&job.by_name()).await?.as_ref().and_then(decode_task_spec)
     {
         import::warn_of_overwritten_fields(&job.name, &stored, &job.task);
     }
     let imported_name = job.name.strip_prefix(&format!("{host}.")).unwrap_or(&job.name);
     let imported = cluster.find_task(&cluster.task_ref(imported_name)).await?;
     let is_for_other_host = |policy: &v1::Param| {
-        policy.key == "require" && policy.value.strip_prefix("host=").is_some_and(|other| other != host)
+        policy.key == "require"
+            && policy.value.strip_prefix("host=").is_some_and(|other| other != host)
     };
     if let Some(spec) = imported.and_then(|task| task.spec)
         && spec.labels.contains_key(IMPORT_LABEL)
@@ -455,8 +534,8 @@ async fn check_handover(
     Ok(())
 }
 
-/// Checks that the worker can run commands as the job's user. `trials` caches the result for each user: an error message, or `None` if the
-/// trial run succeeded.
+/// Checks that the worker can run commands as the job's user. `trials` caches the result for each
+/// user: an error message, or `None` if the trial run succeeded.
 async fn check_user(
     cluster: &CommandContext,
     job: &Handover,
@@ -475,13 +554,20 @@ async fn check_user(
     }
 }
 
-/// Runs a trial command as `user`. Returns the reason why the command failed, or `None` if it succeeded.
+/// Runs a trial command as `user`. Returns the reason why the command failed, or `None` if it
+/// succeeded.
 ///
-/// A trial is needed because only the worker knows whether the machine's owner allows the user, and whether the account may run jobs. This
-/// function creates a temporary file, and the command checks that the file exists. The trial therefore also fails if the worker runs on
-/// another machine with the same host name.
-async fn try_user(cluster: &CommandContext, spec: &TaskSpec, user: Option<String>) -> Result<Option<String>, CliError> {
-    // Prefer `/run`, because the worker may have a private `/tmp`. Fall back to `/tmp`, because only root can write to `/run`.
+/// A trial is needed because only the worker knows whether the machine's owner allows the user, and
+/// whether the account may run jobs. This function creates a temporary file, and the command checks
+/// that the file exists. The trial therefore also fails if the worker runs on another machine with
+/// the same host name.
+async fn try_user(
+    cluster: &CommandContext,
+    spec: &TaskSpec,
+    user: Option<String>,
+) -> Result<Option<String>, CliError> {
+    // Prefer `/run`, because the worker may have a private `/tmp`. Fall back to `/tmp`, because
+    // only root can write to `/run`.
     let marker = NamedTempFile::new_in("/run").or_else(|_| NamedTempFile::new_in("/tmp"));
     let marker = marker.map_err(file_error(Path::new("/tmp")))?;
     let action = CommandAction {
@@ -501,7 +587,8 @@ async fn try_user(cluster: &CommandContext, spec: &TaskSpec, user: Option<String
     Ok(match outcome.run {
         Some(run) if run.state() == v1::RunState::Finished => None,
         Some(run) if run.exit_code == Some(1) => Some(format!(
-            "the worker {} does not see the files of this machine; set up a worker here, and --require a label that only it has",
+            "the worker {} does not see the files of this machine; set up a worker here, and \
+             --require a label that only it has",
             run.worker
         )),
         Some(run) if outcome.ended => Some(run.reason),
@@ -512,14 +599,16 @@ async fn try_user(cluster: &CommandContext, spec: &TaskSpec, user: Option<String
     })
 }
 
-/// Moves the planned jobs to the cluster. If an earlier take-over was interrupted in the middle of a job, that job is completed first.
+/// Moves the planned jobs to the cluster. If an earlier take-over was interrupted in the middle of
+/// a job, that job is completed first.
 async fn move_jobs(
     cluster: &CommandContext,
     record: &mut Record,
     planned: Vec<Handover>,
 ) -> Result<Vec<AppliedTaskView>, CliError> {
     let mut moved = Vec::new();
-    let interrupted: Vec<Handover> = record.jobs.iter().filter(|job| job.id.is_none()).cloned().collect();
+    let interrupted: Vec<Handover> =
+        record.jobs.iter().filter(|job| job.id.is_none()).cloned().collect();
     for job in interrupted {
         if machine::is_switched_off(&job.origin, &job.name)? {
             moved.extend(try_to_move_job(cluster, record, job).await?)
@@ -532,15 +621,16 @@ async fn move_jobs(
         if matches!(job.origin, Origin::CronLine { .. }) {
             job.handled_until = now();
         }
-        // A job without an id counts as interrupted. That must also hold for a changed line, until its task is updated.
+        // A job without an id counts as interrupted. That must also hold for a changed line, until
+        // its task is updated.
         record.put(&Handover { id: job.id.filter(|_| job.keeps_task), ..job.clone() })?;
         moved.extend(try_to_move_job(cluster, record, job).await?);
     }
     Ok(moved)
 }
 
-/// Moves a job to the cluster. If a job from a user's crontab cannot be moved, only that job goes back to cron, and the take-over continues
-/// with the other jobs.
+/// Moves a job to the cluster. If a job from a user's crontab cannot be moved, only that job goes
+/// back to cron, and the take-over continues with the other jobs.
 async fn try_to_move_job(
     cluster: &CommandContext,
     record: &mut Record,
@@ -549,7 +639,12 @@ async fn try_to_move_job(
     match move_job(cluster, record, job.clone()).await {
         Err(error) if job.fails_alone(&error) && job.id.is_none() => {
             let task = cluster.find_task(&job.by_name()).await?;
-            return_job(cluster, &Handover { id: task.as_ref().map(|task| task.id), ..job.clone() }, task).await?;
+            return_job(
+                cluster,
+                &Handover { id: task.as_ref().map(|task| task.id), ..job.clone() },
+                task,
+            )
+            .await?;
             record.remove(&job)?;
             job.report_staying(&error);
             Ok(None)
@@ -558,7 +653,8 @@ async fn try_to_move_job(
     }
 }
 
-/// Switches the original job off, creates its task, and backfills the occurrences that became due between these two steps.
+/// Switches the original job off, creates its task, and backfills the occurrences that became due
+/// between these two steps.
 async fn move_job(
     cluster: &CommandContext,
     record: &mut Record,
@@ -571,7 +667,10 @@ async fn move_job(
         record.put(&job)?;
     }
     if job.keeps_task {
-        return Ok(to_result(cluster.find_task(&job.task_ref()).await?.unwrap_or_default(), "switched off again"));
+        return Ok(to_result(
+            cluster.find_task(&job.task_ref()).await?.unwrap_or_default(),
+            "switched off again",
+        ));
     }
     let result = if job.id.is_some() { "updated from its changed line" } else { "taken over" };
     let (submission, recurrence) = job.compile()?;
@@ -589,7 +688,8 @@ async fn move_job(
         let has_jitter = submission.spec.bounds.jitter.is_some();
         match cluster.client.call(request).await {
             Ok(_) => job.handled_until = latest,
-            // Ignore this rejection: jitter has moved the occurrence into the future, so there is nothing to backfill.
+            // Ignore this rejection: jitter has moved the occurrence into the future, so there is
+            // nothing to backfill.
             Err(error) if has_jitter && error.refusal() == Some(v1::FailureKind::Invalid) => {}
             Err(error) => return Err(error.into()),
         }
@@ -600,8 +700,9 @@ async fn move_job(
     Ok(moved)
 }
 
-/// Returns the time at which a new task's own schedule takes effect. Occurrences from then on need no backfill. Normally this is the task's
-/// creation time. If an earlier occurrence is already due or has a run, that occurrence's time is returned instead.
+/// Returns the time at which a new task's own schedule takes effect. Occurrences from then on need
+/// no backfill. Normally this is the task's creation time. If an earlier occurrence is already due
+/// or has a run, that occurrence's time is returned instead.
 async fn schedule_start(cluster: &CommandContext, task: &v1::Task) -> Result<Timestamp, CliError> {
     let next = next_run_time(task.next_run).map(|at| at.0.as_millis());
     let request = v1::ListRunsRequest {
@@ -626,7 +727,8 @@ pub(super) async fn undo(cluster: &CommandContext) -> Result<(), CliError> {
     cluster.print(&returned[..], view::format_apply_results)
 }
 
-/// Gives the jobs back after [`undo`] has failed with `error`. Their tasks stay in the cluster, but give way to the originals.
+/// Gives the jobs back after [`undo`] has failed with `error`. Their tasks stay in the cluster, but
+/// give way to the originals.
 pub(super) async fn undo_without_cluster(error: CliError) -> Result<(), CliError> {
     // A failed check or a failed step on this machine does not mean that the cluster is gone.
     if matches!(error, CliError::Failed(_)) || !machine::resolve(RECORD_FILE).exists() {
@@ -644,12 +746,15 @@ pub(super) async fn undo_without_cluster(error: CliError) -> Result<(), CliError
         }
     }
     output::print_warning(&format!(
-        "{error}\nThe jobs are given back without the cluster. Their tasks are skipped; remove them with `schedcli dequeue{names}`"
+        "{error}\n\
+         The jobs are given back without the cluster. Their tasks are skipped; remove them with \
+         `schedcli dequeue{names}`"
     ));
     Record::default().save()
 }
 
-/// Gives the recorded jobs back to cron or systemd, newest first. Skips the jobs whose task id is in `kept`.
+/// Gives the recorded jobs back to cron or systemd, newest first. Skips the jobs whose task id is
+/// in `kept`.
 async fn return_jobs(
     cluster: &CommandContext,
     record: &mut Record,
@@ -677,8 +782,9 @@ async fn return_jobs(
     Ok(returned)
 }
 
-/// Dequeues the task that replaced a job, and switches the job's original crontab line or timer back on. The job resumes after the last
-/// occurrence that was already started. Returns the dequeued task.
+/// Dequeues the task that replaced a job, and switches the job's original crontab line or timer
+/// back on. The job resumes after the last occurrence that was already started. Returns the
+/// dequeued task.
 async fn return_job(
     cluster: &CommandContext,
     job: &Handover,
@@ -694,9 +800,10 @@ async fn return_job(
     if let Some(task) = &task {
         let last = task.last_scheduled_at_unix_ms.unwrap_or_default();
         handled_until = handled_until.max(Timestamp::from_millis(last));
-        // Dequeuing the task may have cancelled a run that was still waiting for a worker. Such a run never started, so its occurrence must
-        // not count as handled.
-        let runs = newest_runs(&cluster.client, &job.task_ref(), &[v1::RunState::Terminated], 1).await?;
+        // Dequeuing the task may have cancelled a run that was still waiting for a worker. Such a
+        // run never started, so its occurrence must not count as handled.
+        let runs =
+            newest_runs(&cluster.client, &job.task_ref(), &[v1::RunState::Terminated], 1).await?;
         if let Some(run) = runs.first()
             && run.ended_at_unix_ms == task.ended_at_unix_ms
             && !has_started(cluster, run).await?
@@ -717,8 +824,8 @@ async fn return_job(
     Ok(task)
 }
 
-/// Whether the run was ever assigned to a worker. For a task with `--each-worker`, this checks the child runs, because the parent run has
-/// no attempts.
+/// Whether the run was ever assigned to a worker. For a task with `--each-worker`, this checks the
+/// child runs, because the parent run has no attempts.
 async fn has_started(cluster: &CommandContext, run: &v1::Run) -> Result<bool, CliError> {
     if run.children.is_none() {
         return Ok(run.attempts_count > 0);

@@ -1,13 +1,5 @@
 //! Verbs that show and change existing tasks.
 
-use super::{CommandContext, Page, TaskOrRun, calls, fetch_list};
-use crate::args::{
-    Dequeue, Format, LedgerArgs, ListTasksArgs, MoveTask, Pause, TaskOrRunArg, TaskSelection, TaskStateArg,
-};
-use crate::error::CliError;
-use crate::output;
-use crate::table::escape_line;
-use crate::view::{self, time::localize_instants};
 use sched_client::v1;
 use sched_client::v1::explain_request::Subject;
 use sched_core::TaskId;
@@ -17,10 +9,25 @@ use sched_proto::convert::to_wire;
 use sched_proto::show::{Condition, decode_task_spec, sort_failing_first};
 use sched_proto::v1::TaskState;
 
-/// Maximum number of times to read a task's ledger if it keeps changing between reads. At this limit, the latest result is shown.
+use super::{CommandContext, Page, TaskOrRun, calls, fetch_list};
+use crate::args::{
+    Dequeue, Format, LedgerArgs, ListTasksArgs, MoveTask, Pause, TaskOrRunArg, TaskSelection,
+    TaskStateArg,
+};
+use crate::error::CliError;
+use crate::output;
+use crate::table::escape_line;
+use crate::view::{self, time::localize_instants};
+
+/// Maximum number of times to read a task's ledger if it keeps changing between reads. At this
+/// limit, the latest result is shown.
 const LEDGER_READS_MAX: u32 = 10;
 
-fn print_task_handles(cluster: &CommandContext, handles: &[v1::TaskReply], has_failed: bool) -> Result<(), CliError> {
+fn print_task_handles(
+    cluster: &CommandContext,
+    handles: &[v1::TaskReply],
+    has_failed: bool,
+) -> Result<(), CliError> {
     if handles.is_empty() && (has_failed || cluster.is_human_readable()) {
         return Ok(());
     }
@@ -34,10 +41,16 @@ pub(super) async fn dequeue(cluster: &CommandContext, args: &Dequeue) -> Result<
             calls::confirm_loss("discard its calls", word, &job)?;
         }
     }
-    let requests = args
-        .tasks
-        .iter()
-        .map(|task| (task, v1::DequeueRequest { request: None, task: cluster.wire_task_ref(task), kill: args.kill }));
+    let requests = args.tasks.iter().map(|task| {
+        (
+            task,
+            v1::DequeueRequest {
+                request: None,
+                task: cluster.wire_task_ref(task),
+                kill: args.kill,
+            },
+        )
+    });
     let (replies, outcome) = cluster.call_for_each(requests).await;
     let ids: Vec<u64> = replies.iter().map(|reply| reply.id).collect();
     replies.iter().for_each(warn_about_orphans);
@@ -53,7 +66,8 @@ pub(super) fn warn_about_orphans(reply: &v1::TaskReply) {
     warn_about_dependents(reply, "cannot run without it");
 }
 
-/// Prints a warning that lists the downstream tasks of a changed task. `consequence` says how the change affects them.
+/// Prints a warning that lists the downstream tasks of a changed task. `consequence` says how the
+/// change affects them.
 pub(super) fn warn_about_dependents(reply: &v1::TaskReply, consequence: &str) {
     if !reply.dependents.is_empty() {
         let task = reply.name.clone().unwrap_or_else(|| reply.id.to_string());
@@ -64,8 +78,8 @@ pub(super) fn warn_about_dependents(reply: &v1::TaskReply, consequence: &str) {
     }
 }
 
-/// Warns about runs that are still running although their task was dequeued. A new task with the same name would run concurrently with
-/// them.
+/// Warns about runs that are still running although their task was dequeued. A new task with the
+/// same name would run concurrently with them.
 pub(super) async fn warn_about_live_runs(cluster: &CommandContext, tasks: &[u64]) {
     for id in tasks {
         let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(*id))).await else {
@@ -80,8 +94,11 @@ pub(super) async fn warn_about_live_runs(cluster: &CommandContext, tasks: &[u64]
 }
 
 pub(super) async fn move_task(cluster: &CommandContext, args: &MoveTask) -> Result<(), CliError> {
-    let in_zone = |tz: Option<&str>| cluster.build_request(tz, |scope| args.request.to_message(&args.task, scope));
-    // Parse the time in UTC first, so that invalid input fails before the cluster is asked for the task's zone.
+    let in_zone = |tz: Option<&str>| {
+        cluster.build_request(tz, |scope| args.request.to_message(&args.task, scope))
+    };
+    // Parse the time in UTC first, so that invalid input fails before the cluster is asked for the
+    // task's zone.
     let mut to = in_zone(Some(args.tz.as_deref().unwrap_or("UTC")))?;
     if args.request.at.is_some() && args.tz.is_none() {
         let task = cluster.fetch_task(&args.task).await?;
@@ -91,9 +108,14 @@ pub(super) async fn move_task(cluster: &CommandContext, args: &MoveTask) -> Resu
     cluster.print_one(&handle, view::format_task_handles)
 }
 
-/// Returns the tasks that the arguments name. With `--label`, returns the ids of active tasks that have those labels: only the paused tasks
-/// if `paused` is true, and only the others if it is false.
-async fn select_tasks(cluster: &CommandContext, args: &TaskSelection, paused: bool) -> Result<Vec<String>, CliError> {
+/// Returns the tasks that the arguments name. With `--label`, returns the ids of active tasks that
+/// have those labels: only the paused tasks if `paused` is true, and only the others if it is
+/// false.
+async fn select_tasks(
+    cluster: &CommandContext,
+    args: &TaskSelection,
+    paused: bool,
+) -> Result<Vec<String>, CliError> {
     if args.label.is_empty() {
         return Ok(args.tasks.clone());
     }
@@ -111,7 +133,9 @@ pub(super) async fn pause(cluster: &CommandContext, args: &Pause) -> Result<(), 
     for task in &tasks {
         requests.push((
             task.as_str(),
-            cluster.build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(task, scope))?,
+            cluster.build_request(args.zone.tz.as_deref(), |scope| {
+                args.request.to_message(task, scope)
+            })?,
         ));
     }
     let (replies, outcome) = cluster.call_for_each(requests.into_iter()).await;
@@ -121,8 +145,9 @@ pub(super) async fn pause(cluster: &CommandContext, args: &Pause) -> Result<(), 
 
 pub(super) async fn resume(cluster: &CommandContext, args: &TaskSelection) -> Result<(), CliError> {
     let tasks = select_tasks(cluster, args, true).await?;
-    let requests =
-        tasks.iter().map(|task| (task, v1::ResumeRequest { request: None, task: cluster.wire_task_ref(task) }));
+    let requests = tasks
+        .iter()
+        .map(|task| (task, v1::ResumeRequest { request: None, task: cluster.wire_task_ref(task) }));
     let (replies, outcome) = cluster.call_for_each(requests).await;
     print_task_handles(cluster, &replies, outcome.is_err())?;
     outcome
@@ -137,7 +162,9 @@ pub(super) async fn get(cluster: &CommandContext, args: &TaskOrRunArg) -> Result
         TaskOrRun::Run(run) => {
             let details = cluster.client.run(run).await?;
             let children = match details.run.as_ref().and_then(|run| run.children) {
-                Some(_) if cluster.is_human_readable() => super::runs::list_children(cluster, run, "").await?,
+                Some(_) if cluster.is_human_readable() => {
+                    super::runs::list_children(cluster, run, "").await?
+                }
                 _ => Vec::new(),
             };
             let mut step_list = Vec::new();
@@ -168,7 +195,9 @@ fn to_task_states(word: TaskStateArg) -> &'static [TaskState] {
         TaskStateArg::Queued | TaskStateArg::Ok | TaskStateArg::New => &[TaskState::Queued],
         TaskStateArg::Running => &[TaskState::Running],
         TaskStateArg::Waiting => &[TaskState::Spooled, TaskState::Running],
-        TaskStateArg::Failing => &[TaskState::Queued, TaskState::Running, TaskState::Failed, TaskState::Finished],
+        TaskStateArg::Failing => {
+            &[TaskState::Queued, TaskState::Running, TaskState::Failed, TaskState::Finished]
+        }
         TaskStateArg::Paused => &[TaskState::Spooled, TaskState::Queued, TaskState::Running],
         TaskStateArg::Failed => &[TaskState::Failed],
         TaskStateArg::Finished => &[TaskState::Finished],
@@ -191,10 +220,12 @@ fn matches_state_filter(task: &v1::Task, word: TaskStateArg) -> bool {
 }
 
 pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Result<(), CliError> {
-    let mut states: Vec<TaskState> = args.state.iter().flat_map(|word| to_task_states(*word)).copied().collect();
+    let mut states: Vec<TaskState> =
+        args.state.iter().flat_map(|word| to_task_states(*word)).copied().collect();
     states.sort_unstable();
     states.dedup();
-    // If only paused tasks are wanted, ask for `TaskOrder::Paused`, so that the node does not have to read all other tasks.
+    // If only paused tasks are wanted, ask for `TaskOrder::Paused`, so that the node does not have
+    // to read all other tasks.
     let order = match args.state[..] {
         [TaskStateArg::Paused] => v1::TaskOrder::Paused,
         _ => v1::TaskOrder::Unspecified,
@@ -204,8 +235,9 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Resu
         order: order.into(),
         ..cluster.build_request(None, |scope| args.request.to_message(scope))?
     };
-    let is_wanted =
-        |task: &v1::Task| args.state.is_empty() || args.state.iter().any(|word| matches_state_filter(task, *word));
+    let is_wanted = |task: &v1::Task| {
+        args.state.is_empty() || args.state.iter().any(|word| matches_state_filter(task, *word))
+    };
     let mut tasks = fetch_list(cluster, request, &args.page, is_wanted).await?;
     // Programs get the order of the API.
     if cluster.is_human_readable() {
@@ -214,7 +246,9 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Resu
     if args.by_host {
         tasks.sort_by_key(v1::Task::host);
     }
-    cluster.print(&tasks, |tasks| view::format_task_table(tasks, cluster.global.output == Format::Wide, args.by_host))
+    cluster.print(&tasks, |tasks| {
+        view::format_task_table(tasks, cluster.global.output == Format::Wide, args.by_host)
+    })
 }
 
 pub(super) async fn explain(cluster: &CommandContext, args: &TaskOrRunArg) -> Result<(), CliError> {
@@ -225,11 +259,14 @@ pub(super) async fn explain(cluster: &CommandContext, args: &TaskOrRunArg) -> Re
         TaskOrRun::Run(run) => Subject::Run(to_wire::run_id(*run)),
     };
     let lines = client.call(v1::ExplainRequest { subject: Some(subject) }).await?.lines;
-    // The times in the reply are in UTC. Only the table format converts them to the task's time zone.
+    // The times in the reply are in UTC. Only the table format converts them to the task's time
+    // zone.
     let zone = match &named {
         _ if format != Format::Table => None,
         // Only `Explain` finds a dequeued task by its name.
-        TaskOrRun::Task(_) => cluster.fetch_task(&args.what).await.ok().map(|task| v1::TaskReply::from(&task).zone),
+        TaskOrRun::Task(_) => {
+            cluster.fetch_task(&args.what).await.ok().map(|task| v1::TaskReply::from(&task).zone)
+        }
         TaskOrRun::Run(run) => client.run(*run).await?.run.map(|run| run.zone),
     };
     output::print_data(format, &lines, |lines| {
@@ -241,25 +278,39 @@ pub(super) async fn explain(cluster: &CommandContext, args: &TaskOrRunArg) -> Re
     })
 }
 
-/// Lists the outcome of each of a task's occurrences. The list combines the stored runs with the ledger lines, which cover the occurrences
-/// that got no run.
-pub(super) async fn show_ledger(cluster: &CommandContext, args: &LedgerArgs) -> Result<(), CliError> {
+/// Lists the outcome of each of a task's occurrences. The list combines the stored runs with the
+/// ledger lines, which cover the occurrences that got no run.
+pub(super) async fn show_ledger(
+    cluster: &CommandContext,
+    args: &LedgerArgs,
+) -> Result<(), CliError> {
     let (client, task) = (&cluster.client, cluster.task_ref(&args.task));
-    let request = cluster.build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(&args.task, scope))?;
+    let request = cluster.build_request(args.zone.tz.as_deref(), |scope| {
+        args.request.to_message(&args.task, scope)
+    })?;
     let reply = client.task(&task).await?;
-    let zone = reply.task.filter(|_| cluster.global.output != Format::Wide).map(|task| v1::TaskReply::from(&task).zone);
+    let zone = reply
+        .task
+        .filter(|_| cluster.global.output != Format::Wide)
+        .map(|task| v1::TaskReply::from(&task).zone);
     let before = request.before_unix_ms;
     let outcomes = client.call(request).await?;
     if outcomes.is_cut {
-        output::print_notice("this task has more outcomes than one list reads; --before shows older ones");
+        output::print_notice(
+            "this task has more outcomes than one list reads; --before shows older ones",
+        );
     }
     let (mut lines, mut runs) = (reply.ledger, Vec::new());
-    // Repeat until the ledger stops changing. Ledger lines and runs come from separate calls, so a line that is written between the calls
-    // would be missing from the list.
+    // Repeat until the ledger stops changing. Ledger lines and runs come from separate calls, so a
+    // line that is written between the calls would be missing from the list.
     for _ in 0..LEDGER_READS_MAX {
-        let request =
-            v1::ListRunsRequest { task: Some(to_wire::task_ref(&task)), until_unix_ms: before, ..Default::default() };
-        runs = client.list(request, Page { limit: args.limit, ..Page::default() }, |_| true).await?.0;
+        let request = v1::ListRunsRequest {
+            task: Some(to_wire::task_ref(&task)),
+            until_unix_ms: before,
+            ..Default::default()
+        };
+        runs =
+            client.list(request, Page { limit: args.limit, ..Page::default() }, |_| true).await?.0;
         let now = client.task(&task).await?.ledger;
         if now == lines {
             break;

@@ -1,13 +1,18 @@
 //! `ui`: opens the dashboard through a proxy on this machine.
 //!
-//! The proxy adds the user's token to each request, and uses the same verified connection as every other command. So the browser needs
-//! neither a login nor the cluster's certificate. It needs only a cookie, which it gets by opening a one-time link. The proxy rejects
-//! cross-site requests, and forwards only the headers that the dashboard needs.
+//! The proxy adds the user's token to each request, and uses the same verified connection as every
+//! other command. So the browser needs neither a login nor the cluster's certificate. It needs only
+//! a cookie, which it gets by opening a one-time link. The proxy rejects cross-site requests, and
+//! forwards only the headers that the dashboard needs.
 
-use super::CommandContext;
-use crate::args::DashboardArgs;
-use crate::error::CliError;
-use crate::output;
+use std::convert::Infallible;
+use std::error::Error;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -18,14 +23,12 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
 use sched_client::Client;
-use std::convert::Infallible;
-use std::error::Error;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::process::{Command, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 use tokio::net::TcpListener;
+
+use super::CommandContext;
+use crate::args::DashboardArgs;
+use crate::error::CliError;
+use crate::output;
 
 /// Maximum size of a request body.
 const BODY_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -34,8 +37,13 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Path prefix of the one-time login link.
 const LOGIN_LINK_PREFIX: &str = "/enter/";
 /// Request headers that the proxy forwards from the browser to the dashboard.
-const FORWARDED_HEADERS: [header::HeaderName; 5] =
-    [header::ACCEPT, header::ACCEPT_ENCODING, header::ACCEPT_LANGUAGE, header::CONTENT_TYPE, header::COOKIE];
+const FORWARDED_HEADERS: [header::HeaderName; 5] = [
+    header::ACCEPT,
+    header::ACCEPT_ENCODING,
+    header::ACCEPT_LANGUAGE,
+    header::CONTENT_TYPE,
+    header::COOKIE,
+];
 /// Response headers that apply to a single connection, and that the proxy therefore removes.
 const HOP_BY_HOP_HEADERS: [header::HeaderName; 3] =
     [header::CONNECTION, header::TRANSFER_ENCODING, header::CONTENT_LENGTH];
@@ -51,15 +59,19 @@ struct Proxy {
     /// Secret code at the end of the one-time login link.
     code: String,
     is_used: AtomicBool,
-    /// The error of the most recent forwarded request, or an empty string if it succeeded. It is kept to avoid printing the same error
-    /// repeatedly.
+    /// The error of the most recent forwarded request, or an empty string if it succeeded. It is
+    /// kept to avoid printing the same error repeatedly.
     problem: Mutex<String>,
 }
 
-pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArgs) -> Result<(), CliError> {
+pub(super) async fn run_ui_command(
+    cluster: &CommandContext,
+    args: &DashboardArgs,
+) -> Result<(), CliError> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
-    let listener =
-        listener.map_err(|error| CliError::Usage(format!("--port: {error}; leave it out to use a free one")))?;
+    let listener = listener.map_err(|error| {
+        CliError::Usage(format!("--port: {error}; leave it out to use a free one"))
+    })?;
     let port = listener.local_addr()?.port();
     let random = || format!("{:032x}", rand::random::<u128>());
     let proxy = Arc::new(Proxy {
@@ -73,8 +85,8 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
     let link = format!("http://127.0.0.1:{port}{LOGIN_LINK_PREFIX}{}", proxy.code);
     output::write(format!("{link}\n").as_bytes())?;
     output::print_hint("The link works once. Stop the dashboard with Ctrl-C.");
-    // Opening a browser puts the one-time login link on the browser's command line. Other users of this machine can read it there, and
-    // could use it before the browser does.
+    // Opening a browser puts the one-time login link on the browser's command line. Other users of
+    // this machine can read it there, and could use it before the browser does.
     let is_link_public = output::is_terminal() && !args.no_open && open_browser(&link);
     loop {
         let Ok((stream, peer)) = listener.accept().await else {
@@ -83,7 +95,9 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
             continue;
         };
         if is_link_public && is_of_other_user(peer, port) {
-            output::print_notice("refused a connection of another user; if it is yours, use --no-open");
+            output::print_notice(
+                "refused a connection of another user; if it is yours, use --no-open",
+            );
             continue;
         }
         let proxy = proxy.clone();
@@ -92,13 +106,17 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
                 let proxy = proxy.clone();
                 async move { Ok::<_, Infallible>(proxy.handle_request(request).await) }
             });
-            // Ignore errors: they mean that the browser has closed the connection, or does not speak HTTP.
-            let _ = auto::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).await;
+            // Ignore errors: they mean that the browser has closed the connection, or does not
+            // speak HTTP.
+            let _ = auto::Builder::new(TokioExecutor::new())
+                .serve_connection(TokioIo::new(stream), service)
+                .await;
         });
     }
 }
 
-/// Opens a link in the user's browser. Returns whether the program that opens links could be started.
+/// Opens a link in the user's browser. Returns whether the program that opens links could be
+/// started.
 fn open_browser(link: &str) -> bool {
     let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     let mut command = Command::new(opener);
@@ -106,7 +124,8 @@ fn open_browser(link: &str) -> bool {
     quiet.spawn().is_ok()
 }
 
-/// Whether a connection to port `to` on 127.0.0.1 might belong to another user. The socket's owner can be checked only on Linux.
+/// Whether a connection to port `to` on 127.0.0.1 might belong to another user. The socket's owner
+/// can be checked only on Linux.
 fn is_of_other_user(from: SocketAddr, to: u16) -> bool {
     if from.ip() != Ipv4Addr::LOCALHOST {
         return true;
@@ -115,11 +134,14 @@ fn is_of_other_user(from: SocketAddr, to: u16) -> bool {
         return false;
     };
     let own = [Some(nix::unistd::getuid().to_string()), std::env::var("SUDO_UID").ok()];
-    let ends =
-        [from.port(), to].map(|port| format!("{:08X}:{port:04X}", u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets())));
+    let ends = [from.port(), to]
+        .map(|port| format!("{:08X}:{port:04X}", u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets())));
     let is_own = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        // Consider only established sockets (state 1), because a closed socket is listed with root as its owner.
-        [_, from, to, "01", _, _, _, uid, ..] => ends == [from, to] && own.iter().flatten().any(|own| own == uid),
+        // Consider only established sockets (state 1), because a closed socket is listed with root
+        // as its owner.
+        [_, from, to, "01", _, _, _, uid, ..] => {
+            ends == [from, to] && own.iter().flatten().any(|own| own == uid)
+        }
         _ => false,
     };
     !sockets.lines().any(is_own)
@@ -132,7 +154,8 @@ fn text_response(status: StatusCode, text: &str) -> Response<Body> {
 
 /// Compares secrets in constant time.
 fn constant_time_eq(one: &str, other: &str) -> bool {
-    one.len() == other.len() && one.bytes().zip(other.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b)) == 0
+    one.len() == other.len()
+        && one.bytes().zip(other.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b)) == 0
 }
 
 impl Proxy {
@@ -142,15 +165,17 @@ impl Proxy {
     }
 
     async fn handle_request(&self, request: Request<Incoming>) -> Response<Body> {
-        if let Err((status, problem)) = self.check_host_and_origin(request.method(), request.headers()) {
+        if let Err((status, problem)) =
+            self.check_host_and_origin(request.method(), request.headers())
+        {
             return text_response(status, problem);
         }
         if let Some(code) = request.uri().path().strip_prefix(LOGIN_LINK_PREFIX) {
             return self.redeem_login_link(code);
         }
         if !self.has_valid_cookie(request.headers()) {
-            let problem =
-                "This browser has not used the link of `schedcli ui`. Run the command again, and open its link.";
+            let problem = "This browser has not used the link of `schedcli ui`. Run the command \
+                           again, and open its link.";
             return text_response(StatusCode::FORBIDDEN, problem);
         }
         match self.forward(request).await {
@@ -165,32 +190,45 @@ impl Proxy {
     }
 
     /// Rejects cross-site requests, and requests whose `Host` header does not name this proxy.
-    fn check_host_and_origin(&self, method: &Method, headers: &HeaderMap) -> Result<(), (StatusCode, &'static str)> {
+    fn check_host_and_origin(
+        &self,
+        method: &Method,
+        headers: &HeaderMap,
+    ) -> Result<(), (StatusCode, &'static str)> {
         let value = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let own = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));
         let Some(host) = value("host").filter(|host| own.iter().any(|own| own == host)) else {
-            return Err((StatusCode::MISDIRECTED_REQUEST, "This is the dashboard of one user of this machine."));
+            return Err((
+                StatusCode::MISDIRECTED_REQUEST,
+                "This is the dashboard of one user of this machine.",
+            ));
         };
         let is_foreign = value("origin").is_some_and(|origin| origin != format!("http://{host}"))
             || value("sec-fetch-site").is_some_and(|site| !["same-origin", "none"].contains(&site));
         // A user may follow a link from another site, so plain navigation is allowed.
-        let is_visit =
-            method == Method::GET && value("origin").is_none() && value("sec-fetch-dest") == Some("document");
+        let is_visit = method == Method::GET
+            && value("origin").is_none()
+            && value("sec-fetch-dest") == Some("document");
         if is_foreign && !is_visit {
             return Err((StatusCode::FORBIDDEN, "The request comes from a page of another site."));
         }
         Ok(())
     }
 
-    /// Handles the one-time login link: sets the browser's cookie if `code` is correct and has not been used yet.
+    /// Handles the one-time login link: sets the browser's cookie if `code` is correct and has not
+    /// been used yet.
     fn redeem_login_link(&self, code: &str) -> Response<Body> {
         if !constant_time_eq(code, &self.code) || self.is_used.swap(true, Ordering::AcqRel) {
-            return text_response(StatusCode::FORBIDDEN, "This link was used already. Run `schedcli ui` again.");
+            return text_response(
+                StatusCode::FORBIDDEN,
+                "This link was used already. Run `schedcli ui` again.",
+            );
         }
         let mut response = text_response(StatusCode::SEE_OTHER, "The dashboard is at /ui/now.");
         let headers = response.headers_mut();
         headers.insert(header::LOCATION, HeaderValue::from_static("/ui/now"));
-        let cookie = format!("{}={}; Path=/; HttpOnly; SameSite=Lax", self.cookie_name(), self.secret);
+        let cookie =
+            format!("{}={}; Path=/; HttpOnly; SameSite=Lax", self.cookie_name(), self.secret);
         if let Ok(cookie) = HeaderValue::try_from(cookie) {
             headers.insert(header::SET_COOKIE, cookie);
         }
@@ -199,8 +237,11 @@ impl Proxy {
 
     fn has_valid_cookie(&self, headers: &HeaderMap) -> bool {
         let name = self.cookie_name();
-        let values = headers.get_all(header::COOKIE).into_iter().filter_map(|value| value.to_str().ok());
-        let mut pairs = values.flat_map(|value| value.split(';')).filter_map(|pair| pair.trim().split_once('='));
+        let values =
+            headers.get_all(header::COOKIE).into_iter().filter_map(|value| value.to_str().ok());
+        let mut pairs = values
+            .flat_map(|value| value.split(';'))
+            .filter_map(|pair| pair.trim().split_once('='));
         pairs.any(|(known, value)| known == name && constant_time_eq(value, &self.secret))
     }
 
@@ -216,8 +257,11 @@ impl Proxy {
                 request.headers_mut().append(name.clone(), value.clone());
             }
         }
-        let response =
-            self.client.forward(&request).await.map_err(|error| self.report_problem_once(&error.to_string()))?;
+        let response = self
+            .client
+            .forward(&request)
+            .await
+            .map_err(|error| self.report_problem_once(&error.to_string()))?;
         self.report_problem_once("");
         let mut response = response.map(|body| body.map_err(Into::into).boxed_unsync());
         for name in HOP_BY_HOP_HEADERS {
@@ -227,7 +271,8 @@ impl Proxy {
         Ok(response)
     }
 
-    /// Prints `problem`, unless it is empty or the same as in the previous call. Returns a copy of `problem`.
+    /// Prints `problem`, unless it is empty or the same as in the previous call. Returns a copy of
+    /// `problem`.
     fn report_problem_once(&self, problem: &str) -> String {
         let mut last = self.problem.lock();
         if *last != problem {
@@ -247,7 +292,9 @@ mod tests {
     fn proxy() -> Proxy {
         let token = "sched_xj4bnp4pahh6uqkbidpf3lrcem_7_vov2xk5lvov2xk5lvov2xk5lvov2xk5lvov2xk5lvov2xk5lvovq";
         let token: sched_trust::Token = token.parse().expect("a token");
-        let client = Client::builder().endpoints(["127.0.0.1:1"]).credentials(sched_trust::Credentials::from(token));
+        let client = Client::builder()
+            .endpoints(["127.0.0.1:1"])
+            .credentials(sched_trust::Credentials::from(token));
         Proxy {
             client: client.build().expect("a client"),
             port: 5000,
@@ -285,7 +332,11 @@ mod tests {
             (Method::GET, &[host, other], 403),
         ] {
             let judged = proxy.check_host_and_origin(&method, &headers(pairs));
-            assert_eq!(judged.err().map_or(200, |(status, _)| status.as_u16()), status, "{method} {pairs:?}");
+            assert_eq!(
+                judged.err().map_or(200, |(status, _)| status.as_u16()),
+                status,
+                "{method} {pairs:?}"
+            );
         }
     }
 

@@ -1,23 +1,28 @@
-//! `update`: reads a task, changes the given fields, and writes the task back. The write is rejected if someone else has changed the task
-//! in between.
+//! `update`: reads a task, changes the given fields, and writes the task back. The write is
+//! rejected if someone else has changed the task in between.
+
+use std::path::Path;
+use std::process::Command;
+
+use sched_client::{ClientError, v1};
+use sched_core::ids::{TaskId, TaskRef};
+use sched_core::task::TaskSpec;
+use sched_document::{Context, Document, Task, apply_changes, name, yaml};
+use sched_proto::show::decode_task_spec;
 
 use super::{CommandContext, current_folder, document_context, revisions, tasks, warnings};
 use crate::args::UpdateTaskArgs;
 use crate::error::CliError;
 use crate::flags::expand_file_references;
 use crate::{output, view};
-use sched_client::{ClientError, v1};
-use sched_core::ids::{TaskId, TaskRef};
-use sched_core::task::TaskSpec;
-use sched_document::{Context, Document, Task, apply_changes, name, yaml};
-use sched_proto::show::decode_task_spec;
-use std::path::Path;
-use std::process::Command;
 
 /// Maximum number of times to try an update that conflicts with someone else's change to the task.
 const CONFLICT_RETRIES_MAX: usize = 5;
 
-pub(super) async fn update(cluster: &CommandContext, args: &UpdateTaskArgs) -> Result<(), CliError> {
+pub(super) async fn update(
+    cluster: &CommandContext,
+    args: &UpdateTaskArgs,
+) -> Result<(), CliError> {
     if !args.edit {
         return read_change_write(cluster, args, None).await;
     }
@@ -34,7 +39,11 @@ pub(super) async fn update(cluster: &CommandContext, args: &UpdateTaskArgs) -> R
 }
 
 /// Lets the user change a definition in an editor.
-fn edit(spec: &TaskSpec, draft: &Path, context: &Context<'_>) -> Result<Task, Box<dyn std::error::Error>> {
+fn edit(
+    spec: &TaskSpec,
+    draft: &Path,
+    context: &Context<'_>,
+) -> Result<Task, Box<dyn std::error::Error>> {
     let document = Document::from_spec(spec);
     if let Some(field) = document.find_binary_field() {
         return Err(format!("{field} is not text; change this task with flags").into());
@@ -50,8 +59,9 @@ fn edit(spec: &TaskSpec, draft: &Path, context: &Context<'_>) -> Result<Task, Bo
     }
 }
 
-/// Updates the task from the flags, or lets the user edit it in the file `draft`. If someone else changes the task at the same time, an
-/// update from flags is retried, but an update from the editor fails.
+/// Updates the task from the flags, or lets the user edit it in the file `draft`. If someone else
+/// changes the task at the same time, an update from flags is retried, but an update from the
+/// editor fails.
 async fn read_change_write(
     cluster: &CommandContext,
     args: &UpdateTaskArgs,
@@ -69,15 +79,27 @@ async fn read_change_write(
         };
         let id = TaskRef::Id(TaskId(task.id));
         let base = match args.to_revision {
-            Some(number) => revisions::find_revision(&revisions::fetch_revisions(cluster, &id).await?, number)?,
+            Some(number) => {
+                revisions::find_revision(&revisions::fetch_revisions(cluster, &id).await?, number)?
+            }
             None => stored,
         };
-        let changed = if args.to_revision.is_some() && args.unset.is_empty() && !given.has_definition_fields() {
-            Task { spec: base, late_ok: given.has(name::LATE_OK), request_id: None, starts_when_accepted: false }
+        let changed = if args.to_revision.is_some()
+            && args.unset.is_empty()
+            && !given.has_definition_fields()
+        {
+            Task {
+                spec: base,
+                late_ok: given.has(name::LATE_OK),
+                request_id: None,
+                starts_when_accepted: false,
+            }
         } else {
             let context = document_context(&folder, &base.namespace);
             match draft {
-                Some(draft) => edit(&base, draft, &context).map_err(CliError::usage_of("--edit"))?,
+                Some(draft) => {
+                    edit(&base, draft, &context).map_err(CliError::usage_of("--edit"))?
+                }
                 None => apply_changes(&base, &given, &args.unset, &context)?,
             }
         };
@@ -89,7 +111,8 @@ async fn read_change_write(
             starts_when_accepted: changed.starts_when_accepted,
         };
         match cluster.client.update(update, given.text("request_id")).await {
-            Err(error) if draft.is_none() && attempt < CONFLICT_RETRIES_MAX && is_conflict(&error) => {}
+            Err(error)
+                if draft.is_none() && attempt < CONFLICT_RETRIES_MAX && is_conflict(&error) => {}
             reply => {
                 let reply = reply?;
                 tasks::warn_about_dependents(&reply, "now get its result under the new name");

@@ -1,17 +1,25 @@
-//! Prints the node's warnings about tasks that are accepted, but will not do what their owner expects.
+//! Prints the node's warnings about tasks that are accepted, but will not do what their owner
+//! expects.
+
+use std::collections::BTreeMap;
+
+use sched_proto::v1;
 
 use super::CommandContext;
 use crate::output;
-use sched_proto::v1;
-use std::collections::BTreeMap;
 
-/// Maximum number of warnings to print. A large file could otherwise print a different warning for every task.
+/// Maximum number of warnings to print. A large file could otherwise print a different warning for
+/// every task.
 const WARNINGS_PRINTED_MAX: usize = 20;
 /// Maximum number of tasks that one warning names.
 const NAMES_PER_WARNING_MAX: usize = 3;
 
-/// Prints each distinct warning once, with the names of the tasks that it concerns. Prints nothing if the output format is JSON or YAML.
-pub(super) fn print_from_node<'a>(cluster: &CommandContext, tasks: impl IntoIterator<Item = &'a v1::TaskReply>) {
+/// Prints each distinct warning once, with the names of the tasks that it concerns. Prints nothing
+/// if the output format is JSON or YAML.
+pub(super) fn print_from_node<'a>(
+    cluster: &CommandContext,
+    tasks: impl IntoIterator<Item = &'a v1::TaskReply>,
+) {
     if !cluster.is_human_readable() {
         return;
     }
@@ -25,7 +33,11 @@ pub(super) fn print_from_node<'a>(cluster: &CommandContext, tasks: impl IntoIter
         let names = match names.len() {
             0 => String::new(),
             1..=NAMES_PER_WARNING_MAX => format!("{}: ", names.join(", ")),
-            all => format!("{} and {} more: ", names[..NAMES_PER_WARNING_MAX].join(", "), all - NAMES_PER_WARNING_MAX),
+            all => format!(
+                "{} and {} more: ",
+                names[..NAMES_PER_WARNING_MAX].join(", "),
+                all - NAMES_PER_WARNING_MAX
+            ),
         };
         output::print_warning(&format!("{names}{warning}"));
     }

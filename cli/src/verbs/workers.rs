@@ -1,37 +1,55 @@
 //! Verbs that manage workers.
 
+use std::time::Duration;
+
+use sched_client::v1;
+use sched_document::view::{ForgottenWorkerView, WorkerDrainView};
+
 use super::CommandContext;
 use crate::args::WorkersVerb;
 use crate::error::CliError;
 use crate::{output, view};
-use sched_client::v1;
-use sched_document::view::{ForgottenWorkerView, WorkerDrainView};
-use std::time::Duration;
 
 /// How often to check whether a drained worker still has runs.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn run_workers_command(cluster: &CommandContext, verb: Option<WorkersVerb>) -> Result<(), CliError> {
+pub(super) async fn run_workers_command(
+    cluster: &CommandContext,
+    verb: Option<WorkersVerb>,
+) -> Result<(), CliError> {
     match verb {
         None => {
             let workers = cluster.client.list_all(v1::WorkersRequest::default()).await?;
             cluster.print(&workers[..], view::format_worker_table)
         }
         Some(WorkersVerb::Drain { worker, note, wait }) => {
-            cluster.client.call(v1::DrainWorkerRequest { request: None, worker: worker.clone(), note }).await?;
+            cluster
+                .client
+                .call(v1::DrainWorkerRequest { request: None, worker: worker.clone(), note })
+                .await?;
             if wait {
                 wait_until_drained(cluster, &worker).await?;
             }
-            cluster.print(&WorkerDrainView { worker, drained: true }, |now| format!("{} drained\n", now.worker))
+            cluster.print(&WorkerDrainView { worker, drained: true }, |now| {
+                format!("{} drained\n", now.worker)
+            })
         }
         Some(WorkersVerb::Undrain { worker }) => {
-            cluster.client.call(v1::UndrainWorkerRequest { request: None, worker: worker.clone() }).await?;
             cluster
-                .print(&WorkerDrainView { worker, drained: false }, |now| format!("{} gets runs again\n", now.worker))
+                .client
+                .call(v1::UndrainWorkerRequest { request: None, worker: worker.clone() })
+                .await?;
+            cluster.print(&WorkerDrainView { worker, drained: false }, |now| {
+                format!("{} gets runs again\n", now.worker)
+            })
         }
         Some(WorkersVerb::Forget { worker }) => {
-            cluster.client.call(v1::ForgetWorkerRequest { request: None, worker: worker.clone() }).await?;
-            cluster.print(&ForgottenWorkerView { worker }, |now| format!("{} forgotten\n", now.worker))
+            cluster
+                .client
+                .call(v1::ForgetWorkerRequest { request: None, worker: worker.clone() })
+                .await?;
+            cluster
+                .print(&ForgottenWorkerView { worker }, |now| format!("{} forgotten\n", now.worker))
         }
     }
 }

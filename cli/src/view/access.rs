@@ -1,10 +1,11 @@
 //! Formats logins, tokens, namespace rules, secrets, cluster keys and the audit log.
 
-use super::{format_key_values, or_dash};
-use crate::table::Table;
 use sched_proto::show::Instant;
 use sched_proto::v1;
 use serde::Serialize;
+
+use super::{format_key_values, or_dash};
+use crate::table::Table;
 
 /// A cluster that the user has logged in to.
 #[derive(Serialize, Debug)]
@@ -42,7 +43,17 @@ fn format_allow_list(list: Option<&v1::AllowList>) -> String {
 /// Lists tokens.
 pub(crate) fn format_token_table(tokens: &[v1::AccessToken]) -> String {
     Table::format(
-        ["ID", "NAME", "ROLE", "NAMESPACES", "EXPIRES", "USES LEFT", "LAST USED", "CREATED BY", "LIMITS"],
+        [
+            "ID",
+            "NAME",
+            "ROLE",
+            "NAMESPACES",
+            "EXPIRES",
+            "USES LEFT",
+            "LAST USED",
+            "CREATED BY",
+            "LIMITS",
+        ],
         tokens,
         |token| {
             let lists = [
@@ -52,8 +63,9 @@ pub(crate) fn format_token_table(tokens: &[v1::AccessToken]) -> String {
                 ("labels", &token.labels),
             ];
             let lists = lists.into_iter().filter(|(_, names)| names.is_some());
-            let mut limits: Vec<String> =
-                lists.map(|(what, names)| format!("{what} {}", format_allow_list(names.as_ref()))).collect();
+            let mut limits: Vec<String> = lists
+                .map(|(what, names)| format!("{what} {}", format_allow_list(names.as_ref())))
+                .collect();
             limits.extend(token.more_roles.iter().map(|role| format!("also {role}")));
             limits.extend(token.calls_per_second_max.map(|calls| format!("{calls} calls/s")));
             [
@@ -61,10 +73,19 @@ pub(crate) fn format_token_table(tokens: &[v1::AccessToken]) -> String {
                 token.name.clone(),
                 token.role.clone(),
                 format_allow_list(token.namespaces.as_ref()),
-                token.expires_at_unix_ms.map(Instant::from).map_or_else(|| "never".to_owned(), |at| at.to_string()),
+                token
+                    .expires_at_unix_ms
+                    .map(Instant::from)
+                    .map_or_else(|| "never".to_owned(), |at| at.to_string()),
                 or_dash(token.uses_left),
-                // Show only the date, because the cluster records only the day on which a token was last used.
-                or_dash(token.last_used_unix_ms.map(Instant::from).map(|at| format!("{:.10}", at.to_string()))),
+                // Show only the date, because the cluster records only the day on which a token was
+                // last used.
+                or_dash(
+                    token
+                        .last_used_unix_ms
+                        .map(Instant::from)
+                        .map(|at| format!("{:.10}", at.to_string())),
+                ),
                 or_dash(Some(&token.by)),
                 or_dash(Some(&limits.join("; "))),
             ]
@@ -100,7 +121,8 @@ pub(crate) fn format_provider(provider: &v1::Provider) -> String {
 
 /// Lists rules of namespaces.
 pub(crate) fn format_namespace_table(namespaces: &[v1::Namespace]) -> String {
-    let format_limit = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |most| most.to_string());
+    let format_limit =
+        |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |most| most.to_string());
     Table::format(
         [
             "NAME",
@@ -135,27 +157,35 @@ pub(crate) fn format_namespace_table(namespaces: &[v1::Namespace]) -> String {
 
 /// Lists secrets.
 pub(crate) fn format_secret_table(secrets: &[v1::SecretInfo]) -> String {
-    Table::format(["NAMESPACE", "NAME", "VERSION", "HOSTS", "CHANGED", "BY", "STATE"], secrets, |secret| {
-        let state = if secret.locked { "LOCKED: set it again" } else { "ok" };
-        [
-            secret.namespace.clone(),
-            secret.name.clone(),
-            secret.version.to_string(),
-            format_allow_list(secret.hosts.as_ref()),
-            Instant::from(secret.changed_at_unix_ms).to_string(),
-            or_dash(Some(&secret.by)),
-            state.to_owned(),
-        ]
-    })
+    Table::format(
+        ["NAMESPACE", "NAME", "VERSION", "HOSTS", "CHANGED", "BY", "STATE"],
+        secrets,
+        |secret| {
+            let state = if secret.locked { "LOCKED: set it again" } else { "ok" };
+            [
+                secret.namespace.clone(),
+                secret.name.clone(),
+                secret.version.to_string(),
+                format_allow_list(secret.hosts.as_ref()),
+                Instant::from(secret.changed_at_unix_ms).to_string(),
+                or_dash(Some(&secret.by)),
+                state.to_owned(),
+            ]
+        },
+    )
 }
 
 /// Shows the cluster keys.
 pub(crate) fn format_cluster_keys(trust: &v1::TrustReply) -> String {
-    let table =
-        Table::format(["KEY", "FINGERPRINT"], &trust.keys, |key| [key.epoch.to_string(), key.fingerprint.clone()]);
+    let table = Table::format(["KEY", "FINGERPRINT"], &trust.keys, |key| {
+        [key.epoch.to_string(), key.fingerprint.clone()]
+    });
     let is_done = trust.waiting_for.is_empty() && trust.secrets_left == 0;
     let progress = format_key_values(&[
-        ("nodes without the newest key", Some(Vec::from_iter(trust.waiting_for.iter().map(u64::to_string)).join(", "))),
+        (
+            "nodes without the newest key",
+            Some(Vec::from_iter(trust.waiting_for.iter().map(u64::to_string)).join(", ")),
+        ),
         ("secrets to encrypt again", Some(trust.secrets_left.to_string())),
     ]);
     if is_done { table } else { format!("{table}\n{progress}") }

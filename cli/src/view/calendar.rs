@@ -1,9 +1,10 @@
 //! Formats calendars for display.
 
-use super::{format_key_values, time};
-use crate::table::Table;
 use sched_proto::show::format_epoch_day;
 use sched_proto::v1;
+
+use super::{format_key_values, time};
+use crate::table::Table;
 
 /// Shows a calendar after a change.
 pub(crate) fn format_changed_calendar(handle: &v1::SetCalendarReply) -> String {
@@ -23,8 +24,9 @@ pub(crate) fn format_calendar_details(view: &v1::GetCalendarReply) -> String {
     let some = |text: &str| Some(text.to_owned());
     let users: Vec<String> = view.used_by.iter().map(u64::to_string).collect();
     let of_source = |part: fn(&v1::CalendarSource) -> String| calendar.source.as_ref().map(part);
-    let at =
-        |part: fn(&v1::CalendarSource) -> i64| time::format_instant(calendar.source.as_ref().map(part), &calendar.zone);
+    let at = |part: fn(&v1::CalendarSource) -> i64| {
+        time::format_instant(calendar.source.as_ref().map(part), &calendar.zone)
+    };
     let mut text = format_key_values(&[
         ("name", some(&view.name)),
         ("description", some(&calendar.description)),
@@ -48,7 +50,8 @@ pub(crate) fn format_calendar_details(view: &v1::GetCalendarReply) -> String {
         table.add_row([format_epoch_day(*day), "whole day".to_owned()]);
     }
     for interval in &calendar.intervals {
-        let clock = |instant: i64| time::format_instant(Some(instant), &calendar.zone).unwrap_or_default();
+        let clock =
+            |instant: i64| time::format_instant(Some(instant), &calendar.zone).unwrap_or_default();
         table.add_row([clock(interval.from_unix_ms), clock(interval.to_unix_ms)]);
     }
     text.push('\n');
@@ -68,7 +71,8 @@ pub(crate) fn format_calendar_table(calendars: &[v1::CalendarSummary]) -> String
                 calendar.days.to_string(),
                 calendar.intervals.to_string(),
                 calendar.zone.clone(),
-                time::format_instant(Some(calendar.changed_at_unix_ms), &calendar.zone).unwrap_or_default(),
+                time::format_instant(Some(calendar.changed_at_unix_ms), &calendar.zone)
+                    .unwrap_or_default(),
                 format_source_status(calendar),
                 calendar.description.clone(),
             ]
@@ -76,7 +80,8 @@ pub(crate) fn format_calendar_table(calendars: &[v1::CalendarSummary]) -> String
     )
 }
 
-/// Formats the time at which a calendar's source URL was last read. Adds `FAILING` if later reads have failed.
+/// Formats the time at which a calendar's source URL was last read. Adds `FAILING` if later reads
+/// have failed.
 fn format_source_status(calendar: &v1::CalendarSummary) -> String {
     let Some(source) = &calendar.source else {
         return "-".to_owned();

@@ -1,13 +1,15 @@
 //! Formats the cluster's status, nodes, spool and check results.
 
-use super::time::{local_zone, localize_instants};
-use super::{format_key_values, or_dash};
-use crate::table::Table;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_proto::show::{Instant, State};
 use sched_proto::v1;
 
-/// Formats the median and the 99th percentile of how late runs were. The precision is limited by the histogram's buckets.
+use super::time::{local_zone, localize_instants};
+use super::{format_key_values, or_dash};
+use crate::table::Table;
+
+/// Formats the median and the 99th percentile of how late runs were. The precision is limited by
+/// the histogram's buckets.
 fn format_lateness(buckets: &[v1::LatenessBucket]) -> Option<String> {
     let all: u64 = buckets.iter().map(|bucket| bucket.runs).sum();
     let last_bound = buckets.iter().filter_map(|bucket| bucket.late_ms_max).max()?;
@@ -39,7 +41,8 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
         "NO QUORUM: only local tasks start".to_owned()
     };
     let format_counts = |counts: &[(u64, &str)]| {
-        let counts: Vec<_> = counts.iter().map(|(number, what)| format!("{number} {what}")).collect();
+        let counts: Vec<_> =
+            counts.iter().map(|(number, what)| format!("{number} {what}")).collect();
         (!status.counts_hidden).then(|| counts.join(", "))
     };
     let mut rows = vec![
@@ -57,7 +60,10 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
             namespace => (label, Some(format!("{text} ({id} in {namespace})"))),
         });
     }
-    rows.push(("PROBLEM", (status.problems_omitted > 0).then(|| format!("and {} more", status.problems_omitted))));
+    rows.push((
+        "PROBLEM",
+        (status.problems_omitted > 0).then(|| format!("and {} more", status.problems_omitted)),
+    ));
     rows.extend([
         (
             "tasks",
@@ -84,7 +90,12 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
         ("time", Some(Instant::from(status.now_unix_ms).to_string())),
         (
             "answered by",
-            Some(format!("node {}, version {}, zone data {}", name_of(status.node), status.version, status.zone_data)),
+            Some(format!(
+                "node {}, version {}, zone data {}",
+                name_of(status.node),
+                status.version,
+                status.zone_data
+            )),
         ),
     ]);
     format!("{}\n{}", format_key_values(&rows), format_node_table(&status.nodes))
@@ -92,21 +103,25 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
 
 /// Lists nodes.
 pub(crate) fn format_node_table(nodes: &[v1::Node]) -> String {
-    Table::format(["NAME", "NODE", "ROLE", "CLIENTS AT", "PEERS AT", "REACHABLE", "LAG", "ZONE DATA"], nodes, |node| {
-        [
-            or_dash(Some(&node.name)),
-            node.id.to_string(),
-            State(node.role()).to_string(),
-            or_dash(Some(&node.client_address)),
-            or_dash(Some(&node.peer_address)),
-            if node.reachable { "yes" } else { "NO" }.to_owned(),
-            match node.lag_entries {
-                _ if node.needs_snapshot => "needs a snapshot".to_owned(),
-                lag => or_dash(lag),
-            },
-            or_dash(Some(&node.zone_data)),
-        ]
-    })
+    Table::format(
+        ["NAME", "NODE", "ROLE", "CLIENTS AT", "PEERS AT", "REACHABLE", "LAG", "ZONE DATA"],
+        nodes,
+        |node| {
+            [
+                or_dash(Some(&node.name)),
+                node.id.to_string(),
+                State(node.role()).to_string(),
+                or_dash(Some(&node.client_address)),
+                or_dash(Some(&node.peer_address)),
+                if node.reachable { "yes" } else { "NO" }.to_owned(),
+                match node.lag_entries {
+                    _ if node.needs_snapshot => "needs a snapshot".to_owned(),
+                    lag => or_dash(lag),
+                },
+                or_dash(Some(&node.zone_data)),
+            ]
+        },
+    )
 }
 
 /// Formats the operations that wait in the spool as a table.
@@ -124,15 +139,20 @@ pub(crate) fn format_spool_table(ops: &[v1::SpoolOp]) -> String {
 
 /// Shows the findings of a check.
 pub(crate) fn format_check_result(check: &v1::CheckReply) -> String {
-    let incomplete = if check.complete { "" } else { "; a bound was met, not everything was looked at" };
-    let mut text = format_key_values(&[("looked at", Some(format!("{}{incomplete}", check.summary)))]);
+    let incomplete =
+        if check.complete { "" } else { "; a bound was met, not everything was looked at" };
+    let mut text =
+        format_key_values(&[("looked at", Some(format!("{}{incomplete}", check.summary)))]);
     if check.findings.is_empty() {
         text.push_str("nothing wrong found\n");
     }
     for finding in &check.findings {
         let severity = State(finding.severity_or_error()).to_string().to_uppercase();
         text.push('\n');
-        text.push_str(&format_key_values(&[(severity.as_str(), Some(format!("{}: {}", finding.area, finding.text)))]));
+        text.push_str(&format_key_values(&[(
+            severity.as_str(),
+            Some(format!("{}: {}", finding.area, finding.text)),
+        )]));
         text.push_str(&format_key_values(&[("  do", Some(finding.advice.clone()))]));
     }
     text

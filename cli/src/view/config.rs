@@ -1,7 +1,8 @@
 //! The settings of the cluster.
 
-use crate::table::Table;
 use sched_proto::v1;
+
+use crate::table::Table;
 
 /// Lists settings.
 pub(crate) fn format_settings_table<'a>(settings: impl Iterator<Item = &'a v1::Setting>) -> String {

@@ -1,25 +1,35 @@
 //! Formats the table of `schedcli ledger`, which shows what happened to each occurrence of a task.
 
-use super::{Table, or_dash, time};
 use sched_document::view::OccurrenceView;
 use sched_proto::show::{Instant, format_run_id};
 
-/// Formats a table with the outcome of each occurrence. Times are shown in `zone`, or in UTC if `zone` is `None`.
+use super::{Table, or_dash, time};
+
+/// Formats a table with the outcome of each occurrence. Times are shown in `zone`, or in UTC if
+/// `zone` is `None`.
 pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> String {
-    let clock =
-        |instant: Instant| zone.map_or_else(|| instant.to_string(), |zone| time::format_occurrence(instant, zone));
-    Table::format(["SCHEDULED", "LAST", "COUNT", "FACT", "LATE MS", "RUN", "STATE", "REASON"], list, |one| {
-        [
-            clock(one.scheduled_at),
-            or_dash(one.last.map(clock)),
-            one.count.to_string(),
-            one.fact.clone(),
-            or_dash(one.late_ms),
-            or_dash(one.run.map(format_run_id)),
-            or_dash(one.state),
-            zone.map_or_else(|| one.reason.clone(), |zone| time::localize_instants(&one.reason, zone)),
-        ]
-    })
+    let clock = |instant: Instant| {
+        zone.map_or_else(|| instant.to_string(), |zone| time::format_occurrence(instant, zone))
+    };
+    Table::format(
+        ["SCHEDULED", "LAST", "COUNT", "FACT", "LATE MS", "RUN", "STATE", "REASON"],
+        list,
+        |one| {
+            [
+                clock(one.scheduled_at),
+                or_dash(one.last.map(clock)),
+                one.count.to_string(),
+                one.fact.clone(),
+                or_dash(one.late_ms),
+                or_dash(one.run.map(format_run_id)),
+                or_dash(one.state),
+                zone.map_or_else(
+                    || one.reason.clone(),
+                    |zone| time::localize_instants(&one.reason, zone),
+                ),
+            ]
+        },
+    )
 }
 
 #[cfg(test)]

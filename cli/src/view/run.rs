@@ -1,10 +1,13 @@
 //! Formats runs for display.
 
-use super::{format_key_values, or_dash, time};
-use crate::table::{CELL_CHARS_MAX, Table};
 use sched_client::v1::{self, RunState};
 use sched_core::text::{format_pairs, shortened_to};
-use sched_proto::show::{Instant, State, format_memory, format_run_id, params_by_key, select_steps};
+use sched_proto::show::{
+    Instant, State, format_memory, format_run_id, params_by_key, select_steps,
+};
+
+use super::{format_key_values, or_dash, time};
+use crate::table::{CELL_CHARS_MAX, Table};
 
 fn format_run_state(run: &v1::Run) -> String {
     let state = State(run.state());
@@ -42,9 +45,11 @@ fn format_progress(progress: &v1::Progress) -> String {
     }
 }
 
-/// Maximum number of characters of a call's arguments in a table, so that the reason beside them stays in view.
+/// Maximum number of characters of a call's arguments in a table, so that the reason beside them
+/// stays in view.
 const ARGUMENT_CHARS_MAX: usize = 40;
-/// Maximum number of characters of arguments or a result in the details of a run, so that the other details stay on the screen.
+/// Maximum number of characters of arguments or a result in the details of a run, so that the other
+/// details stay on the screen.
 const VALUE_CHARS_MAX: usize = 1000;
 
 /// Formats the arguments or the result of a run.
@@ -56,28 +61,35 @@ fn format_value(bytes: &[u8]) -> String {
     format!("{} ({} bytes; -o json shows all)", shortened_to(&text, VALUE_CHARS_MAX), bytes.len())
 }
 
-/// Formats runs as a table that usually fits into 100 terminal columns. If `is_of_one_task` is set, the NAME column is left out, because
-/// all runs belong to the same task. The calls of one job are shown with their keys and arguments.
+/// Formats runs as a table that usually fits into 100 terminal columns. If `is_of_one_task` is set,
+/// the NAME column is left out, because all runs belong to the same task. The calls of one job are
+/// shown with their keys and arguments.
 pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String {
-    // There is no column for the exit code, because the REASON column of a failed run already shows it.
-    let header = ["RUN", "NAME", "STATE", "SCHEDULED", "STARTED", "FOR", "KEY", "ARGUMENTS", "REASON"];
+    // There is no column for the exit code, because the REASON column of a failed run already shows
+    // it.
+    let header =
+        ["RUN", "NAME", "STATE", "SCHEDULED", "STARTED", "FOR", "KEY", "ARGUMENTS", "REASON"];
     let mut calls = runs.iter().filter_map(|run| run.call.as_ref()).peekable();
-    let hidden: &[&str] = match (is_of_one_task, calls.peek().is_some(), calls.any(|call| call.key.is_some())) {
-        (false, ..) => &["KEY", "ARGUMENTS"],
-        (_, false, _) => &["NAME", "KEY", "ARGUMENTS"],
-        (.., false) => &["NAME", "STARTED", "KEY"],
-        _ => &["NAME", "STARTED"],
-    };
+    let hidden: &[&str] =
+        match (is_of_one_task, calls.peek().is_some(), calls.any(|call| call.key.is_some())) {
+            (false, ..) => &["KEY", "ARGUMENTS"],
+            (_, false, _) => &["NAME", "KEY", "ARGUMENTS"],
+            (.., false) => &["NAME", "STARTED", "KEY"],
+            _ => &["NAME", "STARTED"],
+        };
     // All rows use one time zone, so that their times can be compared.
     let zone = match runs {
-        [first, others @ ..] if others.iter().all(|run| run.zone == first.zone) => first.zone.clone(),
+        [first, others @ ..] if others.iter().all(|run| run.zone == first.zone) => {
+            first.zone.clone()
+        }
         _ => time::local_zone(),
     };
     Table::format_without(hidden, header, runs, |run| {
         let call = run.call.clone().unwrap_or_default();
         let started = run.started_at_unix_ms;
-        let started = started
-            .map(|started| time::format_omitting_same_date(started.into(), run.scheduled_at_unix_ms.into(), &zone));
+        let started = started.map(|started| {
+            time::format_omitting_same_date(started.into(), run.scheduled_at_unix_ms.into(), &zone)
+        });
         [
             or_dash(run.id.map(format_run_id)),
             or_dash(run.task_name.as_ref()),
@@ -94,7 +106,18 @@ pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String
 
 /// Lists runs with more columns, and instants in UTC.
 pub(crate) fn format_wide_run_table(runs: &[v1::Run]) -> String {
-    let header = ["RUN", "STATE", "SCHEDULED", "STARTED", "ENDED", "LATE MS", "WORKER", "ATTEMPTS", "EXIT", "REASON"];
+    let header = [
+        "RUN",
+        "STATE",
+        "SCHEDULED",
+        "STARTED",
+        "ENDED",
+        "LATE MS",
+        "WORKER",
+        "ATTEMPTS",
+        "EXIT",
+        "REASON",
+    ];
     Table::format(header, runs, |run| {
         [
             or_dash(run.id.map(format_run_id)),
@@ -111,26 +134,37 @@ pub(crate) fn format_wide_run_table(runs: &[v1::Run]) -> String {
     })
 }
 
-/// Formats the steps of a run. The last column has the prompt of a wait, or the first subtasks of a gather, beginning with failed ones.
+/// Formats the steps of a run. The last column has the prompt of a wait, or the first subtasks of a
+/// gather, beginning with failed ones.
 fn format_steps(run: &v1::Run, steps: &[v1::Step]) -> String {
     let (shown, now) = (select_steps(steps), time::now().as_millis());
-    let rest = if shown.len() < steps.len() { "-o json also shows the earlier steps\n" } else { "" };
-    let table = Table::format(["STEP", "KIND", "STATE", "FOR", "DETAILS", "ABOUT"], shown, |step| {
-        let subtasks = Vec::from_iter(step.subtasks.iter().filter_map(|subtask| subtask.run.map(format_run_id)));
-        [
-            step.name.clone(),
-            State(step.kind()).to_string(),
-            State(step.state()).to_string(),
-            time::format_duration(step.lasted_until(run, now).abs_diff(step.started_at_unix_ms)),
-            step.summary(|at| time::format_instant_without_weekday(at, &run.zone)),
-            format!("{}{}", step.prompt, subtasks.join(" ")),
-        ]
-    });
+    let rest =
+        if shown.len() < steps.len() { "-o json also shows the earlier steps\n" } else { "" };
+    let table =
+        Table::format(["STEP", "KIND", "STATE", "FOR", "DETAILS", "ABOUT"], shown, |step| {
+            let subtasks = Vec::from_iter(
+                step.subtasks.iter().filter_map(|subtask| subtask.run.map(format_run_id)),
+            );
+            [
+                step.name.clone(),
+                State(step.kind()).to_string(),
+                State(step.state()).to_string(),
+                time::format_duration(
+                    step.lasted_until(run, now).abs_diff(step.started_at_unix_ms),
+                ),
+                step.summary(|at| time::format_instant_without_weekday(at, &run.zone)),
+                format!("{}{}", step.prompt, subtasks.join(" ")),
+            ]
+        });
     format!("\n{table}{rest}")
 }
 
 /// Shows one run, with its children and steps.
-pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run], steps: &[v1::Step]) -> String {
+pub(crate) fn run_details(
+    details: &v1::GetRunReply,
+    children: &[v1::Run],
+    steps: &[v1::Step],
+) -> String {
     let run = &details.run.clone().unwrap_or_default();
     let params = format_pairs(params_by_key(&run.params));
     let clock = |instant: Option<i64>| time::format_instant(instant, &run.zone);
@@ -181,34 +215,47 @@ pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run], steps
     ]);
     if !children.is_empty() {
         text.push('\n');
-        text.push_str(&Table::format(["WORKER", "RUN", "STATE", "FOR", "REASON"], children, |child| {
-            [
-                or_dash(Some(&child.worker)),
-                or_dash(child.id.map(format_run_id)),
-                format_run_state(child),
-                or_dash(format_run_duration(child)),
-                time::localize_instants(&reason_or_progress(child), &run.zone),
-            ]
-        }));
+        text.push_str(&Table::format(
+            ["WORKER", "RUN", "STATE", "FOR", "REASON"],
+            children,
+            |child| {
+                [
+                    or_dash(Some(&child.worker)),
+                    or_dash(child.id.map(format_run_id)),
+                    format_run_state(child),
+                    or_dash(format_run_duration(child)),
+                    time::localize_instants(&reason_or_progress(child), &run.zone),
+                ]
+            },
+        ));
     }
     if !steps.is_empty() {
         text.push_str(&format_steps(run, steps));
     }
     if !run.attempts.is_empty() {
         text.push('\n');
-        text.push_str(&Table::format(["ATTEMPT", "WORKER", "ASSIGNED", "ENDED"], &run.attempts, |attempt| {
-            let ended = or_dash((attempt.ended() != v1::AttemptEnd::Unspecified).then(|| State(attempt.ended())));
-            [
-                attempt.token(),
-                attempt.worker.clone(),
-                clock(Some(attempt.assigned_at_unix_ms)).unwrap_or_default(),
-                ended,
-            ]
-        }));
+        text.push_str(&Table::format(
+            ["ATTEMPT", "WORKER", "ASSIGNED", "ENDED"],
+            &run.attempts,
+            |attempt| {
+                let ended = or_dash(
+                    (attempt.ended() != v1::AttemptEnd::Unspecified)
+                        .then(|| State(attempt.ended())),
+                );
+                [
+                    attempt.token(),
+                    attempt.worker.clone(),
+                    clock(Some(attempt.assigned_at_unix_ms)).unwrap_or_default(),
+                    ended,
+                ]
+            },
+        ));
     }
     if !details.output_tail.is_empty() {
         text.push_str("\noutput:\n");
-        text.push_str(&crate::output::escape_controls(&String::from_utf8_lossy(&details.output_tail)));
+        text.push_str(&crate::output::escape_controls(&String::from_utf8_lossy(
+            &details.output_tail,
+        )));
         if !text.ends_with('\n') {
             text.push('\n');
         }
@@ -222,7 +269,8 @@ mod tests {
 
     #[test]
     fn runs_of_different_zones_are_shown_in_one_zone() {
-        let runs = ["Asia/Tokyo", "Europe/Zurich"].map(|zone| v1::Run { zone: zone.into(), ..Default::default() });
+        let runs = ["Asia/Tokyo", "Europe/Zurich"]
+            .map(|zone| v1::Run { zone: zone.into(), ..Default::default() });
         let table = format_run_table(&runs, false);
         assert_eq!(table.lines().nth(1), table.lines().nth(2));
         assert!(format_run_table(&runs[..1], false).contains("09:00 JST"));
@@ -231,7 +279,11 @@ mod tests {
     #[test]
     fn large_arguments_and_results_are_cut() {
         let large = || vec![b'x'; 400_000].into();
-        let text = run_details(&v1::GetRunReply { args: large(), result: large(), ..Default::default() }, &[], &[]);
+        let text = run_details(
+            &v1::GetRunReply { args: large(), result: large(), ..Default::default() },
+            &[],
+            &[],
+        );
         assert_eq!(text.matches("x… (400000 bytes; -o json shows all)").count(), 2);
         assert!(text.len() < 3 * VALUE_CHARS_MAX);
     }

@@ -1,4 +1,7 @@
-//! Formats instants and durations for human readers. JSON and YAML output uses RFC 3339 in UTC instead.
+//! Formats instants and durations for human readers. JSON and YAML output uses RFC 3339 in UTC
+//! instead.
+
+use std::sync::LazyLock;
 
 use sched_client::worker::WorkerClock;
 use sched_client::zones::SystemZones;
@@ -6,7 +9,6 @@ use sched_core::Timestamp;
 use sched_core::schedule::Zones as _;
 use sched_core::time::rewrite_instants;
 use sched_proto::show::Instant;
-use std::sync::LazyLock;
 
 /// The time zone data of this machine.
 pub(crate) static ZONES: LazyLock<SystemZones> = LazyLock::new(SystemZones::open);
@@ -16,13 +18,14 @@ pub(crate) fn now() -> Timestamp {
     WorkerClock::system().wall_clock_time()
 }
 
-/// Writes an instant in a time zone, as `systemctl list-timers` does: `Fri 2026-12-18 03:00 CET`. Seconds are shown only if they are not
-/// zero. If the zone is unknown, UTC is used.
+/// Writes an instant in a time zone, as `systemctl list-timers` does: `Fri 2026-12-18 03:00 CET`.
+/// Seconds are shown only if they are not zero. If the zone is unknown, UTC is used.
 pub(crate) fn format_in_zone(at: Timestamp, zone: &str) -> String {
     let Some(zoned) = to_zoned(at, zone) else {
         return at.to_string();
     };
-    let format = if zoned.second() == 0 { "%a %Y-%m-%d %H:%M %Z" } else { "%a %Y-%m-%d %H:%M:%S %Z" };
+    let format =
+        if zoned.second() == 0 { "%a %Y-%m-%d %H:%M %Z" } else { "%a %Y-%m-%d %H:%M:%S %Z" };
     zoned.strftime(format).to_string()
 }
 
@@ -32,10 +35,13 @@ fn to_zoned(at: Timestamp, zone: &str) -> Option<jiff::Zoned> {
     Some(instant.to_zoned(zone.unwrap_or(jiff::tz::TimeZone::UTC)))
 }
 
-/// Like [`format_in_zone`], but shows milliseconds unless they are zero, because several occurrences can share a second.
+/// Like [`format_in_zone`], but shows milliseconds unless they are zero, because several
+/// occurrences can share a second.
 pub(crate) fn format_occurrence(at: Instant, zone: &str) -> String {
     match to_zoned(at.0, zone) {
-        Some(zoned) if zoned.subsec_nanosecond() != 0 => zoned.strftime("%a %Y-%m-%d %H:%M:%S%.f %Z").to_string(),
+        Some(zoned) if zoned.subsec_nanosecond() != 0 => {
+            zoned.strftime("%a %Y-%m-%d %H:%M:%S%.f %Z").to_string()
+        }
         _ => format_in_zone(at.0, zone),
     }
 }
@@ -57,7 +63,9 @@ pub(crate) fn format_instant_without_weekday(at: impl Into<Instant>, zone: &str)
 /// Formats an instant, and omits its date if `earlier` has the same date and UTC offset.
 pub(crate) fn format_omitting_same_date(instant: Instant, earlier: Instant, zone: &str) -> String {
     match (to_zoned(instant.0, zone), to_zoned(earlier.0, zone)) {
-        (Some(at), Some(earlier)) if at.date() == earlier.date() && at.offset() == earlier.offset() => {
+        (Some(at), Some(earlier))
+            if at.date() == earlier.date() && at.offset() == earlier.offset() =>
+        {
             at.strftime("%H:%M:%S").to_string()
         }
         _ => format_instant_without_weekday(instant, zone),
@@ -112,28 +120,47 @@ mod tests {
     #[test]
     fn occurrences_show_milliseconds_when_nonzero() {
         let zone = "Europe/Zurich";
-        assert_eq!(format_occurrence(instant("2026-12-18T02:00:00.250Z"), zone), "Fri 2026-12-18 03:00:00.25 CET");
-        assert_eq!(format_occurrence(instant("2026-12-18T02:00:00.000Z"), zone), "Fri 2026-12-18 03:00 CET");
+        assert_eq!(
+            format_occurrence(instant("2026-12-18T02:00:00.250Z"), zone),
+            "Fri 2026-12-18 03:00:00.25 CET"
+        );
+        assert_eq!(
+            format_occurrence(instant("2026-12-18T02:00:00.000Z"), zone),
+            "Fri 2026-12-18 03:00 CET"
+        );
     }
 
     #[test]
     fn start_time_omits_date_when_same_as_scheduled() {
         let scheduled = "2026-12-18T02:00:00.000Z";
-        assert_eq!(format_instant_without_weekday(instant(scheduled), "Europe/Zurich"), "2026-12-18 03:00 CET");
-        for (started, expected) in
-            [("2026-12-18T02:00:07.001Z", "03:00:07"), ("2026-12-18T23:30:00.000Z", "2026-12-19 00:30 CET")]
-        {
-            assert_eq!(format_omitting_same_date(instant(started), instant(scheduled), "Europe/Zurich"), expected);
+        assert_eq!(
+            format_instant_without_weekday(instant(scheduled), "Europe/Zurich"),
+            "2026-12-18 03:00 CET"
+        );
+        for (started, expected) in [
+            ("2026-12-18T02:00:07.001Z", "03:00:07"),
+            ("2026-12-18T23:30:00.000Z", "2026-12-19 00:30 CET"),
+        ] {
+            assert_eq!(
+                format_omitting_same_date(instant(started), instant(scheduled), "Europe/Zurich"),
+                expected
+            );
         }
         // The clock is set back: 02:30 is there twice.
         let (first, second) = ("2026-10-25T00:30:00.000Z", "2026-10-25T01:30:00.000Z");
-        assert_eq!(format_omitting_same_date(instant(second), instant(first), "Europe/Zurich"), "2026-10-25 02:30 CET");
+        assert_eq!(
+            format_omitting_same_date(instant(second), instant(first), "Europe/Zurich"),
+            "2026-10-25 02:30 CET"
+        );
     }
 
     #[test]
     fn instants_in_text_are_converted_to_the_zone() {
         for (text, expected) in [
-            ("It is next due at 2026-12-18T02:00:00.000Z.", "It is next due at Fri 2026-12-18 03:00 CET."),
+            (
+                "It is next due at 2026-12-18T02:00:00.000Z.",
+                "It is next due at Fri 2026-12-18 03:00 CET.",
+            ),
             (
                 "2026-12-18T02:00:00Z to 2026-07-18T02:00:30.500Z",
                 "Fri 2026-12-18 03:00 CET to Sat 2026-07-18 04:00:30 CEST",
@@ -146,9 +173,14 @@ mod tests {
 
     #[test]
     fn durations_show_at_most_two_units() {
-        for (ms, text) in
-            [(0, "0ms"), (250, "250ms"), (1_250, "1s"), (130_000, "2m10s"), (7_200_000, "2h"), (1_414_007_821, "16d8h")]
-        {
+        for (ms, text) in [
+            (0, "0ms"),
+            (250, "250ms"),
+            (1_250, "1s"),
+            (130_000, "2m10s"),
+            (7_200_000, "2h"),
+            (1_414_007_821, "16d8h"),
+        ] {
             assert_eq!(format_duration(ms), text);
         }
     }

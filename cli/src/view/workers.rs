@@ -1,10 +1,12 @@
 //! Formats the list of workers.
 
-use super::{escape_line, or_dash};
-use crate::table::Table;
+use std::fmt::Write as _;
+
 use sched_proto::show::State;
 use sched_proto::v1;
-use std::fmt::Write as _;
+
+use super::{escape_line, or_dash};
+use crate::table::Table;
 
 /// Lists workers.
 pub(crate) fn format_worker_table(workers: &[v1::Worker]) -> String {
@@ -14,7 +16,8 @@ pub(crate) fn format_worker_table(workers: &[v1::Worker]) -> String {
         |worker| {
             let mut labels = sched_core::text::format_pairs(&worker.labels);
             labels.extend(worker.dedicated.then(|| "(dedicated)".to_owned()));
-            let contact = worker.last_contact_ms.map(|ms| format!("{}.{} s ago", ms / 1000, ms % 1000 / 100));
+            let contact =
+                worker.last_contact_ms.map(|ms| format!("{}.{} s ago", ms / 1000, ms % 1000 / 100));
             [
                 worker.name.clone(),
                 State(worker.state()).to_string(),
@@ -34,8 +37,10 @@ pub(crate) fn format_worker_table(workers: &[v1::Worker]) -> String {
     );
     for worker in workers {
         if !worker.fault.is_empty() {
-            // Print the worker's fault message below the table, because it is a whole sentence. Writing into a String cannot fail.
-            let _ = writeln!(text, "\n{}: {}", escape_line(&worker.name), escape_line(&worker.fault));
+            // Print the worker's fault message below the table, because it is a whole sentence.
+            // Writing into a String cannot fail.
+            let _ =
+                writeln!(text, "\n{}: {}", escape_line(&worker.name), escape_line(&worker.fault));
         }
     }
     text

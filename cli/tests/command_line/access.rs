@@ -1,15 +1,17 @@
 //! Logins, tokens, rules of namespaces, secrets, cluster keys and the audit log.
 
-use crate::fixture::{Fixture, full_cluster, full_status, set_confirmed_nodes};
-use crate::support::{
-    Endpoints, User, assert_fails, command, run, run_json, run_ok, run_to_completion, run_with_input, start_node,
-};
 use sched_client::v1;
 use sched_core::call::Call;
 use sched_fake::{Fault, admin_token, cluster_key};
 use sched_proto::convert::failure;
 use sched_trust::{ClusterKey, paths};
 use serde_json::{Value, json};
+
+use crate::fixture::{Fixture, full_cluster, full_status, set_confirmed_nodes};
+use crate::support::{
+    Endpoints, User, assert_fails, command, run, run_json, run_ok, run_to_completion,
+    run_with_input, start_node,
+};
 
 /// Creates a token, and returns it.
 async fn create_token(cluster: &impl Endpoints, arguments: &str) -> String {
@@ -34,7 +36,8 @@ async fn a_login_gives_a_user_a_token_and_a_context() {
         "token_id": 2,
     }]);
     assert_eq!(context, expected);
-    // From now on, the context says where the cluster is, also beside a variable that names another one.
+    // From now on, the context says where the cluster is, also beside a variable that names another
+    // one.
     ann.run_ok("list").await;
     ann.run("127.0.0.1:1", "list --context shop", "").await.expect_success();
     ann.run("127.0.0.1:1", "list --deadline 200ms", "").await.expect_failure(3, &["127.0.0.1:1"]);
@@ -53,14 +56,19 @@ async fn a_user_without_a_token_is_asked_to_log_in() {
     let (cluster, ann) = (Fixture::start(), User::new());
     let ran = ann.run_with_own_key(&cluster.endpoints()[0], "list").await;
     assert!(!ran.stderr.contains("fingerprint"), "{ran:?}");
-    ran.expect_failure(3, &["You are not logged in to this cluster", "sudo", "schedcli token create"]);
+    ran.expect_failure(
+        3,
+        &["You are not logged in to this cluster", "sudo", "schedcli token create"],
+    );
 }
 
 #[tokio::test]
 async fn login_reads_and_validates_token_from_stdin() {
     let (cluster, ann) = (start_node().await, User::new());
     let endpoint = cluster.endpoints().remove(0);
-    for (input, problem) in [("", "the token is empty"), ("password", "a token begins with `sched_`")] {
+    for (input, problem) in
+        [("", "the token is empty"), ("password", "a token begins with `sched_`")]
+    {
         ann.run("", &format!("login {endpoint}"), input).await.expect_failure(2, &[problem]);
     }
     // A token that is no one-time token is used as it is.
@@ -92,7 +100,10 @@ async fn context_of_another_cluster_gets_login_advice() {
     let (cluster, ann) = (Fixture::start(), User::new());
     ann.add_context("work", &ClusterKey::generate().expect("random numbers"));
     let there = ann.run(&cluster.endpoints().remove(0), "list", "").await;
-    there.expect_failure(3, &["does not belong to cluster", "schedcli context list", "schedcli login"]);
+    there.expect_failure(
+        3,
+        &["does not belong to cluster", "schedcli context list", "schedcli login"],
+    );
 }
 
 #[tokio::test]
@@ -106,12 +117,18 @@ async fn token_create_prints_ready_to_run_command() {
         (
             "w1 --role worker --workers w1- --labels gpu=yes,disk",
             "echo sched_",
-            format!(" | sudo schedworker setup --read-token --join {nodes} --name w1-$(hostname) --labels gpu=yes\n"),
+            format!(
+                " | sudo schedworker setup --read-token --join {nodes} --name w1-$(hostname) \
+                 --labels gpu=yes\n"
+            ),
         ),
         (
             "img --role worker --queues images",
             "(umask 077 && echo sched_",
-            format!(" > img.token) && SCHED_TOKEN_FILE=img.token SCHED_ENDPOINT={nodes} ./your-worker\n"),
+            format!(
+                " > img.token) && SCHED_TOKEN_FILE=img.token SCHED_ENDPOINT={nodes} \
+                 ./your-worker\n"
+            ),
         ),
         (
             "n4 --role node",
@@ -162,7 +179,8 @@ async fn admin_token_for_one_namespace_is_refused() {
 async fn list_has_a_namespace_column_only_for_several_namespaces() {
     let cluster = start_node().await;
     for namespace in ["web1", "web2"] {
-        run_ok(&cluster, &format!("enqueue -n {namespace} --manual --name backup --sample ok")).await;
+        run_ok(&cluster, &format!("enqueue -n {namespace} --manual --name backup --sample ok"))
+            .await;
     }
     let all = run_ok(&cluster, "list").await;
     assert!(all.starts_with("ID  NAMESPACE  NAME") && all.contains("web2       backup"), "{all}");
@@ -173,11 +191,15 @@ async fn list_has_a_namespace_column_only_for_several_namespaces() {
 #[tokio::test]
 async fn unknown_name_suggests_only_namespaces_that_the_caller_may_see() {
     let cluster = start_node().await;
-    for (namespace, name) in [("a", "backup-db"), ("b", "backup"), ("c", "backup"), ("d", "backup"), ("e", "backup")] {
-        run_ok(&cluster, &format!("enqueue -n {namespace} --manual --name {name} --sample ok")).await;
+    for (namespace, name) in
+        [("a", "backup-db"), ("b", "backup"), ("c", "backup"), ("d", "backup"), ("e", "backup")]
+    {
+        run_ok(&cluster, &format!("enqueue -n {namespace} --manual --name {name} --sample ok"))
+            .await;
     }
     for line in ["get backup", "run backup", "pause backup"] {
-        assert_fails(&cluster, line, 4, &["another namespace: add -n b or -n c or -n d or …"]).await;
+        assert_fails(&cluster, line, 4, &["another namespace: add -n b or -n c or -n d or …"])
+            .await;
     }
     let follower = run(&cluster, "enqueue --after backup --sample ok").await;
     assert!(follower.code == 1 && !follower.stderr.contains("add -n"), "{follower:?}");
@@ -192,7 +214,9 @@ async fn unknown_name_suggests_only_namespaces_that_the_caller_may_see() {
 #[tokio::test]
 async fn namespace_set_keeps_omitted_rules() {
     let cluster = start_node().await;
-    let set = async |arguments: &str| run_json(&cluster, &format!("-o json namespace set {arguments}")).await;
+    let set = async |arguments: &str| {
+        run_json(&cluster, &format!("-o json namespace set {arguments}")).await
+    };
     let first = set("shop --actions http,worker --http public").await;
     assert_eq!((&first["actions"], &first["http"]), (&json!(["http", "worker"]), &json!("public")));
     // As without rules: commands do not choose their user.
@@ -204,7 +228,11 @@ async fn namespace_set_keeps_omitted_rules() {
     set("default --users www,root").await;
     assert_eq!(set("default --tasks-max 5").await["users"], json!(["root", "www"]));
     let other = set("web --tasks-max none").await;
-    assert_eq!(other["users"], json!([]), "a new record begins with what applied before, which is without users");
+    assert_eq!(
+        other["users"],
+        json!([]),
+        "a new record begins with what applied before, which is without users"
+    );
     run_ok(&cluster, "namespace delete web").await;
     assert_fails(&cluster, "namespace delete web", 4, &["does not exist"]).await;
 }
@@ -212,7 +240,10 @@ async fn namespace_set_keeps_omitted_rules() {
 #[tokio::test]
 async fn namespace_set_reads_again_after_a_conflict() {
     let cluster = Fixture::start();
-    cluster.inject_call_fault(Call::SetNamespace, Fault::Refuse(failure(v1::FailureKind::Conflict, "it was changed")));
+    cluster.inject_call_fault(
+        Call::SetNamespace,
+        Fault::Refuse(failure(v1::FailureKind::Conflict, "it was changed")),
+    );
     run_ok(&cluster, "namespace set shop --tasks-max 100").await;
     assert_eq!(cluster.received_calls(), [Call::ListNamespaces, Call::SetNamespace].repeat(2));
 }
@@ -223,13 +254,21 @@ async fn secrets_come_from_standard_input() {
     cluster.set_fixed_reply::<v1::SetSecretRequest>(v1::SetSecretReply { version: 1 });
     let set = run_with_input(&cluster, "secret set db", b"canary\n").await;
     assert_eq!(set.expect_success(), "db has version 1\n");
-    let set = run_with_input(&cluster, "-n shop secret set api --hosts a.org,b.org", b"\xff\n").await;
+    let set =
+        run_with_input(&cluster, "-n shop secret set api --hosts a.org,b.org", b"\xff\n").await;
     set.expect_success();
-    let [db, api] = &cluster.executed_requests::<v1::SetSecretRequest>()[..] else { panic!("expected two secrets") };
+    let [db, api] = &cluster.executed_requests::<v1::SetSecretRequest>()[..] else {
+        panic!("expected two secrets")
+    };
     assert_eq!((db.namespace.as_str(), &db.value[..]), ("default", &b"canary"[..]));
     assert_eq!(&api.value[..], [0xff, b'\n'], "bytes stay as they are");
-    assert_eq!((api.namespace.as_str(), api.hosts.as_ref().map(|hosts| hosts.names.len())), ("shop", Some(2)));
-    run_with_input(&cluster, "secret set db", b"\n").await.expect_failure(2, &["the value is empty"]);
+    assert_eq!(
+        (api.namespace.as_str(), api.hosts.as_ref().map(|hosts| hosts.names.len())),
+        ("shop", Some(2))
+    );
+    run_with_input(&cluster, "secret set db", b"\n")
+        .await
+        .expect_failure(2, &["the value is empty"]);
     run_ok(&cluster, "secret delete db").await;
 }
 
@@ -254,7 +293,8 @@ async fn the_audit_log_is_read_in_order() {
     let cluster = full_cluster().await;
     let since = "audit --since 2027-01-01T00:00:00Z";
     let json = run_json(&cluster, &format!("{since} -o json")).await;
-    let calls: Vec<&Value> = json.as_array().expect("a list").iter().map(|line| &line["call"]).collect();
+    let calls: Vec<&Value> =
+        json.as_array().expect("a list").iter().map(|line| &line["call"]).collect();
     assert_eq!(calls, ["CreateToken", "Submit", "Shutdown"]);
     let first = run(&cluster, &format!("{since} --limit 1")).await;
     first.assert_stderr_contains("more: --since 2027-01-15T08:00:00.005Z");

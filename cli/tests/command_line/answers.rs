@@ -1,18 +1,24 @@
 //! What people read after a change: times in the task's zone, warnings, advice.
 
-use crate::fixture::{BASE_TIME_MS, Fixture, full_cluster, full_run, full_status};
-use crate::support::{assert_fails, run, run_json, run_ok, run_with_input, run_without_cluster, start_node};
 use sched_client::v1;
 use sched_tests::impostor::{FakeWorker, hello};
+
+use crate::fixture::{BASE_TIME_MS, Fixture, full_cluster, full_run, full_status};
+use crate::support::{
+    assert_fails, run, run_json, run_ok, run_with_input, run_without_cluster, start_node,
+};
 
 #[tokio::test]
 async fn change_replies_show_times_in_task_zone() {
     let cluster = start_node().await;
     let flags = "enqueue --name x --at 2030-01-17T10:00 --tz Europe/Zurich --sample ok";
     run_ok(&cluster, flags).await;
-    for words in
-        ["move x --at 2030-01-18T10:00", "update x --tries 2", "pause x --until 2030-01-01T00:00:00Z", "resume x"]
-    {
+    for words in [
+        "move x --at 2030-01-18T10:00",
+        "update x --tries 2",
+        "pause x --until 2030-01-01T00:00:00Z",
+        "resume x",
+    ] {
         let shown = run_ok(&cluster, words).await;
         assert!(shown.contains("2030-01-18 10:00 CET"), "{words:?}: {shown}");
     }
@@ -40,7 +46,10 @@ async fn lists_and_explanations_are_in_the_zone_of_the_task() {
 async fn numbers_that_are_hidden_from_the_caller_are_not_shown_as_0() {
     let cluster = full_cluster().await;
     assert!(run(&cluster, "status").await.stdout.contains("occurrences"));
-    cluster.set_fixed_reply::<v1::StatusRequest>(v1::StatusReply { counts_hidden: true, ..full_status() });
+    cluster.set_fixed_reply::<v1::StatusRequest>(v1::StatusReply {
+        counts_hidden: true,
+        ..full_status()
+    });
     let shown = run(&cluster, "status").await.stdout;
     for label in ["tasks ", "runs ", "occurrences"] {
         assert!(!shown.lines().any(|line| line.starts_with(label)), "{label}: {shown}");
@@ -56,7 +65,11 @@ async fn numbers_that_are_hidden_from_the_caller_are_not_shown_as_0() {
 #[tokio::test]
 async fn status_counts_all_tasks_and_those_with_a_next_run() {
     let cluster = full_cluster().await;
-    cluster.set_fixed_reply::<v1::StatusRequest>(v1::StatusReply { tasks: 7, waiting: 2, ..full_status() });
+    cluster.set_fixed_reply::<v1::StatusRequest>(v1::StatusReply {
+        tasks: 7,
+        waiting: 2,
+        ..full_status()
+    });
     let shown = run(&cluster, "status").await.stdout;
     assert!(shown.contains("7 in all namespaces, 2 with a next run"), "{shown}");
 }
@@ -76,7 +89,10 @@ async fn typical_run_list_fits_100_columns() {
     {
         let mut state = cluster.state();
         state.runs.clear();
-        for run in [usual(1041, v1::RunState::Finished, ""), usual(1042, v1::RunState::Failed, "exit code 1")] {
+        for run in [
+            usual(1041, v1::RunState::Finished, ""),
+            usual(1042, v1::RunState::Failed, "exit code 1"),
+        ] {
             state.runs.insert((128, run.id.expect("given").number), run);
         }
     }
@@ -95,7 +111,9 @@ async fn list_state_filter_matches_displayed_state() {
         list.as_array().map_or(0, Vec::len)
     };
     // The task runs, and is paused.
-    for (word, expected) in [("running", 1), ("waiting", 0), ("paused", 1), ("scheduled", 0), ("done", 0)] {
+    for (word, expected) in
+        [("running", 1), ("waiting", 0), ("paused", 1), ("scheduled", 0), ("done", 0)]
+    {
         assert_eq!(rows(word).await, expected, "{word}");
     }
     cluster.state().tasks.get_mut(&1).expect("task 1").waiting = true;
@@ -134,7 +152,10 @@ async fn a_run_that_never_started_has_no_output_to_read() {
     };
     cluster.state().runs.insert((1, 2), expired);
     let ran = run(&cluster, "wait 1:2").await;
-    assert!(ran.stderr.contains("start by Fri 2027-01-15 09:00 CET") && !ran.stderr.contains("output"), "{ran:?}");
+    assert!(
+        ran.stderr.contains("start by Fri 2027-01-15 09:00 CET") && !ran.stderr.contains("output"),
+        "{ran:?}"
+    );
 }
 
 #[tokio::test]
@@ -148,7 +169,8 @@ async fn task_may_depend_on_later_task_in_same_file() {
     run_with_input(&cluster, words, circle.as_bytes()).await.expect_failure(2, &["circle: a, b"]);
     let text = follows("b", "a") + "- {name: a, schedule: {every: 1h}, action: {sample: ok}}\n";
     for more in ["--dry-run", ""] {
-        let tasks = run_with_input(&cluster, &format!("{words} {more}"), text.as_bytes()).await.json();
+        let tasks =
+            run_with_input(&cluster, &format!("{words} {more}"), text.as_bytes()).await.json();
         assert_eq!((&tasks[0]["name"], &tasks[1]["name"]), (&"a".into(), &"b".into()), "{tasks}");
     }
 }
@@ -182,13 +204,16 @@ async fn task_files_may_be_in_utf_16() {
 async fn connect_worker(cluster: &sched_tests::Cluster, queues: &[&str]) -> FakeWorker {
     let mut hello = hello("w", 1, 1, &[1]);
     hello.queues = queues.iter().map(ToString::to_string).collect();
-    FakeWorker::open_session(&cluster.nodes[0], cluster.keys.admin(), hello).await.expect("a session")
+    FakeWorker::open_session(&cluster.nodes[0], cluster.keys.admin(), hello)
+        .await
+        .expect("a session")
 }
 
 #[tokio::test]
 async fn a_queue_without_workers_is_warned_of() {
     let cluster = start_node().await;
-    let text = b"{name: a, schedule: {every: 1h}, action: {queue: imagess}, policy: {overlap: allow}}";
+    let text =
+        b"{name: a, schedule: {every: 1h}, action: {queue: imagess}, policy: {overlap: allow}}";
     let warning = "no worker serves queue \"imagess\"";
     let enqueued = run_with_input(&cluster, "enqueue -f -", text).await;
     enqueued.assert_stderr_contains(warning);
@@ -256,7 +281,8 @@ async fn get_shows_the_whole_payload() {
 #[tokio::test]
 async fn get_masks_passwords_and_shows_run_count_limit() {
     let cluster = Fixture::start();
-    let flags = "enqueue --name x --every 5m --count 7 --http https://ann:pass@x.org/ --header Authorization:abc";
+    let flags = "enqueue --name x --every 5m --count 7 --http https://ann:pass@x.org/ --header \
+                 Authorization:abc";
     run_ok(&cluster, flags).await;
     let shown = run_ok(&cluster, "get x").await;
     assert!(shown.contains("https://ann:***@x.org/") && !shown.contains("abc"), "{shown}");
@@ -266,7 +292,11 @@ async fn get_masks_passwords_and_shows_run_count_limit() {
 #[tokio::test]
 async fn run_list_shows_duration_measured_by_worker() {
     let cluster = full_cluster().await;
-    let late = v1::Run { ended_at_unix_ms: Some(BASE_TIME_MS + 864_000_000), ran_ms: Some(42_000), ..full_run() };
+    let late = v1::Run {
+        ended_at_unix_ms: Some(BASE_TIME_MS + 864_000_000),
+        ran_ms: Some(42_000),
+        ..full_run()
+    };
     cluster.state().runs.insert((1, 2), late);
     let shown = run_ok(&cluster, "runs").await;
     assert!(shown.contains(" 42s ") && !shown.contains("10d"), "{shown}");

@@ -1,13 +1,17 @@
 //! `import --compare`: its summary, its JSON, and what it refuses. None of it needs a cluster.
 
-use crate::support::{CliOutput, assert_contains_all, assert_fails_without_cluster, run_at};
 use sched_core::Timestamp;
+
+use crate::support::{CliOutput, assert_contains_all, assert_fails_without_cluster, run_at};
 
 async fn compare(flags: &str, log: &[u8]) -> CliOutput {
     let folder = tempfile::tempdir().expect("a folder");
     let crontab = folder.path().join("crontab");
     std::fs::write(&crontab, "* * * * * ann sync\n").expect("written");
-    let line = format!("import crontab {} --system --from debian --tz UTC --compare - {flags}", crontab.display());
+    let line = format!(
+        "import crontab {} --system --from debian --tz UTC --compare - {flags}",
+        crontab.display()
+    );
     run_at("127.0.0.1:1", &line, log).await
 }
 
@@ -44,7 +48,10 @@ async fn comparison_names_the_lines_that_it_leaves_out() {
     let others = b"2026-12-01T00:00:01Z db a: b\n2001-01-01T00:00:00Z web1 a: b\n";
     let log = [others.to_vec(), log_of_a_day()].concat();
     let text = compare("--require host=web1", &log).await.expect_success();
-    assert_contains_all(&text, &["cron missed 4,", "1 line of other hosts than web1", "1 line outside this period"]);
+    assert_contains_all(
+        &text,
+        &["cron missed 4,", "1 line of other hosts than web1", "1 line outside this period"],
+    );
     compare("--require host=web2", &log).await.expect_failure(2, &["several hosts"]);
 }
 
@@ -53,5 +60,10 @@ async fn comparison_refuses_what_is_no_log() {
     compare("", b"\xff\0\n").await.expect_failure(2, &["--compare: -: has no line of syslog"]);
     compare("--apply", b"").await.expect_failure(2, &["cannot be used with"]);
     assert_fails_without_cluster("import crontab - --compare -", 2, &["cannot have both"]).await;
-    assert_fails_without_cluster("import kubernetes x --compare -", 2, &["only for crontab and systemd"]).await;
+    assert_fails_without_cluster(
+        "import kubernetes x --compare -",
+        2,
+        &["only for crontab and systemd"],
+    )
+    .await;
 }

@@ -1,12 +1,14 @@
 //! The daily questions and changes of an operator, against a real node.
 
-use crate::support::{
-    Endpoints as _, assert_contains_all, assert_fails, command, run, run_json, run_ok, run_to_completion, start_node,
-    start_node_with_slots,
-};
 use std::process::Stdio;
 use std::time::Duration;
+
 use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+use crate::support::{
+    Endpoints as _, assert_contains_all, assert_fails, command, run, run_json, run_ok,
+    run_to_completion, start_node, start_node_with_slots,
+};
 
 #[tokio::test]
 async fn list_shows_failing_and_waiting_tasks() {
@@ -26,10 +28,12 @@ async fn list_shows_failing_and_waiting_tasks() {
 #[tokio::test]
 async fn wait_reports_a_failed_try_before_the_run_ends() {
     let cluster = start_node_with_slots(1).await;
-    run_ok(&cluster, "enqueue --name x --manual --tries 2 --retry-delay 1h -- sh -c 'exit 3'").await;
+    run_ok(&cluster, "enqueue --name x --manual --tries 2 --retry-delay 1h -- sh -c 'exit 3'")
+        .await;
     let mut waiting = command(&cluster.endpoint_list(), "run x --wait -o json");
     let mut waiting = waiting.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("starts");
-    let (mut stderr, mut line) = (BufReader::new(waiting.stderr.take().expect("piped")), String::new());
+    let (mut stderr, mut line) =
+        (BufReader::new(waiting.stderr.take().expect("piped")), String::new());
     let read = tokio::time::timeout(Duration::from_secs(60), stderr.read_line(&mut line));
     read.await.expect("a message").expect("text");
     assert_contains_all(&line, &["try 1 of 2", "exit code 3"]);
@@ -76,7 +80,11 @@ async fn edited_task_is_stored_and_a_refused_text_is_kept() {
     let meanwhile = concat!(env!("CARGO_BIN_EXE_schedcli"), " update x --tries 2 >&2");
     edit(meanwhile).await.expect_failure(1, &["generation", "is kept"]);
     assert_eq!(run_json(&cluster, "get x -o json").await["owner"], "bob");
-    assert_eq!(folder.path().read_dir().expect("a folder").count(), 4, "the editor and three texts");
+    assert_eq!(
+        folder.path().read_dir().expect("a folder").count(),
+        4,
+        "the editor and three texts"
+    );
 }
 
 #[tokio::test]
@@ -89,12 +97,17 @@ async fn list_fits_100_columns_and_sorts_by_failure_name_and_host() {
     }
     run_ok(&cluster, "enqueue --name zip --manual --sample fail").await;
     assert_eq!(run(&cluster, "run zip --wait").await.code, 1);
-    for (flags, ids) in [("", "321"), (" --by-host", "312"), (" --state new", "21"), (" --state failing", "3")] {
+    for (flags, ids) in
+        [("", "321"), (" --by-host", "312"), (" --state new", "21"), (" --state failing", "3")]
+    {
         let list = run_ok(&cluster, &format!("list{flags}")).await;
         assert_eq!(list.lines().skip(1).map(|line| &line[..1]).collect::<String>(), ids, "{list}");
         assert!(list.lines().all(|line| line.chars().count() <= 100), "{list}");
     }
-    assert_contains_all(&run_ok(&cluster, "list -o wide").await, &["FAILING  FAILED", "pg_dump shop"]);
+    assert_contains_all(
+        &run_ok(&cluster, "list -o wide").await,
+        &["FAILING  FAILED", "pg_dump shop"],
+    );
 }
 
 // Tier: ci.
@@ -120,7 +133,9 @@ async fn error_names_the_variable_that_may_have_caused_it() {
         command.env("SCHED_NAMESPACE", "shpo");
         run_to_completion(command, b"").await
     };
-    fail("127.0.0.1:1", "list --deadline 100ms").await.expect_failure(3, &["SCHED_ENDPOINT=127.0.0.1:1"]);
+    fail("127.0.0.1:1", "list --deadline 100ms")
+        .await
+        .expect_failure(3, &["SCHED_ENDPOINT=127.0.0.1:1"]);
     for line in ["get x", "resume x y"] {
         fail(&endpoints, line).await.expect_failure(4, &["SCHED_NAMESPACE=shpo"]);
     }

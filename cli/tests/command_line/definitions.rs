@@ -1,17 +1,18 @@
 //! Changing definitions, history and settings.
 
-use crate::fixture::Fixture;
-use crate::support::{
-    assert_contains_all, assert_fails, assert_fails_without_cluster, run, run_json, run_ok, start_node,
-    start_node_with_slots,
-};
-use crate::verbs::{command_action, http_action};
 use sched_client::v1;
 use sched_core::call::Call;
 use sched_core::schedule::Schedule;
 use sched_core::task::TaskSpec;
 use sched_fake::Fault;
 use sched_proto::convert::failure;
+
+use crate::fixture::Fixture;
+use crate::support::{
+    assert_contains_all, assert_fails, assert_fails_without_cluster, run, run_json, run_ok,
+    start_node, start_node_with_slots,
+};
+use crate::verbs::{command_action, http_action};
 
 async fn update(cluster: &Fixture, flags: &str) -> TaskSpec {
     run_ok(cluster, &format!("update x {flags}")).await;
@@ -27,35 +28,52 @@ async fn cluster_with_task(flags: &str) -> Fixture {
 
 #[tokio::test]
 async fn update_changes_only_given_fields() {
-    let flags = "--cron '0 9 * * *' --tz Europe/Zurich --jitter 30s --until 2028-01-01 --label team=a --label tier=1 --owner ann \
-                 --tries 3 --group g:2 --require gpu=yes --env A=1 --env B=2 --stdin @/dev/null --dir /srv -- cat @x";
+    let flags = "--cron '0 9 * * *' --tz Europe/Zurich --jitter 30s --until 2028-01-01 --label \
+                 team=a --label tier=1 --owner ann --tries 3 --group g:2 --require gpu=yes --env \
+                 A=1 --env B=2 --stdin @/dev/null --dir /srv -- cat @x";
     let cluster = cluster_with_task(flags).await;
     let before = cluster.stored_spec(1);
-    assert_eq!(update(&cluster, "--description d").await, TaskSpec { description: "d".into(), ..before.clone() });
+    assert_eq!(
+        update(&cluster, "--description d").await,
+        TaskSpec { description: "d".into(), ..before.clone() }
+    );
     let now = update(&cluster, "--label team=b --label new=1 --require zone=x --env B=3").await;
     assert_eq!(now.labels.len(), 3);
     assert_eq!((now.labels["team"].as_str(), now.labels["tier"].as_str()), ("b", "1"));
     assert_eq!(now.policy.pairs().filter(|(name, _)| *name == "require").count(), 2);
     let command = command_action(&now);
-    assert_eq!((command.argv.join(" "), command.dir.as_deref()), ("cat @x".to_owned(), Some("/srv")));
+    assert_eq!(
+        (command.argv.join(" "), command.dir.as_deref()),
+        ("cat @x".to_owned(), Some("/srv"))
+    );
     assert_eq!((command.env["A"].as_str(), command.env["B"].as_str()), ("1", "3"));
     assert_eq!((&now.schedule, &now.bounds), (&before.schedule, &before.bounds));
-    // Another time of day: the zone and the bounds stay. Another form: what has no place in it goes.
+    // Another time of day: the zone and the bounds stay. Another form: what has no place in it
+    // goes.
     let now = update(&cluster, "--cron '0 10 * * *'").await;
     let Schedule::Cron { expr, zone, .. } = &now.schedule else { panic!("{now:?}") };
     assert_eq!((expr.as_str(), zone.as_str()), ("0 10 * * *", "Europe/Zurich"));
     assert_eq!(now.bounds, before.bounds);
     let now = update(&cluster, "--at 2027-03-01T09:00:00").await;
-    assert_eq!(now.schedule.to_string(), Schedule::At("2027-03-01T08:00:00Z".parse().expect("an instant")).to_string());
+    assert_eq!(
+        now.schedule.to_string(),
+        Schedule::At("2027-03-01T08:00:00Z".parse().expect("an instant")).to_string()
+    );
     assert_eq!(now.bounds, sched_core::schedule::Bounds::default());
     // Another kind of action begins from nothing.
-    let now = update(&cluster, "--http http://localhost/x --expect-header 'Content-Type: json'").await;
+    let now =
+        update(&cluster, "--http http://localhost/x --expect-header 'Content-Type: json'").await;
     let http = http_action(&now);
-    assert_eq!((http.method.as_str(), http.expect_headers[0].name.as_str()), ("GET", "Content-Type"));
+    assert_eq!(
+        (http.method.as_str(), http.expect_headers[0].name.as_str()),
+        ("GET", "Content-Type")
+    );
     let kept = update(&cluster, "--http-timeout 5s").await;
     let http = http_action(&kept);
     assert_eq!((http.expect_headers.len(), http.timeout_ms), (1, Some(5_000)));
-    let now = update(&cluster, "--unset policy.group --unset labels.team --unset owner --unset tries").await;
+    let now =
+        update(&cluster, "--unset policy.group --unset labels.team --unset owner --unset tries")
+            .await;
     assert_eq!((now.policy.get("group"), now.owner.as_str()), (None, ""));
     assert!(!now.labels.contains_key("team") && now.labels.contains_key("tier"));
     assert_eq!(now.policy.get("tries"), None);
@@ -111,14 +129,23 @@ async fn settings_are_listed_set_and_unset() {
         let all = settings.as_array().expect("a list");
         all.iter().find(|setting| setting["key"] == key).expect(key).clone()
     };
-    assert_eq!((setting("tries")["value"].as_str(), setting("tries")["set"].as_bool()), (Some("3"), Some(true)));
+    assert_eq!(
+        (setting("tries")["value"].as_str(), setting("tries")["set"].as_bool()),
+        (Some("3"), Some(true))
+    );
     assert_eq!(setting("time_limit")["value"], "1h30m");
-    assert_eq!((setting("grace")["value"].as_str(), setting("grace")["set"].as_bool()), (Some("1h"), Some(false)));
+    assert_eq!(
+        (setting("grace")["value"].as_str(), setting("grace")["set"].as_bool()),
+        (Some("1h"), Some(false))
+    );
     run_ok(&cluster, "config unset tries time_limit").await;
     let listed = run_json(&cluster, "-o json config list").await;
     assert!(listed.as_array().expect("a list").iter().all(|setting| setting["set"] == false));
     for (words, parts) in [
-        ("set trys=3", &["\"trys\" is not a setting", "did you mean \"tries\"?", "keep_ended_tasks"][..]),
+        (
+            "set trys=3",
+            &["\"trys\" is not a setting", "did you mean \"tries\"?", "keep_ended_tasks"][..],
+        ),
         ("set task_max_tries=3", &["task_max_tries", "Known are"]),
         ("set tries=0", &["config.tries", "0", "1 to 1000"]),
         ("set tries=many", &["config.tries", "\"many\"", "for example 3"]),
@@ -133,18 +160,27 @@ async fn settings_are_listed_set_and_unset() {
 #[tokio::test]
 async fn delete_history_requires_confirmation() {
     let cluster = cluster_with_task("--manual --sample ok").await;
-    cluster.set_fixed_reply::<v1::DeleteHistoryRequest>(v1::DeleteHistoryReply { runs: 3, ledger_lines: 0 });
+    cluster.set_fixed_reply::<v1::DeleteHistoryRequest>(v1::DeleteHistoryReply {
+        runs: 3,
+        ledger_lines: 0,
+    });
     let deleted = run_json(&cluster, "-o json delete-history x --yes").await;
     assert_eq!((deleted["runs"].as_u64(), deleted["ledger_lines"].as_u64()), (Some(3), Some(0)));
     let words = "delete-history x --before 2027-03-01 --tz Europe/Zurich --state failed -y";
     run_ok(&cluster, words).await;
     let sent = cluster.executed_requests::<v1::DeleteHistoryRequest>();
-    let sent: Vec<_> = sent.iter().map(|request| (request.before_unix_ms, request.state())).collect();
-    assert_eq!(sent, [(None, v1::RunState::Unspecified), (Some(1_803_855_600_000), v1::RunState::Failed)]);
+    let sent: Vec<_> =
+        sent.iter().map(|request| (request.before_unix_ms, request.state())).collect();
+    assert_eq!(
+        sent,
+        [(None, v1::RunState::Unspecified), (Some(1_803_855_600_000), v1::RunState::Failed)]
+    );
     assert_fails(&cluster, "delete-history x", 2, &["delete-history", "--yes"]).await;
 
-    assert_fails_without_cluster("delete-history x -y --state lost", 2, &["lost", "finished"]).await;
-    assert_fails_without_cluster("delete-history x -y --before soon", 2, &["--before", "soon"]).await;
+    assert_fails_without_cluster("delete-history x -y --state lost", 2, &["lost", "finished"])
+        .await;
+    assert_fails_without_cluster("delete-history x -y --before soon", 2, &["--before", "soon"])
+        .await;
 }
 
 #[tokio::test]

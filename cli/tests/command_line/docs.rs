@@ -1,8 +1,9 @@
 //! What pages under `docs/` promise: examples as printed there, and tests that they name.
 
-use crate::support::{run_in, start_node};
 use std::collections::BTreeMap;
 use std::path::Path;
+
+use crate::support::{run_in, start_node};
 
 const REPO_ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -25,7 +26,8 @@ async fn run_page_examples(page: &str) -> String {
     text
 }
 
-/// Runs the commands of a block in a folder and with a cluster of their own. `$ cat FILE` makes the file from what follows.
+/// Runs the commands of a block in a folder and with a cluster of their own. `$ cat FILE` makes the
+/// file from what follows.
 async fn run_example_block(block: &str) -> String {
     let folder = tempfile::tempdir().expect("a folder");
     let cluster = start_node().await;
@@ -63,7 +65,8 @@ async fn run_example_block(block: &str) -> String {
     text
 }
 
-/// Checks the `console` blocks of all pages, and of `transcripts.txt`. `tests/tests/cluster/docs.rs` runs the `sh` blocks, on real nodes.
+/// Checks the `console` blocks of all pages, and of `transcripts.txt`.
+/// `tests/tests/cluster/docs.rs` runs the `sh` blocks, on real nodes.
 // Tier: ci.
 #[tokio::test]
 async fn console_examples_in_docs_match_actual_output() {
@@ -76,21 +79,33 @@ async fn console_examples_in_docs_match_actual_output() {
         let now = run_page_examples(&page).await;
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
             if now != page {
-                std::fs::write(Path::new(REPO_ROOT).join("docs").join(name), now).expect("writable");
+                std::fs::write(Path::new(REPO_ROOT).join("docs").join(name), now)
+                    .expect("writable");
             }
             continue;
         }
         for (number, (written, now)) in page.lines().zip(now.lines()).enumerate() {
-            assert_eq!(written, now, "docs/{name}, line {}; UPDATE_GOLDEN=1 rewrites it", number + 1);
+            assert_eq!(
+                written,
+                now,
+                "docs/{name}, line {}; UPDATE_GOLDEN=1 rewrites it",
+                number + 1
+            );
         }
-        assert_eq!(page.lines().count(), now.lines().count(), "docs/{name}; UPDATE_GOLDEN=1 rewrites it");
+        assert_eq!(
+            page.lines().count(),
+            now.lines().count(),
+            "docs/{name}; UPDATE_GOLDEN=1 rewrites it"
+        );
     }
     assert!(examples > 24, "only {examples} examples");
 }
 
 /// Puts the text of all Rust files below a folder together.
 fn collect_sources(folder: &Path, text: &mut String) {
-    for entry in std::fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display())) {
+    for entry in
+        std::fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()))
+    {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
             collect_sources(&path, text);
@@ -140,7 +155,9 @@ fn read_table_rows(name: &str) -> Vec<Row> {
     for line in read_page(name).lines() {
         match parse_cells(line) {
             None => heads.clear(),
-            Some(cells) if cells.iter().all(|cell| cell.trim_matches('-').is_empty()) && !heads.is_empty() => {}
+            Some(cells)
+                if cells.iter().all(|cell| cell.trim_matches('-').is_empty())
+                    && !heads.is_empty() => {}
             Some(cells) if heads.is_empty() => heads = cells,
             Some(cells) => {
                 assert_eq!(cells.len(), heads.len(), "docs/{name}: {line}");

@@ -1,8 +1,10 @@
 //! `enqueue --dry-run`: when a task would start, and what the cluster would refuse.
 
-use crate::support::{run, run_json, run_ok_with_input, run_with_input, start_node};
-use sched_core::Timestamp;
 use std::time::SystemTime;
+
+use sched_core::Timestamp;
+
+use crate::support::{run, run_json, run_ok_with_input, run_with_input, start_node};
 
 fn instant_ms_ago(ms: i64) -> String {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
@@ -18,7 +20,9 @@ async fn dry_run_reports_whether_past_time_is_refused_or_runs_at_once() {
         let words = format!("enqueue --dry-run --sample ok --at {at}");
         run(&cluster, &format!("{words} {more}")).await
     };
-    at("2020-01-01T00:00:00Z", "").await.expect_failure(1, &["--at: 2020", "in the past", "--late-ok"]);
+    at("2020-01-01T00:00:00Z", "")
+        .await
+        .expect_failure(1, &["--at: 2020", "in the past", "--late-ok"]);
     for ran in [at("2020-01-01T00:00:00Z", "--late-ok").await, at(&soon_enough, "").await] {
         let shown = ran.expect_success();
         assert!(shown.contains("would be created; runs at once"), "{shown}");
@@ -43,7 +47,10 @@ async fn a_dry_run_shows_the_first_run_of_a_new_definition() {
     assert!(try_out(&at(2030), "--dry-run").await.contains("Tue 2030-01-15 10:00 CET"));
     try_out(&at(2030), "").await;
     let shown = try_out(&at(2031), "--dry-run").await;
-    assert!(shown.contains("Wed 2031-01-15 10:00 CET") && shown.contains("would be updated"), "{shown}");
+    assert!(
+        shown.contains("Wed 2031-01-15 10:00 CET") && shown.contains("would be updated"),
+        "{shown}"
+    );
     let taken = run(&cluster, "enqueue --dry-run --name a --sample ok").await;
     taken.expect_failure(1, &["there is a task \"a\" already"]);
 }

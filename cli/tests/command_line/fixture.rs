@@ -1,6 +1,8 @@
 //! A fake node that shows the records which a test gives it.
 
-use crate::support::run_ok;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use parking_lot::{Mutex, MutexGuard};
 use sched_client::v1::{self, task_ref::By, wait_request::Subject};
 use sched_core::Timestamp;
@@ -9,8 +11,8 @@ use sched_core::task::{Policy, TaskSpec, validate};
 use sched_fake::FakeCluster;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::rpc::UnaryRpc;
-use std::collections::BTreeMap;
-use std::sync::Arc;
+
+use crate::support::run_ok;
 
 /// The time at which it accepts tasks.
 const NOW: i64 = 1_700_000_000_000;
@@ -64,7 +66,8 @@ impl Fixture {
     pub(crate) fn start() -> Self {
         let fixture = Self { fake: FakeCluster::start(1), records: Arc::default() };
         fixture.script(|records, request: v1::SubmitRequest| {
-            let (id, state, next_run) = (records.tasks.len() as u64 + 1, v1::TaskState::Queued.into(), next_run(NOW));
+            let (id, state, next_run) =
+                (records.tasks.len() as u64 + 1, v1::TaskState::Queued.into(), next_run(NOW));
             let name = request.task.clone().and_then(|task| task.name);
             let task = v1::Task {
                 id,
@@ -140,7 +143,10 @@ impl Fixture {
     }
 
     pub(crate) fn set_workers(&self, workers: Vec<v1::Worker>) {
-        self.set_fixed_reply::<v1::WorkersRequest>(v1::WorkersReply { workers, cursor: String::new() });
+        self.set_fixed_reply::<v1::WorkersRequest>(v1::WorkersReply {
+            workers,
+            cursor: String::new(),
+        });
     }
 
     pub(crate) fn set_finding(&self, severity: v1::Severity) {
@@ -160,7 +166,8 @@ impl Fixture {
     /// Answers `Audit` with these lines.
     pub(crate) fn set_audit(&self, all: Vec<v1::AuditLine>) {
         self.set_handler(move |request: v1::AuditRequest| {
-            let wanted = all.iter().filter(|line| line.part == request.part && line.number >= request.from);
+            let wanted =
+                all.iter().filter(|line| line.part == request.part && line.number >= request.from);
             let lines: Vec<_> = wanted.take(request.limit as usize).cloned().collect();
             let next = lines.last().map_or(request.from, |line| line.number + 1);
             Ok(v1::AuditReply { lines, next })
@@ -226,11 +233,12 @@ pub(crate) fn pending_run() -> v1::Run {
     }
 }
 
-/// A cluster with a task in which every field is set, its runs, a spool, findings, and a reply to every change.
+/// A cluster with a task in which every field is set, its runs, a spool, findings, and a reply to
+/// every change.
 pub(crate) async fn full_cluster() -> Fixture {
     let cluster = Fixture::start();
-    let line = "enqueue --cron '0 9 * * 1-5' --tz Europe/Zurich --name report --label team=a --owner ann \
-                --description daily --overlap queue-one --tries 3 -- ls 'a b'";
+    let line = "enqueue --cron '0 9 * * 1-5' --tz Europe/Zurich --name report --label team=a \
+                --owner ann --description daily --overlap queue-one --tries 3 -- ls 'a b'";
     run_ok(&cluster, line).await;
     {
         let mut state = cluster.state();
@@ -254,14 +262,20 @@ pub(crate) async fn full_cluster() -> Fixture {
 
 fn script_tasks_and_runs(cluster: &Fixture) {
     let run_id = |number| v1::RunId { task: 1, number };
-    let run_reply = |number| v1::RunReply { run: Some(run_id(number)), task: 1, warnings: Vec::new() };
+    let run_reply =
+        |number| v1::RunReply { run: Some(run_id(number)), task: 1, warnings: Vec::new() };
     cluster.script(|records, request: v1::GetRunRequest| v1::GetRunReply {
         run: records.run(request.run),
         output_tail: OUTPUT.into(),
         ..Default::default()
     });
     cluster.set_stream_handler(|_: v1::LogsRequest| {
-        Ok(vec![Ok(v1::LogsChunk { data: OUTPUT.into(), attempt: 1, end: true, ..Default::default() })])
+        Ok(vec![Ok(v1::LogsChunk {
+            data: OUTPUT.into(),
+            attempt: 1,
+            end: true,
+            ..Default::default()
+        })])
     });
     cluster.script(|records, request: v1::PauseRequest| task_reply(records.task(request.task)));
     cluster.script(|records, request: v1::MoveRequest| {
@@ -283,7 +297,10 @@ fn script_tasks_and_runs(cluster: &Fixture) {
         v1::BackfillReply { runs: vec![run(1, NOW - 2000), run(2, NOW - 1000)], left_out: 0 }
     });
     cluster.set_fixed_reply::<v1::ListOutcomesRequest>(v1::ListOutcomesReply::default());
-    cluster.set_fixed_reply::<v1::DeleteHistoryRequest>(v1::DeleteHistoryReply { runs: 3, ledger_lines: 1 });
+    cluster.set_fixed_reply::<v1::DeleteHistoryRequest>(v1::DeleteHistoryReply {
+        runs: 3,
+        ledger_lines: 1,
+    });
     let lines = vec![format!("Task 1 is running, created at {}.", Timestamp::from_millis(NOW))];
     cluster.set_fixed_reply::<v1::ExplainRequest>(v1::ExplainReply { lines });
 }
@@ -292,7 +309,10 @@ fn script_cluster(cluster: &Fixture) {
     cluster.set_workers(vec![full_worker(), gone_worker()]);
     cluster.set_finding(v1::Severity::Warning);
     cluster.set_fixed_reply::<v1::StatusRequest>(full_status());
-    cluster.set_fixed_reply::<v1::NodesRequest>(v1::NodesReply { nodes: full_status().nodes, confirmed: true });
+    cluster.set_fixed_reply::<v1::NodesRequest>(v1::NodesReply {
+        nodes: full_status().nodes,
+        confirmed: true,
+    });
     let op = v1::SpoolOp {
         seq: 9,
         kind: "enqueue".into(),
@@ -301,7 +321,10 @@ fn script_cluster(cluster: &Fixture) {
         accepted_at_unix_ms: BASE_TIME_MS,
         principal: "ann".into(),
     };
-    cluster.set_fixed_reply::<v1::ShowSpoolRequest>(v1::ShowSpoolReply { ops: vec![op], cursor: String::new() });
+    cluster.set_fixed_reply::<v1::ShowSpoolRequest>(v1::ShowSpoolReply {
+        ops: vec![op],
+        cursor: String::new(),
+    });
     cluster.set_fixed_reply::<v1::ClearSpoolRequest>(v1::ClearSpoolReply { removed: 1 });
     let set = [v1::Param::new("tries", "3"), v1::Param::new("keep_for", "1d")];
     let config = to_wire::config(&from_wire::config_change(&set, &[]).expect("settings").0);
@@ -314,7 +337,8 @@ fn script_cluster(cluster: &Fixture) {
         days: 2,
         ..Default::default()
     });
-    let calendar = Some(v1::Calendar { zone: zone.clone(), days: vec![20_819, 20_820], ..Default::default() });
+    let calendar =
+        Some(v1::Calendar { zone: zone.clone(), days: vec![20_819, 20_820], ..Default::default() });
     cluster.set_fixed_reply::<v1::GetCalendarRequest>(v1::GetCalendarReply {
         name: "holidays".into(),
         calendar,
@@ -330,15 +354,25 @@ fn script_cluster(cluster: &Fixture) {
         days: 2,
         ..Default::default()
     };
-    cluster.set_fixed_reply::<v1::ListCalendarsRequest>(v1::ListCalendarsReply { calendars: vec![summary] });
+    cluster.set_fixed_reply::<v1::ListCalendarsRequest>(v1::ListCalendarsReply {
+        calendars: vec![summary],
+    });
 }
 
 fn script_access(cluster: &Fixture) {
     cluster.set_fixed_reply::<v1::CreateTokenRequest>(v1::CreateTokenReply { id: 8 });
-    cluster.set_fixed_reply::<v1::ListTokensRequest>(v1::ListTokensReply { tokens: vec![full_token()], more: false });
-    cluster.set_fixed_reply::<v1::ListSecretsRequest>(v1::ListSecretsReply { secrets: vec![full_secret()] });
+    cluster.set_fixed_reply::<v1::ListTokensRequest>(v1::ListTokensReply {
+        tokens: vec![full_token()],
+        more: false,
+    });
+    cluster.set_fixed_reply::<v1::ListSecretsRequest>(v1::ListSecretsReply {
+        secrets: vec![full_secret()],
+    });
     cluster.set_fixed_reply::<v1::GetTrustRequest>(full_trust());
-    cluster.set_fixed_reply::<v1::SetNamespaceRequest>(v1::Namespace { generation: 1, ..Default::default() });
+    cluster.set_fixed_reply::<v1::SetNamespaceRequest>(v1::Namespace {
+        generation: 1,
+        ..Default::default()
+    });
     let rules = Some(v1::NamespaceRules {
         actions: allow_list(&["http"]),
         users: allow_list(&[]),
@@ -389,7 +423,10 @@ fn full_secret() -> v1::SecretInfo {
 }
 
 fn full_trust() -> v1::TrustReply {
-    let key = |epoch: u32, letter: &str| v1::ClusterKeyInfo { epoch, fingerprint: letter.repeat(25) + "a" };
+    let key = |epoch: u32, letter: &str| v1::ClusterKeyInfo {
+        epoch,
+        fingerprint: letter.repeat(25) + "a",
+    };
     v1::TrustReply {
         keys: vec![key(0, "c"), key(1, "d")],
         waiting_for: vec![3],
@@ -413,14 +450,21 @@ pub(crate) fn audit_lines() -> Vec<v1::AuditLine> {
         ..v1::AuditLine::default()
     };
     vec![
-        v1::AuditLine { objects: vec!["token 8".into()], ..line(v1::AuditPart::Cluster, 1, "CreateToken") },
-        v1::AuditLine { objects: vec!["task 42".into(), "task 43".into()], ..line(v1::AuditPart::Tasks, 5, "Submit") },
+        v1::AuditLine {
+            objects: vec!["token 8".into()],
+            ..line(v1::AuditPart::Cluster, 1, "CreateToken")
+        },
+        v1::AuditLine {
+            objects: vec!["task 42".into(), "task 43".into()],
+            ..line(v1::AuditPart::Tasks, 5, "Submit")
+        },
         v1::AuditLine { refused: 12, ..line(v1::AuditPart::Tasks, 6, "Shutdown") },
     ]
 }
 
 fn populate_task(task: &mut v1::Task) {
-    let spec = from_wire::task_spec(task.spec.clone().unwrap_or_default(), Timestamp::EPOCH).expect("a task");
+    let spec = from_wire::task_spec(task.spec.clone().unwrap_or_default(), Timestamp::EPOCH)
+        .expect("a task");
     let policy = validate::validate_task_spec(&spec, &Policy::default()).expect("valid");
     task.policy_defaults = to_wire::policy_defaults(&spec, &policy);
     task.state = v1::TaskState::Running.into();
@@ -541,12 +585,20 @@ fn gone_worker() -> v1::Worker {
     v1::Worker {
         name: "w2".into(),
         state: v1::WorkerState::Gone.into(),
-        drain: Some(v1::Drain { since_unix_ms: BASE_TIME_MS, principal: String::new(), note: "new disk".into() }),
+        drain: Some(v1::Drain {
+            since_unix_ms: BASE_TIME_MS,
+            principal: String::new(),
+            note: "new disk".into(),
+        }),
         ..v1::Worker::default()
     }
 }
 
 /// Gives the cluster these members and a quorum, which [`full_status`] lacks.
 pub(crate) fn set_confirmed_nodes(cluster: &Fixture, nodes: Vec<v1::Node>) {
-    cluster.set_fixed_reply::<v1::StatusRequest>(v1::StatusReply { nodes, confirmed: true, ..full_status() });
+    cluster.set_fixed_reply::<v1::StatusRequest>(v1::StatusReply {
+        nodes,
+        confirmed: true,
+        ..full_status()
+    });
 }

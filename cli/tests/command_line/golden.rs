@@ -1,10 +1,12 @@
 //! Texts that users and scripts rely on, kept in files.
 
+use std::fmt::Write as _;
+
+use serde_json::Value;
+
 use crate::docs::documented_verbs;
 use crate::fixture::full_cluster;
 use crate::support::{assert_golden, read_golden, run, run_without_cluster};
-use serde_json::Value;
-use std::fmt::Write as _;
 
 #[tokio::test]
 async fn help_matches_golden_file() {
@@ -27,7 +29,8 @@ fn short_help_fits_on_a_screen_and_long_help_has_the_rest() {
         ("schedworker", "setup", "--smtp-ca"),
     ] {
         let [short, long] = ["-h", "--help"].map(|flag| {
-            let mut command = std::process::Command::new(sched_tests::binaries::path(program).expect("built"));
+            let mut command =
+                std::process::Command::new(sched_tests::binaries::path(program).expect("built"));
             command.args(verb.split_whitespace()).arg(flag).env("COLUMNS", "100");
             String::from_utf8(command.output().expect("runs").stdout).expect("UTF-8")
         });
@@ -40,7 +43,9 @@ fn short_help_fits_on_a_screen_and_long_help_has_the_rest() {
 #[tokio::test]
 async fn output_formats_match_golden_files() {
     let cluster = full_cluster().await;
-    for (format, file) in [("table", "data.txt"), ("json", "data.json.txt"), ("yaml", "data.yaml.txt")] {
+    for (format, file) in
+        [("table", "data.txt"), ("json", "data.json.txt"), ("yaml", "data.yaml.txt")]
+    {
         let mut text = String::new();
         for line in [
             "list",
@@ -96,7 +101,8 @@ async fn completion_scripts_contain_the_verbs() {
 #[tokio::test]
 async fn task_file_schema_is_printed_without_a_cluster() {
     let schema: serde_json::Value =
-        serde_json::from_str(&run_without_cluster("export --schema").await.expect_success()).expect("JSON");
+        serde_json::from_str(&run_without_cluster("export --schema").await.expect_success())
+            .expect("JSON");
     assert_eq!(schema["definitions"]["task"]["required"][0], "action");
 }
 
@@ -121,15 +127,18 @@ fn check_conventions(place: &str, value: &Value, wrong: &mut Vec<String>) {
                 if !key.chars().all(snake) {
                     wrong.push(format!("{place} is not in snake_case"));
                 }
-                let names_a_time = ["late", "delay_", "contact"].iter().any(|word| key.contains(word));
+                let names_a_time =
+                    ["late", "delay_", "contact"].iter().any(|word| key.contains(word));
                 if names_a_time && value.is_number() && !key.contains("_ms") {
                     wrong.push(format!("{place} is a duration without its unit"));
                 }
-                let names_an_instant = ["at", "now", "until", "since", "next_run"].contains(&key.as_str())
+                let names_an_instant = ["at", "now", "until", "since", "next_run"]
+                    .contains(&key.as_str())
                     || ["_at", "_until", "_since"].iter().any(|end| key.ends_with(end));
                 let is_an_instant = value.as_str().is_some_and(|text| {
                     let parsed: Result<sched_core::Timestamp, _> = text.parse();
-                    parsed.is_ok_and(|at| at.to_string() == text) && text.len() == "2027-01-15T08:00:00.000Z".len()
+                    parsed.is_ok_and(|at| at.to_string() == text)
+                        && text.len() == "2027-01-15T08:00:00.000Z".len()
                 });
                 if names_an_instant && !value.is_null() && !is_an_instant {
                     wrong.push(format!("{place} is no instant: {value}"));
@@ -147,13 +156,16 @@ fn check_conventions(place: &str, value: &Value, wrong: &mut Vec<String>) {
 /// Leaves keys alone, of a list those of its first element: what a format says of its own.
 fn key_structure(value: &Value) -> Value {
     match value {
-        Value::Object(map) => map.iter().map(|(key, value)| (key.clone(), key_structure(value))).collect(),
+        Value::Object(map) => {
+            map.iter().map(|(key, value)| (key.clone(), key_structure(value))).collect()
+        }
         Value::Array(list) => list.first().map(key_structure).into_iter().collect(),
         _ => Value::Null,
     }
 }
 
-/// What [`output_formats_match_golden_files`] holds down keeps to the rules: keys, instants, durations; and YAML has the keys that JSON has.
+/// What [`output_formats_match_golden_files`] holds down keeps to the rules: keys, instants,
+/// durations; and YAML has the keys that JSON has.
 #[test]
 fn output_follows_key_instant_and_duration_conventions() {
     let (json, yaml) = (golden_sections("data.json.txt"), golden_sections("data.yaml.txt"));

@@ -1,8 +1,8 @@
 //! `import` and `next --from`: the plan, the documents, and what is refused.
 
 use crate::support::{
-    Endpoints as _, assert_contains_all, assert_fails_without_cluster, command, run_at, run_ok, run_to_completion,
-    run_with_input, run_without_cluster, start_node,
+    Endpoints as _, assert_contains_all, assert_fails_without_cluster, command, run_at, run_ok,
+    run_to_completion, run_with_input, run_without_cluster, start_node,
 };
 
 const CRONTAB: &[u8] =
@@ -32,17 +32,27 @@ async fn import_shows_a_plan_and_sends_nothing() {
 async fn import_writes_documents_that_can_be_enqueued() {
     let tasks = import("--user ann --require disk=large -o json", CRONTAB).await.json();
     let task = &tasks[0];
-    assert_eq!(task["schedule"], serde_json::json!({"cron": "30 2 */2 * +MON", "tz": "Europe/Berlin"}));
-    assert_eq!(task["action"]["command"], serde_json::json!(["/bin/sh", "-c", "/usr/bin/backup --full"]));
+    assert_eq!(
+        task["schedule"],
+        serde_json::json!({"cron": "30 2 */2 * +MON", "tz": "Europe/Berlin"})
+    );
+    assert_eq!(
+        task["action"]["command"],
+        serde_json::json!(["/bin/sh", "-c", "/usr/bin/backup --full"])
+    );
     assert_eq!(task["action"]["like_cron"], true);
     assert_eq!(task["policy"]["require"], serde_json::json!({"disk": "large"}));
-    assert_eq!((&task["description"], tasks.as_array().map(Vec::len)), (&"Nightly".into(), Some(1)));
+    assert_eq!(
+        (&task["description"], tasks.as_array().map(Vec::len)),
+        (&"Nightly".into(), Some(1))
+    );
 }
 
 #[tokio::test]
 async fn import_takes_the_local_zone_and_never_guesses() {
     let import_in = |zone| {
-        let mut import = command("127.0.0.1:1", "import crontab - --from debian --user ann -o json");
+        let mut import =
+            command("127.0.0.1:1", "import crontab - --from debian --user ann -o json");
         import.env("TZ", zone);
         run_to_completion(import, CRONTAB)
     };
@@ -61,7 +71,9 @@ async fn zone_of_a_login_does_not_replace_a_copied_zone_file() {
     let mut import = command("127.0.0.1:1", "import crontab --from debian");
     import.env("TZ", "Asia/Tokyo").env("SCHED_IMPORT_ROOT", machine.path());
 
-    run_to_completion(import, b"").await.expect_failure(2, &["--tz: TZ is Asia/Tokyo, but this machine uses"]);
+    run_to_completion(import, b"")
+        .await
+        .expect_failure(2, &["--tz: TZ is Asia/Tokyo, but this machine uses"]);
 }
 
 #[tokio::test]
@@ -71,7 +83,9 @@ async fn plan_shows_user_command_and_both_permissions() {
     assert_contains_all(&import("--system", crontab).await.expect_success(), &parts);
     let text = import("--user ann", crontab).await.expect_success();
     assert_contains_all(&text, &["as ann: root cronic a"]);
-    import("--system -o json", b"@reboot root a\n").await.assert_stderr_contains("starts when the machine does");
+    import("--system -o json", b"@reboot root a\n")
+        .await
+        .assert_stderr_contains("starts when the machine does");
 }
 
 #[tokio::test]
@@ -80,14 +94,21 @@ async fn import_refuses_empty_or_invalid_input() {
     import("", b"\0\x01\xff").await.expect_failure(2, &["is not UTF-8 text"]);
     import("", CRONTAB).await.expect_failure(2, &["whose crontab", "--user NAME"]);
     import("--as container", CRONTAB).await.expect_failure(2, &["--as", "only for kubernetes"]);
-    assert_fails_without_cluster("import kubernetes /dev/zero", 2, &["neither a file nor a folder"]).await;
+    assert_fails_without_cluster(
+        "import kubernetes /dev/zero",
+        2,
+        &["neither a file nor a folder"],
+    )
+    .await;
     assert_fails_without_cluster("import kubernetes /absent", 2, &["/absent"]).await;
     run_at("127.0.0.1:1", "import kubernetes -", b"{[<").await.expect_failure(2, &["-: "]);
 }
 
 #[tokio::test]
 async fn next_explains_expressions_of_other_systems() {
-    let next = async |more: &str| run_without_cluster(&format!("next --after 2027-01-01T00:00:00Z {more}")).await;
+    let next = async |more: &str| {
+        run_without_cluster(&format!("next --after 2027-01-01T00:00:00Z {more}")).await
+    };
     let json = next("--from apscheduler '0 12 * * 0-4' --count 1 -o json").await.json();
     assert_eq!(json["schedule"], "cron 0 12 * * 1-5");
     assert_eq!((&json["there"], &json["differences"]), (&json["here"], &serde_json::json!([])));
@@ -104,7 +125,8 @@ async fn second_import_names_the_settings_that_it_overwrites() {
     run_with_input(&cluster, &line, CRONTAB).await.expect_success();
     run_ok(&cluster, "update ann~nightly --time-limit 1h").await;
     let second = run_with_input(&cluster, &line, CRONTAB).await;
-    second.assert_stderr_contains("ann~nightly: the import overwrites or removes policy.time_limit;");
+    second
+        .assert_stderr_contains("ann~nightly: the import overwrites or removes policy.time_limit;");
     let third = run_with_input(&cluster, &line, CRONTAB).await;
     assert!(!third.stderr.contains("overwrites"), "{third:?}");
     run_ok(&cluster, "update ann~nightly --unset action.like_cron").await;
@@ -120,7 +142,8 @@ async fn plan_marks_jobs_that_redirect_their_errors() {
         ("a >/dev/null", false),
         ("a", false),
     ] {
-        let plan = import("--user ann", format!("@daily {job}\n").as_bytes()).await.expect_success();
+        let plan =
+            import("--user ann", format!("@daily {job}\n").as_bytes()).await.expect_success();
         assert_eq!(plan.contains("--unset action.like_cron"), is_marked, "{plan}");
     }
 }
@@ -144,7 +167,11 @@ async fn prune_asks_at_a_terminal_and_keeps_paused_tasks() {
         let screen = run_to_completion(script, reply).await.stdout;
         assert_contains_all(&screen, &["ann~resting is paused", "Dequeue ann~surplus? [y/N]"]);
         let tasks = run_ok(&cluster, "export").await;
-        assert_eq!((tasks.contains("ann~resting"), tasks.contains("ann~surplus")), (true, is_kept), "{tasks}");
+        assert_eq!(
+            (tasks.contains("ann~resting"), tasks.contains("ann~surplus")),
+            (true, is_kept),
+            "{tasks}"
+        );
     }
 }
 
@@ -178,7 +205,9 @@ async fn job_that_logs_its_errors_is_judged_by_its_exit_code() {
         ("nice flock -n /run/a a >> log 2>&1", true),
         ("pgrep b && a >> log 2>&1", true),
     ] {
-        let tasks = import("--user ann -o yaml", format!("@daily {job}\n").as_bytes()).await.expect_success();
+        let tasks = import("--user ann -o yaml", format!("@daily {job}\n").as_bytes())
+            .await
+            .expect_success();
         assert_eq!(tasks.contains("like_cron: true"), keeps_rule_of_cron, "{tasks}");
     }
 }

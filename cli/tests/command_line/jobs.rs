@@ -1,8 +1,11 @@
 //! Steering a job. `clients/conformance/test_bad_day.py` does it with real workers.
 
-use crate::fixture::Fixture;
-use crate::support::{assert_contains_all, assert_fails, run, run_json, run_ok, run_ok_with_input, start_node};
 use sched_client::v1;
+
+use crate::fixture::Fixture;
+use crate::support::{
+    assert_contains_all, assert_fails, run, run_json, run_ok, run_ok_with_input, start_node,
+};
 
 #[tokio::test]
 async fn calls_are_shown_and_are_given_up_only_on_purpose() {
@@ -51,11 +54,21 @@ async fn sweep_is_followed_until_it_is_done_or_no_longer_listed() {
     let cluster = Fixture::start();
     run_ok(&cluster, "enqueue --name shop.send --manual --queue shop --job").await;
     let change = v1::CallChange::Retry.into();
-    let begun = v1::Sweep { number: 1, change, total: 900, examined: 300, changed: 100, ..Default::default() };
+    let begun = v1::Sweep {
+        number: 1,
+        change,
+        total: 900,
+        examined: 300,
+        changed: 100,
+        ..Default::default()
+    };
     cluster.set_fixed_reply::<v1::ChangeCallsRequest>(begun);
-    for (number, result, message) in [(1, "412 retried\n", "300 of 900"), (2, "100 retried\n", "may be too low")] {
+    for (number, result, message) in
+        [(1, "412 retried\n", "300 of 900"), (2, "100 retried\n", "may be too low")]
+    {
         let sweeps = vec![v1::Sweep { number, changed: 412, done: true, ..begun }];
-        cluster.state().tasks.get_mut(&1).expect("enqueued").job = Some(v1::Job { sweeps, ..Default::default() });
+        cluster.state().tasks.get_mut(&1).expect("enqueued").job =
+            Some(v1::Job { sweeps, ..Default::default() });
         let ran = run(&cluster, "retry shop.send --error Timeout").await;
         ran.assert_stderr_contains(message);
         assert_eq!(ran.expect_success(), result);

@@ -1,4 +1,5 @@
-//! The built `schedcli` against a cluster in memory: its help, its data in every form, its messages and exit codes.
+//! The built `schedcli` against a cluster in memory: its help, its data in every form, its messages
+//! and exit codes.
 //!
 //! `UPDATE_GOLDEN=1` rewrites the expected texts; read the diff.
 

@@ -1,12 +1,15 @@
 //! What is said when something is wrong, and with which exit code.
 
-use crate::fixture::{Fixture, set_confirmed_nodes};
-use crate::support::{assert_fails, run, run_at, run_json, run_ok, run_without_cluster, start_node};
-use crate::wrong_values::{InvalidValueCase, invalid_value_cases};
 use sched_client::v1;
 use sched_core::call::Call;
 use sched_fake::Fault;
 use sched_proto::convert::failure;
+
+use crate::fixture::{Fixture, set_confirmed_nodes};
+use crate::support::{
+    assert_fails, run, run_at, run_json, run_ok, run_without_cluster, start_node,
+};
+use crate::wrong_values::{InvalidValueCase, invalid_value_cases};
 
 /// A node that was just started, and a mistyped name.
 #[tokio::test]
@@ -39,7 +42,10 @@ async fn usage_error_exits_with_2_and_sends_nothing() {
         ("enqueue --in soon --sample ok", &["--in", "90m"]),
         ("enqueue --every 1ms --sample ok", &["--every", "10ms"]),
         ("enqueue --cron '99 * * * *' --sample ok", &["--cron", "99"]),
-        ("enqueue --rrule FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30 --sample ok", &["--rrule", "never occurs"]),
+        (
+            "enqueue --rrule FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30 --sample ok",
+            &["--rrule", "never occurs"],
+        ),
         ("enqueue --cron @daily --tz Mars/Olympus --sample ok", &["--tz", "Mars/Olympus"]),
         ("enqueue --in 1s --dtstart x --sample ok", &["--dtstart", "--rrule"]),
         ("enqueue --sample perhaps", &["--sample", "ok,500"]),
@@ -53,7 +59,8 @@ async fn usage_error_exits_with_2_and_sends_nothing() {
         ("enqueue --every 1s --not-before noon --sample ok", &["--not-before", "2027"]),
         ("enqueue --every 1s --count 0 --sample ok", &["--count", "at least 1"]),
         (
-            "enqueue --every 1s --not-before 2027-02-01T00:00Z --until 2027-01-01T00:00Z --sample ok",
+            "enqueue --every 1s --not-before 2027-02-01T00:00Z --until 2027-01-01T00:00Z \
+             --sample ok",
             &["--until", "before not_before"],
         ),
         ("enqueue --group reports --sample ok", &["--group", "reports:2"]),
@@ -63,13 +70,28 @@ async fn usage_error_exits_with_2_and_sends_nothing() {
         ("backfill 1 --from noon --to 2027-01-01T00:00Z", &["--from", "2027"]),
         ("enqueue --dir x --sample ok", &["--dir", "CMD"]),
         ("enqueue --before 15m --in 1h --sample ok", &["--before", "--at"]),
-        ("enqueue --at 2030-01-01T09:00:00Z --before early --sample ok", &["--before", "early", "90m"]),
-        ("enqueue --mail-to 'Ann <ann@x.org>' --subject s", &["--mail-to", "Ann <ann@x.org>", "ann@example.org"]),
-        ("enqueue --mail-to a@x.org --mail-cc bob --subject s", &["--mail-cc", "bob", "ann@example.org"]),
-        ("enqueue --mail-to a@x.org --mail-from me --subject s", &["--mail-from", "me", "ann@example.org"]),
+        (
+            "enqueue --at 2030-01-01T09:00:00Z --before early --sample ok",
+            &["--before", "early", "90m"],
+        ),
+        (
+            "enqueue --mail-to 'Ann <ann@x.org>' --subject s",
+            &["--mail-to", "Ann <ann@x.org>", "ann@example.org"],
+        ),
+        (
+            "enqueue --mail-to a@x.org --mail-cc bob --subject s",
+            &["--mail-cc", "bob", "ann@example.org"],
+        ),
+        (
+            "enqueue --mail-to a@x.org --mail-from me --subject s",
+            &["--mail-from", "me", "ann@example.org"],
+        ),
         ("enqueue --mail-to a@x.org", &["--subject", "Backup is due"]),
         ("enqueue --mail-to a@x.org --subject 'a\nBcc: x@y'", &["--subject", "Bcc", "one line"]),
-        ("enqueue --mail-to a@x.org --subject s --text @/no/such/file", &["--text", "/no/such/file"]),
+        (
+            "enqueue --mail-to a@x.org --subject s --text @/no/such/file",
+            &["--text", "/no/such/file"],
+        ),
         ("enqueue --subject s --sample ok", &["--subject", "--mail-to"]),
         ("enqueue --http http://x --expect (ok", &["--expect", "(ok", "ok|done"]),
         ("enqueue --expect ok --sample ok", &["--expect", "--http"]),
@@ -85,7 +107,10 @@ async fn usage_error_exits_with_2_and_sends_nothing() {
         ("enqueue --limit-memory 9K -- ls", &["--limit-memory", "9216", "64 MiB"]),
         ("enqueue --limit-files 2 -- ls", &["--limit-files", "2", "at least 4"]),
         ("enqueue --limit-files 9 --sample ok", &["--limit-files", "CMD"]),
-        ("enqueue --notify a,b --sample ok", &["--notify", "name of a channel", "mailto:ann@example.org"]),
+        (
+            "enqueue --notify a,b --sample ok",
+            &["--notify", "name of a channel", "mailto:ann@example.org"],
+        ),
         ("enqueue --notify sometimes=https://x --sample ok", &["--notify", "sometimes", "end=TO"]),
         ("enqueue --notify mailto:ann --sample ok", &["--notify", "\"ann\"", "ann@example.org"]),
         ("enqueue --notify ftp://x --sample ok", &["--notify", "ftp://x", "http"]),
@@ -131,10 +156,15 @@ async fn invalid_value_error_names_flag_value_and_valid_example() {
         let words = build_command_line(&row);
         let ran = run(&cluster, &words).await;
         let flag = format!("--{}", row.flag);
-        // A file is named by its own name, and what a client is given otherwise than by flags as it is there.
+        // A file is named by its own name, and what a client is given otherwise than by flags as it
+        // is there.
         let names = [flag.clone(), row.flag.replace('-', " "), row.flag.to_owned()];
         let named = row.flag == "file" || names.iter().any(|name| ran.stderr.contains(name));
-        if ran.code != 2 || !named || !ran.stderr.contains(row.shown) || !ran.stderr.contains(row.right) {
+        if ran.code != 2
+            || !named
+            || !ran.stderr.contains(row.shown)
+            || !ran.stderr.contains(row.right)
+        {
             wrong.push(format!("{words:?}, expected {:?}: {ran:?}", row.right));
         }
     }
@@ -160,7 +190,11 @@ async fn cancel_of_a_task_says_that_other_runs_remain() {
     run_ok(&cluster, "run here").await;
     for (cancelled, has_others) in [("1:2\n", true), ("1:1\n", false)] {
         let ran = run(&cluster, "cancel here").await;
-        assert_eq!((ran.stdout.as_str(), ran.stderr.contains("--all")), (cancelled, has_others), "{ran:?}");
+        assert_eq!(
+            (ran.stdout.as_str(), ran.stderr.contains("--all")),
+            (cancelled, has_others),
+            "{ran:?}"
+        );
     }
 }
 
@@ -169,9 +203,18 @@ async fn refusal_exits_with_1_and_not_found_with_4() {
     let cluster = start_node().await;
     let ran = run(&cluster, "enqueue --at 2020-01-01T00:00:00Z --sample ok").await;
     ran.expect_failure(1, &["--late-ok"]);
-    for arguments in
-        ["get 9", "get nobody", "get 9:1", "dequeue 9", "run 9", "cancel 9:1", "runs 9", "logs 9:1", "logs 9", "wait 9"]
-    {
+    for arguments in [
+        "get 9",
+        "get nobody",
+        "get 9:1",
+        "dequeue 9",
+        "run 9",
+        "cancel 9:1",
+        "runs 9",
+        "logs 9:1",
+        "logs 9",
+        "wait 9",
+    ] {
         assert_fails(&cluster, arguments, 4, &["does not exist"]).await;
     }
     // The first failure decides, the rest is done all the same.

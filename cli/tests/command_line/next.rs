@@ -5,14 +5,22 @@ use crate::support::run_without_cluster;
 #[tokio::test]
 async fn next_lists_occurrences_without_a_cluster() {
     let after = "--after 2027-01-01T00:00:00Z";
-    let next = async |flags: &str| run_without_cluster(&format!("next {flags} {after}")).await.expect_success();
+    let next = async |flags: &str| {
+        run_without_cluster(&format!("next {flags} {after}")).await.expect_success()
+    };
     assert_eq!(
         next("--cron '0 9 * * 1-5' --tz Europe/Zurich --count 2").await,
         "Fri 2027-01-01 09:00 CET\nMon 2027-01-04 09:00 CET\n"
     );
     // For programs, and in a wide table, in UTC.
-    assert_eq!(next("--cron @daily --tz Europe/Zurich --count 1 -o wide").await, "2027-01-01T23:00:00.000Z\n");
-    assert_eq!(next("--every 500ms --count 2").await, "Fri 2027-01-01 00:00:00.5 UTC\nFri 2027-01-01 00:00:01 UTC\n");
+    assert_eq!(
+        next("--cron @daily --tz Europe/Zurich --count 1 -o wide").await,
+        "2027-01-01T23:00:00.000Z\n"
+    );
+    assert_eq!(
+        next("--every 500ms --count 2").await,
+        "Fri 2027-01-01 00:00:00.5 UTC\nFri 2027-01-01 00:00:01 UTC\n"
+    );
     assert_eq!(next("--every 1d --count 1").await, "Sat 2027-01-02 00:00 UTC\n");
     let rule = "--rrule FREQ=YEARLY;BYEASTER=0 --dtstart 2026-01-01T12:00:00Z --count 2";
     assert_eq!(next(rule).await, "Sun 2027-03-28 12:00 UTC\nSun 2028-04-16 12:00 UTC\n");
@@ -25,11 +33,16 @@ async fn next_lists_occurrences_without_a_cluster() {
 #[tokio::test]
 async fn next_refuses_flags_that_do_not_apply() {
     for flag in ["--anchor", "--exdate"] {
-        let ran = run_without_cluster(&format!("next --cron @daily {flag} 2027-01-01T00:00:00Z")).await;
+        let ran =
+            run_without_cluster(&format!("next --cron @daily {flag} 2027-01-01T00:00:00Z")).await;
         ran.expect_failure(2, &[flag, "only together with"]);
     }
-    for (flag, value) in [("--anchor", "2027-01-01T00:00Z"), ("--exdate", "2027-01-01T00:00Z"), ("--name", "a")] {
-        let ran = run_without_cluster(&format!("next --from kubernetes '@every 1h' {flag} {value}")).await;
+    for (flag, value) in
+        [("--anchor", "2027-01-01T00:00Z"), ("--exdate", "2027-01-01T00:00Z"), ("--name", "a")]
+    {
+        let ran =
+            run_without_cluster(&format!("next --from kubernetes '@every 1h' {flag} {value}"))
+                .await;
         ran.expect_failure(2, &[flag, "cannot be used with"]);
     }
 }

@@ -1,13 +1,15 @@
 //! Running the built command line.
 
-use crate::fixture::Fixture;
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+
 use sched_fake::{admin_token, cluster_key};
 use sched_tests::cluster::{Cluster, Plan};
 use sched_trust::{ClusterKey, ClusterLogin, SavedClusterLogins, paths};
-use std::path::{Path, PathBuf};
-use std::process::{Output, Stdio};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
+
+use crate::fixture::Fixture;
 
 /// What one run gave.
 #[derive(Debug)]
@@ -108,9 +110,12 @@ impl User {
 
     /// Adds a context for a cluster with this key, and makes it the current one.
     pub(crate) fn add_context(&self, name: &str, key: &ClusterKey) {
-        let environment = |wanted: &str| (wanted == "XDG_CONFIG_HOME").then(|| self.home.path().as_os_str().to_owned());
+        let environment = |wanted: &str| {
+            (wanted == "XDG_CONFIG_HOME").then(|| self.home.path().as_os_str().to_owned())
+        };
         let file = paths::contexts_file_path(&environment).expect("a path");
-        let context = ClusterLogin { endpoints: vec!["127.0.0.1:1".to_owned()], token: key.admin_token() };
+        let context =
+            ClusterLogin { endpoints: vec!["127.0.0.1:1".to_owned()], token: key.admin_token() };
         let known = SavedClusterLogins::update(&file, |contexts| {
             contexts.contexts.insert(name.to_owned(), context);
             contexts.current = Some(name.to_owned());
@@ -146,8 +151,12 @@ impl User {
 }
 
 pub(crate) async fn run_to_completion(mut command: Command, input: &[u8]) -> CliOutput {
-    let mut child =
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("starts");
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("starts");
     let mut stdin = child.stdin.take().expect("piped");
     // One that refuses early reads nothing.
     let _ = stdin.write_all(input).await;
@@ -168,11 +177,19 @@ pub(crate) async fn run_json(cluster: &impl Endpoints, line: &str) -> serde_json
     run(cluster, line).await.json()
 }
 
-pub(crate) async fn run_with_input(cluster: &impl Endpoints, line: &str, input: &[u8]) -> CliOutput {
+pub(crate) async fn run_with_input(
+    cluster: &impl Endpoints,
+    line: &str,
+    input: &[u8],
+) -> CliOutput {
     run_at(&cluster.endpoint_list(), line, input).await
 }
 
-pub(crate) async fn run_ok_with_input(cluster: &impl Endpoints, line: &str, input: &[u8]) -> String {
+pub(crate) async fn run_ok_with_input(
+    cluster: &impl Endpoints,
+    line: &str,
+    input: &[u8],
+) -> String {
     run_with_input(cluster, line, input).await.expect_success()
 }
 
@@ -188,7 +205,8 @@ pub(crate) async fn run_in(folder: &Path, cluster: &impl Endpoints, line: &str) 
     run_to_completion(command, b"").await
 }
 
-/// Runs a command on a machine whose files are in a folder, and whose programs are first looked for in `bin` there.
+/// Runs a command on a machine whose files are in a folder, and whose programs are first looked for
+/// in `bin` there.
 pub(crate) async fn run_on_machine(root: &Path, endpoints: &str, line: &str) -> CliOutput {
     let mut command = command(endpoints, line);
     let path = format!("{}/bin:/usr/bin:/bin", root.display());
@@ -227,7 +245,8 @@ pub(crate) fn assert_golden(name: &str, text: &str) {
         let differs = expected.lines().zip(text.lines()).position(|(a, b)| a != b);
         let line = differs.unwrap_or_else(|| expected.lines().count().min(text.lines().count()));
         panic!(
-            "{name} differs from line {} on; UPDATE_GOLDEN=1 rewrites it\nexpected: {:?}\n     now: {:?}",
+            "{name} differs from line {} on; UPDATE_GOLDEN=1 rewrites it\n\
+             expected: {:?}\n     now: {:?}",
             line + 1,
             expected.lines().nth(line),
             text.lines().nth(line),

@@ -1,27 +1,35 @@
-//! `import --take-over` and `import undo`, with a real node and the files of a machine in a folder. `tests/systemd/take_over.sh` counts
-//! the starts under a real cron and systemd.
+//! `import --take-over` and `import undo`, with a real node and the files of a machine in a folder.
+//! `tests/systemd/take_over.sh` counts the starts under a real cron and systemd.
 //!
 //! Tier: ci.
 
-use crate::support::{CliOutput, Endpoints as _, assert_contains_all, run_json, run_ok, run_on_machine};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
+
 use sched_core::Timestamp;
 use sched_fake::cluster_key;
 use sched_tests::cluster::{Cluster, Plan};
 use sched_tests::eventually;
 use sched_tests::worker::Worker;
 use serde_json::{Value, json};
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
-use std::time::{Duration, UNIX_EPOCH};
+
+use crate::support::{
+    CliOutput, Endpoints as _, assert_contains_all, run_json, run_ok, run_on_machine,
+};
 
 const CRON: &str = "import crontab --from debian --tz UTC --require host=web1";
 const TIMERS: &str = "import systemd --tz UTC --require host=web1";
 const CRONTAB_PATH: &str = "etc/cron.d/jobs";
-const CRONTAB: &str = "0 0 1 1 * ann backup\n@reboot ann mount\n0 0 1 1 * ann test -e /run/systemd/system || scrub\n0 0 1 2 * ann report\n";
+const CRONTAB: &str = "0 0 1 1 * ann backup\n\
+                       @reboot ann mount\n\
+                       0 0 1 1 * ann test -e /run/systemd/system || scrub\n\
+                       0 0 1 2 * ann report\n";
 const RECORD: &str = "var/lib/sched-import/taken-over.json";
 const DROP_IN: &str = "etc/systemd/system/clean.timer.d/zz-sched-take-over.conf";
 
-/// Shows the files `state` and `properties`, and writes stamp and drop-in to `started`. It cannot stop a timer if the script `hook` fails for it.
+/// Shows the files `state` and `properties`, and writes stamp and drop-in to `started`. It cannot
+/// stop a timer if the script `hook` fails for it.
 const SYSTEMCTL: &str = r#"#!/bin/sh
 cd "$SCHED_IMPORT_ROOT"
 case $1 in
@@ -70,7 +78,9 @@ impl Machine {
             &["--slots=1", "--labels=host=web1", &format!("--allow-users=root,{}", user())],
         );
         let root = tempfile::tempdir().expect("a folder");
-        worker.environment.push(("SCHED_IMPORT_ROOT".to_owned(), root.path().display().to_string()));
+        worker
+            .environment
+            .push(("SCHED_IMPORT_ROOT".to_owned(), root.path().display().to_string()));
         worker.start(&mut cluster).expect("starts");
         cluster.run_sample_task().await.expect("a worker");
         run_ok(&cluster, &format!("namespace set default --users {},root,stranger", user())).await;
@@ -103,7 +113,9 @@ impl Machine {
     }
 
     fn read(&self, path: &str) -> String {
-        std::fs::read_to_string(self.path(path)).expect("readable").replace(&format!(" {} ", user()), " ann ")
+        std::fs::read_to_string(self.path(path))
+            .expect("readable")
+            .replace(&format!(" {} ", user()), " ann ")
     }
 
     async fn run(&self, line: &str) -> CliOutput {
@@ -202,7 +214,9 @@ async fn failed_take_over_gives_back_its_own_jobs_and_keeps_earlier_ones() {
     let ran = machine.take_over(&format!("{TIMERS} -o json")).await;
     ran.expect_failure(1, &["is rolled back", "systemctl stop"]);
     assert_eq!((machine.read(CRONTAB_PATH), machine.read(RECORD)), before);
-    assert!(!machine.path(DROP_IN).exists() && !machine.path("etc/systemd/system/a.timer.d").exists());
+    assert!(
+        !machine.path(DROP_IN).exists() && !machine.path("etc/systemd/system/a.timer.d").exists()
+    );
     assert_eq!(machine.read("state"), "ActiveState=active\n");
     let states = machine.states().await;
     assert_eq!(states.iter().filter(|state| **state == "QUEUED").count(), 2, "{states:?}");
@@ -218,7 +232,10 @@ async fn interrupted_take_over_is_completed_with_the_latest_pending_occurrence()
     // The rollback cannot write the record.
     machine.write("hook", &format!("mv {RECORD} saved; mkdir {RECORD}; exit 1"));
     let ran = machine.take_over(&format!("{TIMERS} -o json")).await;
-    ran.expect_failure(1, &["is incomplete", "originals of web1.clean are switched off", "import undo"]);
+    ran.expect_failure(
+        1,
+        &["is incomplete", "originals of web1.clean are switched off", "import undo"],
+    );
     assert!(machine.states().await.is_empty());
 
     machine.write("hook", "");
@@ -246,7 +263,10 @@ async fn interrupted_take_over_of_a_changed_job_updates_its_task() {
     run_ok(&machine.cluster, "update web1.clean --env SPEED=brisk").await;
 
     // The timer stops, and the rollback cannot write the record.
-    machine.write("hook", &format!("echo ActiveState=inactive >state; mv {RECORD} saved; mkdir {RECORD}; exit 1"));
+    machine.write(
+        "hook",
+        &format!("echo ActiveState=inactive >state; mv {RECORD} saved; mkdir {RECORD}; exit 1"),
+    );
     assert_eq!(machine.take_over(TIMERS).await.code, 1);
     machine.write("hook", "");
     std::fs::remove_dir(machine.path(RECORD)).expect("a folder");
@@ -268,13 +288,17 @@ async fn undo_starts_the_timer_with_the_stamp_of_its_last_start() {
     let last = last.replace('T', " ").replace(".000Z", " UTC");
     for is_persistent in [true, false] {
         let persistent = if is_persistent { "yes" } else { "no" };
-        machine.write("properties", &format!("Persistent={persistent}\nLastTriggerUSec=Mon {last}\n"));
+        machine
+            .write("properties", &format!("Persistent={persistent}\nLastTriggerUSec=Mon {last}\n"));
         machine.take_over(TIMERS).await.expect_success();
         assert!(machine.path(DROP_IN).exists());
         machine.run("import undo").await.expect_success();
         assert!(!machine.path(DROP_IN).exists());
         assert_eq!(machine.read("started"), format!("{second}\n[Timer]\nPersistent=true\n"));
-        assert_eq!(machine.path("var/lib/systemd/timers/stamp-clean.timer").exists(), is_persistent);
+        assert_eq!(
+            machine.path("var/lib/systemd/timers/stamp-clean.timer").exists(),
+            is_persistent
+        );
     }
 }
 
@@ -289,13 +313,14 @@ async fn undo_does_not_repeat_a_run_for_each_worker_that_has_started() {
     machine.write("etc/systemd/system/clean.service", service);
     let second = UNIX_EPOCH.elapsed().expect("after 1970").as_secs();
     let id = &machine.take_over(&format!("{TIMERS} -o json")).await.json()[0]["id"];
-    let policies =
-        "--each-worker --overlap skip --delivery at-least-once --tries 2 --retry-delay 1h --retry-delay-max 1h";
+    let policies = "--each-worker --overlap skip --delivery at-least-once --tries 2 \
+                    --retry-delay 1h --retry-delay-max 1h";
     run_ok(cluster, &format!("update web1.clean {policies}")).await;
     run_ok(cluster, "run web1.clean").await;
     // The undo cancels a child that waits for its second try, and with it the parent.
     let get_child = ["get", &format!("{id}:2")];
-    let waits = cluster.wait_for_json("a failed try", &get_child, limit, |run| run["pending"] == "delayed");
+    let waits =
+        cluster.wait_for_json("a failed try", &get_child, limit, |run| run["pending"] == "delayed");
     waits.await.expect("a child");
     machine.run("import undo").await.expect_success();
     let stamp = machine.read("started").lines().next().and_then(|line| line.parse::<u64>().ok());
@@ -310,17 +335,24 @@ async fn line_that_comes_back_is_reported_and_taken_over_into_the_same_task() {
     // A line counts as active only while a process has the name of a cron.
     std::os::unix::fs::symlink("/bin/sh", machine.path("bin/cron")).expect("a link");
     let mut cron = tokio::process::Command::new(machine.path("bin/cron"));
-    let _cron = cron.stdin(std::process::Stdio::piped()).kill_on_drop(true).spawn().expect("starts");
+    let _cron =
+        cron.stdin(std::process::Stdio::piped()).kill_on_drop(true).spawn().expect("starts");
     machine.write(CRONTAB_PATH, &CRONTAB.replace("report", "report --all"));
     eventually("the status reports it", Duration::from_secs(60), async || {
         let status = machine.run("status").await.stdout;
-        Ok(status.contains("on web1 are active again").then_some(()).ok_or(std::io::Error::other(status))?)
+        Ok(status
+            .contains("on web1 are active again")
+            .then_some(())
+            .ok_or(std::io::Error::other(status))?)
     })
     .await
     .expect("in time");
     for task in ["web1.jobs-backup", "web1.jobs-report"] {
         machine.run(&format!("run {task} --wait")).await;
-        assert_eq!(run_json(&machine.cluster, &format!("runs {task} -o json")).await[0]["reason_code"], "terminated");
+        assert_eq!(
+            run_json(&machine.cluster, &format!("runs {task} -o json")).await[0]["reason_code"],
+            "terminated"
+        );
     }
 
     let text = machine.take_over(CRON).await.expect_success();
@@ -336,12 +368,17 @@ impl SmallDisk {
     fn mount(folder: PathBuf) -> Option<Self> {
         std::fs::create_dir_all(&folder).expect("writable");
         let mut mount = std::process::Command::new("mount");
-        let status = mount.args(["-t", "tmpfs", "-o", "size=1M,mode=755", "small"]).arg(&folder).status().ok()?;
+        let status = mount
+            .args(["-t", "tmpfs", "-o", "size=1M,mode=755", "small"])
+            .arg(&folder)
+            .status()
+            .ok()?;
         status.success().then(|| Self(folder))
     }
 
     async fn while_full(&self, command: impl Future<Output = CliOutput>) -> CliOutput {
-        std::fs::write(self.0.join("filler"), vec![0_u8; 2 << 20]).expect_err("the disk is smaller");
+        std::fs::write(self.0.join("filler"), vec![0_u8; 2 << 20])
+            .expect_err("the disk is smaller");
         let output = command.await;
         std::fs::remove_file(self.0.join("filler")).expect("a file");
         output
@@ -357,17 +394,28 @@ impl Drop for SmallDisk {
 #[tokio::test]
 async fn take_over_and_undo_change_nothing_on_a_full_disk() {
     let machine = Machine::start().await;
-    let [Some(etc), Some(var)] = ["etc", "var"].map(|folder| SmallDisk::mount(machine.path(folder))) else {
+    let [Some(etc), Some(var)] =
+        ["etc", "var"].map(|folder| SmallDisk::mount(machine.path(folder)))
+    else {
         eprintln!("NOT RUN: only root can mount a disk");
         return;
     };
     machine.write(CRONTAB_PATH, CRONTAB);
-    let state = async || (machine.read(CRONTAB_PATH), std::fs::read(machine.path(RECORD)).ok(), machine.states().await);
+    let state = async || {
+        (
+            machine.read(CRONTAB_PATH),
+            std::fs::read(machine.path(RECORD)).ok(),
+            machine.states().await,
+        )
+    };
     for line in [format!("{CRON} --take-over -o json"), "import undo".to_owned()] {
         let before = state().await;
         for (disk, file) in [(&etc, CRONTAB_PATH), (&var, RECORD)] {
             let ran = disk.while_full(machine.run(&line)).await;
-            assert!(!ran.stderr.contains("this as root") && !ran.stderr.contains("rollback has failed"), "{ran:?}");
+            assert!(
+                !ran.stderr.contains("this as root") && !ran.stderr.contains("rollback has failed"),
+                "{ran:?}"
+            );
             ran.expect_failure(1, &[file, "No space left"]);
             assert_eq!(state().await, before, "{line}, without space for {file}");
         }
@@ -400,6 +448,9 @@ async fn undo_works_without_a_cluster_and_doubles_no_line() {
 async fn job_that_would_lose_something_stays() {
     let machine = Machine::start().await;
     machine.write("etc/systemd/system/clean.timer", "[Timer]\nOnCalendar=yearly\nOnBootSec=5\n");
-    assert_contains_all(&machine.take_over(TIMERS).await.stdout, &["a task would lose OnBootSec=5"]);
+    assert_contains_all(
+        &machine.take_over(TIMERS).await.stdout,
+        &["a task would lose OnBootSec=5"],
+    );
     assert!(machine.states().await.is_empty() && !machine.path(DROP_IN).exists());
 }

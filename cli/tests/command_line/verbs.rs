@@ -1,13 +1,16 @@
 //! What the verbs do.
 
-use crate::fixture::{BASE_TIME_MS, Fixture, full_cluster, full_run};
-use crate::support::{run, run_json, run_ok, run_ok_with_input, run_with_input, start_node};
 use sched_client::v1;
 use sched_core::Timestamp;
 use sched_core::call::Call;
 use sched_core::schedule::{ClosedTimePolicy, Schedule};
 use sched_core::task::TaskSpec;
-use sched_proto::action::{Action, CommandAction, Header, HttpAction, MailAction, SampleAction, WorkerAction};
+use sched_proto::action::{
+    Action, CommandAction, Header, HttpAction, MailAction, SampleAction, WorkerAction,
+};
+
+use crate::fixture::{BASE_TIME_MS, Fixture, full_cluster, full_run};
+use crate::support::{run, run_json, run_ok, run_ok_with_input, run_with_input, start_node};
 
 /// Enqueues with these flags and returns the task as the cluster got it.
 pub(crate) async fn enqueue_and_read_spec(cluster: &Fixture, flags: &str) -> TaskSpec {
@@ -37,10 +40,11 @@ pub(crate) fn http_action(spec: &TaskSpec) -> HttpAction {
 #[tokio::test]
 async fn every_flag_of_enqueue_reaches_the_cluster() {
     let cluster = Fixture::start();
-    let first = "--rrule FREQ=DAILY --rrule FREQ=WEEKLY --dtstart 2027-01-01 --rdate 2027-01-05T00:00:00Z --tz Europe/Zurich --dst skip \
-                 --not-before 2027-01-02 --until 2027-06-01 --count 9 --jitter 30s --calendar holidays --on-closed before";
-    let rest = "--namespace n --name x --label a=b --label c=d=e --owner o --description text --dir . --env K=V --stdin in \
-                --success-code 0 --success-code 7 --keep-processes";
+    let first = "--rrule FREQ=DAILY --rrule FREQ=WEEKLY --dtstart 2027-01-01 --rdate \
+                 2027-01-05T00:00:00Z --tz Europe/Zurich --dst skip --not-before 2027-01-02 \
+                 --until 2027-06-01 --count 9 --jitter 30s --calendar holidays --on-closed before";
+    let rest = "--namespace n --name x --label a=b --label c=d=e --owner o --description text \
+                --dir . --env K=V --stdin in --success-code 0 --success-code 7 --keep-processes";
     let spec = enqueue_and_read_spec(&cluster, &format!("{first} {rest} -- cat -n")).await;
     let Schedule::Rrule { rules, dtstart, rdates, zone, .. } = &spec.schedule else {
         panic!("{:?}", spec.schedule);
@@ -53,8 +57,14 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
         ["2027-01-01T23:00:00.000Z", "2027-05-31T22:00:00.000Z"]
     );
     assert_eq!((bounds.count, bounds.jitter.map(|jitter| jitter.ms)), (Some(9), Some(30_000)));
-    assert_eq!((bounds.calendars.join(","), bounds.on_closed), ("holidays".to_owned(), ClosedTimePolicy::Before));
-    assert_eq!((spec.namespace.as_str(), spec.name.as_deref(), spec.owner.as_str()), ("n", Some("x"), "o"));
+    assert_eq!(
+        (bounds.calendars.join(","), bounds.on_closed),
+        ("holidays".to_owned(), ClosedTimePolicy::Before)
+    );
+    assert_eq!(
+        (spec.namespace.as_str(), spec.name.as_deref(), spec.owner.as_str()),
+        ("n", Some("x"), "o")
+    );
     assert_eq!(spec.labels["c"], "d=e");
     let command = command_action(&spec);
     let here = std::env::current_dir().expect("a folder");
@@ -69,26 +79,38 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
 #[tokio::test]
 async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
     let cluster = Fixture::start();
-    let schedule = async |flags: &str| enqueue_and_read_spec(&cluster, &format!("{flags} --sample ok")).await.schedule;
+    let schedule = async |flags: &str| {
+        enqueue_and_read_spec(&cluster, &format!("{flags} --sample ok")).await.schedule
+    };
     assert_eq!(schedule("").await, Schedule::Now);
     assert_eq!(schedule("--in 1h30m").await, Schedule::In { delay_ms: 5_400_000 });
-    assert_eq!(schedule("--at 2027-01-15T08:00:00Z").await, Schedule::At(Timestamp::from_millis(BASE_TIME_MS)));
+    assert_eq!(
+        schedule("--at 2027-01-15T08:00:00Z").await,
+        Schedule::At(Timestamp::from_millis(BASE_TIME_MS))
+    );
     assert_eq!(schedule("--manual").await, Schedule::Manual);
-    let alarm = Schedule::Before { event: Timestamp::from_millis(BASE_TIME_MS), before_ms: 900_000 };
+    let alarm =
+        Schedule::Before { event: Timestamp::from_millis(BASE_TIME_MS), before_ms: 900_000 };
     assert_eq!(schedule("--at 2027-01-15T08:00:00Z --before 15m").await, alarm);
     let every = Schedule::Every { every_ms: 300_000, anchor: Timestamp::from_millis(BASE_TIME_MS) };
     assert_eq!(schedule("--every 5m --anchor 2027-01-15T08:00:00Z").await, every);
     // No dtstart is sent: the leader says when the rule begins. Here it is read as `T`.
-    let Schedule::Rrule { dtstart, .. } = schedule("--rrule FREQ=MINUTELY;BYSECOND=40").await else {
+    let Schedule::Rrule { dtstart, .. } = schedule("--rrule FREQ=MINUTELY;BYSECOND=40").await
+    else {
         panic!("no rule");
     };
     assert_eq!(dtstart, Timestamp::from_millis(BASE_TIME_MS));
     let action = async |flags: &str| decode_action(&enqueue_and_read_spec(&cluster, flags).await);
-    let flags = "--http 'post http://x/y' --header 'A: b: c' --header D:e --body {} --http-status 202 \
-                 --http-timeout 5s --keep-result --expect ok|done --expect-header 'Content-Type: ^a/(b|c)$'";
+    let flags = "--http 'post http://x/y' --header 'A: b: c' --header D:e --body {} \
+                 --http-status 202 --http-timeout 5s --keep-result --expect ok|done \
+                 --expect-header 'Content-Type: ^a/(b|c)$'";
     let http = http_action(&enqueue_and_read_spec(&cluster, flags).await);
-    assert_eq!((http.method.as_str(), http.url.as_str(), &http.body[..]), ("POST", "http://x/y", &b"{}"[..]));
-    let header = |name: &str, value: &str| Header { name: name.to_owned(), value: value.to_owned() };
+    assert_eq!(
+        (http.method.as_str(), http.url.as_str(), &http.body[..]),
+        ("POST", "http://x/y", &b"{}"[..])
+    );
+    let header =
+        |name: &str, value: &str| Header { name: name.to_owned(), value: value.to_owned() };
     assert_eq!(http.headers, [header("A", "b: c"), header("D", "e")]);
     assert_eq!((http.success_statuses, http.timeout_ms), (vec![202], Some(5_000)));
     assert_eq!((http.expect.as_deref(), http.keep_result), (Some("ok|done"), true));
@@ -111,8 +133,11 @@ async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
         });
         assert_eq!(action(&format!("--queue images {flags}")).await, worker);
     }
-    let mail =
-        action("--mail-to a@x.org --mail-to b@x.org --mail-cc c@x.org --mail-from d@x.org --subject s --text t").await;
+    let mail = action(
+        "--mail-to a@x.org --mail-to b@x.org --mail-cc c@x.org --mail-from d@x.org --subject s \
+         --text t",
+    )
+    .await;
     assert_eq!(
         mail,
         Action::Mail(MailAction {
@@ -124,7 +149,10 @@ async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
         })
     );
     let sample = action("--sample fail,250").await;
-    assert_eq!(sample, Action::Sample(SampleAction { duration_ms: 250, ..SampleAction::default() }));
+    assert_eq!(
+        sample,
+        Action::Sample(SampleAction { duration_ms: 250, ..SampleAction::default() })
+    );
     let Action::Command(command) = action("-- /bin/sh -c 'date >> out.txt'").await else {
         panic!("no command");
     };
@@ -182,8 +210,11 @@ async fn a_file_is_applied_again_without_effect() {
         "relative to the file"
     );
 
-    std::fs::write(path, FILE.replace("0 2 * * *", "0 3 * * *").replace("sample: ok", "sample: fail"))
-        .expect("writable");
+    std::fs::write(
+        path,
+        FILE.replace("0 2 * * *", "0 3 * * *").replace("sample: ok", "sample: fail"),
+    )
+    .expect("writable");
     let changed = run_json(&cluster, &enqueue).await;
     assert_eq!(results(&changed), each_task_is("updated"));
     let again = run_json(&cluster, &enqueue).await;
@@ -202,8 +233,9 @@ async fn file_with_invalid_task_sends_nothing() {
 #[tokio::test]
 async fn large_file_is_submitted_in_batches() {
     let cluster = Fixture::start();
-    let text: String =
-        (0..2_500).map(|n| format!("- {{name: t{n}, schedule: {{manual: true}}, action: {{sample: ok}}}}\n")).collect();
+    let text: String = (0..2_500)
+        .map(|n| format!("- {{name: t{n}, schedule: {{manual: true}}, action: {{sample: ok}}}}\n"))
+        .collect();
     let ran = run_with_input(&cluster, "-o json enqueue -f -", text.as_bytes()).await;
     assert_eq!(ran.stderr, "");
     let json: serde_json::Value = serde_json::from_str(&ran.stdout).expect("JSON");
@@ -214,7 +246,8 @@ async fn large_file_is_submitted_in_batches() {
 #[tokio::test]
 async fn lists_are_read_in_pages_up_to_their_limit() {
     let cluster = start_node().await;
-    let text: String = (0..30).map(|_| "- {schedule: {manual: true}, action: {sample: ok}}\n").collect();
+    let text: String =
+        (0..30).map(|_| "- {schedule: {manual: true}, action: {sample: ok}}\n").collect();
     run_ok_with_input(&cluster, "enqueue -f -", text.as_bytes()).await;
     let ids = |json: serde_json::Value| -> Vec<u64> {
         json.as_array().expect("a list").iter().filter_map(|task| task["id"].as_u64()).collect()
@@ -243,7 +276,10 @@ async fn wait_prints_final_state_and_sets_exit_code() {
     let failed = run(&cluster, "wait 1:2").await;
     assert_eq!((failed.code, failed.stdout.as_str()), (1, "FAILED\n"));
     failed.assert_stderr_contains("exit code 3");
-    cluster.state().runs.insert((1, 2), v1::Run { state: v1::RunState::Finished.into(), ..full_run() });
+    cluster
+        .state()
+        .runs
+        .insert((1, 2), v1::Run { state: v1::RunState::Finished.into(), ..full_run() });
     assert_eq!(run_ok(&cluster, "wait 1:2").await, "FINISHED\n");
     let late = run(&cluster, "wait report --timeout 10ms").await;
     assert_eq!((late.code, late.stdout.as_str()), (1, "RUNNING\n"));
@@ -268,8 +304,11 @@ async fn the_scheduler_is_stopped_cleared_and_started() {
 #[tokio::test]
 async fn after_flag_accepts_task_ids_and_names() {
     let cluster = Fixture::start();
-    let spec =
-        enqueue_and_read_spec(&cluster, "--after 42,fetch --on any --expires 2027-01-01T00:00Z --sample ok").await;
+    let spec = enqueue_and_read_spec(
+        &cluster,
+        "--after 42,fetch --on any --expires 2027-01-01T00:00Z --sample ok",
+    )
+    .await;
     assert_eq!(spec.schedule.to_string(), "after 42,fetch on any");
     assert_eq!(spec.bounds.expires.expect("given").to_string(), "2027-01-01T00:00:00.000Z");
     let spec = enqueue_and_read_spec(&cluster, "--after-each 42,fetch --sample ok").await;
@@ -279,7 +318,8 @@ async fn after_flag_accepts_task_ids_and_names() {
 #[tokio::test]
 async fn backfill_and_explain_print_the_cluster_reply() {
     let cluster = full_cluster().await;
-    let backfilled = run(&cluster, "backfill 1 --from 2026-01-01T00:00Z --to 2026-01-02T00:00Z").await;
+    let backfilled =
+        run(&cluster, "backfill 1 --from 2026-01-01T00:00Z --to 2026-01-02T00:00Z").await;
     assert_eq!(backfilled.expect_success(), "1:1\n1:2\n");
     let explained = run_ok(&cluster, "explain 1").await;
     assert!(explained.starts_with("Task 1 is "), "{explained}");

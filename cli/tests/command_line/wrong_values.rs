@@ -1,5 +1,6 @@
-//! For each flag that takes a value a wrong one, and what must be said about it. The flags are counted off the command line itself
-//! (`src/args/tests.rs`): one that is new and stands neither here nor among those that take any value fails a test.
+//! For each flag that takes a value a wrong one, and what must be said about it. The flags are
+//! counted off the command line itself (`src/args/tests.rs`): one that is new and stands neither
+//! here nor among those that take any value fails a test.
 
 use sched_core::task::{POLICIES, PolicyField, PolicyValueKind};
 
@@ -46,12 +47,20 @@ const fn with_displayed_value(shown: &'static str, row: InvalidValueCase) -> Inv
 }
 
 /// A name with a control character, which the message makes visible.
-const fn invalid_name_case(verb: &'static str, flag: &'static str, beside: &'static str) -> InvalidValueCase {
+const fn invalid_name_case(
+    verb: &'static str,
+    flag: &'static str,
+    beside: &'static str,
+) -> InvalidValueCase {
     with_displayed_value("a\\tb", invalid_case(verb, flag, beside, "a\tb", NAME))
 }
 
 /// A value of `enqueue` that refers to `/no/such/file`.
-const fn missing_file_case(flag: &'static str, beside: &'static str, value: &'static str) -> InvalidValueCase {
+const fn missing_file_case(
+    flag: &'static str,
+    beside: &'static str,
+    value: &'static str,
+) -> InvalidValueCase {
     with_displayed_value("/no/such/file", enqueue_case(flag, beside, value, "No such file"))
 }
 
@@ -67,8 +76,11 @@ pub(crate) fn invalid_value_cases() -> Vec<InvalidValueCase> {
         right: policy.example,
         ..enqueue_case(policy.name.replace('_', "-").leak(), "--sample ok", "no such value,", "")
     };
-    let mut rows: Vec<InvalidValueCase> =
-        POLICIES.iter().filter(|policy| policy.value_kind() != PolicyValueKind::Flag).map(of_policy).collect();
+    let mut rows: Vec<InvalidValueCase> = POLICIES
+        .iter()
+        .filter(|policy| policy.value_kind() != PolicyValueKind::Flag)
+        .map(of_policy)
+        .collect();
     rows.extend_from_slice(INVALID_VALUE_CASES);
     rows
 }
@@ -90,7 +102,10 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     enqueue_case("every", "--sample ok", "soon", DURATION),
     enqueue_case("every", "--sample ok", "1ms", "5m"),
     enqueue_case("anchor", "--sample ok --every 1h", "noon", INSTANT),
-    with_displayed_value("99", enqueue_case("cron", "--sample ok", "99 * * * *", "0 to 59, for example 30")),
+    with_displayed_value(
+        "99",
+        enqueue_case("cron", "--sample ok", "99 * * * *", "0 to 59, for example 30"),
+    ),
     enqueue_case("cron", "--sample ok", "0 9 * *", "30 9 * * MON-FRI"),
     with_displayed_value("OFTEN", enqueue_case("rrule", "--sample ok", "FREQ=OFTEN", "DAILY")),
     enqueue_case("dtstart", "--sample ok --rrule FREQ=DAILY", "noon", INSTANT),
@@ -130,7 +145,10 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     enqueue_case("network", "--image alpine", "a b", "host"),
     missing_file_case("kubernetes", "", "@/no/such/file"),
     enqueue_case("expect-header", "--http http://x", "nonsense", "Content-Type: json"),
-    with_displayed_value("nowhere", enqueue_case("http", "", "GET nowhere", "https://example.org/hook")),
+    with_displayed_value(
+        "nowhere",
+        enqueue_case("http", "", "GET nowhere", "https://example.org/hook"),
+    ),
     enqueue_case("header", "--http http://x", "nonsense", "Name: value"),
     missing_file_case("header", "--http http://x", "Name: @/no/such/file"),
     enqueue_case("secret-header", "--http http://x", "nonsense", "Authorization=Bearer {api}"),
@@ -146,7 +164,10 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     enqueue_case("mail-to", "--subject s", "Ann <ann@x.org>", "ann@example.org"),
     enqueue_case("mail-cc", "--mail-to a@x.org --subject s", "bob", "ann@example.org"),
     enqueue_case("mail-from", "--mail-to a@x.org --subject s", "me", "ann@example.org"),
-    with_displayed_value("a\\nBcc: x@y", enqueue_case("subject", "--mail-to a@x.org", "a\nBcc: x@y", "one line")),
+    with_displayed_value(
+        "a\\nBcc: x@y",
+        enqueue_case("subject", "--mail-to a@x.org", "a\nBcc: x@y", "one line"),
+    ),
     missing_file_case("text", "--mail-to a@x.org --subject s", "@/no/such/file"),
     // Policies, where a value is nearly right.
     enqueue_case("missed", "--sample ok", "all:0", "1 to 1000"),
@@ -225,7 +246,13 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("calendar set", "tz", "c", "Mars/Olympus", ZONE),
     invalid_case("calendar import", "from", "c /no/such/file", "noon", INSTANT),
     invalid_case("calendar import", "until", "c /no/such/file", "noon", INSTANT),
-    invalid_case("calendar import", "open", "c /no/such/file", "tomorrow", "2027-12-24..2027-12-26"),
+    invalid_case(
+        "calendar import",
+        "open",
+        "c /no/such/file",
+        "tomorrow",
+        "2027-12-24..2027-12-26",
+    ),
     invalid_case("calendar import", "open", "c /no/such/file", "noon/2027-01-01", INSTANT),
     invalid_case("calendar import", "url", "c", "webcal://example.org", "https://"),
     invalid_case("calendar import", "tz", "c /no/such/file", "Mars/Olympus", ZONE),
@@ -265,7 +292,13 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("namespace set", "backlog-max", "shop", "9x", "512M"),
     invalid_name_case("namespace set", "notify", "shop"),
     invalid_case("channel set", "format", "ops https://example.org", "irc", "slack"),
-    invalid_case("cluster backup", "passphrase-file", "backup.sched", "/no/such/file", "No such file"),
+    invalid_case(
+        "cluster backup",
+        "passphrase-file",
+        "backup.sched",
+        "/no/such/file",
+        "No such file",
+    ),
     invalid_name_case("secret set", "hosts", "db"),
     invalid_case("ui", "port", "", "x", NUMBER),
     invalid_case("audit", "since", "", "noon", INSTANT),

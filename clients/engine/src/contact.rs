@@ -1,28 +1,33 @@
-//! Tracks the worker's contact with the leader. The longer the leader is silent, the less the worker may do.
+//! Tracks the worker's contact with the leader. The longer the leader is silent, the less the
+//! worker may do.
 //!
-//! The worker measures the silence from the *send time* of the last acknowledged heartbeat, on a clock that keeps running while the machine
-//! is suspended. The leader's timer for the lease starts after that send time, so the worker always gives up its runs before the leader
-//! reassigns them.
+//! The worker measures the silence from the *send time* of the last acknowledged heartbeat, on a
+//! clock that keeps running while the machine is suspended. The leader's timer for the lease starts
+//! after that send time, so the worker always gives up its runs before the leader reassigns them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Maximum number of unacknowledged heartbeats that are remembered. A late acknowledgement of an older heartbeat does not extend the lease.
+/// Maximum number of unacknowledged heartbeats that are remembered. A late acknowledgement of an
+/// older heartbeat does not extend the lease.
 const UNACKED_HEARTBEATS_MAX: usize = 64;
 
-/// Determines what a worker may still do, depending on how long the leader has been silent. The times given for the variants assume a lease
-/// of 10 s.
+/// Determines what a worker may still do, depending on how long the leader has been silent. The
+/// times given for the variants assume a lease of 10 s.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum LeaderContactPhase {
     /// Contact is recent, so attempts may start.
     Good,
     /// After 4 s of silence, the worker starts no new attempts.
     NoStarts,
-    /// After 6 s of silence, the worker closes its stream to the leader, even if it knows no other node to connect to.
+    /// After 6 s of silence, the worker closes its stream to the leader, even if it knows no other
+    /// node to connect to.
     Late,
-    /// After 8 s of silence, the worker closes any new stream that it has opened since the `Late` phase began.
+    /// After 8 s of silence, the worker closes any new stream that it has opened since the `Late`
+    /// phase began.
     VeryLate,
-    /// The leader has been silent for 10 s, or the worker has no session. The worker rejects the attempts that it has not started yet.
+    /// The leader has been silent for 10 s, or the worker has no session. The worker rejects the
+    /// attempts that it has not started yet.
     GivenUp,
 }
 
@@ -48,8 +53,8 @@ pub struct LeaderContact {
 }
 
 impl LeaderContact {
-    /// Records that the leader replied with `Welcome` to the `Hello` that was sent at `sent`. Forgets the heartbeats of earlier streams,
-    /// because they will never be acknowledged.
+    /// Records that the leader replied with `Welcome` to the `Hello` that was sent at `sent`.
+    /// Forgets the heartbeats of earlier streams, because they will never be acknowledged.
     pub fn on_welcome(&mut self, sent: Duration, lease: Duration) {
         self.lease = lease;
         self.has_session = true;
@@ -68,8 +73,8 @@ impl LeaderContact {
         self.last_seq
     }
 
-    /// Records that the leader has acknowledged heartbeat `seq`, and thereby all earlier heartbeats. A sequence number that was never sent
-    /// is ignored, and does not extend the lease.
+    /// Records that the leader has acknowledged heartbeat `seq`, and thereby all earlier
+    /// heartbeats. A sequence number that was never sent is ignored, and does not extend the lease.
     pub fn on_heartbeat_ack(&mut self, seq: u64) {
         if seq > self.last_seq {
             return;
@@ -87,8 +92,8 @@ impl LeaderContact {
         self.has_session = false;
     }
 
-    /// Returns the send time of the last acknowledged heartbeat, and the length of the session's lease. Returns `None` before the first
-    /// session.
+    /// Returns the send time of the last acknowledged heartbeat, and the length of the session's
+    /// lease. Returns `None` before the first session.
     pub fn lease(&self) -> Option<(Duration, Duration)> {
         Some((self.last?, self.lease))
     }
@@ -99,11 +104,15 @@ impl LeaderContact {
             return LeaderContactPhase::GivenUp;
         };
         let age = now.saturating_sub(last);
-        let passed = PHASE_THRESHOLDS.iter().rev().find(|(tenths, _)| age >= self.lease_tenths_as_duration(*tenths));
+        let passed = PHASE_THRESHOLDS
+            .iter()
+            .rev()
+            .find(|(tenths, _)| age >= self.lease_tenths_as_duration(*tenths));
         passed.map_or(LeaderContactPhase::Good, |(_, phase)| *phase)
     }
 
-    /// Returns the time until the next phase begins if the leader stays silent. Returns `None` if the last phase has been reached.
+    /// Returns the time until the next phase begins if the leader stays silent. Returns `None` if
+    /// the last phase has been reached.
     pub fn time_to_next_phase(&self, now: Duration) -> Option<Duration> {
         let age = now.saturating_sub(self.last.filter(|_| self.has_session)?);
         PHASE_THRESHOLDS
@@ -179,7 +188,11 @@ mod tests {
         contact.on_heartbeat_ack(1);
         assert_eq!(contact.phase(secs(109)), LeaderContactPhase::Late);
         contact.on_welcome(secs(101), secs(10));
-        assert_eq!(contact.phase(secs(109)), LeaderContactPhase::Late, "an older Hello takes nothing back");
+        assert_eq!(
+            contact.phase(secs(109)),
+            LeaderContactPhase::Late,
+            "an older Hello takes nothing back"
+        );
     }
 
     #[test]

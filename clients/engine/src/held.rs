@@ -1,4 +1,5 @@
-//! Tracks each attempt of a worker, from the arrival of the leader's `Run` message until the leader has recorded the attempt's end.
+//! Tracks each attempt of a worker, from the arrival of the leader's `Run` message until the leader
+//! has recorded the attempt's end.
 //!
 //! ```text
 //!   Waiting --slot, write S--> Starting --S on disk--> (Asking --granted-->) Running --ended, write X--> Over --recorded--> settled
@@ -6,27 +7,31 @@
 //!                                  `----------------------------------------------------------------------'
 //! ```
 //!
-//! An attempt takes its next step only after the matching journal record is on disk. The worker writes `S` (started) before it starts the
-//! attempt or asks for permission to start it. It writes `X` (ended) or `R` (refused) before it reports the outcome.
+//! An attempt takes its next step only after the matching journal record is on disk. The worker
+//! writes `S` (started) before it starts the attempt or asks for permission to start it. It writes
+//! `X` (ended) or `R` (refused) before it reports the outcome.
 
-use crate::offline::OfflineStarts;
-use crate::record::{AwaitedRecord, Record, RecoveredState};
-use crate::settled::CompletedTokens;
-use crate::stop::{StopCause, StopUrgency};
-use crate::{EngineCommand, outbox};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
 use sched_core::limits::SESSION_ATTEMPT_TOKENS_MAX;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::workers::lease::{needs_grant, stop_and_kill_timeouts};
 use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
 use sched_proto::convert::worker::{attempt_to_wire, lease_from_wire};
 use sched_proto::worker as pb;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
-use std::time::Duration;
 
-/// Maximum number of tracked attempts. A refused attempt is tracked until the leader records the refusal, so the number of tracked attempts
-/// grows if the leader sends far more runs than it should. At this limit, the worker ignores messages about new attempts. The leader
-/// resends those messages after the next `Welcome`.
+use crate::offline::OfflineStarts;
+use crate::record::{AwaitedRecord, Record, RecoveredState};
+use crate::settled::CompletedTokens;
+use crate::stop::{StopCause, StopUrgency};
+use crate::{EngineCommand, outbox};
+
+/// Maximum number of tracked attempts. A refused attempt is tracked until the leader records the
+/// refusal, so the number of tracked attempts grows if the leader sends far more runs than it
+/// should. At this limit, the worker ignores messages about new attempts. The leader resends those
+/// messages after the next `Welcome`.
 const ENTRIES_MAX: usize = 10 * SESSION_ATTEMPT_TOKENS_MAX;
 
 const NO_CONTACT_REASON: &str = "contact was lost before the start";
@@ -35,7 +40,8 @@ const NO_CONTACT_REASON: &str = "contact was lost before the start";
 struct Entry {
     id: RunId,
     state: State,
-    /// The time at which the worker last sent this attempt's report, or its request for permission to start.
+    /// The time at which the worker last sent this attempt's report, or its request for permission
+    /// to start.
     told: Option<Duration>,
 }
 
@@ -43,12 +49,15 @@ struct Entry {
 enum State {
     /// Not started.
     Coming { run: Box<pb::Run>, step: StartPrecondition },
-    /// The attempt is running. If it has a `lease`, the worker stops the attempt before the lease expires. `stopped` records the most
-    /// urgent stop request that the expiring lease has caused so far.
+    /// The attempt is running. If it has a `lease`, the worker stops the attempt before the lease
+    /// expires. `stopped` records the most urgent stop request that the expiring lease has caused
+    /// so far.
     Running { lease: Option<Duration>, stopped: StopUrgency },
-    /// The attempt keeps running while the worker shuts down, so that the worker can adopt it after a restart.
+    /// The attempt keeps running while the worker shuts down, so that the worker can adopt it after
+    /// a restart.
     Detached,
-    /// The attempt has ended or was refused. `written` is true once the journal has that outcome on disk.
+    /// The attempt has ended or was refused. `written` is true once the journal has that outcome on
+    /// disk.
     Over { report: Report, written: bool },
 }
 
@@ -77,7 +86,8 @@ pub(crate) struct HeldAttempts {
     /// Attempts that wait for a slot, in the order in which they came.
     waiting: VecDeque<AttemptToken>,
     settled: CompletedTokens,
-    /// The reports of offline attempts. Such an attempt is in `entries` only until it ends, because days of them may wait for the leader.
+    /// The reports of offline attempts. Such an attempt is in `entries` only until it ends, because
+    /// days of them may wait for the leader.
     pub(crate) offline: OfflineStarts,
     slots: usize,
     prefetch: usize,
@@ -85,25 +95,28 @@ pub(crate) struct HeldAttempts {
     busy: usize,
     running: usize,
     detached: usize,
-    /// How long the worker can be without contact with the leader before it may have to stop one of its running attempts.
+    /// How long the worker can be without contact with the leader before it may have to stop one of
+    /// its running attempts.
     next_stop: Option<Duration>,
     draining: bool,
-    /// Whether a journal write has failed. If so, no more attempts start, and reports are sent without being written to the journal first.
+    /// Whether a journal write has failed. If so, no more attempts start, and reports are sent
+    /// without being written to the journal first.
     journal_failed: bool,
-    /// Whether the leader has rejected the worker's journal. After a rejection, the held attempts no longer belong to this worker, and the
-    /// worker does not report their results.
+    /// Whether the leader has rejected the worker's journal. After a rejection, the held attempts
+    /// no longer belong to this worker, and the worker does not report their results.
     disowned: bool,
-    /// Attempts that may need a message to the leader. The worker chooses the message just before sending it, based on the attempt's
-    /// current state.
+    /// Attempts that may need a message to the leader. The worker chooses the message just before
+    /// sending it, based on the attempt's current state.
     pub(crate) untold: BTreeSet<AttemptToken>,
     /// Commands that the host has not fetched yet. The host is the program that drives this engine.
     pub(crate) orders: Vec<EngineCommand>,
 }
 
 impl HeldAttempts {
-    /// Rebuilds the attempts from the journal when the worker starts. Attempts that had ended or were refused are reported again. Attempts
-    /// that were running continue if the worker adopts them. Running attempts that are not adopted are reported as lost, because their
-    /// outcome is unknown.
+    /// Rebuilds the attempts from the journal when the worker starts. Attempts that had ended or
+    /// were refused are reported again. Attempts that were running continue if the worker adopts
+    /// them. Running attempts that are not adopted are reported as lost, because their outcome is
+    /// unknown.
     pub(crate) fn recover(slots: u32, prefetch: u32, recovered: RecoveredState) -> Self {
         let mut held = Self {
             slots: slots as usize,
@@ -122,7 +135,8 @@ impl HeldAttempts {
                 }
                 Record::Started { run, token } => {
                     let reason = "its worker was restarted while it ran".to_owned();
-                    let result = RunResult::new(Verdict::Lost { reason }, recovered.at, recovered.at);
+                    let result =
+                        RunResult::new(Verdict::Lost { reason }, recovered.at, recovered.at);
                     held.queue_report(run, token, Report::Ended(Arc::new(result)));
                     continue;
                 }
@@ -142,7 +156,8 @@ impl HeldAttempts {
         self.entries.is_empty()
     }
 
-    /// Whether the leader has recorded the end of every attempt. Detached attempts, which keep running without the worker, do not count.
+    /// Whether the leader has recorded the end of every attempt. Detached attempts, which keep
+    /// running without the worker, do not count.
     pub(crate) fn is_all_recorded(&self) -> bool {
         self.entries.len() == self.detached
     }
@@ -171,12 +186,22 @@ impl HeldAttempts {
         self.journal_failed
     }
 
-    /// Checks that the attempt `token` belongs to the run `id`. Also returns `true` if this worker does not know the attempt.
+    /// Checks that the attempt `token` belongs to the run `id`. Also returns `true` if this worker
+    /// does not know the attempt.
     pub(crate) fn token_matches_run(&self, id: RunId, token: AttemptToken) -> bool {
         // The leader knows an offline attempt under the id of the run that has adopted it.
-        let other = self.entries.get(&token).map(|entry| entry.id).filter(|held| *held != id && !token.is_offline());
+        let other = self
+            .entries
+            .get(&token)
+            .map(|entry| entry.id)
+            .filter(|held| *held != id && !token.is_offline());
         if let Some(held) = other {
-            tracing::warn!(run = %id, %held, attempt = %token, "message ignored: the attempt belongs to another run");
+            tracing::warn!(
+                run = %id,
+                %held,
+                attempt = %token,
+                "message ignored: the attempt belongs to another run"
+            );
         }
         other.is_none()
     }
@@ -212,7 +237,9 @@ impl HeldAttempts {
     }
 
     pub(crate) fn is_running_task(&self, task: TaskId) -> bool {
-        self.entries.values().any(|entry| entry.id.task == task && !matches!(entry.state, State::Over { .. }))
+        self.entries
+            .values()
+            .any(|entry| entry.id.task == task && !matches!(entry.state, State::Over { .. }))
     }
 
     /// Takes a slot for an offline attempt, which starts as soon as its record is on disk.
@@ -222,11 +249,12 @@ impl HeldAttempts {
         self.orders.push(EngineCommand::Write(Record::Started { run: id, token }));
     }
 
-    /// Handles a `Run` message from the leader. The worker starts the attempt that `token` identifies at most once, even if the message is
-    /// repeated.
+    /// Handles a `Run` message from the leader. The worker starts the attempt that `token`
+    /// identifies at most once, even if the message is repeated.
     pub(crate) fn on_run(&mut self, id: RunId, token: AttemptToken, run: Box<pb::Run>) {
         if self.entries.contains_key(&token) {
-            // The attempt is already known. Reply again, because the first reply may have been lost.
+            // The attempt is already known. Reply again, because the first reply may have been
+            // lost.
             self.untold.insert(token);
             return;
         }
@@ -235,10 +263,18 @@ impl HeldAttempts {
         }
         let at = Timestamp::from_millis(run.scheduled_at_ms);
         // A cluster that was restored from a backup has forgotten the newest runs.
-        if run.is_local && run.attempt_number == 1 && self.offline.started.get(&id.task) == Some(&at) {
-            let verdict =
-                Verdict::Terminated { reason: "skipped: its worker has already started this occurrence".to_owned() };
-            return self.queue_report(id, token, Report::Ended(Arc::new(RunResult::new(verdict, at, at))));
+        if run.is_local
+            && run.attempt_number == 1
+            && self.offline.started.get(&id.task) == Some(&at)
+        {
+            let verdict = Verdict::Terminated {
+                reason: "skipped: its worker has already started this occurrence".to_owned(),
+            };
+            return self.queue_report(
+                id,
+                token,
+                Report::Ended(Arc::new(RunResult::new(verdict, at, at))),
+            );
         }
         let is_full = self.entries.len() >= SESSION_ATTEMPT_TOKENS_MAX
             || self.busy + self.waiting.len() >= 2 * self.slots + self.prefetch;
@@ -261,13 +297,17 @@ impl HeldAttempts {
     /// Refuses an attempt that is not yet in `entries`.
     fn refuse_unknown(&mut self, id: RunId, token: AttemptToken, reason: &str) {
         if self.entries.len() >= ENTRIES_MAX {
-            return tracing::warn!(run = %id, attempt = %token, "message ignored: too many attempts are not recorded");
+            return tracing::warn!(
+                run = %id,
+                attempt = %token,
+                "message ignored: too many attempts are not recorded"
+            );
         }
         self.queue_report(id, token, Report::Refused(reason.to_owned()));
     }
 
-    /// Stores the report for an attempt that has ended or was refused. The report is sent once its journal record is on disk, or at once if
-    /// the journal has failed.
+    /// Stores the report for an attempt that has ended or was refused. The report is sent once its
+    /// journal record is on disk, or at once if the journal has failed.
     fn queue_report(&mut self, run: RunId, token: AttemptToken, report: Report) {
         if self.journal_failed {
             self.untold.insert(token);
@@ -281,14 +321,16 @@ impl HeldAttempts {
         self.insert(run, token, State::Over { report, written });
     }
 
-    /// Gives free slots to waiting attempts, and writes a `Started` record for each of them. Call it only if the worker has recently been
-    /// in contact with the leader.
+    /// Gives free slots to waiting attempts, and writes a `Started` record for each of them. Call
+    /// it only if the worker has recently been in contact with the leader.
     pub(crate) fn assign_free_slots(&mut self) {
         let mut next = 0;
         while self.has_free_slot()
             && let Some(&token) = self.waiting.get(next)
         {
-            if let Some(Entry { id, state: State::Coming { run, step }, .. }) = self.entries.get_mut(&token) {
+            if let Some(Entry { id, state: State::Coming { run, step }, .. }) =
+                self.entries.get_mut(&token)
+            {
                 let (task, at) = (id.task, Timestamp::from_millis(run.scheduled_at_ms));
                 if self.offline.holds_back(task, at) {
                     // It needs a grant even if the task has ceased to be local.
@@ -298,7 +340,9 @@ impl HeldAttempts {
                 }
                 *step = StartPrecondition::Starting;
                 self.busy += 1;
-                self.orders.extend(run.is_local.then_some(EngineCommand::Write(Record::Occurrence { task, at })));
+                self.orders.extend(
+                    run.is_local.then_some(EngineCommand::Write(Record::Occurrence { task, at })),
+                );
                 self.orders.push(EngineCommand::Write(Record::Started { run: *id, token }));
             }
             self.waiting.remove(next);
@@ -307,20 +351,28 @@ impl HeldAttempts {
 
     /// Advances an attempt after its journal record has reached the disk.
     ///
-    /// If the worker has had no recent contact with the leader, the attempt is refused instead of started. The journal then has a `Refused`
-    /// record after the `Started` record.
-    pub(crate) fn on_journal_record_written(&mut self, mark: AwaitedRecord, has_good_contact: bool) {
+    /// If the worker has had no recent contact with the leader, the attempt is refused instead of
+    /// started. The journal then has a `Refused` record after the `Started` record.
+    pub(crate) fn on_journal_record_written(
+        &mut self,
+        mark: AwaitedRecord,
+        has_good_contact: bool,
+    ) {
         let (AwaitedRecord::Started(token) | AwaitedRecord::Over(token)) = mark;
         let Some(entry) = self.entries.get_mut(&token) else {
             return;
         };
         match (&mut entry.state, mark) {
-            (State::Coming { run, step }, AwaitedRecord::Started(_)) if *step == StartPrecondition::Starting => {
+            (State::Coming { run, step }, AwaitedRecord::Started(_))
+                if *step == StartPrecondition::Starting =>
+            {
                 if token.is_offline() {
                     self.start(token);
                 } else if !has_good_contact {
                     self.refuse(token, NO_CONTACT_REASON);
-                } else if run.is_local || needs_grant(run.delivery() == pb::Delivery::AtMostOnce, run.lease_ms) {
+                } else if run.is_local
+                    || needs_grant(run.delivery() == pb::Delivery::AtMostOnce, run.lease_ms)
+                {
                     *step = StartPrecondition::Asking;
                     self.untold.insert(token);
                 } else {
@@ -337,32 +389,41 @@ impl HeldAttempts {
 
     /// Handles the leader's permission to start an attempt.
     ///
-    /// If the worker has had no recent contact with the leader, the permission may be stale, so the attempt does not start. The worker must
-    /// then report that it refused the attempt, because the leader has already committed the permission.
+    /// If the worker has had no recent contact with the leader, the permission may be stale, so the
+    /// attempt does not start. The worker must then report that it refused the attempt, because the
+    /// leader has already committed the permission.
     pub(crate) fn on_granted(&mut self, token: AttemptToken, has_good_contact: bool) {
         match self.state(token) {
-            Some(State::Coming { step: StartPrecondition::Asking, .. }) if has_good_contact => self.start(token),
-            Some(State::Coming { step: StartPrecondition::Asking, .. }) => self.refuse(token, NO_CONTACT_REASON),
-            // Send the report again: the attempt was refused or has ended, but the leader does not know that yet.
+            Some(State::Coming { step: StartPrecondition::Asking, .. }) if has_good_contact => {
+                self.start(token)
+            }
+            Some(State::Coming { step: StartPrecondition::Asking, .. }) => {
+                self.refuse(token, NO_CONTACT_REASON)
+            }
+            // Send the report again: the attempt was refused or has ended, but the leader does not
+            // know that yet.
             _ => drop(self.untold.insert(token)),
         }
     }
 
-    /// Starts an attempt. After this call, no attempt with the same attempt token can ever start again.
+    /// Starts an attempt. After this call, no attempt with the same attempt token can ever start
+    /// again.
     fn start(&mut self, token: AttemptToken) {
         let Some(State::Coming { run, .. }) = self.state(token) else {
             return;
         };
-        // An at-most-once attempt normally has no lease, but it gets one if another worker can reattach to it. The lease makes this worker
-        // release the attempt before the other worker reattaches. Without the lease, this worker would mistake the takeover for a
-        // cancellation.
-        let lease = (run.delivery() != pb::Delivery::AtMostOnce || run.can_reattach).then(|| lease_from_wire(run));
+        // An at-most-once attempt normally has no lease, but it gets one if another worker can
+        // reattach to it. The lease makes this worker release the attempt before the other worker
+        // reattaches. Without the lease, this worker would mistake the takeover for a cancellation.
+        let lease = (run.delivery() != pb::Delivery::AtMostOnce || run.can_reattach)
+            .then(|| lease_from_wire(run));
         let running = self.begin_running(lease);
         if let Some(entry) = self.entries.get_mut(&token)
             && let State::Coming { run, .. } = std::mem::replace(&mut entry.state, running)
         {
             if run.is_local {
-                self.offline.mark_started(entry.id.task, Timestamp::from_millis(run.scheduled_at_ms));
+                self.offline
+                    .mark_started(entry.id.task, Timestamp::from_millis(run.scheduled_at_ms));
             }
             self.orders.push(EngineCommand::Start(token, run));
         }
@@ -377,8 +438,8 @@ impl HeldAttempts {
         State::Running { lease, stopped }
     }
 
-    /// Marks a running attempt as detached, which means that it continues without the worker. The attempt keeps its slot, and is still
-    /// listed in `Hello`.
+    /// Marks a running attempt as detached, which means that it continues without the worker. The
+    /// attempt keeps its slot, and is still listed in `Hello`.
     pub(crate) fn detach_running_attempt(&mut self, token: AttemptToken) {
         if let Some(entry) = self.entries.get_mut(&token)
             && let State::Running { .. } = entry.state
@@ -391,7 +452,9 @@ impl HeldAttempts {
 
     /// Handles the end of a running attempt, and frees its slot.
     pub(crate) fn on_ended(&mut self, token: AttemptToken, mut result: RunResult) {
-        let Some(&Entry { id, state: State::Running { .. }, .. }) = self.entries.get(&token) else { return };
+        let Some(&Entry { id, state: State::Running { .. }, .. }) = self.entries.get(&token) else {
+            return;
+        };
         self.busy -= 1;
         self.running -= 1;
         self.offline.limit_output(&mut result);
@@ -404,7 +467,10 @@ impl HeldAttempts {
 
     /// Refuses an attempt that has not started, so that it never starts.
     fn refuse(&mut self, token: AttemptToken, reason: &str) {
-        let Some(&Entry { id, state: State::Coming { step, .. }, .. }) = self.entries.get(&token) else { return };
+        let Some(&Entry { id, state: State::Coming { step, .. }, .. }) = self.entries.get(&token)
+        else {
+            return;
+        };
         match step {
             StartPrecondition::Waiting => self.waiting.retain(|waiting| *waiting != token),
             StartPrecondition::Starting | StartPrecondition::Asking => self.busy -= 1,
@@ -412,8 +478,8 @@ impl HeldAttempts {
         self.queue_report(id, token, Report::Refused(reason.to_owned()));
     }
 
-    /// Handles the leader's request to kill an attempt. If the attempt's `Run` message has not arrived yet, the attempt is refused in
-    /// advance, so that it cannot start later.
+    /// Handles the leader's request to kill an attempt. If the attempt's `Run` message has not
+    /// arrived yet, the attempt is refused in advance, so that it cannot start later.
     pub(crate) fn kill(&mut self, id: RunId, token: AttemptToken) {
         match self.state(token) {
             Some(State::Over { .. }) => drop(self.untold.insert(token)),
@@ -426,15 +492,16 @@ impl HeldAttempts {
     fn stop_or_refuse(&mut self, token: AttemptToken) {
         match self.state(token) {
             Some(State::Running { .. }) => {
-                let order = EngineCommand::Stop(token, StopUrgency::Terminate, StopCause::Cancelled);
+                let order =
+                    EngineCommand::Stop(token, StopUrgency::Terminate, StopCause::Cancelled);
                 self.orders.push(order);
             }
             _ => self.refuse(token, "killed before it started"),
         }
     }
 
-    /// Handles the leader's confirmation that an attempt's end is committed. The worker forgets the attempt, but remembers the attempt
-    /// token so that the attempt cannot start again.
+    /// Handles the leader's confirmation that an attempt's end is committed. The worker forgets the
+    /// attempt, but remembers the attempt token so that the attempt cannot start again.
     pub(crate) fn on_result_committed(&mut self, id: RunId, token: AttemptToken) {
         match self.state(token) {
             Some(State::Over { .. }) => {
@@ -443,15 +510,17 @@ impl HeldAttempts {
                     self.orders.push(EngineCommand::Write(Record::Recorded { token }));
                 }
             }
-            // The attempt is still active here, but the leader has already recorded its end. Stop it, because it no longer belongs to this
-            // worker.
+            // The attempt is still active here, but the leader has already recorded its end. Stop
+            // it, because it no longer belongs to this worker.
             Some(_) => self.stop_or_refuse(token),
             None if token.is_offline() => {
                 self.offline.remove(id);
                 let (task, at) = (id.task, id.provisional_time());
                 self.offline.mark_started(task, at);
-                self.orders
-                    .extend([Record::Occurrence { task, at }, Record::Recorded { token }].map(EngineCommand::Write));
+                self.orders.extend(
+                    [Record::Occurrence { task, at }, Record::Recorded { token }]
+                        .map(EngineCommand::Write),
+                );
             }
             None => {}
         }
@@ -462,7 +531,8 @@ impl HeldAttempts {
         self.settled.insert(token);
     }
 
-    /// Stops the attempts whose leases are about to expire. `silence` is the time since the last contact with the leader.
+    /// Stops the attempts whose leases are about to expire. `silence` is the time since the last
+    /// contact with the leader.
     pub(crate) fn stop_attempts_with_expiring_leases(&mut self, silence: Duration) {
         if self.next_stop.is_none_or(|next| silence < next) {
             return;
@@ -473,7 +543,8 @@ impl HeldAttempts {
                 continue;
             };
             let (terminate, kill) = stop_and_kill_timeouts(*lease);
-            for (after, urgency) in [(terminate, StopUrgency::Terminate), (kill, StopUrgency::Kill)] {
+            for (after, urgency) in [(terminate, StopUrgency::Terminate), (kill, StopUrgency::Kill)]
+            {
                 if *stopped >= urgency {
                     continue;
                 }
@@ -506,8 +577,9 @@ impl HeldAttempts {
     }
 
     fn refuse_waiting(&mut self, reason: &str) {
-        let is_coming =
-            |(token, entry): (&AttemptToken, &Entry)| matches!(entry.state, State::Coming { .. }).then_some(*token);
+        let is_coming = |(token, entry): (&AttemptToken, &Entry)| {
+            matches!(entry.state, State::Coming { .. }).then_some(*token)
+        };
         let coming: Vec<AttemptToken> = self.entries.iter().filter_map(is_coming).collect();
         self.waiting.clear();
         for token in coming {
@@ -521,11 +593,12 @@ impl HeldAttempts {
         self.refuse_waiting("the worker is leaving");
     }
 
-    /// Handles a journal that can no longer be written. No more attempts start, and results and refusals are reported without a journal
-    /// record.
+    /// Handles a journal that can no longer be written. No more attempts start, and results and
+    /// refusals are reported without a journal record.
     ///
-    /// Reporting without a journal record is safe. In the worst case, the worker restarts before the leader has recorded a report. The
-    /// restarted worker then has less information about that attempt to give to the leader.
+    /// Reporting without a journal record is safe. In the worst case, the worker restarts before
+    /// the leader has recorded a report. The restarted worker then has less information about that
+    /// attempt to give to the leader.
     pub(crate) fn on_journal_failed(&mut self) {
         self.journal_failed = true;
         for (token, entry) in &mut self.entries {
@@ -537,13 +610,15 @@ impl HeldAttempts {
         self.refuse_waiting("the worker cannot write its journal");
     }
 
-    /// Gives up all attempts, because they no longer count as this worker's. Running attempts are killed, and no results are reported.
+    /// Gives up all attempts, because they no longer count as this worker's. Running attempts are
+    /// killed, and no results are reported.
     pub(crate) fn abandon_all_attempts(&mut self) {
         self.disowned = true;
         self.offline.clear();
         self.stop(StopUrgency::Kill, StopCause::Cancelled);
-        let is_over =
-            |(token, entry): (&AttemptToken, &Entry)| (!matches!(entry.state, State::Running { .. })).then_some(*token);
+        let is_over = |(token, entry): (&AttemptToken, &Entry)| {
+            (!matches!(entry.state, State::Running { .. })).then_some(*token)
+        };
         let over: Vec<AttemptToken> = self.entries.iter().filter_map(is_over).collect();
         over.into_iter().for_each(|token| self.mark_completed(token));
         self.waiting.clear();
@@ -551,22 +626,29 @@ impl HeldAttempts {
         self.detached = 0;
     }
 
-    /// Resumes reporting results once a new journal exists. [`abandon_all_attempts`](Self::abandon_all_attempts) had turned reporting off.
+    /// Resumes reporting results once a new journal exists.
+    /// [`abandon_all_attempts`](Self::abandon_all_attempts) had turned reporting off.
     pub(crate) fn on_journal_renewed(&mut self) {
         self.disowned = false;
     }
 
-    /// Returns the attempts to list in `Hello`. If there are too many, the list omits attempts that the worker has refused. Omitting them
-    /// is safe, because the leader then sends their `Run` messages again.
+    /// Returns the attempts to list in `Hello`. If there are too many, the list omits attempts that
+    /// the worker has refused. Omitting them is safe, because the leader then sends their `Run`
+    /// messages again.
     pub(crate) fn attempts_for_hello(&self) -> Vec<pb::Attempt> {
-        let is_refused = |entry: &Entry| matches!(entry.state, State::Over { report: Report::Refused(_), .. });
-        let (refused, others): (Vec<_>, Vec<_>) =
-            self.entries.iter().filter(|(token, _)| !token.is_offline()).partition(|(_, entry)| is_refused(entry));
+        let is_refused =
+            |entry: &Entry| matches!(entry.state, State::Over { report: Report::Refused(_), .. });
+        let (refused, others): (Vec<_>, Vec<_>) = self
+            .entries
+            .iter()
+            .filter(|(token, _)| !token.is_offline())
+            .partition(|(_, entry)| is_refused(entry));
         let all = others.into_iter().chain(refused).take(SESSION_ATTEMPT_TOKENS_MAX);
         all.map(|(token, entry)| attempt_to_wire(entry.id, *token)).collect()
     }
 
-    /// Queues the unanswered reports and start requests that have not been sent since the time `before`.
+    /// Queues the unanswered reports and start requests that have not been sent since the time
+    /// `before`.
     pub(crate) fn requeue_unanswered(&mut self, before: Duration) {
         for (token, entry) in &self.entries {
             let waits = match &entry.state {
@@ -580,8 +662,14 @@ impl HeldAttempts {
         }
     }
 
-    /// Adds an attempt's pending report or start request to `batch`. Returns the approximate number of bytes added.
-    pub(crate) fn add_to_batch(&mut self, token: AttemptToken, now: Duration, batch: &mut pb::FromWorker) -> usize {
+    /// Adds an attempt's pending report or start request to `batch`. Returns the approximate number
+    /// of bytes added.
+    pub(crate) fn add_to_batch(
+        &mut self,
+        token: AttemptToken,
+        now: Duration,
+        batch: &mut pb::FromWorker,
+    ) -> usize {
         let Some(entry) = self.entries.get_mut(&token) else {
             return 0;
         };

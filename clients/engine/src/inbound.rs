@@ -1,22 +1,30 @@
 //! Handles the messages from the leader, and sends the Hello that opens a stream.
 //!
-//! Messages can be repeated or invalid. Invalid attempts are logged and ignored, and timings are clamped to a safe range.
+//! Messages can be repeated or invalid. Invalid attempts are logged and ignored, and timings are
+//! clamped to a safe range.
 
-use crate::{Engine, EngineCommand, JournalRenewalStage, LeaderContactPhase, LeaderStreamState};
-use sched_core::{AttemptToken, RunId, SessionId};
-use sched_proto::convert::worker::{PROTOCOL_VERSION, attempt_from_wire, journal_id_to_wire, journal_position_to_wire};
-use sched_proto::worker as pb;
 use std::time::Duration;
 
-/// Shortest and longest session lease that the worker accepts. A lease outside this range indicates an error, and is clamped to the range.
+use sched_core::{AttemptToken, RunId, SessionId};
+use sched_proto::convert::worker::{
+    PROTOCOL_VERSION, attempt_from_wire, journal_id_to_wire, journal_position_to_wire,
+};
+use sched_proto::worker as pb;
+
+use crate::{Engine, EngineCommand, JournalRenewalStage, LeaderContactPhase, LeaderStreamState};
+
+/// Shortest and longest session lease that the worker accepts. A lease outside this range indicates
+/// an error, and is clamped to the range.
 const LEASE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
 /// Shortest interval between heartbeats. The longest is a fifth of the lease.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Maximum delay before reconnecting after the leader has rejected the worker. It is also the default if the leader specifies no delay.
+/// Maximum delay before reconnecting after the leader has rejected the worker. It is also the
+/// default if the leader specifies no delay.
 const REFUSAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 impl Engine {
-    /// Sends `Hello` on a new connection. If the leader replies, the session's lease counts from this moment.
+    /// Sends `Hello` on a new connection. If the leader replies, the session's lease counts from
+    /// this moment.
     pub(crate) fn send_hello(&mut self) {
         let LeaderStreamState::Dialing { address } = &self.stream else {
             return;
@@ -70,7 +78,13 @@ impl Engine {
         for run in message.runs {
             match attempt_from_wire(run.attempt.as_ref()) {
                 Ok((id, token)) => self.held.on_run(id, token, Box::new(run)),
-                Err(e) => tracing::warn!(worker = self.identity.name, error = %e, "invalid run from the leader"),
+                Err(e) => {
+                    tracing::warn!(
+                        worker = self.identity.name,
+                        error = %e,
+                        "invalid run from the leader"
+                    )
+                }
             }
         }
         let has_good_contact = self.has_good_contact();
@@ -88,7 +102,11 @@ impl Engine {
         let read = |attempt| match attempt_from_wire(Some(attempt)) {
             Ok((id, token)) => self.held.token_matches_run(id, token).then_some((id, token)),
             Err(e) => {
-                tracing::warn!(worker = self.identity.name, error = %e, "invalid attempt from the leader");
+                tracing::warn!(
+                    worker = self.identity.name,
+                    error = %e,
+                    "invalid attempt from the leader"
+                );
                 None
             }
         };
@@ -100,14 +118,23 @@ impl Engine {
             return tracing::warn!(worker = self.identity.name, "unexpected Welcome ignored");
         };
         let (address, sent) = (address.clone(), *sent);
-        let lease = Duration::from_millis(welcome.lease_ms.into()).clamp(LEASE_RANGE.0, LEASE_RANGE.1);
-        let heartbeat = Duration::from_millis(welcome.heartbeat_ms.into()).clamp(HEARTBEAT_INTERVAL_MIN, lease / 5);
+        let lease =
+            Duration::from_millis(welcome.lease_ms.into()).clamp(LEASE_RANGE.0, LEASE_RANGE.1);
+        let heartbeat = Duration::from_millis(welcome.heartbeat_ms.into())
+            .clamp(HEARTBEAT_INTERVAL_MIN, lease / 5);
         self.contact.on_welcome(sent, lease);
         self.timers.on_welcome(heartbeat, self.now);
         let pb::Token { index, position } = welcome.session.unwrap_or_default();
         let session = SessionId(AttemptToken { index, position });
         let (term, running) = (welcome.term, self.held.running_count());
-        tracing::info!(worker = self.identity.name, leader = address, term, %session, running, "session open");
+        tracing::info!(
+            worker = self.identity.name,
+            leader = address,
+            term,
+            %session,
+            running,
+            "session open"
+        );
         self.session = Some(session);
         if !welcome.cluster.is_empty() {
             self.cluster = Some(welcome.cluster.clone());
@@ -129,7 +156,11 @@ impl Engine {
     fn on_refused(&mut self, refused: &pb::Refused) {
         let (worker, reason) = (&self.identity.name, &refused.reason);
         if refused.new_journal {
-            tracing::error!(worker, reason, "journal refused: runs are killed, and this worker joins as a new one");
+            tracing::error!(
+                worker,
+                reason,
+                "journal refused: runs are killed, and this worker joins as a new one"
+            );
             self.held.abandon_all_attempts();
             self.contact.abandon_session();
             self.phase = LeaderContactPhase::GivenUp;

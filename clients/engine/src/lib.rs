@@ -1,8 +1,10 @@
-//! The worker's side of the protocol as a state machine: no clock, no network, no disk, no processes.
+//! The worker's side of the protocol as a state machine: no clock, no network, no disk, no
+//! processes.
 //!
-//! [`Engine::handle`] takes one [`Event`] and the time. [`Engine::take_commands`] returns the commands that the caller must execute, in
-//! order. [`Engine::next_message`] returns the next message to send to the leader. `docs/contributing/protocol.md` says what a worker
-//! promises; `testscripts/` shows how the engine keeps these promises.
+//! [`Engine::handle`] takes one [`Event`] and the time. [`Engine::take_commands`] returns the
+//! commands that the caller must execute, in order. [`Engine::next_message`] returns the next
+//! message to send to the leader. `docs/contributing/protocol.md` says what a worker promises;
+//! `testscripts/` shows how the engine keeps these promises.
 //!
 //! ```text
 //!   messages, time, journal, ends of attempts  ->  Engine  ->  messages, records to write, starts, stops
@@ -14,8 +16,8 @@
 //! - `timers.rs`: contact, dialling, heartbeats, repeats, leaving
 //! - `outbox.rs`: messages to the leader
 //!
-//! Four programs drive the engine: the nodes' own worker and the stand-alone worker (`sched-worker`), the SDK for remote workers
-//! (`sched-client`), and the simulation.
+//! Four programs drive the engine: the nodes' own worker and the stand-alone worker
+//! (`sched-worker`), the SDK for remote workers (`sched-client`), and the simulation.
 #![forbid(unsafe_code)]
 
 mod contact;
@@ -28,17 +30,17 @@ mod settled;
 mod stop;
 mod timers;
 
-pub use contact::{LeaderContact, LeaderContactPhase};
-pub use record::{AwaitedRecord, Record, RecoveredState};
-pub use stop::{StopCause, StopUrgency};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+pub use contact::{LeaderContact, LeaderContactPhase};
 use held::HeldAttempts;
+pub use record::{AwaitedRecord, Record, RecoveredState};
 use sched_core::run::RunResult;
 use sched_core::workers::session::JournalPosition;
 use sched_core::{AttemptToken, NodeId, SessionId};
 use sched_proto::worker as pb;
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+pub use stop::{StopCause, StopUrgency};
 use timers::Timers;
 
 /// The worker's name, capacity and other settings.
@@ -50,18 +52,21 @@ pub struct Identity {
     pub node: Option<NodeId>,
     /// Maximum number of attempts that the worker runs at the same time.
     pub slots: u32,
-    /// Number of attempts that the worker requests in addition to `slots`. They wait on the worker until a slot is free.
+    /// Number of attempts that the worker requests in addition to `slots`. They wait on the worker
+    /// until a slot is free.
     pub prefetch: u32,
     /// Labels by which tasks select this worker.
     pub labels: BTreeMap<String, String>,
-    /// The queues that the worker serves. If the set is empty, the worker takes the runs that belong to no queue.
+    /// The queues that the worker serves. If the set is empty, the worker takes the runs that
+    /// belong to no queue.
     pub queues: BTreeSet<String>,
     /// Whether the worker takes only runs that require at least one of its labels.
     pub dedicated: bool,
-    /// Whether the cluster forgets the worker when its session ends, so that tasks that run on every worker do not wait for this worker.
+    /// Whether the cluster forgets the worker when its session ends, so that tasks that run on
+    /// every worker do not wait for this worker.
     pub temporary: bool,
-    /// Random factor from 0.5 to 1 that scales the delays before reconnecting. It keeps workers that lost the same leader from all
-    /// reconnecting at once.
+    /// Random factor from 0.5 to 1 that scales the delays before reconnecting. It keeps workers
+    /// that lost the same leader from all reconnecting at once.
     pub pause_factor: f64,
 }
 
@@ -72,8 +77,8 @@ pub struct JournalInfo {
     pub id: u128,
     /// The position of the journal's end on disk, or `None` for an in-memory journal.
     pub position: Option<JournalPosition>,
-    /// Nonces of the worker's requests to open a session, as stored on disk. The list holds the last nonce that a leader accepted, and all
-    /// later nonces.
+    /// Nonces of the worker's requests to open a session, as stored on disk. The list holds the
+    /// last nonce that a leader accepted, and all later nonces.
     pub openings: Vec<u64>,
 }
 
@@ -82,7 +87,8 @@ pub struct JournalInfo {
 pub enum Event {
     /// Time has passed.
     Tick,
-    /// New addresses of nodes to connect to. Each of these nodes is the leader or can redirect the worker to the leader.
+    /// New addresses of nodes to connect to. Each of these nodes is the leader or can redirect the
+    /// worker to the leader.
     Nodes(Vec<String>),
     /// The connection that [`EngineCommand::Dial`] requested is established.
     Connected,
@@ -98,32 +104,36 @@ pub enum Event {
     Renewed(JournalInfo),
     /// An attempt has ended.
     Ended(AttemptToken, RunResult),
-    /// The worker is shutting down, and has detached from an attempt that keeps running without it. The engine writes no record and sends
-    /// no report for this event.
+    /// The worker is shutting down, and has detached from an attempt that keeps running without it.
+    /// The engine writes no record and sends no report for this event.
     Detached(AttemptToken),
     /// The worker must shut down. Running attempts may continue for the given time.
     Leave(Duration),
 }
 
-/// An action that the engine asks its host program to perform. The host must execute the commands in order.
+/// An action that the engine asks its host program to perform. The host must execute the commands
+/// in order.
 #[derive(Debug)]
 pub enum EngineCommand {
     /// Connect to the node at the given address, and then pass [`Event::Connected`] to the engine.
     Dial(String),
     /// Open the stream to the leader, with this message as the first message.
     Hello(Box<pb::Hello>),
-    /// Close the stream, or abort the connection attempt. Any pending messages and events of that connection are obsolete.
+    /// Close the stream, or abort the connection attempt. Any pending messages and events of that
+    /// connection are obsolete.
     HangUp,
-    /// Write a record to the journal. If the record has an [`AwaitedRecord`], pass [`Event::Written`] to the engine once the record is on
-    /// disk.
+    /// Write a record to the journal. If the record has an [`AwaitedRecord`], pass
+    /// [`Event::Written`] to the engine once the record is on disk.
     Write(Record),
-    /// Record in the journal that the leader has accepted the newest nonce for opening a session. The next session needs a new nonce.
+    /// Record in the journal that the leader has accepted the newest nonce for opening a session.
+    /// The next session needs a new nonce.
     Opened,
     /// Start a new journal, as a new worker would, and then pass [`Event::Renewed`] to the engine.
     Renew,
     /// Start an attempt, and pass [`Event::Ended`] to the engine when the attempt ends.
     Start(AttemptToken, Box<pb::Run>),
-    /// Stop a running attempt. The engine may repeat this command, and may escalate it from `Terminate` to `Kill`.
+    /// Stop a running attempt. The engine may repeat this command, and may escalate it from
+    /// `Terminate` to `Kill`.
     Stop(AttemptToken, StopUrgency, StopCause),
 }
 
@@ -191,8 +201,8 @@ pub struct Engine {
     identity: Identity,
     /// The time of the current event, since boot.
     now: Duration,
-    /// The worker's start time. Until the worker first reaches the leader, it uses this time to measure the leases of any attempts that it
-    /// adopted after a restart.
+    /// The worker's start time. Until the worker first reaches the leader, it uses this time to
+    /// measure the leases of any attempts that it adopted after a restart.
     started: Duration,
     stream: LeaderStreamState,
     nodes: LeaderCandidates,
@@ -202,8 +212,8 @@ pub struct Engine {
     renewing: Option<JournalRenewalStage>,
     held: HeldAttempts,
     contact: LeaderContact,
-    /// The phase of the contact with the leader when the last event was handled. It is stored so that the engine notices when the phase
-    /// changes.
+    /// The phase of the contact with the leader when the last event was handled. It is stored so
+    /// that the engine notices when the phase changes.
     phase: LeaderContactPhase,
     timers: Timers,
     /// A heartbeat is due.
@@ -230,7 +240,8 @@ impl LeaderCandidates {
             return Some(hint);
         }
         let count = self.all.len();
-        let mut turns = (self.next..self.next + count).filter(|turn| silent.as_ref() != Some(&self.all[turn % count]));
+        let mut turns = (self.next..self.next + count)
+            .filter(|turn| silent.as_ref() != Some(&self.all[turn % count]));
         let turn = turns.next().unwrap_or(self.next);
         self.next = turn + 1;
         self.all.get(turn.checked_rem(count)?).cloned()
@@ -238,8 +249,14 @@ impl LeaderCandidates {
 }
 
 impl Engine {
-    /// Creates the engine for a worker that starts at `now`, from the state that was recovered from its journal.
-    pub fn new(identity: Identity, journal: JournalInfo, recovered: RecoveredState, now: Duration) -> Self {
+    /// Creates the engine for a worker that starts at `now`, from the state that was recovered from
+    /// its journal.
+    pub fn new(
+        identity: Identity,
+        journal: JournalInfo,
+        recovered: RecoveredState,
+        now: Duration,
+    ) -> Self {
         Self {
             held: HeldAttempts::recover(identity.slots, identity.prefetch, recovered),
             identity,
@@ -259,7 +276,8 @@ impl Engine {
         }
     }
 
-    /// Handles an event. `now` is the time since boot, including any time that the machine was suspended.
+    /// Handles an event. `now` is the time since boot, including any time that the machine was
+    /// suspended.
     pub fn handle(&mut self, event: Event, now: Duration) {
         self.now = now;
         match event {
@@ -271,7 +289,9 @@ impl Engine {
             Event::Written(marks, journal) => {
                 self.journal = journal;
                 let is_good = self.has_good_contact();
-                marks.into_iter().for_each(|mark| self.held.on_journal_record_written(mark, is_good));
+                marks
+                    .into_iter()
+                    .for_each(|mark| self.held.on_journal_record_written(mark, is_good));
             }
             Event::JournalFailed(_) => self.held.on_journal_failed(),
             Event::Renewed(journal) => {
@@ -292,8 +312,8 @@ impl Engine {
         std::mem::take(&mut self.held.orders)
     }
 
-    /// Returns the send time of the last acknowledged heartbeat, and the length of the session's lease. Both values remain available after
-    /// the worker has given up the session.
+    /// Returns the send time of the last acknowledged heartbeat, and the length of the session's
+    /// lease. Both values remain available after the worker has given up the session.
     pub fn lease(&self) -> Option<(Duration, Duration)> {
         self.contact.lease()
     }

@@ -1,36 +1,44 @@
-//! Starts the worker's local tasks while it has no contact with the leader, and reports these *offline* attempts afterwards.
+//! Starts the worker's local tasks while it has no contact with the leader, and reports these
+//! *offline* attempts afterwards.
 //!
-//! The leader sends the due times of the next days, so the worker evaluates no schedule and needs no time zone data. Two rules keep an
-//! occurrence from starting twice:
+//! The leader sends the due times of the next days, so the worker evaluates no schedule and needs
+//! no time zone data. Two rules keep an occurrence from starting twice:
 //!
-//! - The worker starts an occurrence offline only if it is later than all occurrences of its task that the cluster knows to have started.
-//! - An assignment waits until the leader knows all offline attempts up to its occurrence, and then needs a grant. If one of them was for
-//!   the same occurrence, it has replaced the assigned attempt by then, and the leader refuses the grant.
+//! - The worker starts an occurrence offline only if it is later than all occurrences of its task
+//!   that the cluster knows to have started.
+//! - An assignment waits until the leader knows all offline attempts up to its occurrence, and then
+//!   needs a grant. If one of them was for the same occurrence, it has replaced the assigned
+//!   attempt by then, and the leader refuses the grant.
 
-use crate::contact::LeaderContactPhase;
-use crate::{Engine, outbox};
-use sched_core::run::RunResult;
-use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
-use sched_proto::convert::worker::attempt_to_wire;
-use sched_proto::worker as pb;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sched_core::run::RunResult;
+use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
+use sched_proto::convert::worker::attempt_to_wire;
+use sched_proto::worker as pb;
+
+use crate::contact::LeaderContactPhase;
+use crate::{Engine, outbox};
+
 /// How long a worker that has just started looks for the leader before it acts alone.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An occurrence that was due this long before the contact was lost may not have been assigned yet, for example during an election.
+/// An occurrence that was due this long before the contact was lost may not have been assigned yet,
+/// for example during an election.
 const ASSIGNMENT_DELAY_MS_MAX: i64 = 15_000;
 
-/// An occurrence starts offline at most this late. This covers a restart of the worker. As under cron, the occurrences that a machine or
-/// its clock has slept through do not start; the policy `missed` decides on them when the cluster is back.
+/// An occurrence starts offline at most this late. This covers a restart of the worker. As under
+/// cron, the occurrences that a machine or its clock has slept through do not start; the policy
+/// `missed` decides on them when the cluster is back.
 const LATENESS_MS_MAX: i64 = 55_000;
 
 /// How long the worker waits for the answer to a report before it repeats the report.
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Above this number of unreported attempts, a report has only `SHORT_TAIL_BYTES` of output. The rest stays in the output store.
+/// Above this number of unreported attempts, a report has only `SHORT_TAIL_BYTES` of output. The
+/// rest stays in the output store.
 const FULL_REPORTS_MAX: usize = 1000;
 const SHORT_TAIL_BYTES: usize = 200;
 
@@ -55,13 +63,19 @@ pub(crate) struct OfflineStarts {
     checked_until_ms: i64,
     /// For each task, a due occurrence that waits for a slot, or for the end of an earlier run.
     queued: BTreeMap<TaskId, Timestamp>,
-    /// The attempts by provisional run id. There are at most as many as the leader has sent due times.
+    /// The attempts by provisional run id. There are at most as many as the leader has sent due
+    /// times.
     attempts: BTreeMap<RunId, OfflineAttempt>,
     last_token: AttemptToken,
 }
 
 impl OfflineStarts {
-    pub(crate) fn insert(&mut self, id: RunId, token: AttemptToken, result: Option<Arc<RunResult>>) {
+    pub(crate) fn insert(
+        &mut self,
+        id: RunId,
+        token: AttemptToken,
+        result: Option<Arc<RunResult>>,
+    ) {
         self.attempts.insert(id, OfflineAttempt { token, result, ..OfflineAttempt::default() });
     }
 
@@ -69,7 +83,8 @@ impl OfflineStarts {
         self.attempts.remove(&id);
     }
 
-    /// Forgets the tasks and the attempts, because they belong to a journal that the leader has refused.
+    /// Forgets the tasks and the attempts, because they belong to a journal that the leader has
+    /// refused.
     pub(crate) fn clear(&mut self) {
         self.tasks = Arc::default();
         self.attempts.clear();
@@ -89,22 +104,33 @@ impl OfflineStarts {
     /// Shortens the output in a result if many reports are waiting.
     pub(crate) fn limit_output(&self, result: &mut RunResult) {
         if self.attempts.len() > FULL_REPORTS_MAX {
-            result.output_tail =
-                result.output_tail.split_off(result.output_tail.len().saturating_sub(SHORT_TAIL_BYTES));
+            result.output_tail = result
+                .output_tail
+                .split_off(result.output_tail.len().saturating_sub(SHORT_TAIL_BYTES));
         }
     }
 
-    /// Whether an assigned run must wait: for the report of an offline attempt, or for the end of one that it must not overlap.
+    /// Whether an assigned run must wait: for the report of an offline attempt, or for the end of
+    /// one that it must not overlap.
     pub(crate) fn holds_back(&self, task: TaskId, at: Timestamp) -> bool {
-        let may_overlap = || self.tasks.tasks.iter().any(|local| local.task == task.0 && local.may_overlap);
+        let may_overlap =
+            || self.tasks.tasks.iter().any(|local| local.task == task.0 && local.may_overlap);
         let mut earlier = self.attempts.range(RunId::new(task, 0)..=RunId::provisional(task, at));
         earlier.any(|(_, attempt)| !attempt.is_known || !may_overlap())
     }
 
-    /// Adds the oldest open report of each task to `batch`. The leader relies on this order to recognize repeated reports.
-    pub(crate) fn add_reports(&mut self, batch: &mut pb::FromWorker, mut bytes_left: usize, now: Duration) {
+    /// Adds the oldest open report of each task to `batch`. The leader relies on this order to
+    /// recognize repeated reports.
+    pub(crate) fn add_reports(
+        &mut self,
+        batch: &mut pb::FromWorker,
+        mut bytes_left: usize,
+        now: Duration,
+    ) {
         let mut from = RunId::new(TaskId(0), 0);
-        while let Some((id, attempt)) = self.attempts.range_mut(from..).find(|(_, attempt)| !attempt.is_known) {
+        while let Some((id, attempt)) =
+            self.attempts.range_mut(from..).find(|(_, attempt)| !attempt.is_known)
+        {
             from = RunId::new(id.task, u64::MAX);
             if bytes_left == 0 || attempt.told.is_some_and(|told| now < told + RESEND_INTERVAL) {
                 continue;
@@ -113,26 +139,29 @@ impl OfflineStarts {
             let wire = attempt_to_wire(*id, attempt.token);
             match &attempt.result {
                 Some(result) => {
-                    bytes_left = bytes_left.saturating_sub(outbox::add_completion_report(batch, wire, result))
+                    bytes_left = bytes_left
+                        .saturating_sub(outbox::add_completion_report(batch, wire, result))
                 }
                 None => batch.grant_requests.push(wire),
             }
         }
     }
 
-    /// Returns the latest occurrence of a task that has come due since the last check, unless it has started.
+    /// Returns the latest occurrence of a task that has come due since the last check, unless it
+    /// has started.
     fn find_due(&self, local: &pb::LocalTask, now_ms: i64) -> Option<Timestamp> {
         let ms = *local.due_ms[..local.due_ms.partition_point(|ms| *ms <= now_ms)].last()?;
         let (task, at) = (TaskId(local.task), Timestamp::from_millis(ms));
-        let has_started =
-            self.started.get(&task) >= Some(&at) || self.attempts.contains_key(&RunId::provisional(task, at));
+        let has_started = self.started.get(&task) >= Some(&at)
+            || self.attempts.contains_key(&RunId::provisional(task, at));
         (ms > self.checked_until_ms.max(now_ms - LATENESS_MS_MAX) && !has_started).then_some(at)
     }
 }
 
 impl Engine {
-    /// Lets the worker start local tasks without the cluster. `stored` is the last value of [`local_tasks`](Self::local_tasks) that the
-    /// host has stored under the present journal, which must be on disk.
+    /// Lets the worker start local tasks without the cluster. `stored` is the last value of
+    /// [`local_tasks`](Self::local_tasks) that the host has stored under the present journal, which
+    /// must be on disk.
     pub fn enable_offline_starts(&mut self, stored: pb::LocalTasks) {
         self.held.offline.is_enabled = true;
         self.held.offline.tasks = Arc::new(stored);
@@ -143,34 +172,46 @@ impl Engine {
         &self.held.offline.tasks
     }
 
-    /// Starts the local tasks that are due at the wall clock time `now`, if the worker has no session. The host calls this after
-    /// [`handle`](Self::handle), at least once a second.
+    /// Starts the local tasks that are due at the wall clock time `now`, if the worker has no
+    /// session. The host calls this after [`handle`](Self::handle), at least once a second.
     pub fn start_due_tasks(&mut self, now: Timestamp) {
         let held = &mut self.held;
         if self.phase == LeaderContactPhase::Good {
             held.offline.checked_until_ms = now.as_millis() - ASSIGNMENT_DELAY_MS_MAX;
             held.offline.queued.clear();
         }
-        let is_alone = self.phase == LeaderContactPhase::GivenUp && self.now >= self.started + FIRST_CONTACT_TIMEOUT;
-        if !is_alone || !held.offline.is_enabled || held.is_draining() || held.has_journal_failed() {
+        let is_alone = self.phase == LeaderContactPhase::GivenUp
+            && self.now >= self.started + FIRST_CONTACT_TIMEOUT;
+        if !is_alone || !held.offline.is_enabled || held.is_draining() || held.has_journal_failed()
+        {
             return;
         }
         for local in &held.offline.tasks.clone().tasks {
             let task = TaskId(local.task);
-            let Some(at) = held.offline.queued.remove(&task).or(held.offline.find_due(local, now.as_millis())) else {
+            let Some(at) =
+                held.offline.queued.remove(&task).or(held.offline.find_due(local, now.as_millis()))
+            else {
                 continue;
             };
             let would_overlap = !local.may_overlap && held.is_running_task(task);
             if would_overlap || !held.has_free_slot() {
-                held.offline.queued.extend((local.may_queue || !would_overlap).then_some((task, at)));
+                held.offline
+                    .queued
+                    .extend((local.may_queue || !would_overlap).then_some((task, at)));
                 continue;
             }
-            // Each attempt adds a record to the journal, so the journal's length is beyond the tokens of earlier processes.
+            // Each attempt adds a record to the journal, so the journal's length is beyond the
+            // tokens of earlier processes.
             let length = self.journal.position.map_or(0, |position| position.length as u32);
-            held.offline.last_token.position = held.offline.last_token.position.max(length).wrapping_add(1);
+            held.offline.last_token.position =
+                held.offline.last_token.position.max(length).wrapping_add(1);
             let (id, token) = (RunId::provisional(task, at), held.offline.last_token);
             let attempt = Some(attempt_to_wire(id, token));
-            let run = pb::Run { attempt, scheduled_at_ms: at.as_millis(), ..local.run.clone().unwrap_or_default() };
+            let run = pb::Run {
+                attempt,
+                scheduled_at_ms: at.as_millis(),
+                ..local.run.clone().unwrap_or_default()
+            };
             held.start_offline(id, token, Box::new(run));
         }
         held.offline.checked_until_ms = now.as_millis();

@@ -1,19 +1,22 @@
 //! The records that a worker writes to its journal.
 //!
-//! They tell a restarted worker which attempts may have started, so that it never starts an attempt twice. The program that drives the
-//! engine decides how to store the records.
+//! They tell a restarted worker which attempts may have started, so that it never starts an attempt
+//! twice. The program that drives the engine decides how to store the records.
 
-use sched_core::run::RunResult;
-use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A journal record. The order of the variants is part of the on-disk format, so add new variants only at the end.
+use sched_core::run::RunResult;
+use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
+use serde::{Deserialize, Serialize};
+
+/// A journal record. The order of the variants is part of the on-disk format, so add new variants
+/// only at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Record {
-    /// Record `S`, written just before an attempt starts. Once it is on disk, the worker must assume that the attempt may have started.
+    /// Record `S`, written just before an attempt starts. Once it is on disk, the worker must
+    /// assume that the attempt may have started.
     Started {
         /// The run.
         run: RunId,
@@ -29,7 +32,8 @@ pub enum Record {
         /// Its result.
         result: Arc<RunResult>,
     },
-    /// Record `R`: the worker has refused the attempt, so the attempt has not started and never will.
+    /// Record `R`: the worker has refused the attempt, so the attempt has not started and never
+    /// will.
     Refused {
         /// The run.
         run: RunId,
@@ -48,12 +52,14 @@ pub enum Record {
         /// The random nonce.
         number: u64,
     },
-    /// The leader has opened a session for this nonce. The worker no longer expects replies for earlier nonces.
+    /// The leader has opened a session for this nonce. The worker no longer expects replies for
+    /// earlier nonces.
     Opened {
         /// The nonce that the leader accepted.
         number: u64,
     },
-    /// An occurrence of a local task may have started, so neither it nor an earlier one starts offline. It is written before `Started`.
+    /// An occurrence of a local task may have started, so neither it nor an earlier one starts
+    /// offline. It is written before `Started`.
     Occurrence {
         /// The task.
         task: TaskId,
@@ -72,15 +78,19 @@ pub enum AwaitedRecord {
 }
 
 impl Record {
-    /// Returns the value that the host passes to the engine once this record is on disk. Returns `None` for a record that can be lost
-    /// without harm, because the engine does not wait for such a record.
+    /// Returns the value that the host passes to the engine once this record is on disk. Returns
+    /// `None` for a record that can be lost without harm, because the engine does not wait for such
+    /// a record.
     pub fn awaited_record(&self) -> Option<AwaitedRecord> {
         match self {
             Record::Started { token, .. } => Some(AwaitedRecord::Started(*token)),
-            Record::Ended { token, .. } | Record::Refused { token, .. } => Some(AwaitedRecord::Over(*token)),
-            Record::Recorded { .. } | Record::Opening { .. } | Record::Opened { .. } | Record::Occurrence { .. } => {
-                None
+            Record::Ended { token, .. } | Record::Refused { token, .. } => {
+                Some(AwaitedRecord::Over(*token))
             }
+            Record::Recorded { .. }
+            | Record::Opening { .. }
+            | Record::Opened { .. }
+            | Record::Occurrence { .. } => None,
         }
     }
 }
@@ -96,8 +106,9 @@ pub struct RecoveredState {
     pub forgotten: Option<AttemptToken>,
     /// The worker's start time. It becomes the end time of attempts that were lost in the restart.
     pub at: Timestamp,
-    /// Attempts that kept running while the worker was down, and that the worker now adopts. The value is the attempt's lease, or `None` if
-    /// the attempt keeps running even without contact with the leader.
+    /// Attempts that kept running while the worker was down, and that the worker now adopts. The
+    /// value is the attempt's lease, or `None` if the attempt keeps running even without contact
+    /// with the leader.
     pub followed: BTreeMap<AttemptToken, Option<Duration>>,
     /// The latest [`Record::Occurrence`] of each task.
     pub occurrences: BTreeMap<TaskId, Timestamp>,

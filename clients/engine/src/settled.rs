@@ -1,12 +1,15 @@
-//! Remembers the tokens of completed attempts, so that a repeated message cannot start such an attempt again.
+//! Remembers the tokens of completed attempts, so that a repeated message cannot start such an
+//! attempt again.
 //!
-//! To bound memory, the oldest tokens are dropped. The worker then refuses any attempt whose token is at least as old as a dropped token.
+//! To bound memory, the oldest tokens are dropped. The worker then refuses any attempt whose token
+//! is at least as old as a dropped token.
 
-use sched_core::AttemptToken;
 use std::collections::BTreeSet;
 
-/// Maximum number of attempt tokens to remember. At a few thousand runs per second, this covers half a minute, which is far longer than any
-/// message is in flight.
+use sched_core::AttemptToken;
+
+/// Maximum number of attempt tokens to remember. At a few thousand runs per second, this covers
+/// half a minute, which is far longer than any message is in flight.
 const COMPLETED_TOKENS_MAX: usize = 100_000;
 
 /// Tokens of completed attempts, which must not start again.
@@ -56,6 +59,9 @@ mod tests {
         }
         assert!(settled.contains(token(20)) && !settled.contains(token(18)));
         assert!(settled.may_have_forgotten(token(18)) && settled.may_have_forgotten(token(17)));
-        assert!(!settled.may_have_forgotten(token(19)), "never seen, and above all that was forgotten");
+        assert!(
+            !settled.may_have_forgotten(token(19)),
+            "never seen, and above all that was forgotten"
+        );
     }
 }

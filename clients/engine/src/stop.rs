@@ -1,11 +1,12 @@
 //! Why and how urgently an attempt is told to end.
 //!
-//! An attempt that is stopped produces no result itself, so the cause of the stop decides whether the attempt counts as cancelled, failed
-//! or abandoned.
+//! An attempt that is stopped produces no result itself, so the cause of the stop decides whether
+//! the attempt counts as cancelled, failed or abandoned.
+
+use std::time::Duration;
 
 use sched_core::run::Verdict;
 use sched_core::schedule::format_duration;
-use std::time::Duration;
 
 /// How urgently an attempt must stop.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -22,7 +23,8 @@ pub enum StopUrgency {
 /// Why an attempt is told to end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StopCause {
-    /// The leader requested the stop, because the run was cancelled or another attempt has replaced this attempt.
+    /// The leader requested the stop, because the run was cancelled or another attempt has replaced
+    /// this attempt.
     Cancelled,
     /// The attempt exceeded its task's time limit.
     TimeLimit(Duration),
@@ -37,21 +39,26 @@ pub enum StopCause {
 impl StopCause {
     /// Returns a human-readable description of the cause.
     pub fn describe(self) -> String {
-        let in_words = |limit: Duration| format_duration(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
+        let in_words =
+            |limit: Duration| format_duration(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
         match self {
             StopCause::Cancelled => "cancelled".to_owned(),
             StopCause::TimeLimit(limit) => {
                 format!("killed: it ran longer than its time limit of {}", in_words(limit))
             }
             StopCause::NoProgress(limit) => {
-                format!("killed: it reported no progress for {}, its progress timeout", in_words(limit))
+                format!(
+                    "killed: it reported no progress for {}, its progress timeout",
+                    in_words(limit)
+                )
             }
             StopCause::ContactLost => "killed: the worker lost contact with the leader".to_owned(),
             StopCause::Leaving => "killed: the worker is stopping".to_owned(),
         }
     }
 
-    /// Returns the verdict for an attempt that was stopped for this cause and produced no result itself.
+    /// Returns the verdict for an attempt that was stopped for this cause and produced no result
+    /// itself.
     pub fn verdict(self) -> Verdict {
         let reason = self.describe();
         match self {

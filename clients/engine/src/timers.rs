@@ -1,20 +1,25 @@
-//! The engine's timers. They detect lost contact with the leader, and drive reconnects, heartbeats, resends and shutdown.
+//! The engine's timers. They detect lost contact with the leader, and drive reconnects, heartbeats,
+//! resends and shutdown.
 //!
-//! The engine has no clock. It checks all deadlines after each event, and tells the host when to wake it next.
+//! The engine has no clock. It checks all deadlines after each event, and tells the host when to
+//! wake it next.
+
+use std::time::Duration;
 
 use crate::contact::LeaderContactPhase;
 use crate::{Engine, EngineCommand, JournalRenewalStage, LeaderStreamState};
-use std::time::Duration;
 
-/// Timeout for the leader's reply to `Hello`. It must be long enough for the leader to commit the session, even on a busy cluster.
+/// Timeout for the leader's reply to `Hello`. It must be long enough for the leader to commit the
+/// session, even on a busy cluster.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(6);
 /// Shortest and longest pause before dialling again.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-/// Maximum delay before reconnecting while the session's lease is still valid. It is short, because a new leader is elected within seconds,
-/// and running attempts may be stopped if the worker reconnects too late.
+/// Maximum delay before reconnecting while the session's lease is still valid. It is short, because
+/// a new leader is elected within seconds, and running attempts may be stopped if the worker
+/// reconnects too late.
 const BACKOFF_DURING_LEASE_MAX: Duration = Duration::from_millis(400);
-/// How long the worker waits for a reply before it resends a request or report. Resending is needed because the leader may have been unable
-/// to propose the corresponding command.
+/// How long the worker waits for a reply before it resends a request or report. Resending is needed
+/// because the leader may have been unable to propose the corresponding command.
 const RESEND_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a worker that shuts down waits for the leader to record its last results.
 const FINAL_RESULTS_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,7 +38,8 @@ struct DrainState {
     /// The time at which the attempts that still run are asked to stop.
     stop_at: Duration,
     stopped: bool,
-    /// The time at which the worker stops waiting for the leader to record its results. It is set once no attempt is running.
+    /// The time at which the worker stops waiting for the leader to record its results. It is set
+    /// once no attempt is running.
     gone_by: Option<Duration>,
 }
 
@@ -55,22 +61,24 @@ impl Timers {
         self.backoff = BACKOFF_RANGE.0;
     }
 
-    /// Returns the next delay before reconnecting. The delay doubles with each call, up to `longest`.
+    /// Returns the next delay before reconnecting. The delay doubles with each call, up to
+    /// `longest`.
     fn next_backoff(&mut self, longest: Duration) -> Duration {
         let pause = self.backoff.min(longest);
         self.backoff = (pause * 2).min(longest);
         pause
     }
 
-    /// Returns the pause before following a redirect. It is not zero, because two nodes may redirect to each other in a loop.
+    /// Returns the pause before following a redirect. It is not zero, because two nodes may
+    /// redirect to each other in a loop.
     pub(crate) fn redirect_backoff(&mut self) -> Duration {
         self.next_backoff(BACKOFF_RANGE.1).min(BACKOFF_RANGE.0)
     }
 }
 
 impl Engine {
-    /// Returns the time of the engine's next deadline. The host must pass an [`Event::Tick`](crate::Event::Tick) at that time, unless
-    /// another event comes first.
+    /// Returns the time of the engine's next deadline. The host must pass an
+    /// [`Event::Tick`](crate::Event::Tick) at that time, unless another event comes first.
     pub fn wake_at(&self) -> Duration {
         let leaving = self.timers.leaving.as_ref();
         let stream = match &self.stream {
@@ -124,20 +132,26 @@ impl Engine {
         }
     }
 
-    /// Recomputes the `LeaderContactPhase`, which depends on how long the leader has been silent. If the leader has been silent for too
-    /// long, reconnects or gives up the session.
+    /// Recomputes the `LeaderContactPhase`, which depends on how long the leader has been silent.
+    /// If the leader has been silent for too long, reconnects or gives up the session.
     fn update_contact_phase(&mut self) {
         let phase = self.contact.phase(self.now);
         let before = std::mem::replace(&mut self.phase, phase);
         if phase == before {
             return;
         }
-        tracing::info!(worker = self.identity.name, ?before, now = ?phase, "contact with the leader");
+        tracing::info!(
+            worker = self.identity.name,
+            ?before,
+            now = ?phase,
+            "contact with the leader"
+        );
         let silent = self.stream.address().map(str::to_owned);
-        // The stream can stay open even if the leader is cut off or frozen. So if the worker knows other nodes, it disconnects early and
-        // tries those nodes, before it has to stop its running attempts.
-        let is_useless =
-            phase >= LeaderContactPhase::Late || self.nodes.all.iter().any(|node| Some(node) != silent.as_ref());
+        // The stream can stay open even if the leader is cut off or frozen. So if the worker knows
+        // other nodes, it disconnects early and tries those nodes, before it has to stop its
+        // running attempts.
+        let is_useless = phase >= LeaderContactPhase::Late
+            || self.nodes.all.iter().any(|node| Some(node) != silent.as_ref());
         if phase > before && is_useless && self.is_stream_open() {
             self.nodes.silent = silent;
             self.nodes.hint = None;
@@ -161,7 +175,8 @@ impl Engine {
         };
     }
 
-    /// Closes the stream, and reconnects after `pause`. If `pause` is `None`, the delay grows with each failure.
+    /// Closes the stream, and reconnects after `pause`. If `pause` is `None`, the delay grows with
+    /// each failure.
     pub(crate) fn disconnect(&mut self, reason: &str, pause: Option<Duration>) {
         let Some(address) = self.stream.address() else { return };
         let (worker, was_open) = (&self.identity.name, self.is_stream_open());
@@ -170,10 +185,17 @@ impl Engine {
         } else {
             tracing::debug!(worker, address, reason, "no session");
         }
-        let longest = if self.phase < LeaderContactPhase::GivenUp { BACKOFF_DURING_LEASE_MAX } else { BACKOFF_RANGE.1 };
-        let pause = pause.unwrap_or_else(|| self.timers.next_backoff(longest).mul_f64(self.identity.pause_factor));
+        let longest = if self.phase < LeaderContactPhase::GivenUp {
+            BACKOFF_DURING_LEASE_MAX
+        } else {
+            BACKOFF_RANGE.1
+        };
+        let pause = pause.unwrap_or_else(|| {
+            self.timers.next_backoff(longest).mul_f64(self.identity.pause_factor)
+        });
         self.stream = LeaderStreamState::Idle(self.now + pause);
-        // Drop the pending messages, because all unanswered reports and requests are sent again after the next `Welcome`.
+        // Drop the pending messages, because all unanswered reports and requests are sent again
+        // after the next `Welcome`.
         self.held.untold.clear();
         self.heartbeat = false;
         self.goodbye = false;
@@ -188,8 +210,8 @@ impl Engine {
         }
         self.nodes.all = nodes;
         self.nodes.hint = None;
-        // Reset the backoff, because earlier failures do not apply to a new leader. Quick retries matter, because a new leader rejects
-        // workers until it is ready.
+        // Reset the backoff, because earlier failures do not apply to a new leader. Quick retries
+        // matter, because a new leader rejects workers until it is ready.
         self.timers.backoff = BACKOFF_RANGE.0;
         match self.stream.address() {
             Some(address) if self.nodes.all.iter().any(|node| node == address) => {}
@@ -198,7 +220,8 @@ impl Engine {
         }
     }
 
-    /// Begins the shutdown, and gives running attempts `timeout` to finish. A repeated call can only move that deadline earlier.
+    /// Begins the shutdown, and gives running attempts `timeout` to finish. A repeated call can
+    /// only move that deadline earlier.
     pub(crate) fn on_shutdown_requested(&mut self, timeout: Duration) {
         let stop_at = self.now.saturating_add(timeout);
         if let Some(leaving) = &mut self.timers.leaving {
@@ -225,8 +248,8 @@ impl Engine {
         }
     }
 
-    /// Whether the shutdown is complete. All attempts must have ended. The leader must also have recorded their results, unless the wait
-    /// for the leader has timed out.
+    /// Whether the shutdown is complete. All attempts must have ended. The leader must also have
+    /// recorded their results, unless the wait for the leader has timed out.
     pub fn is_shutdown_complete(&self) -> bool {
         let Some(leaving) = &self.timers.leaving else {
             return false;

@@ -1,8 +1,8 @@
-//! Runs every script in `testscripts/` and compares its output with the expected one. `make golden` rewrites the expected output: read the
-//! diff.
+//! Runs every script in `testscripts/` and compares its output with the expected one. `make golden`
+//! rewrites the expected output: read the diff.
 //!
-//! Commands come first, their results below: one line for each command, with everything that the engine wants done about it, and what it
-//! tells the leader. Run N of a script has the token N.
+//! Commands come first, their results below: one line for each command, with everything that the
+//! engine wants done about it, and what it tells the leader. Run N of a script has the token N.
 //!
 //! ```text
 //! worker slots=2            the worker: slots=N, journal, queue=Q, and what a restarted one finds: started=1,2 ended=3 refused=4 recorded=5
@@ -25,18 +25,20 @@
 //! status
 //! ```
 
-use sched_core::run::{RunResult, Verdict};
-use sched_core::workers::session::JournalPosition;
-use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
-use sched_engine::{
-    AwaitedRecord, Engine, EngineCommand, Event, Identity, JournalInfo, Record, RecoveredState, StopCause, StopUrgency,
-};
-use sched_proto::convert::worker::attempt_to_wire;
-use sched_proto::worker as pb;
 use std::fmt::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+
+use sched_core::run::{RunResult, Verdict};
+use sched_core::workers::session::JournalPosition;
+use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
+use sched_engine::{
+    AwaitedRecord, Engine, EngineCommand, Event, Identity, JournalInfo, Record, RecoveredState,
+    StopCause, StopUrgency,
+};
+use sched_proto::convert::worker::attempt_to_wire;
+use sched_proto::worker as pb;
 
 #[test]
 fn scripts_match_their_expected_output() {
@@ -49,11 +51,16 @@ fn scripts_match_their_expected_output() {
     let mut wrong = Vec::new();
     for file in files {
         let text = std::fs::read_to_string(&file).expect("readable script");
-        assert!(text.starts_with("# "), "{}: the first line must describe the script", file.display());
+        assert!(
+            text.starts_with("# "),
+            "{}: the first line must describe the script",
+            file.display()
+        );
         let (commands, expected) = text.split_once("---\n").unwrap_or((&text, ""));
         let actual = run(commands);
         if update {
-            std::fs::write(&file, format!("{}\n---\n{actual}", commands.trim_end())).expect("writable script");
+            std::fs::write(&file, format!("{}\n---\n{actual}", commands.trim_end()))
+                .expect("writable script");
         } else if actual != expected {
             wrong.push(format!("{}\nexpected:\n{expected}\nactual:\n{actual}", file.display()));
         }
@@ -81,7 +88,8 @@ fn run(commands: &str) -> String {
 struct Worker {
     engine: Engine,
     now: Duration,
-    /// Whether the script says when records are on disk. Otherwise they are at once, and are not shown.
+    /// Whether the script says when records are on disk. Otherwise they are at once, and are not
+    /// shown.
     has_journal: bool,
     journal: JournalInfo,
     /// Written, not on disk.
@@ -156,10 +164,13 @@ impl Worker {
             forgotten: named("forgotten").next(),
             at: Timestamp::EPOCH,
             occurrences: Default::default(),
-            followed: named("follows").map(|token| (token, (!words.contains(&"once")).then(|| lease(words)))).collect(),
+            followed: named("follows")
+                .map(|token| (token, (!words.contains(&"once")).then(|| lease(words))))
+                .collect(),
         };
         let position = JournalPosition { length: 0, head: [0; 16] };
-        let journal = JournalInfo { id: 1, position: has_journal.then_some(position), openings: Vec::new() };
+        let journal =
+            JournalInfo { id: 1, position: has_journal.then_some(position), openings: Vec::new() };
         let now = Duration::from_secs(1000);
         Self {
             engine: Engine::new(identity, journal.clone(), recovered, now),
@@ -172,7 +183,8 @@ impl Worker {
     }
 
     fn execute_command(&mut self, words: &[&str]) -> Vec<String> {
-        let argument = |at: usize| *words.get(at).unwrap_or_else(|| panic!("{words:?} needs more arguments"));
+        let argument =
+            |at: usize| *words.get(at).unwrap_or_else(|| panic!("{words:?} needs more arguments"));
         let attempts = || tokens(words).into_iter().map(wire_attempt);
         let named = |name: &str| option(words, name).into_iter().map(token).map(wire_attempt);
         let message = |message| Event::Message(Box::new(message));
@@ -183,7 +195,11 @@ impl Worker {
             "welcome" => {
                 self.acknowledges = !words.contains(&"silent");
                 message(pb::ToWorker {
-                    welcome: Some(pb::Welcome { lease_ms: 10_000, heartbeat_ms: 2_000, ..Default::default() }),
+                    welcome: Some(pb::Welcome {
+                        lease_ms: 10_000,
+                        heartbeat_ms: 2_000,
+                        ..Default::default()
+                    }),
                     recorded: named("recorded").collect(),
                     kills: named("kill").collect(),
                     ..Default::default()
@@ -206,13 +222,19 @@ impl Worker {
                 runs: attempts().map(|attempt| run_message(attempt, words)).collect(),
                 ..Default::default()
             }),
-            "recorded" => message(pb::ToWorker { recorded: attempts().collect(), ..Default::default() }),
-            "granted" => message(pb::ToWorker { granted: attempts().collect(), ..Default::default() }),
+            "recorded" => {
+                message(pb::ToWorker { recorded: attempts().collect(), ..Default::default() })
+            }
+            "granted" => {
+                message(pb::ToWorker { granted: attempts().collect(), ..Default::default() })
+            }
             "kill" => {
                 let of = option(words, "of").first().map(|run| run_id(token(run)));
                 let kills = tokens(words).into_iter();
                 message(pb::ToWorker {
-                    kills: kills.map(|token| attempt_to_wire(of.unwrap_or(run_id(token)), token)).collect(),
+                    kills: kills
+                        .map(|token| attempt_to_wire(of.unwrap_or(run_id(token)), token))
+                        .collect(),
                     ..Default::default()
                 })
             }
@@ -232,8 +254,10 @@ impl Worker {
             }
             "detached" => Event::Detached(token(argument(1))),
             "farewell" => {
-                let goodbye = self.engine.final_shutdown_message().and_then(|message| message.goodbye);
-                let kept = goodbye.map(|goodbye| goodbye.kept.iter().map(attempt_label).collect::<Vec<_>>());
+                let goodbye =
+                    self.engine.final_shutdown_message().and_then(|message| message.goodbye);
+                let kept = goodbye
+                    .map(|goodbye| goodbye.kept.iter().map(attempt_label).collect::<Vec<_>>());
                 return kept.iter().map(|kept| format!("farewell [{}]", kept.join(" "))).collect();
             }
             "leave" => Event::Leave(seconds(argument(1))),
@@ -271,7 +295,8 @@ impl Worker {
         done
     }
 
-    /// Carries out the engine's orders as far as the script does not, and returns everything it wants.
+    /// Carries out the engine's orders as far as the script does not, and returns everything it
+    /// wants.
     fn execute_orders(&mut self) -> Vec<String> {
         let mut done = Vec::new();
         loop {
@@ -308,7 +333,10 @@ impl Worker {
 }
 
 fn heartbeat_ack(seq: u64) -> Event {
-    Event::Message(Box::new(pb::ToWorker { heartbeat_ack: Some(pb::HeartbeatAck { seq }), ..Default::default() }))
+    Event::Message(Box::new(pb::ToWorker {
+        heartbeat_ack: Some(pb::HeartbeatAck { seq }),
+        ..Default::default()
+    }))
 }
 
 fn wire_attempt(token: AttemptToken) -> pb::Attempt {
@@ -320,7 +348,8 @@ fn lease(words: &[&str]) -> Duration {
 }
 
 fn run_message(attempt: pb::Attempt, words: &[&str]) -> pb::Run {
-    let delivery = if words.contains(&"once") { pb::Delivery::AtMostOnce } else { pb::Delivery::AtLeastOnce };
+    let delivery =
+        if words.contains(&"once") { pb::Delivery::AtMostOnce } else { pb::Delivery::AtLeastOnce };
     pb::Run {
         attempt: Some(attempt),
         delivery: delivery.into(),
@@ -339,7 +368,9 @@ fn format_record(record: &Record) -> String {
         Record::Refused { token, .. } => format!("write R{}", token.index),
         Record::Recorded { token } => format!("write recorded {}", token.index),
         Record::Occurrence { task, .. } => format!("write occurrence of {task}"),
-        Record::Opening { .. } | Record::Opened { .. } => unreachable!("written by the journal itself"),
+        Record::Opening { .. } | Record::Opened { .. } => {
+            unreachable!("written by the journal itself")
+        }
     }
 }
 
@@ -349,7 +380,8 @@ fn format_order(order: &EngineCommand) -> String {
         EngineCommand::Hello(hello) => {
             let held: Vec<String> = hello.held.iter().map(attempt_label).collect();
             let draining = if hello.draining { " draining" } else { "" };
-            let held = if held.len() > 10 { format!("{} attempts", held.len()) } else { held.join(" ") };
+            let held =
+                if held.len() > 10 { format!("{} attempts", held.len()) } else { held.join(" ") };
             format!("hello{draining} [{held}]")
         }
         EngineCommand::HangUp => "hang up".to_owned(),
@@ -375,12 +407,19 @@ fn attempt_label(attempt: &pb::Attempt) -> String {
 
 /// Shows what the leader is told, without heartbeats.
 fn format_message(message: &pb::FromWorker) -> Vec<String> {
-    let mut all: Vec<String> =
-        message.grant_requests.iter().map(|attempt| format!("ask for {}", attempt_label(attempt))).collect();
+    let mut all: Vec<String> = message
+        .grant_requests
+        .iter()
+        .map(|attempt| format!("ask for {}", attempt_label(attempt)))
+        .collect();
     for completed in &message.completed {
         let number = completed.attempt.as_ref().map(attempt_label).unwrap_or_default();
-        let verdict = completed.result.as_ref().map_or(pb::Verdict::Unspecified, pb::Result::verdict);
-        all.push(format!("report {number} {}", verdict.as_str_name().trim_start_matches("VERDICT_")));
+        let verdict =
+            completed.result.as_ref().map_or(pb::Verdict::Unspecified, pb::Result::verdict);
+        all.push(format!(
+            "report {number} {}",
+            verdict.as_str_name().trim_start_matches("VERDICT_")
+        ));
     }
     // A script can fill the whole table.
     let many = message.nacks.len() > 10;

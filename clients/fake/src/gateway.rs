@@ -1,11 +1,12 @@
 //! A fake leader that lets a test control the leader's side of each worker stream.
 
+use std::net::SocketAddr;
+use std::time::Duration;
+
 use sched_core::ids::{AttemptToken, RunId};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker::worker_gateway_server::{WorkerGateway, WorkerGatewayServer};
 use sched_proto::worker::{self as pb, FromWorker, ToWorker};
-use std::net::SocketAddr;
-use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -41,7 +42,8 @@ impl FakeLeader {
     ///
     /// Panics if it cannot listen on a loopback port.
     pub async fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port on the loopback device");
+        let listener =
+            TcpListener::bind("127.0.0.1:0").await.expect("a port on the loopback device");
         let address = listener.local_addr().expect("the address just bound");
         let (tx, streams) = mpsc::channel(16);
         let server = tokio::spawn(async move {
@@ -69,7 +71,8 @@ impl FakeLeader {
         stream.expect("a worker dials in time").expect("the server runs")
     }
 
-    /// Waits for a worker to connect, and sends it a `Welcome` with this lease. The worker keeps all its current attempts.
+    /// Waits for a worker to connect, and sends it a `Welcome` with this lease. The worker keeps
+    /// all its current attempts.
     ///
     /// # Panics
     ///
@@ -96,7 +99,8 @@ impl Drop for FakeLeader {
 }
 
 impl WorkerStream {
-    /// Sends a message to the worker. If the worker has disconnected, the message is dropped silently.
+    /// Sends a message to the worker. If the worker has disconnected, the message is dropped
+    /// silently.
     pub async fn send(&self, message: ToWorker) {
         let _ = self.outbound.send(Ok(message)).await;
     }
@@ -108,15 +112,18 @@ impl WorkerStream {
 
     /// Notifies the worker that the end of an attempt is recorded.
     pub async fn send_result_recorded(&self, run: RunId, token: AttemptToken) {
-        self.send(ToWorker { recorded: vec![attempt_to_wire(run, token)], ..ToWorker::default() }).await;
+        self.send(ToWorker { recorded: vec![attempt_to_wire(run, token)], ..ToWorker::default() })
+            .await;
     }
 
     /// Tells the worker to end an attempt.
     pub async fn kill(&self, run: RunId, token: AttemptToken) {
-        self.send(ToWorker { kills: vec![attempt_to_wire(run, token)], ..ToWorker::default() }).await;
+        self.send(ToWorker { kills: vec![attempt_to_wire(run, token)], ..ToWorker::default() })
+            .await;
     }
 
-    /// Waits for the worker's next message that contains more than a heartbeat. Returns `None` if the worker has closed the stream.
+    /// Waits for the worker's next message that contains more than a heartbeat. Returns `None` if
+    /// the worker has closed the stream.
     ///
     /// # Panics
     ///
@@ -127,8 +134,14 @@ impl WorkerStream {
                 let Ok(Some(mut batch)) = self.inbound.message().await else {
                     return None;
                 };
-                if let Some(pb::Heartbeat { seq, .. }) = batch.heartbeat.take().filter(|_| self.acknowledges) {
-                    self.send(ToWorker { heartbeat_ack: Some(pb::HeartbeatAck { seq }), ..ToWorker::default() }).await;
+                if let Some(pb::Heartbeat { seq, .. }) =
+                    batch.heartbeat.take().filter(|_| self.acknowledges)
+                {
+                    self.send(ToWorker {
+                        heartbeat_ack: Some(pb::HeartbeatAck { seq }),
+                        ..ToWorker::default()
+                    })
+                    .await;
                 }
                 if batch != FromWorker::default() {
                     return Some(batch);
@@ -165,7 +178,10 @@ impl WorkerGateway for Gateway {
         Err(Status::unimplemented("workers in Rust use the stream"))
     }
 
-    async fn connect(&self, request: Request<Streaming<FromWorker>>) -> Result<Response<Self::ConnectStream>, Status> {
+    async fn connect(
+        &self,
+        request: Request<Streaming<FromWorker>>,
+    ) -> Result<Response<Self::ConnectStream>, Status> {
         let mut inbound = request.into_inner();
         let (outbound, rx) = mpsc::channel(64);
         let tx = self.tx.clone();

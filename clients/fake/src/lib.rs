@@ -1,25 +1,26 @@
-//! Fake nodes that can inject faults, for testing clients. They serve TLS and check the token as real nodes do, but have no scheduler
-//! logic. A test scripts the reply to each call that it needs, and all other calls get an empty reply.
+//! Fake nodes that can inject faults, for testing clients. They serve TLS and check the token as
+//! real nodes do, but have no scheduler logic. A test scripts the reply to each call that it needs,
+//! and all other calls get an empty reply.
 #![forbid(unsafe_code)]
 
 mod gateway;
 mod port;
 mod service;
 
-pub use gateway::{FakeLeader, WorkerStream};
-pub use port::{accept_tls_connections, admin_token, cluster_key, credentials};
-pub use service::Fault;
+use std::sync::Arc;
 
 use bytes::Bytes;
+pub use gateway::{FakeLeader, WorkerStream};
 use parking_lot::Mutex;
+pub use port::{accept_tls_connections, admin_token, cluster_key, credentials};
 use prost::Message;
 use sched_core::call::Call;
 use sched_proto::convert::status_from_failure;
 use sched_proto::rpc::{Rpc, UnaryRpc};
 use sched_proto::v1::Failure;
 use sched_trust::Token;
+pub use service::Fault;
 use service::{Node, State};
-use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tonic::Status;
@@ -40,17 +41,19 @@ impl FakeCluster {
     pub fn start(nodes: usize) -> Self {
         let state = Arc::new(Mutex::new(State::default()));
         let start = |index| {
-            let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port on the loopback device");
+            let listener =
+                std::net::TcpListener::bind("127.0.0.1:0").expect("a port on the loopback device");
             listener.set_nonblocking(true).expect("a listener that does not block");
             state.lock().addresses.push(listener.local_addr().expect("the address just bound"));
             let node = Node { index, state: state.clone() };
             let mut runtime = tokio::runtime::Builder::new_multi_thread();
-            let runtime = runtime.worker_threads(1).enable_all().build().expect("a runtime for a node");
+            let runtime =
+                runtime.worker_threads(1).enable_all().build().expect("a runtime for a node");
             runtime.spawn(async move {
                 let listener = TcpListener::from_std(listener).expect("a listener of this runtime");
                 let service = tower::service_fn(move |request| node.clone().serve(request));
-                let served =
-                    tonic::transport::Server::builder().serve_with_incoming(service, accept_tls_connections(listener));
+                let served = tonic::transport::Server::builder()
+                    .serve_with_incoming(service, accept_tls_connections(listener));
                 served.await.expect("the server ends only with its runtime");
             });
             Some(runtime)
@@ -62,9 +65,13 @@ impl FakeCluster {
         cluster
     }
 
-    /// Sets the function that replies to requests of type `R`. A request that repeats a request key gets the original reply. Each item of a
-    /// `SubmitMany` call is handled as a separate `Submit` call.
-    pub fn set_handler<R: UnaryRpc>(&self, mut answer: impl FnMut(R) -> Result<R::Reply, Failure> + Send + 'static) {
+    /// Sets the function that replies to requests of type `R`. A request that repeats a request key
+    /// gets the original reply. Each item of a `SubmitMany` call is handled as a separate `Submit`
+    /// call.
+    pub fn set_handler<R: UnaryRpc>(
+        &self,
+        mut answer: impl FnMut(R) -> Result<R::Reply, Failure> + Send + 'static,
+    ) {
         self.set_stream_handler(move |request| Ok(vec![Ok(answer(request)?)]));
     }
 
@@ -73,20 +80,23 @@ impl FakeCluster {
         self.set_handler::<R>(move |_| Ok(reply.clone()));
     }
 
-    /// Sets the function that produces a stream of replies for requests of type `R`. An error among the replies aborts the stream.
+    /// Sets the function that produces a stream of replies for requests of type `R`. An error among
+    /// the replies aborts the stream.
     pub fn set_stream_handler<R: Rpc>(
         &self,
         mut answer: impl FnMut(R) -> Result<Vec<Result<R::Reply, Status>>, Failure> + Send + 'static,
     ) {
         let mut remembered = std::collections::HashMap::new();
         let script = move |request: Bytes, executed: &mut Vec<Bytes>| {
-            let mut decoded = R::decode(request.clone()).map_err(|error| Status::internal(error.to_string()))?;
+            let mut decoded =
+                R::decode(request.clone()).map_err(|error| Status::internal(error.to_string()))?;
             let key = decoded.key_mut().and_then(|key| key.clone());
             if let Some(replies) = key.as_ref().and_then(|key| remembered.get(key)) {
                 return Ok(Vec::clone(replies));
             }
             let replies = answer(decoded).map_err(|failure| status_from_failure(&failure))?;
-            let encode = |reply: Result<R::Reply, Status>| reply.map(|reply| reply.encode_to_vec().into());
+            let encode =
+                |reply: Result<R::Reply, Status>| reply.map(|reply| reply.encode_to_vec().into());
             let replies: Vec<_> = replies.into_iter().map(encode).collect();
             remembered.extend(key.map(|key| (key, replies.clone())));
             executed.push(request);
@@ -95,8 +105,8 @@ impl FakeCluster {
         self.state.lock().scripts.insert(R::CALL, Box::new(script));
     }
 
-    /// Returns the requests of type `R` that were not rejected, in order. If the test has set a handler for `R`, requests with the same
-    /// request key appear only once.
+    /// Returns the requests of type `R` that were not rejected, in order. If the test has set a
+    /// handler for `R`, requests with the same request key appear only once.
     pub fn executed_requests<R: Rpc>(&self) -> Vec<R> {
         let requests = self.state.lock().executed.get(&R::CALL).cloned().unwrap_or_default();
         requests.into_iter().filter_map(|request| R::decode(request).ok()).collect()
@@ -112,7 +122,8 @@ impl FakeCluster {
         self.state.lock().addresses.iter().map(ToString::to_string).collect()
     }
 
-    /// Makes the nodes accept only this token from now on. Initially, they accept only [`admin_token`].
+    /// Makes the nodes accept only this token from now on. Initially, they accept only
+    /// [`admin_token`].
     pub fn accept_only_token(&self, token: &Token) {
         self.state.lock().authorization = Some(token.to_authorization());
     }
@@ -139,7 +150,8 @@ impl FakeCluster {
         };
         runtime.shutdown_background();
         let address = self.state.lock().addresses[node];
-        // Wait until the port is closed, because the runtime closes the listener later, on a background thread.
+        // Wait until the port is closed, because the runtime closes the listener later, on a
+        // background thread.
         while tokio::net::TcpStream::connect(address).await.is_ok() {
             tokio::task::yield_now().await;
         }

@@ -1,17 +1,20 @@
 //! TLS for fake nodes, with the key of a cluster that exists only in this process.
 
-use futures::Stream;
-use sched_trust::{ClusterKey, Credentials, Listener, NodeKey, PlaintextHandler, ServerTls, Token};
 use std::io;
 use std::sync::LazyLock;
+
+use futures::Stream;
+use sched_trust::{ClusterKey, Credentials, Listener, NodeKey, PlaintextHandler, ServerTls, Token};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tonic::transport::server::Connected;
 
-static CLUSTER_KEY: LazyLock<ClusterKey> = LazyLock::new(|| ClusterKey::generate().expect("random numbers"));
+static CLUSTER_KEY: LazyLock<ClusterKey> =
+    LazyLock::new(|| ClusterKey::generate().expect("random numbers"));
 static TLS: LazyLock<ServerTls> = LazyLock::new(|| {
     let node = NodeKey::generate().expect("random numbers");
-    let certificate = CLUSTER_KEY.issue_node_certificate(&node, 1).expect("a certificate of the fake cluster");
+    let certificate =
+        CLUSTER_KEY.issue_node_certificate(&node, 1).expect("a certificate of the fake cluster");
     ServerTls::new(&certificate).expect("a certificate for TLS")
 });
 
@@ -30,10 +33,12 @@ pub fn credentials() -> Credentials {
     admin_token().into()
 }
 
-/// Accepts TLS connections on `listener`, and returns them as a stream for tonic's `serve_with_incoming`. Needs a tokio runtime.
+/// Accepts TLS connections on `listener`, and returns them as a stream for tonic's
+/// `serve_with_incoming`. Needs a tokio runtime.
 pub fn accept_tls_connections(
     listener: TcpListener,
-) -> impl Stream<Item = io::Result<impl AsyncRead + AsyncWrite + Connected + Send + Unpin + 'static>> + Send {
+) -> impl Stream<Item = io::Result<impl AsyncRead + AsyncWrite + Connected + Send + Unpin + 'static>>
++ Send {
     let plain = PlaintextHandler::new(&CLUSTER_KEY, || Ok("ready\n".to_owned()));
     let listener = Listener::new(listener, TLS.clone(), plain);
     futures::stream::unfold(listener, |mut listener| async move {

@@ -1,4 +1,10 @@
-//! A single gRPC service for all calls. It passes the encoded requests to the handlers that a test has set.
+//! A single gRPC service for all calls. It passes the encoded requests to the handlers that a test
+//! has set.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -8,10 +14,6 @@ use sched_core::call::Call;
 use sched_proto::convert::{failure, failure_from_status, not_leader, status_from_failure};
 use sched_proto::rpc::BytesCodec;
 use sched_proto::{metadata, v1};
-use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
-use std::net::SocketAddr;
-use std::sync::Arc;
 use tonic::body::Body;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, Streaming};
@@ -35,7 +37,8 @@ pub enum Fault {
 
 /// The encoded replies to a request, or the status with which the request was rejected.
 type Replies = Result<Vec<Result<Bytes, Status>>, Status>;
-/// A function that replies to an encoded request, and appends the request to the list of executed requests.
+/// A function that replies to an encoded request, and appends the request to the list of executed
+/// requests.
 type RequestHandler = Box<dyn FnMut(Bytes, &mut Vec<Bytes>) -> Replies + Send>;
 
 /// State shared by all nodes.
@@ -75,9 +78,13 @@ fn decode<T: Message + Default>(bytes: Bytes) -> Result<T, Status> {
     T::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
-fn batch_reply(request: Bytes, mut result: impl FnMut(Bytes) -> Result<v1::SubmitResult, Status>) -> Replies {
+fn batch_reply(
+    request: Bytes,
+    mut result: impl FnMut(Bytes) -> Result<v1::SubmitResult, Status>,
+) -> Replies {
     let items = decode::<v1::SubmitManyRequest>(request)?.items;
-    let results = items.iter().map(|item| result(item.encode_to_vec().into())).collect::<Result<_, _>>()?;
+    let results =
+        items.iter().map(|item| result(item.encode_to_vec().into())).collect::<Result<_, _>>()?;
     Ok(vec![Ok(v1::SubmitManyReply { results }.encode_to_vec().into())])
 }
 
@@ -85,7 +92,9 @@ fn batch_reply(request: Bytes, mut result: impl FnMut(Bytes) -> Result<v1::Submi
 fn submit_result(replies: Replies) -> Result<v1::SubmitResult, Status> {
     let result = match replies {
         Ok(mut replies) => v1::submit_result::Result::Accepted(decode(replies.remove(0)?)?),
-        Err(status) => v1::submit_result::Result::Refused(failure_from_status(&status).ok_or(status)?),
+        Err(status) => {
+            v1::submit_result::Result::Refused(failure_from_status(&status).ok_or(status)?)
+        }
     };
     Ok(v1::SubmitResult { result: Some(result) })
 }
@@ -97,8 +106,12 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Serves every call as a bidirectional gRPC stream. This also works for unary calls, because they look the same on the wire.
-    pub(crate) async fn serve(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+    /// Serves every call as a bidirectional gRPC stream. This also works for unary calls, because
+    /// they look the same on the wire.
+    pub(crate) async fn serve(
+        self,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Infallible> {
         let Some(call) = request.uri().path().rsplit('/').next().and_then(Call::from_name) else {
             return Ok(Status::unimplemented("unknown method").into_http());
         };
@@ -112,7 +125,10 @@ impl Node {
         request: Request<Streaming<Bytes>>,
     ) -> Result<Response<BoxStream<'static, Result<Bytes, Status>>>, Status> {
         if request.metadata().get("authorization") != self.state.lock().authorization.as_ref() {
-            return Err(status_from_failure(&failure(v1::FailureKind::Unauthenticated, "the token was revoked")));
+            return Err(status_from_failure(&failure(
+                v1::FailureKind::Unauthenticated,
+                "the token was revoked",
+            )));
         }
         let mut requests = request.into_inner();
         let replies = self.answer(call, requests.message().await?.unwrap_or_default()).await?;
@@ -123,7 +139,8 @@ impl Node {
         Ok(response)
     }
 
-    /// Records a call and replies to it. If a fault is queued for this call or node, applies that fault.
+    /// Records a call and replies to it. If a fault is queued for this call or node, applies that
+    /// fault.
     async fn answer(&self, call: Call, request: Bytes) -> Replies {
         let fault = {
             let mut state = self.state.lock();

@@ -1,12 +1,8 @@
 //! Submits many tasks at once, as a single batch or as a stream of batches.
 //!
-//! A batch shares one round trip, which makes it much faster than single calls. It is not a transaction: each task has its own request key
-//! and its own result.
+//! A batch shares one round trip, which makes it much faster than single calls. It is not a
+//! transaction: each task has its own request key and its own result.
 
-use crate::client::Client;
-use crate::endpoint::Connection;
-use crate::error::ClientError;
-use crate::request::Submission;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -15,29 +11,39 @@ use sched_proto::convert::{self, is_retryable};
 use sched_proto::limits::{BATCH_BYTES_TARGET, SUBMIT_MANY_ITEMS_MAX};
 use sched_proto::v1;
 
-/// Number of batches that [`Client::submit_all`] keeps in flight. It is enough to keep the leader busy while a reply is on its way.
+use crate::client::Client;
+use crate::endpoint::Connection;
+use crate::error::ClientError;
+use crate::request::Submission;
+
+/// Number of batches that [`Client::submit_all`] keeps in flight. It is enough to keep the leader
+/// busy while a reply is on its way.
 const BATCHES_IN_FLIGHT: usize = 4;
 
 impl Client {
-    /// Submits tasks in one batch. Each task is accepted or rejected separately, and the results are in the order of the input.
+    /// Submits tasks in one batch. Each task is accepted or rejected separately, and the results
+    /// are in the order of the input.
     ///
     /// # Errors
     ///
-    /// Fails only if no task got a reply. Any other error is returned as the result of the task that it concerns.
+    /// Fails only if no task got a reply. Any other error is returned as the result of the task
+    /// that it concerns.
     pub async fn submit_many(
         &self,
         submissions: &[Submission],
     ) -> Result<Vec<Result<v1::TaskReply, ClientError>>, ClientError> {
         let mut items = Vec::with_capacity(submissions.len());
-        let checked = Vec::from_iter(submissions.iter().map(|task| task.to_wire().map(|item| items.push(item))));
+        let checked = Vec::from_iter(
+            submissions.iter().map(|task| task.to_wire().map(|item| items.push(item))),
+        );
         let mut replies = Vec::with_capacity(items.len());
         let mut rest = items.as_slice();
         while !rest.is_empty() {
             let (batch, after) = rest.split_at(batch_len(rest));
             match self.submit_batch(batch).await {
                 Ok(results) => replies.extend(results),
-                // Return the replies to the earlier batches despite the error. Otherwise the caller might submit those tasks again with new
-                // request keys, and create them twice.
+                // Return the replies to the earlier batches despite the error. Otherwise the caller
+                // might submit those tasks again with new request keys, and create them twice.
                 Err(error) if !replies.is_empty() => {
                     replies.extend(rest.iter().map(|_| Err(error.clone())));
                     break;
@@ -47,7 +53,8 @@ impl Client {
             rest = after;
         }
         let mut replies = replies.into_iter();
-        let mut next_reply = || replies.next().unwrap_or_else(|| Err(self.protocol_error("an item has no result")));
+        let mut next_reply =
+            || replies.next().unwrap_or_else(|| Err(self.protocol_error("an item has no result")));
         Ok(checked.into_iter().map(|checked| checked.and_then(|()| next_reply())).collect())
     }
 
@@ -56,15 +63,17 @@ impl Client {
         batch: &[v1::SubmitRequest],
     ) -> Result<Vec<Result<v1::TaskReply, ClientError>>, ClientError> {
         let request = v1::SubmitManyRequest { items: batch.to_vec() };
-        // Remember the latest reply, so that accepted items are still reported as accepted if the retries for other items time out.
+        // Remember the latest reply, so that accepted items are still reported as accepted if the
+        // retries for other items time out.
         let last: Mutex<Option<v1::SubmitManyReply>> = Mutex::default();
         let send = |node: &Connection| {
             let (reply, last) = (node.stub().unary(tonic::Request::new(request.clone())), &last);
             async move {
                 let reply = reply.await?;
                 *last.lock() = Some(reply.get_ref().clone());
-                // If any item has a retryable failure, treat the whole call as failed, so that the batch goes to the next node. Resending
-                // the batch is safe, because the request keys stay the same: an item that was already accepted just gets its earlier reply
+                // If any item has a retryable failure, treat the whole call as failed, so that the
+                // batch goes to the next node. Resending the batch is safe, because the request
+                // keys stay the same: an item that was already accepted just gets its earlier reply
                 // again.
                 match reply.get_ref().results.iter().find_map(retryable_failure) {
                     Some(failure) => Err(convert::status_from_failure(failure)),
@@ -76,7 +85,8 @@ impl Client {
             Ok(reply) => reply,
             Err(error) => {
                 let last = last.into_inner();
-                let reply = last.filter(|last| last.results.len() == batch.len()).ok_or(error.clone())?;
+                let reply =
+                    last.filter(|last| last.results.len() == batch.len()).ok_or(error.clone())?;
                 return Ok(item_results(reply, || error.clone()));
             }
         };
@@ -87,11 +97,16 @@ impl Client {
         Ok(item_results(reply, || self.protocol_error("a result is empty")))
     }
 
-    /// Submits a stream of tasks in batches, several of them in flight at once, and returns the results in order.
+    /// Submits a stream of tasks in batches, several of them in flight at once, and returns the
+    /// results in order.
     ///
-    /// Each result belongs to the task at the same position in the input. If a batch gets no reply, each task in the batch gets that error
-    /// as its result. The stream continues, so the caller decides whether to stop.
-    pub fn submit_all<S>(&self, submissions: S) -> impl Stream<Item = Result<v1::TaskReply, ClientError>>
+    /// Each result belongs to the task at the same position in the input. If a batch gets no reply,
+    /// each task in the batch gets that error as its result. The stream continues, so the caller
+    /// decides whether to stop.
+    pub fn submit_all<S>(
+        &self,
+        submissions: S,
+    ) -> impl Stream<Item = Result<v1::TaskReply, ClientError>>
     where
         S: Stream<Item = Submission>,
     {
@@ -105,7 +120,8 @@ impl Client {
     }
 }
 
-/// Returns how many leading items fit into one batch, within the limits on count and bytes. The result is at least 1.
+/// Returns how many leading items fit into one batch, within the limits on count and bytes. The
+/// result is at least 1.
 fn batch_len(items: &[v1::SubmitRequest]) -> usize {
     let mut bytes = 0;
     let fits = items.iter().take(SUBMIT_MANY_ITEMS_MAX).take_while(|item| {
@@ -118,12 +134,15 @@ fn batch_len(items: &[v1::SubmitRequest]) -> usize {
 /// Returns a batch item's failure if it is temporary, so that a retry may succeed.
 fn retryable_failure(result: &v1::SubmitResult) -> Option<&v1::Failure> {
     match &result.result {
-        Some(v1::submit_result::Result::Refused(failure)) if is_retryable(failure.kind()) => Some(failure),
+        Some(v1::submit_result::Result::Refused(failure)) if is_retryable(failure.kind()) => {
+            Some(failure)
+        }
         _ => None,
     }
 }
 
-/// Returns the result of each item. If an item was neither accepted nor permanently rejected, it gets the error that `undecided` returns.
+/// Returns the result of each item. If an item was neither accepted nor permanently rejected, it
+/// gets the error that `undecided` returns.
 fn item_results(
     reply: v1::SubmitManyReply,
     undecided: impl Fn() -> ClientError,

@@ -1,7 +1,8 @@
-//! A token bucket that limits the retries of all calls that a client makes. The Python and TypeScript job libraries use the same scheme.
+//! A token bucket that limits the retries of all calls that a client makes. The Python and
+//! TypeScript job libraries use the same scheme.
 //!
-//! Without this budget, the load on a failing cluster would grow with the number of waiting calls. One token lets a call try every node
-//! once more.
+//! Without this budget, the load on a failing cluster would grow with the number of waiting calls.
+//! One token lets a call try every node once more.
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -10,8 +11,8 @@ use tokio::time::Instant;
 const TOKENS_MAX: f64 = 32.0;
 /// Tokens added per second: enough for a single call that retries at the longest backoff.
 const TOKENS_PER_SECOND: f64 = 4.0;
-/// Tokens added for each reply. Once the cluster has recovered, each reply lets two waiting calls retry, so the number of retries doubles
-/// with every round.
+/// Tokens added for each reply. Once the cluster has recovered, each reply lets two waiting calls
+/// retry, so the number of retries doubles with every round.
 const TOKENS_PER_REPLY: f64 = 2.0;
 
 /// The tokens left in the retry budget, and the time of the last refill.

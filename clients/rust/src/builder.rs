@@ -1,7 +1,11 @@
 //! Building a client.
 //!
-//! If the caller omits the addresses or the credentials, the builder looks them up in the same way as `schedcli`. Building opens no
-//! connection, so it works while the cluster is down.
+//! If the caller omits the addresses or the credentials, the builder looks them up in the same way
+//! as `schedcli`. Building opens no connection, so it works while the cluster is down.
+
+use std::sync::Arc;
+
+use sched_trust::Credentials;
 
 use crate::budget::RetryBudget;
 use crate::call::{Options, RetryingCaller};
@@ -9,8 +13,6 @@ use crate::client::Client;
 use crate::endpoint;
 use crate::error::ClientError;
 use crate::targets::KnownNodes;
-use sched_trust::Credentials;
-use std::sync::Arc;
 
 /// Configures and builds a client. See [`Client::builder`].
 #[derive(Clone, Debug, Default)]
@@ -21,17 +23,20 @@ pub struct ClientBuilder {
 }
 
 impl Client {
-    /// Returns a builder for a client. If the caller sets no node addresses or credentials, the builder looks them up.
+    /// Returns a builder for a client. If the caller sets no node addresses or credentials, the
+    /// builder looks them up.
     pub fn builder() -> ClientBuilder {
         ClientBuilder::default()
     }
 
-    /// Returns a client for the cluster at these addresses. It uses the default [`Options`] and the credentials that [`Credentials::find`]
-    /// finds. Nothing is sent yet: connections are made by the calls that need them.
+    /// Returns a client for the cluster at these addresses. It uses the default [`Options`] and the
+    /// credentials that [`Credentials::find`] finds. Nothing is sent yet: connections are made by
+    /// the calls that need them.
     ///
     /// # Errors
     ///
-    /// Fails if no credentials are found, if the address list is empty or too long, or if an address is invalid.
+    /// Fails if no credentials are found, if the address list is empty or too long, or if an
+    /// address is invalid.
     pub fn connect<I>(endpoints: I) -> Result<Self, ClientError>
     where
         I: IntoIterator,
@@ -42,8 +47,9 @@ impl Client {
 }
 
 impl ClientBuilder {
-    /// Sets the node addresses, each as `host:port`. Any node of the cluster works. By default, the addresses come from the variable
-    /// `SCHED_ENDPOINT`, or else from the saved login that provides the credentials. The last fallback is `127.0.0.1:7400`.
+    /// Sets the node addresses, each as `host:port`. Any node of the cluster works. By default, the
+    /// addresses come from the variable `SCHED_ENDPOINT`, or else from the saved login that
+    /// provides the credentials. The last fallback is `127.0.0.1:7400`.
     #[must_use]
     pub fn endpoints<I>(mut self, endpoints: I) -> Self
     where
@@ -73,15 +79,19 @@ impl ClientBuilder {
     ///
     /// # Errors
     ///
-    /// Fails if no credentials are found, if the address list is empty or too long, or if an address is invalid.
+    /// Fails if no credentials are found, if the address list is empty or too long, or if an
+    /// address is invalid.
     pub fn build(self) -> Result<Client, ClientError> {
         let options = self.options;
         let (addresses, credentials) = self.resolve()?;
         let targets = KnownNodes::new(addresses, credentials);
-        Ok(Client { caller: Arc::new(RetryingCaller { targets, options, budget: RetryBudget::new() }) })
+        Ok(Client {
+            caller: Arc::new(RetryingCaller { targets, options, budget: RetryBudget::new() }),
+        })
     }
 
-    /// Returns the addresses and the credentials. Looks in the environment and in the default files for those that were not set.
+    /// Returns the addresses and the credentials. Looks in the environment and in the default files
+    /// for those that were not set.
     pub(crate) fn resolve(self) -> Result<(Vec<String>, Credentials), ClientError> {
         let credentials = match self.credentials {
             Some(credentials) => credentials,

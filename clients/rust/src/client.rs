@@ -1,12 +1,12 @@
 //! The typed calls of the client.
 //!
-//! The generic method `Client::call` can send any request. It chooses the time limits based on the kind of call. Separate methods exist
-//! only for common calls, and for calls that need validation or several messages. The `call` module handles retries.
+//! The generic method `Client::call` can send any request. It chooses the time limits based on the
+//! kind of call. Separate methods exist only for common calls, and for calls that need validation
+//! or several messages. The `call` module handles retries.
 
-use crate::call::{CallLimits, Options, RetryingCaller};
-use crate::endpoint::Connection;
-use crate::error::ClientError;
-use crate::request::{Page, Submission, WaitOutcome, caller_request_key, generate_request_key};
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::Bytes;
 use prost::Message as _;
 use sched_core::Timestamp;
@@ -18,14 +18,17 @@ use sched_proto::limits::{PAGE_ITEMS_MAX, WAIT_MS_MAX};
 use sched_proto::rpc::{PagedRpc, UnaryRpc};
 use sched_proto::v1;
 use sched_proto::v1::wait_request::Subject;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
+
+use crate::call::{CallLimits, Options, RetryingCaller};
+use crate::endpoint::Connection;
+use crate::error::ClientError;
+use crate::request::{Page, Submission, WaitOutcome, caller_request_key, generate_request_key};
 
 /// Talks to a cluster. Cheap to clone; clones share connections and the leader's address.
 ///
-/// [`call`](Self::call) makes any call. The named methods are for common calls, and for calls that need more than one message. They return
-/// the same errors as `call`.
+/// [`call`](Self::call) makes any call. The named methods are for common calls, and for calls that
+/// need more than one message. They return the same errors as `call`.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) caller: Arc<RetryingCaller>,
@@ -38,19 +41,25 @@ mod maintenance;
 mod pages;
 
 impl Client {
-    /// Returns the time limits for a call. They depend on the client's options and on whether the call is expected to be slow.
+    /// Returns the time limits for a call. They depend on the client's options and on whether the
+    /// call is expected to be slow.
     pub(crate) fn limits(&self, call: Call) -> CallLimits {
         let Options { deadline, attempt_timeout, .. } = self.caller.options;
         CallLimits {
             deadline,
-            attempt_timeout: if call.length() == ExpectedCallDuration::Slow { deadline } else { attempt_timeout },
+            attempt_timeout: if call.length() == ExpectedCallDuration::Slow {
+                deadline
+            } else {
+                attempt_timeout
+            },
             poll: Duration::ZERO,
             changes: call.changes_state(),
         }
     }
 
-    /// Sends a request and returns the reply. This works for every call that does not stream. If the request has no request key, this
-    /// method generates a key, so that the cluster executes the request at most once.
+    /// Sends a request and returns the reply. This works for every call that does not stream. If
+    /// the request has no request key, this method generates a key, so that the cluster executes
+    /// the request at most once.
     ///
     /// ```no_run
     /// # async fn example(client: sched_client::Client) -> Result<(), sched_client::ClientError> {
@@ -61,20 +70,32 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Fails if the cluster rejects the call, or no node responds. The `.proto` files say what each call rejects.
+    /// Fails if the cluster rejects the call, or no node responds. The `.proto` files say what each
+    /// call rejects.
     pub async fn call<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, ClientError> {
         self.call_within(self.limits(R::CALL), request).await
     }
 
-    async fn call_within<R: UnaryRpc>(&self, limits: CallLimits, request: R) -> Result<R::Reply, ClientError> {
+    async fn call_within<R: UnaryRpc>(
+        &self,
+        limits: CallLimits,
+        request: R,
+    ) -> Result<R::Reply, ClientError> {
         let request = request.with_request_key(generate_request_key);
         let reply = self.call_encoded(limits, R::PATH, request.encode_to_vec().into()).await?;
         R::Reply::decode(reply).map_err(|error| self.caller.protocol_error(error.to_string()))
     }
 
     /// Sends an encoded request. It is not generic, so the retry logic is compiled only once.
-    async fn call_encoded(&self, limits: CallLimits, path: &'static str, request: Bytes) -> Result<Bytes, ClientError> {
-        let send = |node: &Connection| node.stub().unary_encoded(path, tonic::Request::new(request.clone()));
+    async fn call_encoded(
+        &self,
+        limits: CallLimits,
+        path: &'static str,
+        request: Bytes,
+    ) -> Result<Bytes, ClientError> {
+        let send = |node: &Connection| {
+            node.stub().unary_encoded(path, tonic::Request::new(request.clone()))
+        };
         self.caller.call(limits, send).await
     }
 
@@ -87,8 +108,9 @@ impl Client {
         Ok(self.list(request, Page::default(), |_| true).await?.0)
     }
 
-    /// Reads a list page by page, up to the given limit, and keeps the entries that `keep` selects. Also returns the cursor from which to
-    /// continue. The cursor is empty if the list has no more entries.
+    /// Reads a list page by page, up to the given limit, and keeps the entries that `keep` selects.
+    /// Also returns the cursor from which to continue. The cursor is empty if the list has no more
+    /// entries.
     ///
     /// # Errors
     ///
@@ -126,7 +148,8 @@ impl Client {
         self.caller.protocol_error(problem.to_owned())
     }
 
-    /// Removes a task from the queue. If `kill` is set, this also cancels the task's unfinished runs.
+    /// Removes a task from the queue. If `kill` is set, this also cancels the task's unfinished
+    /// runs.
     ///
     /// # Errors
     ///
@@ -136,11 +159,13 @@ impl Client {
         self.call(v1::DequeueRequest { request: None, task, kill }).await
     }
 
-    /// Creates a run of the task now. `key` is an optional request id that the caller chooses; it is scoped to the namespace `default`.
+    /// Creates a run of the task now. `key` is an optional request id that the caller chooses; it
+    /// is scoped to the namespace `default`.
     ///
     /// # Errors
     ///
-    /// Fails if the task does not exist or has ended, if a parameter is invalid, or if no node responds.
+    /// Fails if the task does not exist or has ended, if a parameter is invalid, or if no node
+    /// responds.
     pub async fn trigger(
         &self,
         task: &TaskRef,
@@ -220,27 +245,40 @@ impl Client {
     }
 
     /// Waits until a task has ended, or until `timeout` has passed.
-    pub async fn wait_task(&self, task: &TaskRef, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
+    pub async fn wait_task(
+        &self,
+        task: &TaskRef,
+        timeout: Option<Duration>,
+    ) -> Result<WaitOutcome, ClientError> {
         self.wait(Subject::Task(to_wire::task_ref(task)), timeout).await
     }
 
     /// Waits until a run has ended, or until `timeout` has passed.
-    pub async fn wait_run(&self, run: RunId, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
+    pub async fn wait_run(
+        &self,
+        run: RunId,
+        timeout: Option<Duration>,
+    ) -> Result<WaitOutcome, ClientError> {
         self.wait(Subject::Run(to_wire::run_id(run)), timeout).await
     }
 
-    /// Sends long polls until the task or run has ended, or `timeout` has passed. The node limits how long each poll lasts. The poll's
-    /// duration is added to the normal timeout for a reply.
-    async fn wait(&self, subject: Subject, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
+    /// Sends long polls until the task or run has ended, or `timeout` has passed. The node limits
+    /// how long each poll lasts. The poll's duration is added to the normal timeout for a reply.
+    async fn wait(
+        &self,
+        subject: Subject,
+        timeout: Option<Duration>,
+    ) -> Result<WaitOutcome, ClientError> {
         let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
-            let left = until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
+            let left = until
+                .map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
             let poll = left.min(Duration::from_millis(WAIT_MS_MAX));
             let limits = CallLimits { poll, ..self.limits(Call::Wait) };
             let request = v1::WaitRequest {
                 subject: Some(subject.clone()),
-                // Round up to whole milliseconds, so that the last poll does not end early and cause a busy loop. The value is at most
-                // `WAIT_MS_MAX`.
+                // Round up to whole milliseconds, so that the last poll does not end early and
+                // cause a busy loop. The value is at most `WAIT_MS_MAX`.
                 timeout_ms: poll.as_micros().div_ceil(1000) as u64,
             };
             let began = Instant::now();
@@ -248,15 +286,16 @@ impl Client {
             if reply.ended || until.is_some_and(|until| Instant::now() >= until) {
                 return Ok(reply);
             }
-            // Sleep after an early reply, to avoid a busy loop. A node replies early if it is stopping or has lost leadership.
+            // Sleep after an early reply, to avoid a busy loop. A node replies early if it is
+            // stopping or has lost leadership.
             if began.elapsed() < poll / 2 {
                 tokio::time::sleep(self.caller.backoff(0).min(left)).await;
             }
         }
     }
 
-    /// Returns the status of the cluster, from a node that a quorum has confirmed to be up to date. Use this instead of
-    /// [`status`](Self::status) if you base a change on the result.
+    /// Returns the status of the cluster, from a node that a quorum has confirmed to be up to date.
+    /// Use this instead of [`status`](Self::status) if you base a change on the result.
     ///
     /// # Errors
     ///
@@ -276,7 +315,8 @@ impl Client {
         self.caller.call(self.limits(Call::Status), send).await
     }
 
-    /// Returns the status of the cluster. A node replies even if it has no quorum, so the status may be out of date.
+    /// Returns the status of the cluster. A node replies even if it has no quorum, so the status
+    /// may be out of date.
     pub async fn status(&self) -> Result<v1::StatusReply, ClientError> {
         self.call(v1::StatusRequest {}).await
     }

@@ -1,12 +1,14 @@
 //! All clocks that this crate reads.
 //!
-//! Leases are measured with the clock that counts the time since boot. Nobody can set that clock, and on Linux it keeps counting while the
-//! machine is suspended. The wall clock is used for timestamps, and for starts without the cluster.
+//! Leases are measured with the clock that counts the time since boot. Nobody can set that clock,
+//! and on Linux it keeps counting while the machine is suspended. The wall clock is used for
+//! timestamps, and for starts without the cluster.
 
-use sched_core::Timestamp;
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+
+use sched_core::Timestamp;
 
 /// The clocks that a worker reads. Tests and the simulation substitute fake clocks.
 #[derive(Clone)]
@@ -21,8 +23,8 @@ impl WorkerClock {
         Self::new(time_since_boot, wall_time)
     }
 
-    /// Creates clocks from two functions. `boot` returns the time since boot, including time spent suspended. `wall` returns the wall clock
-    /// time.
+    /// Creates clocks from two functions. `boot` returns the time since boot, including time spent
+    /// suspended. `wall` returns the wall clock time.
     pub fn new(
         boot: impl Fn() -> Duration + Send + Sync + 'static,
         wall: impl Fn() -> Timestamp + Send + Sync + 'static,
@@ -30,7 +32,8 @@ impl WorkerClock {
         Self { boot: Arc::new(boot), wall: Arc::new(wall) }
     }
 
-    /// Returns the time since boot. The worker uses it for deadlines, and to measure how long it has had no contact with the leader.
+    /// Returns the time since boot. The worker uses it for deadlines, and to measure how long it
+    /// has had no contact with the leader.
     pub fn time_since_boot(&self) -> Duration {
         (self.boot)()
     }
@@ -47,22 +50,26 @@ impl fmt::Debug for WorkerClock {
     }
 }
 
-/// Returns this machine's wall clock time, which is accurate enough for display and for the expiry of request keys.
+/// Returns this machine's wall clock time, which is accurate enough for display and for the expiry
+/// of request keys.
 pub(crate) fn wall_time() -> Timestamp {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Timestamp::from_millis(i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX))
 }
 
-/// Returns the time since boot. It includes time spent suspended, because a lease also expires while the machine sleeps.
+/// Returns the time since boot. It includes time spent suspended, because a lease also expires
+/// while the machine sleeps.
 #[cfg(target_os = "linux")]
 fn time_since_boot() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    // The conversions cannot fail: time since boot is never negative, and the nanoseconds are below a second.
+    // The conversions cannot fail: time since boot is never negative, and the nanoseconds are below
+    // a second.
     Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), u32::try_from(now.tv_nsec).unwrap_or(0))
 }
 
-/// Returns the time since this function was first called. Some systems do not count time spent suspended. After such a machine wakes up, it
-/// may keep executing runs that another worker has taken over, for up to one lease period.
+/// Returns the time since this function was first called. Some systems do not count time spent
+/// suspended. After such a machine wakes up, it may keep executing runs that another worker has
+/// taken over, for up to one lease period.
 #[cfg(not(target_os = "linux"))]
 fn time_since_boot() -> Duration {
     static FIRST_CALL_INSTANT: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();

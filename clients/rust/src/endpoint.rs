@@ -1,17 +1,19 @@
 //! The address of a node, and the connection to it.
 //!
-//! A connection verifies the cluster's certificate before it sends the token, and reconnects by itself. Which node to ask is decided in
-//! `targets`.
+//! A connection verifies the cluster's certificate before it sends the token, and reconnects by
+//! itself. Which node to ask is decided in `targets`.
 
-use crate::error::ClientError;
+use std::time::Duration;
+
 use sched_proto::rpc::Stub;
 use sched_trust::{Credentials, Token, TrustAnchor};
-use std::time::Duration;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
+
+use crate::error::ClientError;
 
 /// Default port, used if a node's address has no port.
 const PORT_DEFAULT: u16 = 7400;
@@ -19,13 +21,16 @@ const PORT_DEFAULT: u16 = 7400;
 const ENDPOINT_VARIABLE: &str = "SCHED_ENDPOINT";
 /// Default address, which points to a node on this machine.
 const ADDRESS_DEFAULT: &str = "127.0.0.1:7400";
-/// Maximum number of node addresses. The limit is generous, since a cluster has only three to seven nodes.
+/// Maximum number of node addresses. The limit is generous, since a cluster has only three to seven
+/// nodes.
 const ADDRESSES_MAX: usize = 64;
 /// Timeout for connecting to a node. If the timeout expires, the client tries the next node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval and timeout of keep-alive pings, which are sent while calls are in flight. If a ping times out, the connection is closed.
+/// Interval and timeout of keep-alive pings, which are sent while calls are in flight. If a ping
+/// times out, the connection is closed.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// Size of the HTTP/2 receive window. It is large enough to receive a page of tasks or a log chunk without a window update.
+/// Size of the HTTP/2 receive window. It is large enough to receive a page of tasks or a log chunk
+/// without a window update.
 const RECEIVE_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
 /// Reads `host:port`, `host` or `https://host:port`, and returns `host:port`.
@@ -39,9 +44,11 @@ pub(crate) fn parse_address(text: &str) -> Result<String, ClientError> {
         return Err(bad("leave out http://, because nodes always use TLS"));
     }
     let authority = trimmed.strip_prefix("https://").unwrap_or(trimmed).trim_end_matches('/');
-    // The last colon starts a port only if no `]` follows it, because an IPv6 address has colons inside its brackets.
+    // The last colon starts a port only if no `]` follows it, because an IPv6 address has colons
+    // inside its brackets.
     let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| !port.contains(']'));
-    let authority = if has_port { authority.to_owned() } else { format!("{authority}:{PORT_DEFAULT}") };
+    let authority =
+        if has_port { authority.to_owned() } else { format!("{authority}:{PORT_DEFAULT}") };
     if sched_proto::metadata::is_address(&authority) {
         Ok(authority)
     } else {
@@ -49,8 +56,8 @@ pub(crate) fn parse_address(text: &str) -> Result<String, ClientError> {
     }
 }
 
-/// Returns the node addresses from the first source that is set: `given`, the variable `SCHED_ENDPOINT`, or the user's saved context. The
-/// fallback is the node on this machine.
+/// Returns the node addresses from the first source that is set: `given`, the variable
+/// `SCHED_ENDPOINT`, or the user's saved context. The fallback is the node on this machine.
 pub(crate) fn resolve_addresses(
     given: Option<&[String]>,
     credentials: &Credentials,
@@ -59,7 +66,9 @@ pub(crate) fn resolve_addresses(
     let texts: Vec<&str> = match given {
         Some(given) => given.iter().map(String::as_str).collect(),
         None if !variable.is_empty() => variable.split(',').collect(),
-        None if !credentials.endpoints().is_empty() => credentials.endpoints().iter().map(String::as_str).collect(),
+        None if !credentials.endpoints().is_empty() => {
+            credentials.endpoints().iter().map(String::as_str).collect()
+        }
         None => vec![ADDRESS_DEFAULT],
     };
     if texts.is_empty() || texts.len() > ADDRESSES_MAX {
@@ -71,8 +80,8 @@ pub(crate) fn resolve_addresses(
     texts.into_iter().map(parse_address).collect()
 }
 
-/// A connection to a node, authenticated with the caller's token. It connects at the first call and reconnects after each disconnect,
-/// resolving the host name every time.
+/// A connection to a node, authenticated with the caller's token. It connects at the first call and
+/// reconnects after each disconnect, resolving the host name every time.
 #[derive(Debug)]
 pub(crate) struct Connection {
     service: Service,
@@ -87,8 +96,10 @@ impl Connection {
         let token = credentials.token()?;
         let trusted = TrustAnchor::Cluster(token.cluster);
         let endpoint = sched_trust::endpoint(address, trusted, None, CONNECT_TIMEOUT);
-        let endpoint = endpoint
-            .map_err(|error| ClientError::Endpoint { endpoint: address.to_owned(), problem: error.to_string() })?;
+        let endpoint = endpoint.map_err(|error| ClientError::Endpoint {
+            endpoint: address.to_owned(),
+            problem: error.to_string(),
+        })?;
         let channel = endpoint
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
@@ -115,7 +126,8 @@ impl Connection {
     }
 }
 
-/// Adds the token and the current trace context to each call. The token is sent only after the connection has verified the server.
+/// Adds the token and the current trace context to each call. The token is sent only after the
+/// connection has verified the server.
 #[derive(Clone, Debug)]
 pub(crate) struct BearerInterceptor(MetadataValue<Ascii>);
 

@@ -1,12 +1,13 @@
 //! Errors of calls.
 //!
-//! The variants tell a caller what is safe to do next: whether the request was never sent, was rejected by the cluster, or has an unknown
-//! outcome.
+//! The variants tell a caller what is safe to do next: whether the request was never sent, was
+//! rejected by the cluster, or has an unknown outcome.
+
+use std::time::Duration;
 
 use sched_core::Rejection;
 use sched_proto::v1::{Failure, FailureKind};
 use sched_trust::{CredentialsError, TrustError, UntrustedServerError};
-use std::time::Duration;
 
 /// Why a call did not succeed.
 #[derive(Clone, PartialEq, Debug, thiserror::Error)]
@@ -25,7 +26,8 @@ pub enum ClientError {
     /// The request is invalid, and was not sent.
     #[error(transparent)]
     Invalid(#[from] Rejection),
-    /// The server does not belong to the cluster, so the client sent it neither the token nor the request.
+    /// The server does not belong to the cluster, so the client sent it neither the token nor the
+    /// request.
     #[error("{endpoint}: {reason}")]
     Untrusted {
         /// Address of the server.
@@ -72,7 +74,12 @@ impl ClientError {
 
     /// Whether the call failed because no node replied.
     pub fn is_unreachable(&self) -> bool {
-        matches!(self, ClientError::Unreachable { .. } | ClientError::Protocol { .. } | ClientError::Untrusted { .. })
+        matches!(
+            self,
+            ClientError::Unreachable { .. }
+                | ClientError::Protocol { .. }
+                | ClientError::Untrusted { .. }
+        )
     }
 }
 
@@ -88,8 +95,8 @@ impl From<TrustError> for ClientError {
     }
 }
 
-/// Returns the message of a rejection. If permission was denied and the message contains no advice yet, this appends a hint that an admin
-/// can grant the permission.
+/// Returns the message of a rejection. If permission was denied and the message contains no advice
+/// yet, this appends a hint that an admin can grant the permission.
 fn rejection_message(failure: &Failure) -> String {
     let mut message = failure.message.clone();
     if failure.kind() == FailureKind::Denied && !message.contains([';', '`']) {
@@ -124,8 +131,9 @@ fn unreachable_message(waited: &Duration, said: &[NodeError], outcome_unknown: &
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_proto::convert::failure;
+
+    use super::*;
 
     #[test]
     fn refusal_messages_include_advice() {
@@ -133,12 +141,14 @@ mod tests {
             (
                 FailureKind::Denied,
                 "\"ann\" has no access to namespace \"shop\", only to batch",
-                "\"ann\" has no access to namespace \"shop\", only to batch; an admin of the cluster can allow it",
+                "\"ann\" has no access to namespace \"shop\", only to batch; an admin of the \
+                 cluster can allow it",
             ),
             (
                 FailureKind::Denied,
                 "the namespace does not allow the action \"http\", only mail",
-                "the namespace does not allow the action \"http\", only mail; an admin of the cluster can allow it with `schedcli namespace set`",
+                "the namespace does not allow the action \"http\", only mail; an admin of the \
+                 cluster can allow it with `schedcli namespace set`",
             ),
             (
                 FailureKind::Denied,

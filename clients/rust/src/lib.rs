@@ -1,8 +1,9 @@
 //! The Rust client. It offers typed calls, finds the leader, and retries safely.
 //!
-//! A [`Client`] is given the addresses of some nodes. It sends each call to the leader, which it learns from the replies, and tries the
-//! other nodes in turn while the leader does not reply. A call that changes something carries a request key that stays the same over all
-//! its retries, so that it is carried out at most once however often it is sent.
+//! A [`Client`] is given the addresses of some nodes. It sends each call to the leader, which it
+//! learns from the replies, and tries the other nodes in turn while the leader does not reply. A
+//! call that changes something carries a request key that stays the same over all its retries, so
+//! that it is carried out at most once however often it is sent.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), sched_client::ClientError> {
@@ -21,12 +22,14 @@
 //!
 //! A [`Worker`] takes the runs of a queue and executes them in this process: see [`worker`].
 //!
-//! Every connection uses TLS. The client's token contains the fingerprint of its cluster, and is sent only to a server that has proved that
-//! it belongs to that cluster. [`Credentials`] finds the token as `schedcli` does; [`Client::builder`] and [`Worker::credentials`] let you
-//! pass a token explicitly.
+//! Every connection uses TLS. The client's token contains the fingerprint of its cluster, and is
+//! sent only to a server that has proved that it belongs to that cluster. [`Credentials`] finds the
+//! token as `schedcli` does; [`Client::builder`] and [`Worker::credentials`] let you pass a token
+//! explicitly.
 //!
-//! If the client cannot tell whether a call was carried out, it says so ([`ClientError::Unreachable`]). A generated request key is lost
-//! when the client exits. To repeat a call safely after a restart, supply your own key ([`Submission::key`]).
+//! If the client cannot tell whether a call was carried out, it says so
+//! ([`ClientError::Unreachable`]). A generated request key is lost when the client exits. To repeat
+//! a call safely after a restart, supply your own key ([`Submission::key`]).
 #![forbid(unsafe_code)]
 
 mod batch;

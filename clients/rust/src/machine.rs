@@ -1,7 +1,8 @@
 //! Queries about the local machine, shared by the command line and the daemons.
 //!
-//! A client of the cluster does not need these functions. The functions are here because the command line and the daemons all depend on
-//! this crate. The lower-level crates that these programs share do no I/O.
+//! A client of the cluster does not need these functions. The functions are here because the
+//! command line and the daemons all depend on this crate. The lower-level crates that these
+//! programs share do no I/O.
 
 use std::process::Command;
 
@@ -19,10 +20,18 @@ pub fn host_name() -> Result<String, String> {
 /// # Errors
 /// Fails if `systemctl` fails. The message contains the command and the first line of its stderr.
 pub fn systemctl(arguments: &[&str]) -> Result<String, String> {
-    let problem = match Command::new("systemctl").args(arguments).env("TZ", "UTC").env_remove("NOTIFY_SOCKET").output()
+    let problem = match Command::new("systemctl")
+        .args(arguments)
+        .env("TZ", "UTC")
+        .env_remove("NOTIFY_SOCKET")
+        .output()
     {
-        Ok(output) if output.status.success() => return Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        Ok(output) => String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned(),
+        Ok(output) if output.status.success() => {
+            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        }
+        Ok(output) => {
+            String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned()
+        }
         Err(error) => error.to_string(),
     };
     Err(format!("systemctl {}: {}", arguments.join(" "), problem.trim_end_matches('.')))

@@ -1,7 +1,7 @@
 //! Arguments of calls.
 //!
-//! They use the types of `sched-core`, and are validated before anything is sent. This module also makes the request keys with which the
-//! cluster recognises a retry.
+//! They use the types of `sched-core`, and are validated before anything is sent. This module also
+//! makes the request keys with which the cluster recognises a retry.
 
 use rand::Rng as _;
 use sched_core::ids::{RequestKey, TaskRef};
@@ -15,8 +15,8 @@ use sched_proto::v1;
 use crate::clock;
 use crate::error::ClientError;
 
-/// Returns a task definition in the namespace `default`, which uses the cluster's default policies. To change anything else, set the fields
-/// of the returned value.
+/// Returns a task definition in the namespace `default`, which uses the cluster's default policies.
+/// To change anything else, set the fields of the returned value.
 ///
 /// # Errors
 /// Fails if the action is invalid.
@@ -29,16 +29,18 @@ pub fn task(schedule: Schedule, action: Action) -> Result<TaskSpec, ClientError>
 pub struct Submission {
     /// The task.
     pub spec: TaskSpec,
-    /// Accept the task even if its run time is further in the past than the grace period allows, and run it at once.
+    /// Accept the task even if its run time is further in the past than the grace period allows,
+    /// and run it at once.
     pub late_ok: bool,
-    /// A request id that the caller chooses. The cluster remembers it for 24 h to detect duplicates. If this is `None`, the client
-    /// generates a key that covers only this call and its retries.
+    /// A request id that the caller chooses. The cluster remembers it for 24 h to detect
+    /// duplicates. If this is `None`, the client generates a key that covers only this call and its
+    /// retries.
     pub key: Option<String>,
-    /// Ignore the task's `dtstart`, and start its recurrence rules when the leader accepts the task. That time comes from the leader's
-    /// clock, in whole seconds.
+    /// Ignore the task's `dtstart`, and start its recurrence rules when the leader accepts the
+    /// task. That time comes from the leader's clock, in whole seconds.
     pub starts_when_accepted: bool,
-    /// Also warn if no worker can run the task, if its schedule skips months, or if a calendar is closed at the time of its next run. These
-    /// checks slow the call down.
+    /// Also warn if no worker can run the task, if its schedule skips months, or if a calendar is
+    /// closed at the time of its next run. These checks slow the call down.
     pub advise: bool,
 }
 
@@ -59,7 +61,8 @@ impl Submission {
         })
     }
 
-    /// Returns a request that creates the task, or updates it if a task with this name exists. The request does not use [`key`](Self::key).
+    /// Returns a request that creates the task, or updates it if a task with this name exists. The
+    /// request does not use [`key`](Self::key).
     pub fn to_apply_request(&self) -> v1::ApplyRequest {
         let spec = to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted);
         v1::ApplyRequest {
@@ -75,15 +78,17 @@ impl Submission {
 pub struct Update {
     /// Task to update.
     pub task: TaskRef,
-    /// The generation (version number) that the task had when the caller read it. The update is rejected if the generation has changed
-    /// since.
+    /// The generation (version number) that the task had when the caller read it. The update is
+    /// rejected if the generation has changed since.
     pub generation: u64,
-    /// The complete new definition. A policy that the old definition set and this one omits goes back to the cluster's default. A policy
-    /// that both definitions omit keeps its current value.
+    /// The complete new definition. A policy that the old definition set and this one omits goes
+    /// back to the cluster's default. A policy that both definitions omit keeps its current value.
     pub spec: TaskSpec,
-    /// Has the same meaning as [`Submission::late_ok`]. It applies only if the update changes the schedule.
+    /// Has the same meaning as [`Submission::late_ok`]. It applies only if the update changes the
+    /// schedule.
     pub late_ok: bool,
-    /// Ignore the task's `dtstart`. Existing recurrence rules keep their start time, and new rules start when the update is accepted.
+    /// Ignore the task's `dtstart`. Existing recurrence rules keep their start time, and new rules
+    /// start when the update is accepted.
     pub starts_when_accepted: bool,
 }
 
@@ -99,8 +104,8 @@ pub struct Page {
 /// Result of a wait.
 pub type WaitOutcome = v1::WaitReply;
 
-/// Generates a request key for one call and its retries. The key stays valid long enough even if the client's clock is wrong by some
-/// minutes.
+/// Generates a request key for one call and its retries. The key stays valid long enough even if
+/// the client's clock is wrong by some minutes.
 pub(crate) fn generate_request_key() -> v1::RequestKey {
     to_wire::request_key(&RequestKey::Client {
         expires_at: clock::wall_time().plus_millis(REQUEST_TTL_MS),
@@ -108,9 +113,16 @@ pub(crate) fn generate_request_key() -> v1::RequestKey {
     })
 }
 
-/// Validates the caller's `key`, and converts it to a request key. If `key` is `None`, this generates a request key.
-pub(crate) fn caller_request_key(namespace: &str, key: Option<&str>) -> Result<v1::RequestKey, ClientError> {
+/// Validates the caller's `key`, and converts it to a request key. If `key` is `None`, this
+/// generates a request key.
+pub(crate) fn caller_request_key(
+    namespace: &str,
+    key: Option<&str>,
+) -> Result<v1::RequestKey, ClientError> {
     let Some(key) = key else { return Ok(generate_request_key()) };
     validate::validate_name("request id", key)?;
-    Ok(to_wire::request_key(&RequestKey::Caller { namespace: namespace.to_owned(), key: key.to_owned() }))
+    Ok(to_wire::request_key(&RequestKey::Caller {
+        namespace: namespace.to_owned(),
+        key: key.to_owned(),
+    }))
 }

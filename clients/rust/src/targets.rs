@@ -1,18 +1,23 @@
-//! Decides the order in which a client tries the nodes: first the last known leader, then nodes that replied recently, then the rest.
+//! Decides the order in which a client tries the nodes: first the last known leader, then nodes
+//! that replied recently, then the rest.
 //!
-//! All calls of a client share what they learn about the nodes. Once one call finds that a node is down, the other calls need not wait for
-//! that node. The client learns only from the results of calls, and does not probe nodes in the background.
+//! All calls of a client share what they learn about the nodes. Once one call finds that a node is
+//! down, the other calls need not wait for that node. The client learns only from the results of
+//! calls, and does not probe nodes in the background.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sched_trust::{Credentials, Token};
+use tokio::time::Instant;
 
 use crate::endpoint::Connection;
 use crate::error::ClientError;
-use parking_lot::Mutex;
-use sched_trust::{Credentials, Token};
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
 
-/// How long the client prefers other nodes after it has failed to reach a node. During that time, the client also ignores hints that name
-/// the unreachable node as the leader, because the address in the hint may work only inside the cluster (a container name, for example).
+/// How long the client prefers other nodes after it has failed to reach a node. During that time,
+/// the client also ignores hints that name the unreachable node as the leader, because the address
+/// in the hint may work only inside the cluster (a container name, for example).
 const UNREACHABLE_NODE_PENALTY_DURATION: Duration = Duration::from_secs(10);
 /// Maximum number of leader addresses to remember, in addition to the configured addresses.
 const LEARNED_LEADERS_MAX: usize = 16;
@@ -42,8 +47,8 @@ impl KnownNode {
         Ok(connection)
     }
 
-    /// Reads the token again after the node has rejected it, because the token file may have changed. Returns whether there is a new token
-    /// to try.
+    /// Reads the token again after the node has rejected it, because the token file may have
+    /// changed. Returns whether there is a new token to try.
     pub(crate) fn reload_token(&self, refused: &Arc<Connection>) -> bool {
         let mut current = self.connection.lock();
         if current.as_ref().is_none_or(|current| !Arc::ptr_eq(current, refused)) {
@@ -79,7 +84,8 @@ pub(crate) struct KnownNodes {
 
 #[derive(Debug, Default)]
 struct RoutingState {
-    /// Leaders that the client has learned about from replies, and that are not among the configured addresses.
+    /// Leaders that the client has learned about from replies, and that are not among the
+    /// configured addresses.
     learned: Vec<Arc<KnownNode>>,
     leader: Option<Arc<KnownNode>>,
     /// Index of the configured node to try first: the last one that replied.
@@ -107,7 +113,9 @@ impl KnownNodes {
     pub(crate) fn in_preferred_order(&self) -> Vec<Arc<KnownNode>> {
         let known = self.known.lock();
         let mut order: Vec<Arc<KnownNode>> = Vec::with_capacity(self.given.len() + 1);
-        order.extend(known.leader.iter().filter(|leader| !leader.was_recently_unreachable()).cloned());
+        order.extend(
+            known.leader.iter().filter(|leader| !leader.was_recently_unreachable()).cloned(),
+        );
         for step in 0..self.given.len() {
             let target = &self.given[(known.first + step) % self.given.len()];
             if !order.iter().any(|other| other.address == target.address) {
@@ -119,14 +127,16 @@ impl KnownNodes {
         order
     }
 
-    /// Records which node is the leader. Returns that node, or `None` if it was recently unreachable.
+    /// Records which node is the leader. Returns that node, or `None` if it was recently
+    /// unreachable.
     pub(crate) fn learn_leader(&self, authority: &str) -> Option<Arc<KnownNode>> {
         let mut known = self.known.lock();
         let same = |target: &&Arc<KnownNode>| target.address == authority;
         let target = match self.given.iter().chain(&known.learned).find(same) {
             Some(target) => target.clone(),
             None => {
-                let target = Arc::new(KnownNode::new(authority.to_owned(), self.credentials.clone()));
+                let target =
+                    Arc::new(KnownNode::new(authority.to_owned(), self.credentials.clone()));
                 if known.learned.len() >= LEARNED_LEADERS_MAX {
                     known.learned.remove(0);
                 }
@@ -151,8 +161,9 @@ impl KnownNodes {
         self.record_disconnect(target, true);
     }
 
-    /// Records that the connection to a node has broken. If `unreachable` is set, the node will be tried last. If it is not set, the node
-    /// keeps its place in the order, because the node may just have restarted and already be available again.
+    /// Records that the connection to a node has broken. If `unreachable` is set, the node will be
+    /// tried last. If it is not set, the node keeps its place in the order, because the node may
+    /// just have restarted and already be available again.
     pub(crate) fn record_disconnect(&self, target: &KnownNode, unreachable: bool) {
         if unreachable {
             target.mark_unreachable();
@@ -166,8 +177,9 @@ impl KnownNodes {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_trust::{Fingerprint, Secret};
+
+    use super::*;
 
     fn targets(list: &[&str]) -> KnownNodes {
         let addresses = list.iter().map(|text| (*text).to_owned());
@@ -214,11 +226,13 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let file = folder.path().join("token");
         let write = |id| {
-            let token = Token::new(Fingerprint([7; 16]), id, Secret::generate().expect("random numbers"));
+            let token =
+                Token::new(Fingerprint([7; 16]), id, Secret::generate().expect("random numbers"));
             std::fs::write(&file, token.to_text().as_bytes()).expect("written");
         };
         write(1);
-        let variable = |name: &str| (name == "SCHED_TOKEN_FILE").then(|| file.clone().into_os_string());
+        let variable =
+            |name: &str| (name == "SCHED_TOKEN_FILE").then(|| file.clone().into_os_string());
         let credentials = Credentials::find(&variable, None).expect("a file");
         let address = "a:1".to_owned();
         let target = KnownNode::new(address, Arc::new(credentials));

@@ -1,18 +1,20 @@
 //! Passes the context of a distributed trace along with each call.
 //!
-//! The trace is a task-local value, so that no method needs a parameter for it. The client only passes it on, and records no spans.
+//! The trace is a task-local value, so that no method needs a parameter for it. The client only
+//! passes it on, and records no spans.
+
+use std::future::Future;
 
 use sched_core::task::trace::TraceContext;
 use sched_proto::metadata::TRACEPARENT;
-use std::future::Future;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 tokio::task_local! {
     static CURRENT_TRACE: TraceContext;
 }
 
-/// Runs the future `calls`, and attaches `trace` to every client call that it makes. The trace then includes the tasks and runs that the
-/// calls create, and any calls that those runs make in turn.
+/// Runs the future `calls`, and attaches `trace` to every client call that it makes. The trace then
+/// includes the tasks and runs that the calls create, and any calls that those runs make in turn.
 ///
 /// Tokio tasks that the future spawns do not inherit the trace.
 pub fn with_trace<F: Future>(trace: TraceContext, calls: F) -> impl Future<Output = F::Output> {

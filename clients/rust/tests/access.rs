@@ -1,12 +1,13 @@
 //! Tokens, and what a client says when its own does not work.
 
+use std::ffi::OsString;
+use std::time::{Duration, Instant};
+
 use sched_client::{Client, ClientError, Credentials, Options, v1};
 use sched_core::call::Call;
 use sched_fake::{FakeCluster, Fault, admin_token, credentials};
 use sched_proto::convert::failure;
 use sched_trust::{Fingerprint, Secret, SecretHash, Token};
-use std::ffi::OsString;
-use std::time::{Duration, Instant};
 
 fn client(cluster: &FakeCluster, credentials: impl Into<Credentials>) -> Client {
     let builder = Client::builder().endpoints(cluster.endpoints()).credentials(credentials);
@@ -21,7 +22,9 @@ async fn a_call_whose_answer_was_lost_creates_one_token() {
     cluster.set_fixed_reply::<v1::CreateTokenRequest>(v1::CreateTokenReply { id: 1 });
     let request = v1::CreateTokenRequest { name: "ann".to_owned(), ..Default::default() };
     let token = admin.create_token(request).await.expect("created");
-    let [sent] = &cluster.executed_requests::<v1::CreateTokenRequest>()[..] else { panic!("expected one token") };
+    let [sent] = &cluster.executed_requests::<v1::CreateTokenRequest>()[..] else {
+        panic!("expected one token")
+    };
     assert!(SecretHash(sent.secret_sha256[..].try_into().expect("a hash")).matches(&token));
 }
 
@@ -46,7 +49,8 @@ async fn a_token_file_is_read_again_when_its_token_was_refused() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("token");
     let issue = |id| {
-        let token = Token::new(admin_token().cluster, id, Secret::generate().expect("random numbers"));
+        let token =
+            Token::new(admin_token().cluster, id, Secret::generate().expect("random numbers"));
         std::fs::write(&file, token.to_text().as_bytes()).expect("written");
         cluster.accept_only_token(&token);
     };
@@ -61,12 +65,16 @@ async fn a_token_file_is_read_again_when_its_token_was_refused() {
 #[tokio::test]
 async fn permission_error_includes_advice() {
     let cluster = FakeCluster::start(1);
-    let refusal = failure(v1::FailureKind::Denied, "\"ann\" has no access to namespace \"shop\", only to batch");
+    let refusal = failure(
+        v1::FailureKind::Denied,
+        "\"ann\" has no access to namespace \"shop\", only to batch",
+    );
     cluster.inject_node_faults(0, [Fault::Refuse(refusal)]);
     let error = client(&cluster, credentials()).status().await.expect_err("refused");
     assert_eq!(
         error.to_string(),
-        "\"ann\" has no access to namespace \"shop\", only to batch; an admin of the cluster can allow it"
+        "\"ann\" has no access to namespace \"shop\", only to batch; an admin of the cluster can \
+         allow it"
     );
 }
 

@@ -1,4 +1,8 @@
-//! A client keeps its promises while leaders change, answers are lost, and nodes hang or talk nonsense.
+//! A client keeps its promises while leaders change, answers are lost, and nodes hang or talk
+//! nonsense.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use sched_client::{Client, ClientError, Options, Submission, task, v1};
@@ -8,8 +12,6 @@ use sched_core::schedule::Schedule;
 use sched_fake::{FakeCluster, Fault, credentials};
 use sched_proto::action::{Action, SampleAction};
 use sched_proto::convert::failure;
-use std::collections::BTreeMap;
-use std::time::Duration;
 
 /// Short, so that a test of the deadline is quick; the order of the limits is that of the defaults.
 fn options() -> Options {
@@ -37,7 +39,10 @@ fn accepting_cluster(nodes: usize) -> FakeCluster {
     cluster.set_handler(move |request: v1::SubmitRequest| {
         let name = request.task.and_then(|task| task.name);
         if let existing_task @ Some(_) = names.get(&name).copied().filter(|_| name.is_some()) {
-            return Err(v1::Failure { existing_task, ..failure(v1::FailureKind::NameTaken, "taken") });
+            return Err(v1::Failure {
+                existing_task,
+                ..failure(v1::FailureKind::NameTaken, "taken")
+            });
         }
         id += 1;
         names.insert(name.clone(), id);
@@ -98,7 +103,10 @@ async fn leader_outside_the_endpoint_list_is_learned() {
 #[tokio::test]
 async fn unreachable_leader_hint_does_not_fail_the_call() {
     let cluster = accepting_cluster(1);
-    let unreachable = v1::Failure { leader: "127.0.0.1:1".to_owned(), ..failure(v1::FailureKind::NotLeader, "not me") };
+    let unreachable = v1::Failure {
+        leader: "127.0.0.1:1".to_owned(),
+        ..failure(v1::FailureKind::NotLeader, "not me")
+    };
     cluster.inject_node_faults(0, [Fault::Refuse(unreachable.clone()), Fault::Refuse(unreachable)]);
     submit_sample(&cluster).await.expect("accepted");
 }
@@ -115,15 +123,18 @@ async fn lost_reply_does_not_create_a_second_task() {
     }
 }
 
-/// A batch whose answer was lost meets a node that leads no more, which says so of each item: none of them is refused.
+/// A batch whose answer was lost meets a node that leads no more, which says so of each item: none
+/// of them is refused.
 #[tokio::test]
 async fn batch_item_with_retryable_failure_is_retried_not_refused() {
     let cluster = accepting_cluster(3);
     cluster.inject_node_faults(0, [Fault::AnswerBroken]);
     let deposed = Fault::RefuseItems(failure(v1::FailureKind::NotLeader, "not me"));
     cluster.inject_node_faults(0, [deposed.clone()]);
-    let results =
-        client(&cluster).submit_many(&[named_submission("a"), named_submission("b")]).await.expect("answered");
+    let results = client(&cluster)
+        .submit_many(&[named_submission("a"), named_submission("b")])
+        .await
+        .expect("answered");
     let ids: Vec<u64> = results.into_iter().map(|result| result.expect("accepted").id).collect();
     assert_eq!(ids, [1, 2]);
     assert_eq!(accepted_count(&cluster), 2, "each once");
@@ -211,10 +222,16 @@ async fn unreachable_error_lists_the_error_of_each_node() {
     cluster.stop(2).await;
     let began = std::time::Instant::now();
     let error = submit_sample(&cluster).await.expect_err("nobody leads");
-    assert!(began.elapsed() < options().deadline + Duration::from_millis(500), "{:?}", began.elapsed());
+    assert!(
+        began.elapsed() < options().deadline + Duration::from_millis(500),
+        "{:?}",
+        began.elapsed()
+    );
     let text = error.to_string();
     let endpoints = cluster.endpoints();
-    for (endpoint, words) in endpoints.iter().zip(["knows no leader", "no answer within", "refused"]) {
+    for (endpoint, words) in
+        endpoints.iter().zip(["knows no leader", "no answer within", "refused"])
+    {
         let line = text.lines().find(|line| line.contains(endpoint.as_str())).expect(endpoint);
         assert!(line.contains(words), "{line}");
     }
@@ -271,7 +288,10 @@ async fn non_tls_server_gives_an_unreachable_error() {
 #[tokio::test]
 async fn overloaded_call_is_retried_unless_the_delay_exceeds_the_deadline() {
     let cluster = accepting_cluster(1);
-    let full = v1::Failure { retry_after_ms: 20, ..failure(v1::FailureKind::Overloaded, "too many requests") };
+    let full = v1::Failure {
+        retry_after_ms: 20,
+        ..failure(v1::FailureKind::Overloaded, "too many requests")
+    };
     cluster.inject_node_faults(0, [Fault::Refuse(full.clone()), Fault::Refuse(full.clone())]);
     submit_sample(&cluster).await.expect("accepted at the third try");
     let patience = v1::Failure { retry_after_ms: 60_000, ..full };
@@ -288,7 +308,8 @@ async fn a_batch_has_a_result_for_each_task_in_order() {
     let bad = named_submission("");
     let batch = [named_submission("a"), bad, named_submission("a"), named_submission("b")];
     let results = client.submit_many(&batch).await.expect("answered");
-    let ids: Vec<_> = results.iter().map(|result| result.as_ref().ok().map(|reply| reply.id)).collect();
+    let ids: Vec<_> =
+        results.iter().map(|result| result.as_ref().ok().map(|reply| reply.id)).collect();
     assert_eq!(ids, [Some(1), None, None, Some(2)]);
     assert!(matches!(results[1], Err(ClientError::Invalid(_))));
     assert_eq!(accepted_count(&cluster), 2);
@@ -354,7 +375,8 @@ async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
         Ok(if end { vec![chunk] } else { vec![chunk, Err(tonic::Status::unavailable("broken"))] })
     });
     let run = Some(sched_proto::convert::to_wire::run_id(RUN));
-    let mut logs = client(&cluster).logs(v1::LogsRequest { run, follow: true, ..Default::default() });
+    let mut logs =
+        client(&cluster).logs(v1::LogsRequest { run, follow: true, ..Default::default() });
     let mut read = Vec::new();
     while let Some(chunk) = logs.next().await {
         let chunk = chunk.expect("goes on");
@@ -420,7 +442,8 @@ async fn calls_that_wait_for_a_leader_share_a_budget_of_retries() {
     let cluster = accepting_cluster(1);
     cluster.set_leader(None);
     let client = client(&cluster);
-    let submit_all = || futures::future::join_all((0..CALLS).map(|_| client.submit(sample_submission())));
+    let submit_all =
+        || futures::future::join_all((0..CALLS).map(|_| client.submit(sample_submission())));
     assert!(submit_all().await.iter().all(Result::is_err));
     // Each call, a full bucket, and its refill until the deadline.
     let received = cluster.received_calls().len();

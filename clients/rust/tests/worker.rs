@@ -1,4 +1,9 @@
-//! A remote worker keeps its promises while its leader changes, falls silent, repeats itself or takes its time.
+//! A remote worker keeps its promises while its leader changes, falls silent, repeats itself or
+//! takes its time.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use sched_client::worker::stop::StopCause;
 use sched_client::{ClientError, HandlerResult, Job, Worker};
@@ -12,9 +17,6 @@ use sched_proto::action::{Action, SampleAction, WorkerAction};
 use sched_proto::convert::worker::{self as wire, attempt_to_wire, job_to_wire};
 use sched_proto::v1;
 use sched_proto::worker::{self as pb, ToWorker, Verdict};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
 /// The lease when it does not matter, and the shortest that a worker takes.
@@ -89,9 +91,13 @@ fn unpack_result(completed: pb::Completed) -> (Verdict, String, Vec<u8>) {
 async fn a_handler_gets_its_job_and_its_answer_is_reported() {
     let mut leader = FakeLeader::start().await;
     let worker = worker(&leader).queue("r").label("zone", "a").run(|job: Job| async move {
-        let facts = (job.queue(), job.run_id(), job.attempt(), job.token(), job.scheduled_at().as_millis());
+        let facts =
+            (job.queue(), job.run_id(), job.attempt(), job.token(), job.scheduled_at().as_millis());
         assert_eq!(facts, ("q", run_id(1), 2, token(1), 5));
-        assert_eq!((job.params()[0].0.as_str(), job.task_name(), job.deadline()), ("k", Some("t"), None));
+        assert_eq!(
+            (job.params()[0].0.as_str(), job.task_name(), job.deadline()),
+            ("k", Some("t"), None)
+        );
         assert_eq!(job.inputs()["extract"], "rows");
         assert_eq!(job.follows(), Some(run_id(9)));
         let numbers: Vec<u32> = job.payload_as_json()?;
@@ -100,7 +106,10 @@ async fn a_handler_gets_its_job_and_its_answer_is_reported() {
     let worker = tokio::spawn(worker);
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     let hello = &stream.hello;
-    assert_eq!((hello.worker.as_str(), hello.slots, &hello.queues[..]), ("w", 2, &["q".to_owned(), "r".into()][..]));
+    assert_eq!(
+        (hello.worker.as_str(), hello.slots, &hello.queues[..]),
+        ("w", 2, &["q".to_owned(), "r".into()][..])
+    );
     assert_eq!(hello.labels["zone"], "a");
     stream.send_runs(vec![job_to_wire(&job(1, "[1, 2, 39]"))]).await;
     assert_eq!(
@@ -179,7 +188,10 @@ async fn attempt_starts_once_and_its_result_is_resent_until_recorded() {
     let mut third = leader.accept_and_welcome_worker(LONG_LEASE).await;
     assert!(third.hello.held.is_empty(), "recorded and forgotten");
     third.send_runs(vec![wire_run(1), wire_run(2)]).await;
-    assert_eq!(third.wait_for_completion_report().await.attempt, Some(attempt_to_wire(run_id(2), token(2))));
+    assert_eq!(
+        third.wait_for_completion_report().await.attempt,
+        Some(attempt_to_wire(run_id(2), token(2)))
+    );
     assert_eq!(begun.load(Ordering::SeqCst), 2, "the first once, the second once");
     worker.abort();
 }
@@ -204,10 +216,19 @@ async fn job_keeps_running_across_a_leader_change() {
     stream.send_runs(vec![wire_run(1)]).await;
     let progress = next_progress(&mut stream).await;
     assert_eq!((progress.percent, progress.message.as_str()), (Some(40), "half"));
-    stream.send(ToWorker { redirect: Some(pb::Redirect { leader: new.address() }), ..ToWorker::default() }).await;
+    stream
+        .send(ToWorker {
+            redirect: Some(pb::Redirect { leader: new.address() }),
+            ..ToWorker::default()
+        })
+        .await;
     let mut stream = new.accept_and_welcome_worker(LONG_LEASE).await;
     assert_eq!(stream.hello.held.len(), 1);
-    assert_eq!(self::next_progress(&mut stream).await.message, "half", "the new leader hears it, too");
+    assert_eq!(
+        self::next_progress(&mut stream).await.message,
+        "half",
+        "the new leader hears it, too"
+    );
     go_on.send(()).expect("the handler waits");
     assert_eq!(verdict(&stream.wait_for_completion_report().await), Verdict::Success);
     worker.abort();
@@ -255,7 +276,9 @@ async fn output_is_read_and_followed_and_ends_with_the_job() {
     for (request, line) in [(1, Some("one")), (2, Some("two")), (3, None)] {
         stream.send(ask(request, offset)).await;
         match line {
-            Some(line) => tx.as_ref().expect("open").send(line.to_owned()).await.expect("the handler reads"),
+            Some(line) => {
+                tx.as_ref().expect("open").send(line.to_owned()).await.expect("the handler reads")
+            }
             None => drop(tx.take()),
         }
         let chunk = loop {
@@ -288,7 +311,8 @@ async fn cancelled_handler_is_signalled_and_then_dropped() {
         }
     }));
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
-    for (number, payload, expected) in [(1, "obeys", Verdict::Failure), (2, "", Verdict::Cancelled)] {
+    for (number, payload, expected) in [(1, "obeys", Verdict::Failure), (2, "", Verdict::Cancelled)]
+    {
         stream.send_runs(vec![job_to_wire(&job(number, payload))]).await;
         next_progress(&mut stream).await;
         stream.kill(run_id(number), token(number)).await;
@@ -381,7 +405,8 @@ async fn handler_without_progress_fails_at_the_progress_timeout() {
 
 #[test]
 fn handler_that_blocks_its_thread_is_abandoned() {
-    // Otherwise a blocked thread can keep the I/O driver, and everything else in the runtime waits for it.
+    // Otherwise a blocked thread can keep the I/O driver, and everything else in the runtime waits
+    // for it.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(4)
         .enable_all()
@@ -408,7 +433,9 @@ async fn check_blocked_handler_is_abandoned() {
     stream.send_runs(vec![run_with_progress_timeout(1, "stuck", 50)]).await;
     let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
     assert!(
-        verdict == Verdict::Failure && reason.contains("no progress for 50ms") && reason.contains("left behind"),
+        verdict == Verdict::Failure
+            && reason.contains("no progress for 50ms")
+            && reason.contains("left behind"),
         "{reason}"
     );
     stream.send_result_recorded(run_id(1), token(1)).await;
@@ -426,16 +453,17 @@ async fn next_verdict(stream: &mut WorkerStream) -> Verdict {
 async fn lost_contact_stops_and_abandons_running_attempts_in_time() {
     let mut leader = FakeLeader::start().await;
     let (tx, mut told) = mpsc::channel(1);
-    let worker = tokio::spawn(worker(&leader).stop_grace_period(LONG_LEASE).run(move |job: Job| {
-        let tx = tx.clone();
-        async move {
-            let why = job.wait_for_stop_request().await;
-            // Gone with the handler.
-            let (_held, dropped) = oneshot::channel::<()>();
-            tx.send((why, Instant::now(), dropped)).await.expect("the test listens");
-            std::future::pending::<()>().await
-        }
-    }));
+    let worker =
+        tokio::spawn(worker(&leader).stop_grace_period(LONG_LEASE).run(move |job: Job| {
+            let tx = tx.clone();
+            async move {
+                let why = job.wait_for_stop_request().await;
+                // Gone with the handler.
+                let (_held, dropped) = oneshot::channel::<()>();
+                tx.send((why, Instant::now(), dropped)).await.expect("the test listens");
+                std::future::pending::<()>().await
+            }
+        }));
     let began = Instant::now();
     let mut stream = leader.accept_and_welcome_worker(SHORT_LEASE).await;
     stream.acknowledges = false;
@@ -496,7 +524,8 @@ async fn stopping_worker_refuses_new_runs_and_reports_results_before_exit() {
 
 #[tokio::test]
 async fn invalid_worker_settings_are_refused_at_once() {
-    let refused = |worker: Worker| async move { worker.run(|_| async {}).await.expect_err("refused") };
+    let refused =
+        |worker: Worker| async move { worker.run(|_| async {}).await.expect_err("refused") };
     let at = |worker: Worker| worker.endpoints(["127.0.0.1:1"]).credentials(credentials());
     for (worker, field) in [
         (at(Worker::new("")), "queue"),
@@ -505,7 +534,10 @@ async fn invalid_worker_settings_are_refused_at_once() {
         (at(Worker::new("q").label("", "x")), "labels"),
     ] {
         let error = refused(worker).await;
-        assert!(matches!(error, ClientError::Invalid(_)) && error.to_string().contains(field), "{error}");
+        assert!(
+            matches!(error, ClientError::Invalid(_)) && error.to_string().contains(field),
+            "{error}"
+        );
     }
     let many = (0..33).fold(Worker::new("q"), |worker, n| worker.queue(n.to_string()));
     assert!(refused(at(many)).await.to_string().contains("at most 32"));

@@ -1,11 +1,13 @@
 //! Allow lists.
 
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
 use crate::error::{Rejection, reject_if};
 use crate::limits;
 use crate::task::validate;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use std::fmt;
 
 /// A set of allowed names. If the inner value is `None`, every name is allowed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -37,7 +39,8 @@ impl AllowList {
 
     /// Whether a name begins with an entry of the list.
     pub fn allows_by_prefix(&self, name: &str) -> bool {
-        let begins = |names: &BTreeSet<String>| names.iter().any(|prefix| name.starts_with(prefix.as_str()));
+        let begins =
+            |names: &BTreeSet<String>| names.iter().any(|prefix| name.starts_with(prefix.as_str()));
         self.0.as_ref().is_none_or(begins)
     }
 
@@ -63,12 +66,17 @@ impl AllowList {
     pub(crate) fn check(&self, field: &str) -> Result<(), Rejection> {
         let most = limits::ALLOW_LIST_NAMES_MAX;
         let Some(names) = &self.0 else { return Ok(()) };
-        reject_if(names.len() > most, field, format_args!("{} names given, at most {most}", names.len()))?;
+        reject_if(
+            names.len() > most,
+            field,
+            format_args!("{} names given, at most {most}", names.len()),
+        )?;
         names.iter().try_for_each(|name| validate::validate_name(field, name))
     }
 }
 
-/// Writes the names, separated by commas. Writes `any` if every name is allowed, and `none` if the list is empty.
+/// Writes the names, separated by commas. Writes `any` if every name is allowed, and `none` if the
+/// list is empty.
 impl fmt::Display for AllowList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {

@@ -1,19 +1,23 @@
 //! The audit log: who changed what, from where.
 //!
-//! `apply` writes the lines together with the changes, so every change is recorded. Changes that one caller makes in the same Raft log
-//! entry share a line. A line contains no secrets and no payloads.
+//! `apply` writes the lines together with the changes, so every change is recorded. Changes that
+//! one caller makes in the same Raft log entry share a line. A line contains no secrets and no
+//! payloads.
 //!
-//! Each line contains the hash of the previous line. So an exported log shows whether lines were changed or removed.
+//! Each line contains the hash of the previous line. So an exported log shows whether lines were
+//! changed or removed.
+
+use core::net::IpAddr;
+use std::fmt::Write;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use super::{Principal, Role};
 use crate::call::Call;
 use crate::error::StorageFault;
 use crate::tables::{AuditLogPart, AuditLogPosition, Key, View, read_record};
 use crate::time::Timestamp;
-use core::net::IpAddr;
-use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
-use std::fmt::Write;
 
 impl AuditLogPart {
     /// Both parts of the audit log.
@@ -21,10 +25,15 @@ impl AuditLogPart {
 
     /// Returns the part of the audit log that records `call` if the call is accepted.
     pub(crate) fn for_call(call: Call) -> Self {
-        // Sign-ons and calls about a single namespace go into the `Tasks` part. They can be very frequent. In the `Cluster` part, they
-        // would soon push out the lines that record changes by admins.
+        // Sign-ons and calls about a single namespace go into the `Tasks` part. They can be very
+        // frequent. In the `Cluster` part, they would soon push out the lines that record changes
+        // by admins.
         match call.permission() {
-            Some(needed) if needed.everywhere && needed.role.includes(Role::Operator) && call != Call::SignOn => {
+            Some(needed)
+                if needed.everywhere
+                    && needed.role.includes(Role::Operator)
+                    && call != Call::SignOn =>
+            {
                 Self::Cluster
             }
             Some(needed) if needed.role == Role::Node => Self::Cluster,
@@ -45,7 +54,8 @@ pub enum AuditOutcome {
 /// A line of the audit log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AuditLine {
-    /// SHA-256 of the previous line, see [`hash`](Self::hash). For the first line of the log, all bytes are zero.
+    /// SHA-256 of the previous line, see [`hash`](Self::hash). For the first line of the log, all
+    /// bytes are zero.
     pub previous: [u8; 32],
     /// The state machine's time when this line was written.
     pub at: Timestamp,
@@ -66,8 +76,9 @@ pub struct AuditLine {
 }
 
 impl AuditLine {
-    /// Returns the line's SHA-256 hash. The input is the previous hash, followed by the other fields as strings, in declaration order and
-    /// separated by newlines. Times are in milliseconds. This simple format lets external tools verify a log too.
+    /// Returns the line's SHA-256 hash. The input is the previous hash, followed by the other
+    /// fields as strings, in declaration order and separated by newlines. Times are in
+    /// milliseconds. This simple format lets external tools verify a log too.
     pub fn hash(&self) -> [u8; 32] {
         let mut text = String::with_capacity(128);
         let _ = write!(text, "{}\n{}\n", self.at.as_millis(), self.index);
@@ -86,8 +97,8 @@ impl AuditLine {
     }
 }
 
-/// Returns the number of the first line written at or after `at`. If the clock was reset, timestamps are out of order, and the search may
-/// skip lines written around the reset.
+/// Returns the number of the first line written at or after `at`. If the clock was reset,
+/// timestamps are out of order, and the search may skip lines written around the reset.
 ///
 /// # Errors
 /// Fails if the tables cannot be read.

@@ -2,23 +2,29 @@
 
 use super::AllowList;
 
-/// Whether a list allows an image. An entry with a tag or digest, such as `ghcr.io/acme/backup:1.4`, allows only that image. A repository,
-/// such as `ghcr.io/acme/backup`, allows all its tags. An entry that ends with a slash, such as `ghcr.io/acme/`, allows every image with
-/// that prefix.
+/// Whether a list allows an image. An entry with a tag or digest, such as
+/// `ghcr.io/acme/backup:1.4`, allows only that image. A repository, such as `ghcr.io/acme/backup`,
+/// allows all its tags. An entry that ends with a slash, such as `ghcr.io/acme/`, allows every
+/// image with that prefix.
 pub(super) fn is_allowed(list: &AllowList, image: &str) -> bool {
     let image = qualify_image_name(image);
     let fits = |entry: &String| {
         let entry = qualify_image_name(entry);
-        entry == image || entry == repository(&image) || (entry.ends_with('/') && image.starts_with(&entry))
+        entry == image
+            || entry == repository(&image)
+            || (entry.ends_with('/') && image.starts_with(&entry))
     };
     list.names().is_none_or(|names| names.iter().any(fits))
 }
 
-/// Expands a short image name as container engines do. For example, `alpine` becomes `docker.io/library/alpine`.
+/// Expands a short image name as container engines do. For example, `alpine` becomes
+/// `docker.io/library/alpine`.
 fn qualify_image_name(image: &str) -> String {
     match image.split_once('/') {
         Some(("index.docker.io", name)) => qualify_image_name(&format!("docker.io/{name}")),
-        Some(("docker.io", name)) if !name.is_empty() && !name.contains('/') => format!("docker.io/library/{name}"),
+        Some(("docker.io", name)) if !name.is_empty() && !name.contains('/') => {
+            format!("docker.io/library/{name}")
+        }
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => image.to_owned(),
         Some(_) => format!("docker.io/{image}"),
         None => format!("docker.io/library/{image}"),
@@ -28,7 +34,8 @@ fn qualify_image_name(image: &str) -> String {
 /// Returns an image name without its tag and digest.
 fn repository(image: &str) -> &str {
     let name = image.split('@').next().unwrap_or(image);
-    // Look for the tag only after the last slash, because an earlier colon introduces the registry's port.
+    // Look for the tag only after the last slash, because an earlier colon introduces the
+    // registry's port.
     let last = name.rfind('/').map_or(0, |slash| slash + 1);
     name[last..].find(':').map_or(name, |colon| &name[..last + colon])
 }
@@ -59,8 +66,15 @@ mod tests {
             ("acme/", "docker.io/acme/backup", true),
             ("acme/", "evil.example/acme/backup", false),
         ] {
-            assert_eq!(is_allowed(&AllowList::from_names([entry]), image), allowed, "{entry}, {image}");
+            assert_eq!(
+                is_allowed(&AllowList::from_names([entry]), image),
+                allowed,
+                "{entry}, {image}"
+            );
         }
-        assert!(is_allowed(&AllowList::ANY, "alpine") && !is_allowed(&AllowList::from_names::<String>([]), "alpine"));
+        assert!(
+            is_allowed(&AllowList::ANY, "alpine")
+                && !is_allowed(&AllowList::from_names::<String>([]), "alpine")
+        );
     }
 }

@@ -1,19 +1,22 @@
 //! Access control: access tokens with roles, rules of namespaces, secrets, and the audit log.
 //!
-//! A caller authenticates with a token. The API layer compares the secret with the hash in the token's record, and passes on the token's
-//! id: the [`Principal`] of the command. `apply` then checks the caller's rights as they are at the command's position in the log. So a
-//! revocation holds for every later command, whichever node has forwarded it. The same [`Access`] type authorizes reads, using the view of
-//! the tables that the read uses.
+//! A caller authenticates with a token. The API layer compares the secret with the hash in the
+//! token's record, and passes on the token's id: the [`Principal`] of the command. `apply` then
+//! checks the caller's rights as they are at the command's position in the log. So a revocation
+//! holds for every later command, whichever node has forwarded it. The same [`Access`] type
+//! authorizes reads, using the view of the tables that the read uses.
 //!
-//! [`Call::permission`](crate::call::Call::permission) defines the permission that each call requires. If a caller has no access to a
-//! namespace, its records appear not to exist.
+//! [`Call::permission`](crate::call::Call::permission) defines the permission that each call
+//! requires. If a caller has no access to a namespace, its records appear not to exist.
 //!
-//! The API layer needs three things. [`Call::from_name`](crate::call::Call::from_name) finds the call by its name. [`Access::read`] says
-//! what a token may do, and [`Access::check_call`] checks that it may make the call. [`Access::can_access_task`] decides which records the
-//! reply may contain. Before a task is submitted and before it starts, [`NamespaceRules::check`] checks its action.
+//! The API layer needs three things. [`Call::from_name`](crate::call::Call::from_name) finds the
+//! call by its name. [`Access::read`] says what a token may do, and [`Access::check_call`] checks
+//! that it may make the call. [`Access::can_access_task`] decides which records the reply may
+//! contain. Before a task is submitted and before it starts, [`NamespaceRules::check`] checks its
+//! action.
 //!
-//! Generating and comparing token secrets (`sched-trust`), rate limits and decryption are implemented elsewhere, because they need
-//! randomness, clocks or keys.
+//! Generating and comparing token secrets (`sched-trust`), rate limits and decryption are
+//! implemented elsewhere, because they need randomness, clocks or keys.
 
 mod allow_list;
 mod audit;
@@ -27,6 +30,8 @@ mod secret;
 mod token;
 mod trust;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 pub use allow_list::AllowList;
 pub use audit::{AuditLine, AuditOutcome, first_line_since};
 pub use namespace::{ACTION_KINDS, ActionSummary, Namespace, NamespaceRules, is_root};
@@ -34,6 +39,7 @@ pub use provider::{Claims, Person, Provider, SignOnRule};
 pub use refusals::{Refusal, RefusalCounter};
 pub use rights::{Grant, Rights, Role};
 pub use secret::{EncryptedValue, Secret};
+use serde::{Deserialize, Serialize};
 pub use token::{AccessToken, NewToken, TokenExchangeTerms};
 pub use trust::ClusterKeyRecord;
 
@@ -45,13 +51,14 @@ use crate::tables::{Key, SchedulerMetadata, View, read_record};
 use crate::task::Task;
 use crate::time::Timestamp;
 use crate::workers::session::Session;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// The caller of a command.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, strum::Display)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, strum::Display,
+)]
 pub enum Principal {
-    /// The leader, for commands that it proposes on its own. A client's call never has this principal.
+    /// The leader, for commands that it proposes on its own. A client's call never has this
+    /// principal.
     #[strum(to_string = "leader")]
     Leader,
     /// A holder of the cluster key, who is an admin.
@@ -66,12 +73,20 @@ pub enum Principal {
 }
 
 impl Principal {
-    /// Returns the id under which a request key of this principal is stored. This is the token id, or 0 for the cluster key and the leader.
+    /// Returns the id under which a request key of this principal is stored. This is the token id,
+    /// or 0 for the cluster key and the leader.
     ///
-    /// Keys that begin with `outbox:` belong to their namespace, because any worker may repeat a row of an outbox, with any token.
+    /// Keys that begin with `outbox:` belong to their namespace, because any worker may repeat a
+    /// row of an outbox, with any token.
     pub fn request_key_owner_id(self, request: &RequestKey) -> u64 {
         match self {
-            _ if matches!(request, RequestKey::Caller { key, .. } if key.starts_with("outbox:")) => 0,
+            _ if matches!(
+                request,
+                RequestKey::Caller { key, .. } if key.starts_with("outbox:")
+            ) =>
+            {
+                0
+            }
             Principal::Token(id) => id,
             Principal::Leader | Principal::Key { .. } => 0,
         }
@@ -88,27 +103,34 @@ const ADMIN_NAME: &str = "admin";
 pub struct Access {
     /// The principal.
     pub principal: Principal,
-    /// Name of the caller's token, or an empty string for the leader. Several tokens can have the same name.
+    /// Name of the caller's token, or an empty string for the leader. Several tokens can have the
+    /// same name.
     pub name: String,
     /// The caller's rights.
     pub rights: Rights,
-    /// Whether the caller has a one-time token, which can only be exchanged for a personal token or for cluster membership.
+    /// Whether the caller has a one-time token, which can only be exchanged for a personal token or
+    /// for cluster membership.
     pub is_exchange_only: bool,
 }
 
 impl Access {
-    /// Reads a caller's rights. Token expiry is checked against the state machine's time, so a token does not expire while that time stands
-    /// still.
+    /// Reads a caller's rights. Token expiry is checked against the state machine's time, so a
+    /// token does not expire while that time stands still.
     ///
-    /// The inner error is the rejection to send to the caller if the token is unknown, revoked or expired.
+    /// The inner error is the rejection to send to the caller if the token is unknown, revoked or
+    /// expired.
     ///
     /// # Errors
     /// Fails if the tables cannot be read.
-    pub fn read(view: &impl View, principal: Principal) -> Result<Result<Self, Rejection>, StorageFault> {
+    pub fn read(
+        view: &impl View,
+        principal: Principal,
+    ) -> Result<Result<Self, Rejection>, StorageFault> {
         Self::read_at(view, principal, || Ok(SchedulerMetadata::read(view)?.now))
     }
 
-    /// Reads a caller's rights at the time that `now` returns. `now` is called only if the token has an expiry time.
+    /// Reads a caller's rights at the time that `now` returns. `now` is called only if the token
+    /// has an expiry time.
     pub(crate) fn read_at(
         view: &impl View,
         principal: Principal,
@@ -153,11 +175,17 @@ impl Access {
     }
 
     fn with_admin_rights(principal: Principal, name: &str) -> Self {
-        Self { principal, name: name.to_owned(), rights: Rights::from_role(Role::Admin), is_exchange_only: false }
+        Self {
+            principal,
+            name: name.to_owned(),
+            rights: Rights::from_role(Role::Admin),
+            is_exchange_only: false,
+        }
     }
 
-    /// Checks that the principal may make a call, and that it has access to the namespace that the call names. If `namespace` is `None`,
-    /// the calling code must check [`can_access_namespace`](Self::can_access_namespace) for each record.
+    /// Checks that the principal may make a call, and that it has access to the namespace that the
+    /// call names. If `namespace` is `None`, the calling code must check
+    /// [`can_access_namespace`](Self::can_access_namespace) for each record.
     ///
     /// # Errors
     /// The error names the missing right.
@@ -171,13 +199,18 @@ impl Access {
         };
         let role = self.rights.role;
         if self.is_exchange_only && !matches!(call, Call::Login | Call::Enter) {
-            let command = if role == Role::Node { "schednode run --join" } else { "schedcli login" };
-            return Err(denied_error(format!("the token of {name:?} works only once, for `{command}`")));
+            let command =
+                if role == Role::Node { "schednode run --join" } else { "schedcli login" };
+            return Err(denied_error(format!(
+                "the token of {name:?} works only once, for `{command}`"
+            )));
         }
         let refuse = |reason: String, role: Role| {
-            let (purpose, command) = (call.purpose(), self.token_creation_command(role, needed.everywhere));
+            let (purpose, command) =
+                (call.purpose(), self.token_creation_command(role, needed.everywhere));
             Err(denied_error(format!(
-                "{name:?} cannot {purpose}, because it has {reason}; ask an admin for another token: `{command}`"
+                "{name:?} cannot {purpose}, because it has {reason}; ask an admin for another \
+                 token: `{command}`"
             )))
         };
         let fitting = || self.rights.grants().filter(|(role, ..)| role.includes(needed.role));
@@ -188,7 +221,9 @@ impl Access {
             return refuse(format!("access only to {namespaces}"), role);
         }
         match namespace {
-            Some(namespace) if !fitting().any(|(_, namespaces, _)| namespaces.allows(namespace)) => {
+            Some(namespace)
+                if !fitting().any(|(_, namespaces, _)| namespaces.allows(namespace)) =>
+            {
                 self.check_namespace(namespace)?;
                 refuse(format!("a lower role in namespace {namespace:?}"), needed.role)
             }
@@ -196,8 +231,8 @@ impl Access {
         }
     }
 
-    /// Removes the grants whose role is too low for `call`. After that, a handler only has to check namespaces and tasks, and can ignore
-    /// roles.
+    /// Removes the grants whose role is too low for `call`. After that, a handler only has to check
+    /// namespaces and tasks, and can ignore roles.
     #[must_use]
     pub fn for_call(mut self, call: Call) -> Self {
         if let Some(needed) = call.permission().filter(|_| !self.rights.more.is_empty()) {
@@ -207,14 +242,16 @@ impl Access {
                 namespaces: namespaces.clone(),
                 tasks: tasks.clone(),
             });
-            // If no grant has a sufficient role, keep the rights unchanged, because `check_call` rejects the call anyway.
+            // If no grant has a sufficient role, keep the rights unchanged, because `check_call`
+            // rejects the call anyway.
             self.rights = Rights::from_grants(grants).unwrap_or(self.rights);
         }
         self
     }
 
-    /// Returns a `schedcli token create` command to suggest in an error message. The suggested token has the caller's name and the given
-    /// `role`. It keeps the caller's namespaces, unless `everywhere` asks for all namespaces.
+    /// Returns a `schedcli token create` command to suggest in an error message. The suggested
+    /// token has the caller's name and the given `role`. It keeps the caller's namespaces, unless
+    /// `everywhere` asks for all namespaces.
     fn token_creation_command(&self, role: Role, everywhere: bool) -> String {
         let name = Some(self.name.as_str()).filter(|name| is_plain_word(name));
         let command = format!("schedcli token create {} --role {role}", name.unwrap_or("NAME"));
@@ -238,20 +275,30 @@ impl Access {
             return Ok(());
         }
         let (name, namespaces) = (&self.name, self.rights.all_namespaces());
-        Err(denied_error(format!("{name:?} has no access to namespace {namespace:?}, only to {namespaces}")))
+        Err(denied_error(format!(
+            "{name:?} has no access to namespace {namespace:?}, only to {namespaces}"
+        )))
     }
 
-    /// Whether the principal has access to all tasks in a namespace. Records that the principal cannot access must appear not to exist.
+    /// Whether the principal has access to all tasks in a namespace. Records that the principal
+    /// cannot access must appear not to exist.
     pub fn can_access_namespace(&self, namespace: &str) -> bool {
-        self.rights.grants().any(|(_, namespaces, tasks)| namespaces.allows(namespace) && tasks.is_any())
+        self.rights
+            .grants()
+            .any(|(_, namespaces, tasks)| namespaces.allows(namespace) && tasks.is_any())
     }
 
-    /// Whether the principal has access to a task and its runs. This reads the task from the tables only if the token is limited to certain
-    /// task names.
+    /// Whether the principal has access to a task and its runs. This reads the task from the tables
+    /// only if the token is limited to certain task names.
     ///
     /// # Errors
     /// Fails if the tables cannot be read.
-    pub fn can_access_task(&self, view: &impl View, namespace: &str, id: TaskId) -> Result<bool, StorageFault> {
+    pub fn can_access_task(
+        &self,
+        view: &impl View,
+        namespace: &str,
+        id: TaskId,
+    ) -> Result<bool, StorageFault> {
         let has_all = self.can_access_namespace(namespace);
         if has_all || !self.rights.reaches(namespace) {
             return Ok(has_all);
@@ -265,7 +312,8 @@ impl Access {
     /// Checks the name, queues and labels that a worker announces.
     ///
     /// # Errors
-    /// Fails if the token does not allow the name, a queue or a label. The error reports the first violation.
+    /// Fails if the token does not allow the name, a queue or a label. The error reports the first
+    /// violation.
     pub fn check_worker(
         &self,
         worker: &str,
@@ -276,45 +324,51 @@ impl Access {
         let (names, allowed) = (&self.rights.workers, &self.rights.queues);
         if !names.allows_by_prefix(worker) {
             return Err(denied_error(format!(
-                "the token of {name:?} is for workers whose names begin with {names}, not for {worker:?}"
+                "the token of {name:?} is for workers whose names begin with {names}, not for \
+                 {worker:?}"
             )));
         }
         if queues.contains(NODE_QUEUE) && !matches!(self.principal, Principal::Key { .. }) {
             return Err(denied_error(format!(
-                "the queue {NODE_QUEUE:?} is for the cluster itself; only the workers of nodes can serve it"
+                "the queue {NODE_QUEUE:?} is for the cluster itself; only the workers of nodes \
+                 can serve it"
             )));
         }
-        // A worker with the role `app` must not serve built-in actions, because workers for these actions receive secrets. Without this
-        // check, an application could submit a task, run it on its own worker, and so read secrets that are restricted to certain hosts.
+        // A worker with the role `app` must not serve built-in actions, because workers for these
+        // actions receive secrets. Without this check, an application could submit a task, run it
+        // on its own worker, and so read secrets that are restricted to certain hosts.
         let is_built_in = |queue: &String| queue.starts_with(ACTION_KIND_QUEUE_PREFIX);
         if self.rights.role == Role::App && (queues.is_empty() || queues.iter().any(is_built_in)) {
             return Err(denied_error(format!(
-                "the token of {name:?} has the role app, which serves only named queues; a worker for commands and other built-in \
-                 actions needs the role worker"
+                "the token of {name:?} has the role app, which serves only named queues; a \
+                 worker for commands and other built-in actions needs the role worker"
             )));
         }
         if !allowed.is_any() && queues.is_empty() {
             return Err(denied_error(format!(
-                "the token of {name:?} is for workers of the queues {allowed}, and {worker:?} serves none"
+                "the token of {name:?} is for workers of the queues {allowed}, and {worker:?} \
+                 serves none"
             )));
         }
         if let Some(queue) = queues.iter().find(|queue| !allowed.allows(queue)) {
-            return Err(denied_error(format!("the token of {name:?} is for the queues {allowed}, not for {queue:?}")));
+            return Err(denied_error(format!(
+                "the token of {name:?} is for the queues {allowed}, not for {queue:?}"
+            )));
         }
         let allowed = &self.rights.labels;
         let is_allowed = |(label, value): &(&String, &String)| {
             allowed.is_any() || allowed.allows(label) || allowed.allows(&format!("{label}={value}"))
         };
         match labels.iter().find(|label| !is_allowed(label)) {
-            Some((label, value)) => {
-                Err(denied_error(format!("the token of {name:?} is for the labels {allowed}, not for {label}={value}")))
-            }
+            Some((label, value)) => Err(denied_error(format!(
+                "the token of {name:?} is for the labels {allowed}, not for {label}={value}"
+            ))),
             None => Ok(()),
         }
     }
 
-    /// Whether the principal may resume a worker's session. The principal must either have opened the session, or have a token that would
-    /// allow opening an identical session.
+    /// Whether the principal may resume a worker's session. The principal must either have opened
+    /// the session, or have a token that would allow opening an identical session.
     pub(crate) fn can_resume_session(&self, session: &Session) -> bool {
         self.principal == session.principal
             || (self.rights.namespaces.is_superset_of(&session.namespaces)
@@ -322,8 +376,8 @@ impl Access {
     }
 }
 
-/// Whether `name` can appear unquoted in a suggested shell command. Other names would look like flags or need quoting, and quoting differs
-/// between shells.
+/// Whether `name` can appear unquoted in a suggested shell command. Other names would look like
+/// flags or need quoting, and quoting differs between shells.
 pub(crate) fn is_plain_word(name: &str) -> bool {
     !name.starts_with('-') && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c))
 }

@@ -1,20 +1,22 @@
 //! Rules of namespaces: what their tasks may do.
 //!
-//! The leader checks a task when it is submitted. The leader and the worker check the task again whenever a run starts, because the rules
-//! may have changed.
+//! The leader checks a task when it is submitted. The leader and the worker check the task again
+//! whenever a run starts, because the rules may have changed.
+
+use serde::{Deserialize, Serialize};
 
 use super::{AllowList, denied_error, image, is_plain_word};
 use crate::access::egress::EgressRule;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::DEFAULT_NAMESPACE;
 use crate::tables::{Key, View, read_record};
-use serde::{Deserialize, Serialize};
 
 /// Kinds of actions that rules can name.
-pub const ACTION_KINDS: [&str; 7] = ["command", "http", "mail", "sample", "worker", "container", "kubernetes"];
+pub const ACTION_KINDS: [&str; 7] =
+    ["command", "http", "mail", "sample", "worker", "container", "kubernetes"];
 
-/// Whether `user` means root: the name `root`, or any string that parses as the number 0. Aliases for root are not detected here, because
-/// only a worker knows the users of its machine.
+/// Whether `user` means root: the name `root`, or any string that parses as the number 0. Aliases
+/// for root are not detected here, because only a worker knows the users of its machine.
 pub fn is_root(user: &str) -> bool {
     user == "root" || user.parse::<i64>() == Ok(0)
 }
@@ -30,8 +32,8 @@ pub enum ActionSummary<'a> {
     },
     /// Sends an HTTP request.
     Http {
-        /// Host of the parsed URL. Its resolved addresses are also checked when the connection is made; see
-        /// [`NamespaceRules::egress_rule`].
+        /// Host of the parsed URL. Its resolved addresses are also checked when the connection is
+        /// made; see [`NamespaceRules::egress_rule`].
         host: &'a str,
     },
     /// Sends a mail.
@@ -60,30 +62,35 @@ pub enum ActionSummary<'a> {
 pub struct NamespaceRules {
     /// The kinds of actions that tasks may use; see [`ACTION_KINDS`].
     pub actions: AllowList,
-    /// Users that a command may ask to run as. If a command names no user, the worker chooses the user. The value `any` does not include
-    /// root.
+    /// Users that a command may ask to run as. If a command names no user, the worker chooses the
+    /// user. The value `any` does not include root.
     pub users: AllowList,
-    /// Addresses that http tasks and webhooks may reach. If this is `None`, the default depends on whether commands are allowed.
+    /// Addresses that http tasks and webhooks may reach. If this is `None`, the default depends on
+    /// whether commands are allowed.
     pub http: Option<EgressRule>,
     /// Domains to which tasks and notifications may send mail.
     pub mail_domains: AllowList,
-    /// Maximum number of tasks in the namespace. A task counts if it has a name or has not ended yet. Dequeued tasks never count.
+    /// Maximum number of tasks in the namespace. A task counts if it has a name or has not ended
+    /// yet. Dequeued tasks never count.
     pub tasks_max: Option<u64>,
-    /// Images that containers and Kubernetes Jobs may use. An entry is an exact image (`ghcr.io/acme/backup:1.4`), a repository with any
-    /// tag (`ghcr.io/acme/backup`), or a prefix (`ghcr.io/acme/`).
+    /// Images that containers and Kubernetes Jobs may use. An entry is an exact image
+    /// (`ghcr.io/acme/backup:1.4`), a repository with any tag (`ghcr.io/acme/backup`), or a prefix
+    /// (`ghcr.io/acme/`).
     pub images: AllowList,
-    /// Maximum number of runs that may occupy worker slots at the same time. At this limit, the leader assigns no more of the namespace's
-    /// runs.
+    /// Maximum number of runs that may occupy worker slots at the same time. At this limit, the
+    /// leader assigns no more of the namespace's runs.
     pub running_max: Option<u64>,
-    /// Channels that are notified of a task's problems if the task names no channel itself. If this list is empty, the cluster's default
-    /// channels are used.
+    /// Channels that are notified of a task's problems if the task names no channel itself. If this
+    /// list is empty, the cluster's default channels are used.
     pub notify: Vec<String>,
-    /// Maximum total size of the calls that wait, run or have failed. The default depends on the size of the nodes' disks.
+    /// Maximum total size of the calls that wait, run or have failed. The default depends on the
+    /// size of the nodes' disks.
     pub backlog_bytes_max: Option<u64>,
 }
 
 impl Default for NamespaceRules {
-    /// The default rules allow everything, with one exception: a command may not choose the user that it runs as.
+    /// The default rules allow everything, with one exception: a command may not choose the user
+    /// that it runs as.
     fn default() -> Self {
         Self {
             actions: AllowList::ANY,
@@ -109,8 +116,9 @@ pub struct Namespace {
 }
 
 impl NamespaceRules {
-    /// Reads the rules that apply to a namespace. If the namespace has no rules, it [inherits](Self::into_inherited) the rules of the
-    /// namespace `default`. If `default` has no rules either, the built-in rules apply.
+    /// Reads the rules that apply to a namespace. If the namespace has no rules, it
+    /// [inherits](Self::into_inherited) the rules of the namespace `default`. If `default` has no
+    /// rules either, the built-in rules apply.
     ///
     /// # Errors
     /// Fails if the tables cannot be read.
@@ -125,8 +133,9 @@ impl NamespaceRules {
         Ok(Self::default())
     }
 
-    /// Converts the rules of the namespace `default` into the rules that other namespaces inherit. The allowed users are not inherited,
-    /// because commands that run as the same user can read each other's data. An admin must allow users separately for each namespace.
+    /// Converts the rules of the namespace `default` into the rules that other namespaces inherit.
+    /// The allowed users are not inherited, because commands that run as the same user can read
+    /// each other's data. An admin must allow users separately for each namespace.
     pub fn into_inherited(self) -> Self {
         Self { users: Self::default().users, ..self }
     }
@@ -146,7 +155,9 @@ impl NamespaceRules {
             return Err(denied_error(format_refusal("the action", kind, &self.actions)));
         }
         match activity {
-            ActionSummary::Command { user } => user.map_or(Ok(()), |user| self.check_user(namespace, user)),
+            ActionSummary::Command { user } => {
+                user.map_or(Ok(()), |user| self.check_user(namespace, user))
+            }
             ActionSummary::Http { host } => self.check_host(host),
             ActionSummary::Mail { to } => to.iter().try_for_each(|to| self.check_recipient(to)),
             ActionSummary::Sample | ActionSummary::Worker => Ok(()),
@@ -156,12 +167,16 @@ impl NamespaceRules {
     }
 
     fn check_user(&self, namespace: &str, user: &str) -> Result<(), Rejection> {
-        let (user, is_allowed) =
-            if is_root(user) { ("root", self.allows_root()) } else { (user, self.users.allows(user)) };
+        let (user, is_allowed) = if is_root(user) {
+            ("root", self.allows_root())
+        } else {
+            (user, self.users.allows(user))
+        };
         if is_allowed {
             return Ok(());
         }
-        // The suggested command must also list the users that are already allowed, because `--users` replaces the whole list.
+        // The suggested command must also list the users that are already allowed, because
+        // `--users` replaces the whole list.
         let users = match self.users.names() {
             Some(names) => {
                 let names: Vec<&str> = names.iter().map(String::as_str).chain([user]).collect();
@@ -173,7 +188,8 @@ impl NamespaceRules {
         let namespace = if is_plain_word(namespace) { namespace } else { "NS" };
         let refusal = format_refusal("the user", user, &self.users);
         Err(denied_error(format!(
-            "{refusal}; an admin can allow it with `schedcli namespace set {namespace} --users {users}`"
+            "{refusal}; an admin can allow it with `schedcli namespace set {namespace} --users \
+             {users}`"
         )))
     }
 
@@ -184,8 +200,8 @@ impl NamespaceRules {
         }
     }
 
-    /// Checks the host of an HTTP task or webhook, if the host is an IP address. For a host name, the resolved addresses are checked later,
-    /// when the connection is made.
+    /// Checks the host of an HTTP task or webhook, if the host is an IP address. For a host name,
+    /// the resolved addresses are checked later, when the connection is made.
     ///
     /// # Errors
     /// Fails if the address is forbidden. The error names the rule.
@@ -198,8 +214,8 @@ impl NamespaceRules {
     /// # Errors
     /// Fails if the domain is not allowed. The error lists the allowed domains.
     pub fn check_recipient(&self, address: &str) -> Result<(), Rejection> {
-        // Do not trust the domain if the local part contains `%` or `!`, because mail relays forward `ann%other.org@example.org` and
-        // `other.org!ann@example.org` to `other.org`.
+        // Do not trust the domain if the local part contains `%` or `!`, because mail relays
+        // forward `ann%other.org@example.org` and `other.org!ann@example.org` to `other.org`.
         let domain = match address.rsplit_once('@') {
             Some((local, domain)) if !local.contains(['%', '!']) => domain,
             _ => address,
@@ -210,8 +226,9 @@ impl NamespaceRules {
         Err(denied_error(format_refusal("mails to", domain, &self.mail_domains)))
     }
 
-    /// Returns the rule for the addresses that HTTP tasks and webhooks may reach. If the namespace allows commands, the default includes
-    /// private addresses, because a command could connect to them anyway.
+    /// Returns the rule for the addresses that HTTP tasks and webhooks may reach. If the namespace
+    /// allows commands, the default includes private addresses, because a command could connect to
+    /// them anyway.
     pub fn egress_rule(&self) -> EgressRule {
         let default = || {
             if self.actions.allows("command") { EgressRule::PRIVATE } else { EgressRule::PUBLIC }
@@ -221,7 +238,8 @@ impl NamespaceRules {
 
     /// Checks new rules.
     pub(crate) fn validate(&self) -> Result<(), Rejection> {
-        crate::alerts::channel::check_names(&self.notify).map_err(|problem| Rejection::invalid("notify", problem))?;
+        crate::alerts::channel::check_names(&self.notify)
+            .map_err(|problem| Rejection::invalid("notify", problem))?;
         for (field, list) in [
             ("actions", &self.actions),
             ("users", &self.users),
@@ -234,21 +252,29 @@ impl NamespaceRules {
         if let Some(unknown) = actions.find(|action| !ACTION_KINDS.contains(&action.as_str())) {
             return Err(Rejection::invalid(
                 "actions",
-                format!("{unknown:?} is not an action; expected one of {}", ACTION_KINDS.join(", ")),
+                format!(
+                    "{unknown:?} is not an action; expected one of {}",
+                    ACTION_KINDS.join(", ")
+                ),
             ));
         }
         let mut domains = self.mail_domains.names().into_iter().flatten();
-        if let Some(domain) = domains.find(|domain| domain.contains('@') || domain.to_ascii_lowercase() != **domain) {
+        if let Some(domain) =
+            domains.find(|domain| domain.contains('@') || domain.to_ascii_lowercase() != **domain)
+        {
             return Err(Rejection::invalid(
                 "mail_domains",
-                format!("{domain:?} is not a domain in lower case; expected for example example.org"),
+                format!(
+                    "{domain:?} is not a domain in lower case; expected for example example.org"
+                ),
             ));
         }
         self.http.as_ref().map_or(Ok(()), EgressRule::validate)
     }
 }
 
-/// Formats the error message for a name that a rule does not allow. The message also lists the allowed names.
+/// Formats the error message for a name that a rule does not allow. The message also lists the
+/// allowed names.
 fn format_refusal(what: &str, given: &str, allowed: &AllowList) -> String {
     let others = match allowed.names() {
         None => ", which `any` does not include".to_owned(),

@@ -1,15 +1,17 @@
-//! Identity providers, and the rules that give rights to the people who sign on with them. There is no table of users: a successful sign-on
-//! issues an ordinary access token.
+//! Identity providers, and the rules that give rights to the people who sign on with them. There is
+//! no table of users: a successful sign-on issues an ordinary access token.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
 
 use super::{Grant, Rights, Role};
 use crate::error::{Rejection, reject_if};
 use crate::limits;
 use crate::task::validate;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// The claims that an identity provider makes about a person, as name-value pairs. A claim whose value is a list becomes one pair per item.
-/// A nested claim gets a dotted name.
+/// The claims that an identity provider makes about a person, as name-value pairs. A claim whose
+/// value is a list becomes one pair per item. A nested claim gets a dotted name.
 pub type Claims = BTreeSet<(String, String)>;
 
 /// The record of an identity provider.
@@ -50,22 +52,29 @@ pub struct Person {
 }
 
 impl Provider {
-    /// Internal namespace that stores each provider's client secret under the provider's name. The leading space makes it an invalid name,
-    /// so no task or call can refer to it. Like all secrets, the client secrets are re-encrypted when the cluster key is rotated.
+    /// Internal namespace that stores each provider's client secret under the provider's name. The
+    /// leading space makes it an invalid name, so no task or call can refer to it. Like all
+    /// secrets, the client secrets are re-encrypted when the cluster key is rotated.
     pub const SECRET_NAMESPACE: &str = " sign-on";
 
     /// Returns the rules that match a person's claims.
-    pub fn matching_rules<'a>(&'a self, claims: &'a Claims) -> impl Iterator<Item = &'a SignOnRule> {
-        // Only ASCII letters are folded. Unicode would make another person's address match, for example with the Kelvin sign for a k.
+    pub fn matching_rules<'a>(
+        &'a self,
+        claims: &'a Claims,
+    ) -> impl Iterator<Item = &'a SignOnRule> {
+        // Only ASCII letters are folded. Unicode would make another person's address match, for
+        // example with the Kelvin sign for a k.
         let has = move |(name, value): (&String, &String)| {
             claims.iter().any(|(key, given)| {
-                key == name && (given == value || key == "email" && given.eq_ignore_ascii_case(value))
+                key == name
+                    && (given == value || key == "email" && given.eq_ignore_ascii_case(value))
             })
         };
         self.rules.iter().filter(move |rule| rule.claims.iter().all(has))
     }
 
-    /// Whether both providers have the same issuer and client id. If so, the same client secret and sign-ons are valid for both.
+    /// Whether both providers have the same issuer and client id. If so, the same client secret and
+    /// sign-ons are valid for both.
     pub fn is_same_client(&self, other: &Provider) -> bool {
         (&self.issuer, &self.client_id) == (&other.issuer, &other.client_id)
     }
@@ -76,8 +85,13 @@ impl Provider {
     /// Fails if a field is invalid. The error names the field and says what would be accepted.
     pub fn check(&self, name: &str) -> Result<(), Rejection> {
         // Allow only URL-safe characters, because the name becomes part of a URL.
-        if !(1..=32).contains(&name.len()) || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b)) {
-            return Err(Rejection::invalid("name", "expected 1 to 32 letters, digits, - or _, for example company"));
+        if !(1..=32).contains(&name.len())
+            || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
+        {
+            return Err(Rejection::invalid(
+                "name",
+                "expected 1 to 32 letters, digits, - or _, for example company",
+            ));
         }
         validate::validate_name("issuer", &self.issuer)?;
         validate::validate_name("client_id", &self.client_id)?;
@@ -92,7 +106,8 @@ impl Provider {
 impl SignOnRule {
     fn check(&self) -> Result<(), Rejection> {
         let most = limits::RULE_CLAIMS_MAX;
-        // Require at least one claim, because a rule without claims would match everyone who has an account at the provider.
+        // Require at least one claim, because a rule without claims would match everyone who has an
+        // account at the provider.
         reject_if(
             !(1..=most).contains(&self.claims.len()),
             "claims",
@@ -120,11 +135,17 @@ mod tests {
 
     #[test]
     fn only_addresses_match_in_any_case() {
-        for (name, given, expected) in
-            [("email", "Kim@Example.org", 1), ("email", "\u{212a}im@example.org", 0), ("sub", "Kim@Example.org", 0)]
-        {
-            let grant = Grant { role: Role::Viewer, namespaces: AllowList::ANY, tasks: AllowList::ANY };
-            let rule = SignOnRule { claims: [(name.to_owned(), "kim@example.org".to_owned())].into(), grant };
+        for (name, given, expected) in [
+            ("email", "Kim@Example.org", 1),
+            ("email", "\u{212a}im@example.org", 0),
+            ("sub", "Kim@Example.org", 0),
+        ] {
+            let grant =
+                Grant { role: Role::Viewer, namespaces: AllowList::ANY, tasks: AllowList::ANY };
+            let rule = SignOnRule {
+                claims: [(name.to_owned(), "kim@example.org".to_owned())].into(),
+                grant,
+            };
             let provider = Provider { rules: vec![rule], ..Provider::default() };
             let claims = Claims::from([(name.to_owned(), given.to_owned())]);
             assert_eq!(provider.matching_rules(&claims).count(), expected, "{name}={given}");

@@ -1,11 +1,13 @@
 //! Counts refused calls, so that an attack leaves a few lines in the audit log instead of millions.
 
+use core::net::IpAddr;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
 use super::Principal;
 use crate::call::Call;
 use crate::limits;
-use core::net::IpAddr;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 /// Number of rejected calls within one minute, for one caller and one kind of call.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -20,18 +22,24 @@ pub struct Refusal {
     pub times: u64,
 }
 
-/// Refused calls since the last report. The leader keeps them in memory, and reports them every minute.
+/// Refused calls since the last report. The leader keeps them in memory, and reports them every
+/// minute.
 #[derive(Default)]
 pub struct RefusalCounter(pub(crate) BTreeMap<(Option<Principal>, Call), Refusal>);
 
 impl RefusalCounter {
-    /// Counts a rejected call. If the map is full and has no entry for this caller and call, the call is counted as if it came from an
-    /// unauthenticated caller.
+    /// Counts a rejected call. If the map is full and has no entry for this caller and call, the
+    /// call is counted as if it came from an unauthenticated caller.
     pub fn record(&mut self, principal: Option<Principal>, address: Option<IpAddr>, call: Call) {
-        let is_full =
-            self.0.len() >= limits::REFUSAL_RECORDS_PER_MINUTE_MAX && !self.0.contains_key(&(principal, call));
+        let is_full = self.0.len() >= limits::REFUSAL_RECORDS_PER_MINUTE_MAX
+            && !self.0.contains_key(&(principal, call));
         let principal = principal.filter(|_| !is_full);
-        let refusal = self.0.entry((principal, call)).or_insert(Refusal { principal, address, call, times: 0 });
+        let refusal = self.0.entry((principal, call)).or_insert(Refusal {
+            principal,
+            address,
+            call,
+            times: 0,
+        });
         refusal.address = address;
         refusal.times += 1;
     }

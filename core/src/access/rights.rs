@@ -1,20 +1,27 @@
 //! Roles and rights.
 
-use super::AllowList;
-use crate::error::{Rejection, reject_if};
-use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 
-/// The role of a token. Five roles form a hierarchy, in which a higher role includes all lower roles: viewer, runner, submitter, operator,
-/// admin. The order of the variants is part of the disk format.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr, strum::Display)]
+use serde::{Deserialize, Serialize};
+
+use super::AllowList;
+use crate::error::{Rejection, reject_if};
+
+/// The role of a token. Five roles form a hierarchy, in which a higher role includes all lower
+/// roles: viewer, runner, submitter, operator, admin. The order of the variants is part of the disk
+/// format.
+#[derive(
+    Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr, strum::Display,
+)]
 #[strum(serialize_all = "lowercase")]
 pub enum Role {
-    /// Can read tasks and runs. Environment values, header values, inputs, payloads and secret URLs are hidden from this role.
+    /// Can read tasks and runs. Environment values, header values, inputs, payloads and secret URLs
+    /// are hidden from this role.
     Viewer,
     /// Has the rights of `Runner`, and can also create and change tasks.
     Submitter,
-    /// Has the rights of `Submitter`, and can also manage secrets, history, workers and the scheduler.
+    /// Has the rights of `Submitter`, and can also manage secrets, history, workers and the
+    /// scheduler.
     Operator,
     /// Can do everything, and always has access to all namespaces.
     Admin,
@@ -22,24 +29,34 @@ pub enum Role {
     Worker,
     /// Allows joining the cluster as a node, and nothing else.
     Node,
-    /// Has the rights of a viewer, and may also start, retry and cancel runs, and read their parameters.
+    /// Has the rights of a viewer, and may also start, retry and cancel runs, and read their
+    /// parameters.
     Runner,
-    /// The role for applications. It has the rights of `Submitter`, and can also connect as a worker that serves named queues.
+    /// The role for applications. It has the rights of `Submitter`, and can also connect as a
+    /// worker that serves named queues.
     App,
 }
 
 impl Role {
     /// All roles.
-    pub const ALL: [Role; 8] =
-        [Role::Viewer, Role::Runner, Role::Submitter, Role::Operator, Role::Admin, Role::Worker, Role::Node, Role::App];
+    pub const ALL: [Role; 8] = [
+        Role::Viewer,
+        Role::Runner,
+        Role::Submitter,
+        Role::Operator,
+        Role::Admin,
+        Role::Worker,
+        Role::Node,
+        Role::App,
+    ];
 
     /// Returns the role's name in API, command line and docs.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
 
-    /// Whether the role is meant for workers. A token with such a role can be limited to certain worker names, queues and labels, and by
-    /// default it does not expire.
+    /// Whether the role is meant for workers. A token with such a role can be limited to certain
+    /// worker names, queues and labels, and by default it does not expire.
     pub fn is_for_workers(self) -> bool {
         matches!(self, Role::Worker | Role::App)
     }
@@ -76,7 +93,8 @@ pub struct Grant {
     pub role: Role,
     /// Namespaces in which the role applies.
     pub namespaces: AllowList,
-    /// Names of the tasks to which the role applies. Only the role `runner` can be limited to certain tasks.
+    /// Names of the tasks to which the role applies. Only the role `runner` can be limited to
+    /// certain tasks.
     pub tasks: AllowList,
 }
 
@@ -101,22 +119,24 @@ pub struct Rights {
     pub role: Role,
     /// Namespaces in which the role applies.
     pub namespaces: AllowList,
-    /// Names of the tasks to which the role applies. Only the role `runner` can be limited to certain tasks.
+    /// Names of the tasks to which the role applies. Only the role `runner` can be limited to
+    /// certain tasks.
     pub tasks: AllowList,
     /// A worker that uses this token must have a name that starts with one of these prefixes.
     pub workers: AllowList,
     /// Queues that a worker with this token may serve.
     pub queues: AllowList,
-    /// Labels that a worker with this token may have. The entry `gpu` allows that label with any value, and `zone=eu` allows only the value
-    /// `eu`.
+    /// Labels that a worker with this token may have. The entry `gpu` allows that label with any
+    /// value, and `zone=eu` allows only the value `eu`.
     pub labels: AllowList,
-    /// Additional grants, for a person who matches several sign-on rules. A grant for all namespaces is never in this list, because it is
-    /// stored in `role` and `namespaces` instead.
+    /// Additional grants, for a person who matches several sign-on rules. A grant for all
+    /// namespaces is never in this list, because it is stored in `role` and `namespaces` instead.
     pub more: Vec<Grant>,
 }
 
 impl Rights {
-    /// Returns the full rights of `role`, with no restrictions on namespaces, tasks, workers, queues or labels.
+    /// Returns the full rights of `role`, with no restrictions on namespaces, tasks, workers,
+    /// queues or labels.
     pub fn from_role(role: Role) -> Self {
         Self {
             role,
@@ -129,8 +149,8 @@ impl Rights {
         }
     }
 
-    /// Combines several grants into one set of rights. Each role still applies only to the namespaces and tasks of its own grant. Returns
-    /// `None` if `grants` is empty.
+    /// Combines several grants into one set of rights. Each role still applies only to the
+    /// namespaces and tasks of its own grant. Returns `None` if `grants` is empty.
     pub fn from_grants(grants: impl IntoIterator<Item = Grant>) -> Option<Self> {
         let mut kept: Vec<Grant> = Vec::new();
         for grant in grants {
@@ -158,11 +178,13 @@ impl Rights {
 
     /// Returns the namespaces of all grants.
     pub fn all_namespaces(&self) -> AllowList {
-        let lists: Option<Vec<_>> = self.grants().map(|(_, namespaces, _)| namespaces.names()).collect();
+        let lists: Option<Vec<_>> =
+            self.grants().map(|(_, namespaces, _)| namespaces.names()).collect();
         lists.map_or(AllowList::ANY, |lists| AllowList::from_names(lists.into_iter().flatten()))
     }
 
-    /// Whether any grant gives the role `needed` for the task `name`. If `name` is `None`, the grant must cover the whole namespace.
+    /// Whether any grant gives the role `needed` for the task `name`. If `name` is `None`, the
+    /// grant must cover the whole namespace.
     pub fn has_role(&self, needed: Role, namespace: &str, name: Option<&str>) -> bool {
         self.grants().any(|(role, namespaces, tasks)| {
             role.includes(needed)
@@ -171,8 +193,8 @@ impl Rights {
         })
     }
 
-    /// Whether the token's holder may read the sensitive values in a namespace, such as payloads and secret URLs. These values are hidden
-    /// from viewers.
+    /// Whether the token's holder may read the sensitive values in a namespace, such as payloads
+    /// and secret URLs. These values are hidden from viewers.
     pub fn can_read_sensitive_values(&self, namespace: &str) -> bool {
         self.has_role(Role::Submitter, namespace, None)
     }
@@ -180,28 +202,38 @@ impl Rights {
     /// Checks the rights of a new token.
     pub(super) fn check(&self) -> Result<(), Rejection> {
         let role = self.role;
-        // The roles `Admin` and `Node` must have access to all namespaces. An admin could bypass a restriction anyway, by creating a new
-        // token.
+        // The roles `Admin` and `Node` must have access to all namespaces. An admin could bypass a
+        // restriction anyway, by creating a new token.
         reject_if(
             matches!(role, Role::Admin | Role::Node) && !self.namespaces.is_any(),
             "namespaces",
-            format_args!("the role {role} has access to all namespaces; choose another role, or no namespaces"),
+            format_args!(
+                "the role {role} has access to all namespaces; choose another role, or no \
+                 namespaces"
+            ),
         )?;
-        for (field, list) in [("workers", &self.workers), ("queues", &self.queues), ("labels", &self.labels)] {
+        for (field, list) in
+            [("workers", &self.workers), ("queues", &self.queues), ("labels", &self.labels)]
+        {
             reject_if(
                 !role.is_for_workers() && !list.is_any(),
                 field,
-                format_args!("only tokens with the role worker or app have {field}, and this one has the role {role}"),
+                format_args!(
+                    "only tokens with the role worker or app have {field}, and this one has the \
+                     role {role}"
+                ),
             )?;
             list.check(field)?;
         }
         reject_if(
             !self.tasks.is_any() && role != Role::Runner,
             "tasks",
-            format_args!("only the role runner can be limited to tasks, and this is the role {role}"),
+            format_args!(
+                "only the role runner can be limited to tasks, and this is the role {role}"
+            ),
         )?;
-        // Rights that are limited to certain tasks must also be limited to certain namespaces. That way, access to all namespaces always
-        // implies access to all tasks.
+        // Rights that are limited to certain tasks must also be limited to certain namespaces. That
+        // way, access to all namespaces always implies access to all tasks.
         reject_if(
             !self.tasks.is_any() && self.namespaces.is_any(),
             "tasks",

@@ -1,14 +1,16 @@
-//! The records in which secrets are stored. A value is encrypted before it enters the Raft log. Only the leader decrypts it, in order to
-//! send it to the worker that runs the attempt.
+//! The records in which secrets are stored. A value is encrypted before it enters the Raft log.
+//! Only the leader decrypts it, in order to send it to the worker that runs the attempt.
+
+use serde::{Deserialize, Serialize};
 
 use super::AllowList;
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
 /// An encrypted value.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EncryptedValue {
-    /// Epoch of the cluster key from which the encryption key is derived, see [`super::ClusterKeyRecord`].
+    /// Epoch of the cluster key from which the encryption key is derived, see
+    /// [`super::ClusterKeyRecord`].
     pub epoch: u32,
     /// Random salt for key derivation, so that no two values have the same encryption key.
     pub salt: [u8; 16],
@@ -20,7 +22,8 @@ pub struct EncryptedValue {
 /// The record of a secret.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Secret {
-    /// Version number, which grows by one with each new value. It is also an input for deriving the encryption key.
+    /// Version number, which grows by one with each new value. It is also an input for deriving the
+    /// encryption key.
     pub version: u64,
     /// Value.
     pub value: EncryptedValue,

@@ -11,7 +11,8 @@ fn rules_of_a_namespace_limit_its_tasks() {
         images: AllowList::from_names(["ghcr.io/acme/"]),
         ..NamespaceRules::default()
     };
-    let only_http = NamespaceRules { actions: AllowList::from_names(["http"]), ..NamespaceRules::default() };
+    let only_http =
+        NamespaceRules { actions: AllowList::from_names(["http"]), ..NamespaceRules::default() };
     let command = |user| ActionSummary::Command { user };
     let default = NamespaceRules::default();
     let http = |host| ActionSummary::Http { host };
@@ -35,7 +36,11 @@ fn rules_of_a_namespace_limit_its_tasks() {
         (&rules, http("10.0.0.1"), "rule is http public"),
         (&rules, mail(&["a%example.com@example.org"]), "only example.org"),
         (&rules, mail(&["a@example.org", "b@example.com"]), "\"example.com\", only example.org"),
-        (&rules, kubernetes(&["ghcr.io/acme/backup", "alpine"]), "image \"alpine\", only ghcr.io/acme/"),
+        (
+            &rules,
+            kubernetes(&["ghcr.io/acme/backup", "alpine"]),
+            "image \"alpine\", only ghcr.io/acme/",
+        ),
         (&only_http, ActionSummary::Worker, "action \"worker\", only http"),
         (&only_http, command(None), "action \"command\", only http"),
         // Without commands, private addresses are out of reach by default.
@@ -82,11 +87,19 @@ fn refusal_of_a_user_names_the_command_that_allows_it() {
         (&none, "shop", "db", "\"db\" or any other", "shop --users db"),
         (&www, "shop", "0", "\"root\", only www", "shop --users www,root"),
         (&www, "a;b", "$(id)", "\"$(id)\", only www", "NS --users USER,…"),
-        (&AllowList::ANY, "shop", "root", "\"root\", which `any` does not include", "shop --users root,USER,…"),
+        (
+            &AllowList::ANY,
+            "shop",
+            "root",
+            "\"root\", which `any` does not include",
+            "shop --users root,USER,…",
+        ),
     ] {
-        let found = rules_with_users(users.clone()).check(namespace, ActionSummary::Command { user: Some(user) });
+        let found = rules_with_users(users.clone())
+            .check(namespace, ActionSummary::Command { user: Some(user) });
         let expected = format!(
-            "the namespace does not allow the user {refusal}; an admin can allow it with `schedcli namespace set {arguments}`"
+            "the namespace does not allow the user {refusal}; an admin can allow it with \
+             `schedcli namespace set {arguments}`"
         );
         assert_eq!(found, Err(denied_error(expected)));
     }
@@ -103,7 +116,9 @@ fn refusals_are_counted_for_a_limited_number_of_callers() {
     let Some(AccessChange::CallsRefused(counts)) = refusals.take() else { panic!("no report") };
     assert_eq!(counts.len(), limits::REFUSAL_RECORDS_PER_MINUTE_MAX + 1);
     assert_eq!(counts.iter().map(|refusal| refusal.times).sum::<u64>(), 20_000);
-    let of = |principal| counts.iter().find(|refusal| refusal.principal == principal).map(|found| found.times);
+    let of = |principal| {
+        counts.iter().find(|refusal| refusal.principal == principal).map(|found| found.times)
+    };
     assert_eq!(of(Some(Principal::Token(1))), Some(10_001));
     assert_eq!(of(None), Some(10_000 - limits::REFUSAL_RECORDS_PER_MINUTE_MAX as u64));
     assert!(refusals.take().is_none(), "a new minute");

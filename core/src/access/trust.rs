@@ -1,21 +1,27 @@
 //! The record of cluster keys. The keys themselves are never in a log, table or snapshot.
 
-use crate::ids::NodeId;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The valid cluster keys. The newest key signs and encrypts, but clients may still know only an older key.
+use serde::{Deserialize, Serialize};
+
+use crate::ids::NodeId;
+
+/// The valid cluster keys. The newest key signs and encrypts, but clients may still know only an
+/// older key.
 ///
-/// A key rotation is unfinished as long as some member has not stored the newest key, or some secret is still encrypted with an older key.
-/// The replicated state tracks both conditions, so a new leader can finish the rotation.
+/// A key rotation is unfinished as long as some member has not stored the newest key, or some
+/// secret is still encrypted with an older key. The replicated state tracks both conditions, so a
+/// new leader can finish the rotation.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClusterKeyRecord {
-    /// Key fingerprints by epoch (the key's sequence number). The map is empty until the first leader records its key, which has epoch 0.
+    /// Key fingerprints by epoch (the key's sequence number). The map is empty until the first
+    /// leader records its key, which has epoch 0.
     pub keys: BTreeMap<u32, [u8; 16]>,
     /// Members that have stored the newest key.
     pub stored_by: BTreeSet<NodeId>,
-    /// Fingerprints of invalidated keys, oldest first. If a node was offline when a key was invalidated, the node still has that key. This
-    /// list prevents the node from adding the key again.
+    /// Fingerprints of invalidated keys, oldest first. If a node was offline when a key was
+    /// invalidated, the node still has that key. This list prevents the node from adding the key
+    /// again.
     pub invalid: Vec<[u8; 16]>,
 }
 

@@ -1,18 +1,21 @@
 //! Channels: named receivers of notifications, for the whole cluster.
 //!
-//! Anyone who knows a channel's URL can post to the channel. So the URL is stored as a [secret](crate::access::Secret), and like all
-//! secrets it is re-encrypted when the cluster key changes.
+//! Anyone who knows a channel's URL can post to the channel. So the URL is stored as a
+//! [secret](crate::access::Secret), and like all secrets it is re-encrypted when the cluster key
+//! changes.
+
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
 
 use crate::error::{Rejection, StorageFault};
 use crate::limits::{CHANNELS_MAX, RECEIVERS_MAX};
 use crate::tables::{Key, View, keys, read_record};
 use crate::text::truncate_for_message;
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
-use std::str::FromStr;
 
-/// Internal namespace for the secrets that hold channel URLs. The leading space makes the name invalid, so neither tasks nor the API calls
-/// for secrets can access this namespace.
+/// Internal namespace for the secrets that hold channel URLs. The leading space makes the name
+/// invalid, so neither tasks nor the API calls for secrets can access this namespace.
 pub const ADDRESS_NAMESPACE: &str = " channels";
 /// The keyword that users write in place of a channel name to mean "no channel".
 pub const NO_CHANNEL: &str = "none";
@@ -22,7 +25,8 @@ const NAME_BYTES_MAX: usize = 64;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum Format {
-    /// Machine-readable JSON, sent with the headers that the Standard Webhooks specification defines.
+    /// Machine-readable JSON, sent with the headers that the Standard Webhooks specification
+    /// defines.
     Webhook,
     /// An incoming webhook of Slack or Mattermost.
     Slack,
@@ -58,7 +62,8 @@ impl Format {
         self.into()
     }
 
-    /// Whether the receiver tracks incidents that open and close. Such a receiver has no use for a notification that a run has ended.
+    /// Whether the receiver tracks incidents that open and close. Such a receiver has no use for a
+    /// notification that a run has ended.
     pub fn tracks_incidents(self) -> bool {
         matches!(self, Self::PagerDuty | Self::Alertmanager)
     }
@@ -113,7 +118,8 @@ pub fn require_name(name: &str) -> Result<(), Rejection> {
     check_name(name).map_err(|problem| Rejection::invalid("name", problem))
 }
 
-/// Checks the name of a channel. The allowed characters ensure that a name cannot be mistaken for a URL or a list.
+/// Checks the name of a channel. The allowed characters ensure that a name cannot be mistaken for a
+/// URL or a list.
 pub(crate) fn check_name(name: &str) -> Result<(), String> {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     if is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) && name != NO_CHANNEL {
@@ -121,7 +127,8 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     }
     let name = truncate_for_message(name);
     Err(format!(
-        "{name:?} is not the name of a channel: 1 to {NAME_BYTES_MAX} letters, digits, - and _, other than {NO_CHANNEL}"
+        "{name:?} is not the name of a channel: 1 to {NAME_BYTES_MAX} letters, digits, - and _, \
+         other than {NO_CHANNEL}"
     ))
 }
 

@@ -1,7 +1,10 @@
 //! Notifications that wait to be sent.
 //!
-//! A notification is stored by the same command that causes it, so a change of leader cannot lose it. The leader sends the notification,
-//! and deletes it once the receiver has accepted it. A new leader may send the same notification again, with the same id.
+//! A notification is stored by the same command that causes it, so a change of leader cannot lose
+//! it. The leader sends the notification, and deletes it once the receiver has accepted it. A new
+//! leader may send the same notification again, with the same id.
+
+use serde::{Deserialize, Serialize};
 
 use crate::alerts::problem::{Problem, ProblemId};
 use crate::alerts::report::Report;
@@ -9,14 +12,14 @@ use crate::run::RunState;
 use crate::run::reason::RunReason;
 use crate::task::NotifyTarget;
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
 /// A notification for one receiver.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Notification {
     /// Receiver.
     pub to: NotifyTarget,
-    /// The namespace whose rules restrict where this notification may be sent. It is empty for alarms about the cluster itself.
+    /// The namespace whose rules restrict where this notification may be sent. It is empty for
+    /// alarms about the cluster itself.
     pub namespace: String,
     /// Time of the event that caused this notification.
     pub at: Timestamp,

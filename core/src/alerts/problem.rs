@@ -1,9 +1,15 @@
-//! Everything that needs attention is recorded in a single list of problems. Front ends, metrics and [channels](crate::alerts::channel) all
-//! show this list.
+//! Everything that needs attention is recorded in a single list of problems. Front ends, metrics
+//! and [channels](crate::alerts::channel) all show this list.
 //!
-//! When a run ends or an occurrence is missed, `apply` opens or closes the resulting problem in the same step. Other problems depend on
-//! time or on connections, so the leader detects and proposes them. Receivers are notified when a problem opens, once a day while it stays
-//! open, and when it closes.
+//! When a run ends or an occurrence is missed, `apply` opens or closes the resulting problem in the
+//! same step. Other problems depend on time or on connections, so the leader detects and proposes
+//! them. Receivers are notified when a problem opens, once a day while it stays open, and when it
+//! closes.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use strum::{IntoStaticStr, VariantArray};
 
 use crate::access::NamespaceRules;
 use crate::alerts::channel::Channel;
@@ -19,28 +25,39 @@ use crate::run::reason::{Cause, NoRunReason, RunReason};
 use crate::tables::{Key, Table, View, decode_record, read_record};
 use crate::task::{NotifyRule, NotifyTarget, OverlapPolicy, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
-use std::fmt;
-use strum::{IntoStaticStr, VariantArray};
 
 const HOUR_MS: i64 = 3_600_000;
 /// Time between two messages about a problem that stays open.
 const REMINDER_INTERVAL_MS: i64 = 24 * HOUR_MS;
-/// Once a queue has this many failures, its problem is announced again each time the number of failures doubles. The announcements are at
-/// least `GROWTH_INTERVAL_MS_MIN` apart. Without them, a problem opened by a few failures would hide a later mass failure.
+/// Once a queue has this many failures, its problem is announced again each time the number of
+/// failures doubles. The announcements are at least `GROWTH_INTERVAL_MS_MIN` apart. Without them, a
+/// problem opened by a few failures would hide a later mass failure.
 const GROWTH_REPORTS_MIN: u64 = 16;
 const GROWTH_INTERVAL_MS_MIN: i64 = HOUR_MS / 4;
 
-/// How long a problem of a local task is not announced if it may only reflect a lack of contact. The worker has usually run the task, and
-/// its report closes the problem.
+/// How long a problem of a local task is not announced if it may only reflect a lack of contact.
+/// The worker has usually run the task, and its report closes the problem.
 const OFFLINE_REPORT_WAIT_MS: i64 = HOUR_MS / 6;
 /// How long a worker that has returned gets to report such runs.
 const RETURN_WAIT_MS: i64 = 5000;
-/// A local task that runs again sooner than this after its first missed start, as after a reboot, raises no alert.
+/// A local task that runs again sooner than this after its first missed start, as after a reboot,
+/// raises no alert.
 pub(crate) const GAP_MS_MIN: i64 = HOUR_MS / 12;
 
 /// The kinds of problems, worst first. The discriminants are part of the disk format.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, IntoStaticStr, VariantArray)]
+#[derive(
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Debug,
+    Serialize,
+    Deserialize,
+    IntoStaticStr,
+    VariantArray,
+)]
 #[strum(serialize_all = "lowercase")]
 #[repr(u8)]
 pub enum ProblemKind {
@@ -65,8 +82,8 @@ pub enum ProblemKind {
 impl ProblemKind {
     /// All kinds.
     pub const ALL: [Self; 8] = *Self::VARIANTS.as_array().expect("checked at compile time");
-    /// The kinds of problems that the leader detects by monitoring. Users cannot dismiss such a problem. It closes only when its cause is
-    /// gone.
+    /// The kinds of problems that the leader detects by monitoring. Users cannot dismiss such a
+    /// problem. It closes only when its cause is gone.
     pub const OBSERVED: [Self; 3] = [Self::Cluster, Self::Waiting, Self::Slow];
 
     /// Returns the kind's name, as used in the API, the command line, metrics and messages.
@@ -99,8 +116,8 @@ impl ProblemId {
         (!subject.contains(char::is_control)).then(|| Self::new(kind, namespace, subject))
     }
 
-    /// Returns the id of a task's problem. Tasks that have the same [`TaskStatus::shared_queue`] and the same receivers share one problem
-    /// id.
+    /// Returns the id of a task's problem. Tasks that have the same [`TaskStatus::shared_queue`]
+    /// and the same receivers share one problem id.
     pub fn for_task(kind: ProblemKind, task: TaskId, status: &TaskStatus) -> Self {
         let Some(queue) = status.shared_queue() else {
             return Self::new(kind, &status.namespace, task);
@@ -117,7 +134,8 @@ impl ProblemId {
         Self::new(ProblemKind::Missed, namespace, job)
     }
 
-    /// Returns the id of the problem for a job's calls that have failed with the same [cause](crate::jobs::calls::FailureCause).
+    /// Returns the id of the problem for a job's calls that have failed with the same
+    /// [cause](crate::jobs::calls::FailureCause).
     pub fn for_cause(namespace: &str, task: TaskId, cause: u32) -> Self {
         Self::new(ProblemKind::Failing, namespace, format!("{task}-{cause:08x}"))
     }
@@ -131,7 +149,8 @@ impl ProblemId {
         )
     }
 
-    /// Returns the id of the problem that opens if notifications from `namespace` cannot be delivered to `to`.
+    /// Returns the id of the problem that opens if notifications from `namespace` cannot be
+    /// delivered to `to`.
     pub fn for_receiver(namespace: &str, to: &NotifyTarget) -> Self {
         match to {
             NotifyTarget::Channel(name) => Self::new(ProblemKind::Undelivered, "", name),
@@ -156,10 +175,12 @@ impl fmt::Display for ProblemId {
 }
 
 impl TaskStatus {
-    /// Returns the queue under which this task's problems are grouped, if any. Only one-shot tasks are grouped, because an application
-    /// submits thousands of them and they tend to fail together. Unnamed one-shot tasks without a queue are grouped under the empty string.
+    /// Returns the queue under which this task's problems are grouped, if any. Only one-shot tasks
+    /// are grouped, because an application submits thousands of them and they tend to fail
+    /// together. Unnamed one-shot tasks without a queue are grouped under the empty string.
     pub fn shared_queue(&self) -> Option<&str> {
-        let queue = self.queue.as_deref().filter(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
+        let queue =
+            self.queue.as_deref().filter(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
         queue.or((!self.is_named).then_some("")).filter(|_| self.kind == ScheduleKind::OneShot)
     }
 }
@@ -187,16 +208,26 @@ pub struct Problem {
 pub(crate) struct Announcement {
     /// All current receivers of the problem.
     pub(crate) receivers: Vec<NotifyTarget>,
-    /// Receivers that have not been notified of the problem yet, or whose address has changed since they were notified.
+    /// Receivers that have not been notified of the problem yet, or whose address has changed since
+    /// they were notified.
     pub(crate) new: Vec<NotifyTarget>,
-    /// Whether to send a reminder to the receivers that already know about the problem (those not listed in `new`).
+    /// Whether to send a reminder to the receivers that already know about the problem (those not
+    /// listed in `new`).
     pub(crate) is_reminder: bool,
 }
 
 impl Problem {
     /// Creates a problem that has not been announced to any receiver yet.
     pub fn new(id: ProblemId, report: Report, since: Timestamp) -> Self {
-        Self { id, report, reports: 1, since, reported_at: since, receivers: Vec::new(), announced_at: since }
+        Self {
+            id,
+            report,
+            reports: 1,
+            since,
+            reported_at: since,
+            receivers: Vec::new(),
+            announced_at: since,
+        }
     }
 
     /// Reads an open problem.
@@ -211,55 +242,76 @@ impl Problem {
     ///
     /// # Errors
     /// Fails if the tables cannot be read.
-    pub fn scan(view: &impl View, (from, to): (Vec<u8>, Vec<u8>), limit: usize) -> Result<Vec<Self>, StorageFault> {
+    pub fn scan(
+        view: &impl View,
+        (from, to): (Vec<u8>, Vec<u8>),
+        limit: usize,
+    ) -> Result<Vec<Self>, StorageFault> {
         let pairs = view.scan(Table::Notices, &from, &to, limit)?;
         pairs.iter().map(|(key, value)| decode_record(Table::Notices, key, value)).collect()
     }
 
-    /// Reads the problems that were opened for a queue's failed tasks ([`ProblemId::for_task`]). Returns no more problems than fit into one
-    /// command.
-    pub(crate) fn of_queue(view: &impl View, namespace: &str, queue: &str) -> Result<Vec<Self>, StorageFault> {
-        let key = |end| ProblemId::new(ProblemKind::Queue, namespace, format!("{queue}-{end}")).key().encode();
-        let mut found = Self::scan(view, (key("0"), key("g")), crate::limits::ITEMS_PER_COMMAND_MAX)?;
-        found.retain(|problem| problem.id.subject.rsplit_once('-').is_some_and(|(name, _)| name == queue));
+    /// Reads the problems that were opened for a queue's failed tasks ([`ProblemId::for_task`]).
+    /// Returns no more problems than fit into one command.
+    pub(crate) fn of_queue(
+        view: &impl View,
+        namespace: &str,
+        queue: &str,
+    ) -> Result<Vec<Self>, StorageFault> {
+        let key = |end| {
+            ProblemId::new(ProblemKind::Queue, namespace, format!("{queue}-{end}")).key().encode()
+        };
+        let mut found =
+            Self::scan(view, (key("0"), key("g")), crate::limits::ITEMS_PER_COMMAND_MAX)?;
+        found.retain(|problem| {
+            problem.id.subject.rsplit_once('-').is_some_and(|(name, _)| name == queue)
+        });
         Ok(found)
     }
 
-    /// Whether the leader should propose a review of this problem. A review is needed if the problem is ready to close, if a notification
-    /// is due, or if the receivers have changed.
+    /// Whether the leader should propose a review of this problem. A review is needed if the
+    /// problem is ready to close, if a notification is due, or if the receivers have changed.
     ///
     /// # Errors
     /// Fails if the tables cannot be read.
     pub fn needs_review(&self, view: &impl View, now: Timestamp) -> Result<bool, StorageFault> {
         let due = self.due_announcement(view, now)?;
-        Ok(self.is_quiet(now) || due.is_reminder || !due.new.is_empty() || due.receivers != self.receivers)
+        Ok(self.is_quiet(now)
+            || due.is_reminder
+            || !due.new.is_empty()
+            || due.receivers != self.receivers)
     }
 
-    /// Returns how long the problem must go without a new report before it closes automatically. Returns `None` for most problems, because
-    /// a later success is expected to close them.
+    /// Returns how long the problem must go without a new report before it closes automatically.
+    /// Returns `None` for most problems, because a later success is expected to close them.
     pub(crate) fn quiet_ms(&self) -> Option<i64> {
         match self.id.kind {
             ProblemKind::Queue => Some(HOUR_MS),
-            ProblemKind::Undelivered if !self.id.namespace.is_empty() => Some(2 * REMINDER_INTERVAL_MS),
+            ProblemKind::Undelivered if !self.id.namespace.is_empty() => {
+                Some(2 * REMINDER_INTERVAL_MS)
+            }
             _ => None,
         }
     }
 
-    /// Whether the problem's last report is so old that the problem can be closed. This uses the absolute time difference, because the
-    /// clock may have been set back.
+    /// Whether the problem's last report is so old that the problem can be closed. This uses the
+    /// absolute time difference, because the clock may have been set back.
     pub(crate) fn is_quiet(&self, now: Timestamp) -> bool {
         self.quiet_ms().is_some_and(|ms| now.millis_since(self.reported_at).abs() >= ms)
     }
 
-    /// Whether the number of a queue's or a job's failures has just doubled, so that its problem should be announced again.
+    /// Whether the number of a queue's or a job's failures has just doubled, so that its problem
+    /// should be announced again.
     pub(crate) fn has_doubled(&self) -> bool {
-        (self.id.kind == ProblemKind::Queue || matches!(self.report.incident, Incident::CallsFailed { .. }))
+        (self.id.kind == ProblemKind::Queue
+            || matches!(self.report.incident, Incident::CallsFailed { .. }))
             && self.reports >= GROWTH_REPORTS_MIN
             && self.reports.is_power_of_two()
             && self.reported_at.millis_since(self.announced_at) >= GROWTH_INTERVAL_MS_MIN
     }
 
-    /// Whether it is too early to announce this problem of a local task, because its worker may yet report that it has run the task.
+    /// Whether it is too early to announce this problem of a local task, because its worker may yet
+    /// report that it has run the task.
     fn awaits_worker(
         &self,
         view: &impl View,
@@ -269,33 +321,49 @@ impl Problem {
     ) -> Result<bool, StorageFault> {
         let age = |at| now.millis_since(at).abs();
         let read = |number: &u64| read_record::<Run>(view, &Key::Run(RunId::new(task, *number)));
-        // A run that has lasted since the gap may have made the missed starts needless. That shows when it ends, or outlives its lease.
+        // A run that has lasted since the gap may have made the missed starts needless. That shows
+        // when it ends, or outlives its lease.
         if let (Some((_, last)), Some(oldest)) = (self.report.backfill_range(), status.live.first())
             && status.policy.task_overlap() != OverlapPolicy::Allow
             && age(self.reported_at) < HOUR_MS
             && read(oldest)?.is_some_and(|run| {
-                !run.state.is_pending() && (run.has_started_offline() || run.last_assigned_at() <= Some(last))
+                !run.state.is_pending()
+                    && (run.has_started_offline() || run.last_assigned_at() <= Some(last))
             })
         {
             return Ok(true);
         }
         let is_new = age(self.since) < OFFLINE_REPORT_WAIT_MS;
         Ok(match &self.report.incident {
-            // The worker's absence has an alert of its own. The run that has waited for it shows when it is back.
-            Incident::Missed { range: MissedRange { first, reason: NoRunReason::Unserved(number), .. }, .. } => {
-                let back_at =
-                    read(number)?.and_then(|run| if run.state.is_ready() { Some(now) } else { run.last_assigned_at() });
-                age(*first) < GAP_MS_MIN || age(self.reported_at.max(back_at.unwrap_or(*first))) < RETURN_WAIT_MS
+            // The worker's absence has an alert of its own. The run that has waited for it shows
+            // when it is back.
+            Incident::Missed {
+                range: MissedRange { first, reason: NoRunReason::Unserved(number), .. },
+                ..
+            } => {
+                let back_at = read(number)?.and_then(|run| {
+                    if run.state.is_ready() { Some(now) } else { run.last_assigned_at() }
+                });
+                age(*first) < GAP_MS_MIN
+                    || age(self.reported_at.max(back_at.unwrap_or(*first))) < RETURN_WAIT_MS
             }
             Incident::Missed { .. } => is_new,
             Incident::Failing { run, .. } => {
-                is_new && matches!(run.reason, RunReason::Lost(Cause::LeaseExpired) | RunReason::WorkerAbsent(_))
+                is_new
+                    && matches!(
+                        run.reason,
+                        RunReason::Lost(Cause::LeaseExpired) | RunReason::WorkerAbsent(_)
+                    )
             }
             _ => false,
         })
     }
 
-    pub(crate) fn due_announcement(&self, view: &impl View, now: Timestamp) -> Result<Announcement, StorageFault> {
+    pub(crate) fn due_announcement(
+        &self,
+        view: &impl View,
+        now: Timestamp,
+    ) -> Result<Announcement, StorageFault> {
         let namespace = &self.id.namespace;
         let mut receivers = match self.report.task {
             None => find_receivers(view, namespace, &[])?,
@@ -315,8 +383,9 @@ impl Problem {
         let mut new = Vec::new();
         for to in &receivers {
             let channel = to.channel().map(|name| Channel::read(view, name)).transpose()?.flatten();
-            let has_changed =
-                channel.is_some_and(|channel| self.announced_at < channel.changed_at && channel.changed_at <= now);
+            let has_changed = channel.is_some_and(|channel| {
+                self.announced_at < channel.changed_at && channel.changed_at <= now
+            });
             if has_changed || !self.receivers.contains(to) {
                 new.push(to.clone());
             }
@@ -329,8 +398,9 @@ impl Problem {
 
 /// Returns the receivers for a task's problems, given the task's notification rules.
 ///
-/// If the rules name a channel that still exists, the default channels are not used. Direct addresses do not replace the default channels,
-/// so that a `MAILTO` imported from a crontab does not turn off the task's chat alerts.
+/// If the rules name a channel that still exists, the default channels are not used. Direct
+/// addresses do not replace the default channels, so that a `MAILTO` imported from a crontab does
+/// not turn off the task's chat alerts.
 ///
 /// # Errors
 /// Fails if the tables cannot be read.
@@ -342,19 +412,21 @@ pub fn find_receivers(
     let mut receivers = Vec::new();
     for rule in rules {
         match rule {
-            NotifyRule::Problems(NotifyTarget::Channel(name)) if Channel::read(view, name)?.is_none() => {}
+            NotifyRule::Problems(NotifyTarget::Channel(name))
+                if Channel::read(view, name)?.is_none() => {}
             NotifyRule::Problems(to) if !receivers.contains(to) => receivers.push(to.clone()),
             _ => {}
         }
     }
-    if !rules.contains(&NotifyRule::NoDefault) && receivers.iter().all(|to| to.channel().is_none()) {
+    if !rules.contains(&NotifyRule::NoDefault) && receivers.iter().all(|to| to.channel().is_none())
+    {
         receivers.extend(default_channels(view, namespace)?.into_iter().map(NotifyTarget::Channel));
     }
     Ok(receivers)
 }
 
-/// Returns the namespace's default channels, or the cluster's default channels if the namespace sets no channel. For cluster alarms,
-/// `namespace` is empty.
+/// Returns the namespace's default channels, or the cluster's default channels if the namespace
+/// sets no channel. For cluster alarms, `namespace` is empty.
 fn default_channels(view: &impl View, namespace: &str) -> Result<Vec<String>, StorageFault> {
     let mut names = match namespace {
         "" => Vec::new(),

@@ -1,7 +1,11 @@
-//! Reports: the content of a [problem](crate::alerts::problem) or a [notification](crate::alerts::notice).
+//! Reports: the content of a [problem](crate::alerts::problem) or a
+//! [notification](crate::alerts::notice).
 //!
-//! A report copies what it needs from its task and run, because retention may delete the task or run before anyone reads the report. Like a
-//! [reason](crate::run::reason), a report holds structured values, which [`crate::explain::wording`] turns into English.
+//! A report copies what it needs from its task and run, because retention may delete the task or
+//! run before anyone reads the report. Like a [reason](crate::run::reason), a report holds
+//! structured values, which [`crate::explain::wording`] turns into English.
+
+use serde::{Deserialize, Serialize};
 
 use crate::error::StorageFault;
 use crate::history::ledger::MissedRange;
@@ -11,10 +15,9 @@ use crate::run::{Run, RunState};
 use crate::tables::{Key, View, read_record};
 use crate::task::Task;
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
-/// Maximum size of the output in a report. It is enough for the end of a stack trace, and it is half the message limit of the strictest
-/// chat service.
+/// Maximum size of the output in a report. It is enough for the end of a stack trace, and it is
+/// half the message limit of the strictest chat service.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 1000;
 
 /// Describes an incident, and the task, run, queue or receiver that it concerns.
@@ -28,31 +31,36 @@ pub struct Report {
     pub run: Option<RunId>,
     /// Name of the task or of the receiver.
     pub name: Option<String>,
-    /// The [shared queue](crate::task::TaskStatus::shared_queue) that the report is about. If this is set, `task` is just one of the
-    /// affected tasks.
+    /// The [shared queue](crate::task::TaskStatus::shared_queue) that the report is about. If this
+    /// is set, `task` is just one of the affected tasks.
     pub queue: Option<String>,
-    /// Number of failures in `queue`, or 0 if the report is not about a queue. `incident` describes only the newest failure.
+    /// Number of failures in `queue`, or 0 if the report is not about a queue. `incident` describes
+    /// only the newest failure.
     pub queue_failures: u64,
-    /// The last bytes of the run's output, or of the response from an alert receiver such as a webhook.
+    /// The last bytes of the run's output, or of the response from an alert receiver such as a
+    /// webhook.
     #[serde(with = "serde_bytes")]
     pub output: Vec<u8>,
-    /// Whether this report tells a receiver that notifications about the problem will go to other receivers from now on.
+    /// Whether this report tells a receiver that notifications about the problem will go to other
+    /// receivers from now on.
     pub is_rerouted: bool,
 }
 
-/// The event that a report describes. The variants from `Recovered` to `CallsSettled` close a problem. The order of the variants is part
-/// of the disk format.
+/// The event that a report describes. The variants from `Recovered` to `CallsSettled` close a
+/// problem. The order of the variants is part of the disk format.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the comment of a variant describes its fields")]
 pub enum Incident {
-    /// A condition that only the leader can detect. The leader writes the message and advice into the Raft log, so all replicas store the
-    /// same strings, and a new kind of alarm needs no change to the disk format.
+    /// A condition that only the leader can detect. The leader writes the message and advice into
+    /// the Raft log, so all replicas store the same strings, and a new kind of alarm needs no
+    /// change to the disk format.
     Observed { message: String, advice: String },
     /// A queue makes no progress. The string is a message that the leader wrote.
     Stalled(String),
     /// A run has ended.
     RunEnded(RunSummary),
-    /// A run has failed or was lost. `failures` counts the consecutive failures, including this run.
+    /// A run has failed or was lost. `failures` counts the consecutive failures, including this
+    /// run.
     Failing { run: RunSummary, failures: u32, last_success: Option<Timestamp> },
     /// Occurrences were missed. They can be backfilled only if the task is recurring.
     Missed { range: MissedRange, can_backfill: bool },
@@ -83,7 +91,8 @@ pub enum Incident {
     ChannelSet,
     /// The channel was deleted.
     ChannelDeleted,
-    /// The last failed call with a cause was retried, dismissed or deleted. The value says why that call had failed.
+    /// The last failed call with a cause was retried, dismissed or deleted. The value says why that
+    /// call had failed.
     CallsSettled(RunReason),
     /// A task that keeps cron's rule has begun to print. This is news, but no problem.
     Printed(RunSummary),
@@ -93,7 +102,8 @@ pub enum Incident {
     Answered { run: RunId, by: String, is_no: bool },
     /// A job has lost its schedule, usually through a deployment.
     Unscheduled,
-    /// A task runs on its schedule again, and nothing has made up for the starts that it lost between these times.
+    /// A task runs on its schedule again, and nothing has made up for the starts that it lost
+    /// between these times.
     Rescheduled(Timestamp, Timestamp),
 }
 
@@ -117,28 +127,52 @@ pub struct RunSummary {
 impl RunSummary {
     pub(crate) fn new(run: &Run, at: Timestamp) -> Self {
         let worker = run.attempts.last().map(|attempt| attempt.worker.clone());
-        Self { state: run.state, reason: run.reason.clone(), at, worker, ran_ms: run.ran_ms, exit_code: run.exit_code }
+        Self {
+            state: run.state,
+            reason: run.reason.clone(),
+            at,
+            worker,
+            ran_ms: run.ran_ms,
+            exit_code: run.exit_code,
+        }
     }
 }
 
 impl Report {
     /// Creates a report from a message that the leader wrote. The report does not refer to a task.
     pub fn observed(message: impl Into<String>, advice: &str) -> Self {
-        Self { incident: Incident::Observed { message: message.into(), advice: advice.into() }, ..Self::default() }
+        Self {
+            incident: Incident::Observed { message: message.into(), advice: advice.into() },
+            ..Self::default()
+        }
     }
 
     /// Returns a report about a task.
     ///
     /// # Errors
     /// Fails if the tables cannot be read.
-    pub fn for_task(view: &impl View, id: TaskId, incident: Incident) -> Result<Self, StorageFault> {
+    pub fn for_task(
+        view: &impl View,
+        id: TaskId,
+        incident: Incident,
+    ) -> Result<Self, StorageFault> {
         let task: Option<Task> = read_record(view, &Key::Task(id))?;
-        Ok(Self { incident, name: task.and_then(|task| task.spec.name), task: Some(id), ..Self::default() })
+        Ok(Self {
+            incident,
+            name: task.and_then(|task| task.spec.name),
+            task: Some(id),
+            ..Self::default()
+        })
     }
 
     /// Returns a report about a run, with the end of its output.
-    pub(crate) fn for_run(view: &impl View, run: &Run, incident: Incident) -> Result<Self, StorageFault> {
-        Ok(Self { run: Some(run.id), ..Self::for_task(view, run.id.task, incident)? }.with_output(&run.output_tail))
+    pub(crate) fn for_run(
+        view: &impl View,
+        run: &Run,
+        incident: Incident,
+    ) -> Result<Self, StorageFault> {
+        Ok(Self { run: Some(run.id), ..Self::for_task(view, run.id.task, incident)? }
+            .with_output(&run.output_tail))
     }
 
     /// Adds the end of `output` to the report, up to `OUTPUT_BYTES_MAX` bytes.
@@ -157,8 +191,8 @@ impl Report {
         }
     }
 
-    /// Converts this report into the report that is sent when its problem closes. If `ending` is `None`, the result repeats the original
-    /// incident, without the advice.
+    /// Converts this report into the report that is sent when its problem closes. If `ending` is
+    /// `None`, the result repeats the original incident, without the advice.
     #[must_use]
     pub fn into_closing(self, ending: Option<Incident>) -> Self {
         let mut incident = ending.unwrap_or(self.incident);

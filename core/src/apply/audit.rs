@@ -1,4 +1,8 @@
-//! Writes the audit log. Changes that one caller makes in the same Raft log entry share an audit line.
+//! Writes the audit log. Changes that one caller makes in the same Raft log entry share an audit
+//! line.
+
+use core::net::IpAddr;
+use std::collections::BTreeMap;
 
 use super::authorize::call_to_authorize;
 use super::ctx::ApplyContext;
@@ -9,10 +13,9 @@ use crate::error::StorageFault;
 use crate::limits;
 use crate::tables::{AuditLogPart, AuditLogPosition, Key};
 use crate::time::Timestamp;
-use core::net::IpAddr;
-use std::collections::BTreeMap;
 
-/// Audit lines collected while a log entry is applied. They are written after the entry's last command.
+/// Audit lines collected while a log entry is applied. They are written after the entry's last
+/// command.
 #[derive(Default)]
 pub(crate) struct PendingAuditLines(BTreeMap<AuditLineKey, PendingAuditLine>);
 
@@ -71,7 +74,8 @@ impl PendingAuditLines {
     }
 }
 
-/// Adds an accepted command to the audit log. The leader's own commands are left out, unless they change access records.
+/// Adds an accepted command to the audit log. The leader's own commands are left out, unless they
+/// change access records.
 pub(crate) fn record_command(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin, reply: &Reply) {
     if item.principal == Principal::Leader && !matches!(item.command, Command::Access(_)) {
         return;
@@ -79,25 +83,38 @@ pub(crate) fn record_command(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigi
     let Some(object) = describe_changed_object(&item.command, reply) else {
         return;
     };
-    ctx.lines.add_done(call_to_authorize(item), item.principal, &ctx.caller.name, item.address, object);
+    ctx.lines.add_done(
+        call_to_authorize(item),
+        item.principal,
+        &ctx.caller.name,
+        item.address,
+        object,
+    );
 }
 
-/// Describes the object that a command has changed, such as `task 42`. Returns `None` for worker reports and internal bookkeeping, which
-/// are not audited.
+/// Describes the object that a command has changed, such as `task 42`. Returns `None` for worker
+/// reports and internal bookkeeping, which are not audited.
 fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
     Some(match (command, reply) {
         (_, Reply::Task { unchanged: true, .. }) => return None,
         (_, Reply::Task { id, .. }) => format!("task {id}"),
         (_, Reply::Run { run: Some(run), .. }) => format!("run {run}"),
         (_, Reply::Run { run: None, task }) => format!("task {task}"),
-        (Command::SetCalendar { namespace, name, .. } | Command::DeleteCalendar { namespace, name, .. }, _) => {
+        (
+            Command::SetCalendar { namespace, name, .. }
+            | Command::DeleteCalendar { namespace, name, .. },
+            _,
+        ) => {
             format!("calendar {namespace}/{name}")
         }
         (
-            Command::DrainWorker { worker, .. } | Command::UndrainWorker { worker } | Command::ForgetWorker { worker },
+            Command::DrainWorker { worker, .. }
+            | Command::UndrainWorker { worker }
+            | Command::ForgetWorker { worker },
             _,
         ) => format!("worker {worker}"),
-        // Audit only new sessions. A worker that reconnects continues its old session, and gets no new audit line.
+        // Audit only new sessions. A worker that reconnects continues its old session, and gets no
+        // new audit line.
         (Command::SessionOpen { worker, .. }, Reply::Session { id, opened_at_position, .. })
             if id.0 == *opened_at_position =>
         {
@@ -120,7 +137,8 @@ fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
 }
 
 impl ApplyContext<'_> {
-    /// Writes the audit lines for the current log entry. If the audit log then exceeds its size limit, this deletes the oldest lines.
+    /// Writes the audit lines for the current log entry. If the audit log then exceeds its size
+    /// limit, this deletes the oldest lines.
     pub(crate) fn write_audit(&mut self) {
         for (shared, line) in std::mem::take(&mut self.lines).0 {
             let mut head = self.meta.audit[shared.log as usize];
@@ -132,7 +150,11 @@ impl ApplyContext<'_> {
                 name: line.name,
                 address: shared.address,
                 call: shared.call,
-                outcome: if shared.is_refused { AuditOutcome::Refused(line.refused) } else { AuditOutcome::Done },
+                outcome: if shared.is_refused {
+                    AuditOutcome::Refused(line.refused)
+                } else {
+                    AuditOutcome::Done
+                },
                 objects: line.objects,
             };
             self.put(&Key::Audit(shared.log, head.next), &line);
@@ -148,8 +170,9 @@ impl ApplyContext<'_> {
 
     /// Deletes a limited batch of expired audit lines. Returns how many lines it deleted.
     ///
-    /// A new cluster's earliest lines have no timestamp, because they were written before a majority had confirmed the time. They are
-    /// deleted together with the first line that has a timestamp.
+    /// A new cluster's earliest lines have no timestamp, because they were written before a
+    /// majority had confirmed the time. They are deleted together with the first line that has a
+    /// timestamp.
     pub(crate) fn prune_audit_log(&mut self) -> Result<u64, StorageFault> {
         let mut count = 0;
         for log in AuditLogPart::ALL {

@@ -1,8 +1,10 @@
 //! Checks that a caller is authorized to issue its command.
 //!
-//! Nodes also check calls before proposing them, but only to reject them early. The authoritative check happens here, at the command's
-//! position in the log. So once a token's revocation is applied, no command with that token takes effect, whichever node proposed or
-//! forwarded it.
+//! Nodes also check calls before proposing them, but only to reject them early. The authoritative
+//! check happens here, at the command's position in the log. So once a token's revocation is
+//! applied, no command with that token takes effect, whichever node proposed or forwarded it.
+
+use std::rc::Rc;
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::access::{Access, Principal, denied_error};
@@ -11,10 +13,13 @@ use crate::call::Call;
 use crate::command::{AccessChange, Command, CommandWithOrigin};
 use crate::error::Rejection;
 use crate::run::queue::NODE_QUEUE;
-use std::rc::Rc;
 
-/// Rejects a command if its caller is not authorized. Also stores the caller in `ctx`, for the command's handler.
-pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<(), HandlerError> {
+/// Rejects a command if its caller is not authorized. Also stores the caller in `ctx`, for the
+/// command's handler.
+pub(crate) fn authorize(
+    ctx: &mut ApplyContext<'_>,
+    item: &CommandWithOrigin,
+) -> Result<(), HandlerError> {
     let mut access = ctx.load_access(item.principal)?;
     if !access.rights.more.is_empty() {
         access = Rc::new(Access::clone(&access).for_call(call_to_authorize(item)));
@@ -22,7 +27,8 @@ pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) ->
     ctx.by.clone_from(&access.name);
     ctx.trace = item.trace;
     if item.command.call() == Call::Connect {
-        // Clear the caller's name, because a worker's report can create further runs, and the worker must not be recorded as their creator.
+        // Clear the caller's name, because a worker's report can create further runs, and the
+        // worker must not be recorded as their creator.
         ctx.by.clear();
     }
     ctx.caller = access.clone();
@@ -31,7 +37,9 @@ pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) ->
     }
     access.check_call(call_to_authorize(item), None)?;
     match &item.command {
-        Command::SessionOpen { worker, labels, queues, .. } => access.check_worker(worker, labels, queues)?,
+        Command::SessionOpen { worker, labels, queues, .. } => {
+            access.check_worker(worker, labels, queues)?
+        }
         Command::Submit { spec, .. } | Command::Update { spec, .. } => {
             if matches!(item.command, Command::Submit { .. }) {
                 access.check_namespace(&spec.namespace)?;
@@ -46,25 +54,30 @@ pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) ->
         | Command::SettleQueue { namespace, .. }
         | Command::Enqueue { namespace, .. } => access.check_namespace(namespace)?,
         Command::Access(change) => match &**change {
-            AccessChange::SetSecret { namespace, .. } | AccessChange::DeleteSecret { namespace, .. } => {
+            AccessChange::SetSecret { namespace, .. }
+            | AccessChange::DeleteSecret { namespace, .. } => {
                 access.check_namespace(namespace)?;
             }
             _ => {}
         },
-        // Other commands need no namespace check here, because `ApplyContext` hides tasks and runs outside the caller's namespaces.
+        // Other commands need no namespace check here, because `ApplyContext` hides tasks and runs
+        // outside the caller's namespaces.
         _ => {}
     }
     if access.rights.grants().any(|(_, _, tasks)| !tasks.is_any()) {
         hide_other_tasks(ctx, &item.command)?;
     }
-    if access.check_call(Call::Backup, None).is_err() && changes_node_queue_task(ctx, &item.command)? {
+    if access.check_call(Call::Backup, None).is_err()
+        && changes_node_queue_task(ctx, &item.command)?
+    {
         return Err(node_queue_error("only admins can change or start its tasks and runs").into());
     }
     Ok(())
 }
 
-/// Rejects a command as "not found" if the caller has no access to the command's task. `ApplyContext` cannot simply hide every inaccessible
-/// task, because ending a run must update its downstream tasks even if the caller has no access to them.
+/// Rejects a command as "not found" if the caller has no access to the command's task.
+/// `ApplyContext` cannot simply hide every inaccessible task, because ending a run must update its
+/// downstream tasks even if the caller has no access to them.
 fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), HandlerError> {
     let (id, missing) = match (command.run(), command.task()) {
         (Some(run), _) => (run.task, Rejection::not_found(format!("run {run}"))),
@@ -77,18 +90,23 @@ fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), Han
     }
 }
 
-/// Whether a command changes or starts an existing task in [`NODE_QUEUE`], or a run of such a task. Returns false if the task or run is
-/// missing or hidden from the caller, because the handler then rejects the command anyway.
-fn changes_node_queue_task(ctx: &ApplyContext<'_>, command: &Command) -> Result<bool, HandlerError> {
+/// Whether a command changes or starts an existing task in [`NODE_QUEUE`], or a run of such a task.
+/// Returns false if the task or run is missing or hidden from the caller, because the handler then
+/// rejects the command anyway.
+fn changes_node_queue_task(
+    ctx: &ApplyContext<'_>,
+    command: &Command,
+) -> Result<bool, HandlerError> {
     let of_task = |id| ctx.status(id).map(|status| status.queue.as_deref() == Some(NODE_QUEUE));
     let found = match (command.run(), command) {
-        // Check the queues of both the run and its task, because a run keeps its queue when the task moves to another queue.
-        (Some(run), _) => {
-            ctx.run(run).and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?))
-        }
-        (_, Command::DismissProblem(id)) => {
-            Problem::read(&ctx.staged, id)?.and_then(|problem| problem.report.task).map_or(Ok(false), of_task)
-        }
+        // Check the queues of both the run and its task, because a run keeps its queue when the
+        // task moves to another queue.
+        (Some(run), _) => ctx
+            .run(run)
+            .and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?)),
+        (_, Command::DismissProblem(id)) => Problem::read(&ctx.staged, id)?
+            .and_then(|problem| problem.report.task)
+            .map_or(Ok(false), of_task),
         _ => command.task().map_or(Ok(false), |task| ctx.resolve_task_ref(task).and_then(of_task)),
     };
     match found {
@@ -97,12 +115,14 @@ fn changes_node_queue_task(ctx: &ApplyContext<'_>, command: &Command) -> Result<
     }
 }
 
-/// Returns the API call whose permission this command requires. Revoking the caller's own token counts as a logout, which needs no admin
-/// rights.
+/// Returns the API call whose permission this command requires. Revoking the caller's own token
+/// counts as a logout, which needs no admin rights.
 pub(crate) fn call_to_authorize(item: &CommandWithOrigin) -> Call {
     match &item.command {
         Command::Access(change) => match **change {
-            AccessChange::RevokeToken { id } if item.principal == Principal::Token(id) => Call::Logout,
+            AccessChange::RevokeToken { id } if item.principal == Principal::Token(id) => {
+                Call::Logout
+            }
             _ => item.command.call(),
         },
         command => command.call(),
@@ -114,7 +134,8 @@ fn node_queue_error(problem: &str) -> Rejection {
 }
 
 impl ApplyContext<'_> {
-    /// Returns a principal's rights. The result is cached until the log entry ends or an access record changes.
+    /// Returns a principal's rights. The result is cached until the log entry ends or an access
+    /// record changes.
     pub(crate) fn load_access(&mut self, principal: Principal) -> Result<Rc<Access>, HandlerError> {
         if let Some(known) = self.callers.get(&principal) {
             return Ok(known.clone());

@@ -1,4 +1,5 @@
-//! Handles `ResetClock`, which sets the state machine's time back after a wrong clock has moved it far ahead.
+//! Handles `ResetClock`, which sets the state machine's time back after a wrong clock has moved it
+//! far ahead.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
@@ -19,7 +20,8 @@ pub(crate) fn reset(ctx: &mut ApplyContext<'_>, to: Timestamp) -> Result<Reply, 
     }
     ctx.meta.now = to;
     ctx.meta.burst = None;
-    // Delete the totals of minutes that now lie in the future. They would later be mistaken for real history.
+    // Delete the totals of minutes that now lie in the future. They would later be mistaken for
+    // real history.
     let begins = start_of_minute(to);
     let (first, end) = Key::minutes_range(begins, Timestamp::MAX);
     ctx.staged.delete_range(Table::Meta, first, end);

@@ -1,11 +1,16 @@
-//! Handles `Configure`, which changes individual cluster settings. If two commands change the same setting, the later command wins.
+//! Handles `Configure`, which changes individual cluster settings. If two commands change the same
+//! setting, the later command wins.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::config::Config;
 use crate::tables::Key;
 
-pub(crate) fn configure(ctx: &mut ApplyContext<'_>, set: &Config, unset: &[String]) -> Result<Reply, HandlerError> {
+pub(crate) fn configure(
+    ctx: &mut ApplyContext<'_>,
+    set: &Config,
+    unset: &[String],
+) -> Result<Reply, HandlerError> {
     for channel in set.default_channels() {
         ctx.require_channel("config.notify", channel)?;
     }

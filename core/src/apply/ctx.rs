@@ -1,5 +1,11 @@
-//! The context in which command handlers run. Handlers use it to read and write records, update counters and emit effects. `index.rs`
-//! maintains the indexes of tasks and runs.
+//! The context in which command handlers run. Handlers use it to read and write records, update
+//! counters and emit effects. `index.rs` maintains the indexes of tasks and runs.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::audit::PendingAuditLines;
 use crate::access::{Access, Principal};
@@ -14,15 +20,13 @@ use crate::run::Run;
 use crate::run::steps::{Subtask, SubtaskLink};
 use crate::tables::codec::{Kind, encode};
 use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
-use crate::tables::{Key, LastRead, SchedulerMetadata, StagedView, Table, View, read_record, record_kind};
+use crate::tables::{
+    Key, LastRead, SchedulerMetadata, StagedView, Table, View, read_record, record_kind,
+};
 use crate::task::trace::TraceContext;
 use crate::task::{OccurrenceOutcome, Task, TaskState, TaskStatus};
 use crate::time::Timestamp;
 use crate::workers::session::Session;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use std::collections::BTreeMap;
-use std::rc::Rc;
 
 /// Position of an entry in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,7 +37,8 @@ pub struct LogPosition {
     pub term: u64,
 }
 
-/// The error of a command handler: either a rejection, which is the same on every replica, or a storage fault on this node.
+/// The error of a command handler: either a rejection, which is the same on every replica, or a
+/// storage fault on this node.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub(crate) enum HandlerError {
@@ -50,13 +55,13 @@ pub(crate) struct ApplyContext<'a> {
     effects: Vec<LeaderHint>,
     /// Number of changes that this log entry had staged before the current command began.
     changes_before: usize,
-    /// True if the log entry has no timestamp, because the leader's clock was not confirmed. The state machine's time then does not
-    /// advance.
+    /// True if the log entry has no timestamp, because the leader's clock was not confirmed. The
+    /// state machine's time then does not advance.
     pub(crate) time_unconfirmed: bool,
     /// Caller of the current command.
     pub(crate) caller: Rc<Access>,
-    /// The name to record as the creator of new tasks and runs. It is the caller's name, or the name that was stored with a spooled
-    /// operation.
+    /// The name to record as the creator of new tasks and runs. It is the caller's name, or the
+    /// name that was stored with a spooled operation.
     pub(crate) by: String,
     /// Trace context for the tasks and runs that the current command creates.
     pub(crate) trace: Option<TraceContext>,
@@ -66,7 +71,8 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) submitted: Option<RunId>,
     /// Lines for the audit log.
     pub(crate) lines: PendingAuditLines,
-    /// Changes that this log entry makes to queue counters, as the queue's encoded key, the column, and the amount.
+    /// Changes that this log entry makes to queue counters, as the queue's encoded key, the column,
+    /// and the amount.
     pub(crate) queue_changes: Vec<(Vec<u8>, usize, i64)>,
     /// Changes of calls that the counters of their jobs and lanes do not show yet.
     pub(crate) call_changes: Vec<CallChange>,
@@ -108,7 +114,10 @@ impl<'a> ApplyContext<'a> {
     ) -> Result<Self, StorageFault> {
         let stored = SchedulerMetadata::read(&staged)?;
         if stored.level > SUPPORTED_FEATURE_LEVEL_MAX {
-            return Err(StorageFault::Release { used: stored.level, known: SUPPORTED_FEATURE_LEVEL_MAX });
+            return Err(StorageFault::Release {
+                used: stored.level,
+                known: SUPPORTED_FEATURE_LEVEL_MAX,
+            });
         }
         staged.begin_entry();
         let mut meta = stored.clone();
@@ -139,8 +148,8 @@ impl<'a> ApplyContext<'a> {
         Ok(ctx)
     }
 
-    /// Writes the statistics of a minute once it has passed, and deletes expired minute records. Usually one record has expired, but there
-    /// can be more after a period without a leader.
+    /// Writes the statistics of a minute once it has passed, and deletes expired minute records.
+    /// Usually one record has expired, but there can be more after a period without a leader.
     fn flush_minute_totals(&mut self) -> Result<(), StorageFault> {
         let begins = start_of_minute(self.now());
         let began = std::mem::replace(&mut self.meta.minute_began, begins);
@@ -153,7 +162,12 @@ impl<'a> ApplyContext<'a> {
             self.put(&Key::Minute(began), &totals);
         }
         let (from, to) = Key::minutes_range(Timestamp::MIN, oldest);
-        for (key, _) in self.staged.scan(Table::Meta, &from, &to, limits::MINUTE_RECORDS_DELETED_PER_ENTRY_MAX)? {
+        for (key, _) in self.staged.scan(
+            Table::Meta,
+            &from,
+            &to,
+            limits::MINUTE_RECORDS_DELETED_PER_ENTRY_MAX,
+        )? {
             self.staged.delete(Table::Meta, key);
         }
         Ok(())
@@ -196,13 +210,15 @@ impl<'a> ApplyContext<'a> {
         self.effects.clear();
     }
 
-    /// Whether the current command has changed so many records that it must leave its remaining items to a later log entry. A command
-    /// always handles at least one item before it reaches the limit, so it always makes progress.
+    /// Whether the current command has changed so many records that it must leave its remaining
+    /// items to a later log entry. A command always handles at least one item before it reaches the
+    /// limit, so it always makes progress.
     pub(crate) fn is_command_change_limit_reached(&self) -> bool {
         self.staged.change_count() - self.changes_before >= limits::CHANGES_PER_COMMAND_MAX
     }
 
-    /// Rejects the current command with a retryable error if earlier commands in the same log entry have already changed too many records.
+    /// Rejects the current command with a retryable error if earlier commands in the same log entry
+    /// have already changed too many records.
     pub(crate) fn require_entry_capacity(&self) -> Result<(), Rejection> {
         if self.staged.change_count() < limits::ENTRY_CHANGES_MAX {
             return Ok(());
@@ -216,8 +232,8 @@ impl<'a> ApplyContext<'a> {
         self.meta.now
     }
 
-    /// Whether new operations must wait in the spool instead of taking effect. They must wait while the scheduler is shut down, and while
-    /// earlier operations are still in the spool.
+    /// Whether new operations must wait in the spool instead of taking effect. They must wait while
+    /// the scheduler is shut down, and while earlier operations are still in the spool.
     pub(crate) fn is_spooling(&self) -> bool {
         self.meta.shutdown.is_some() || self.meta.spool_len() > 0
     }
@@ -227,7 +243,8 @@ impl<'a> ApplyContext<'a> {
         self.at.index
     }
 
-    /// Returns a unique attempt token. It consists of this entry's log index and a counter within the entry.
+    /// Returns a unique attempt token. It consists of this entry's log index and a counter within
+    /// the entry.
     pub(crate) fn new_attempt_token(&mut self) -> AttemptToken {
         let token = AttemptToken { index: self.at.index, position: self.next_position };
         self.next_position += 1;
@@ -235,7 +252,8 @@ impl<'a> ApplyContext<'a> {
     }
 
     pub(crate) fn emit_effect(&mut self, effect: LeaderHint) {
-        // Skip consecutive duplicates, because a command that changes several runs may emit the same wake-up hint for each run.
+        // Skip consecutive duplicates, because a command that changes several runs may emit the
+        // same wake-up hint for each run.
         if self.effects.last() != Some(&effect) {
             self.effects.push(effect);
         }
@@ -245,20 +263,29 @@ impl<'a> ApplyContext<'a> {
         std::mem::take(&mut self.effects)
     }
 
-    pub(crate) fn get<T: DeserializeOwned>(&self, key: &Key<'_>) -> Result<Option<T>, StorageFault> {
+    pub(crate) fn get<T: DeserializeOwned>(
+        &self,
+        key: &Key<'_>,
+    ) -> Result<Option<T>, StorageFault> {
         read_record(&self.staged, key)
     }
 
     pub(crate) fn put<T: Serialize>(&mut self, key: &Key<'_>, value: &T) {
         self.forget(key);
         let (table, key) = (key.table(), key.encode());
-        // No input can make `expect` panic, because the record kind depends only on which variant of `Key` the calling code has chosen.
+        // No input can make `expect` panic, because the record kind depends only on which variant
+        // of `Key` the calling code has chosen.
         let kind = record_kind(table, &key).expect("the key of a record names its kind");
         self.staged.put(table, key, encode(kind, value));
     }
 
-    /// Writes a record, or deletes it if `value` equals the default. Use this for records that are read as their default value when absent.
-    pub(crate) fn put_or_delete<T: Serialize + Default + PartialEq>(&mut self, key: &Key<'_>, value: &T) {
+    /// Writes a record, or deletes it if `value` equals the default. Use this for records that are
+    /// read as their default value when absent.
+    pub(crate) fn put_or_delete<T: Serialize + Default + PartialEq>(
+        &mut self,
+        key: &Key<'_>,
+        value: &T,
+    ) {
         if *value == T::default() {
             self.delete(key);
         } else {
@@ -297,7 +324,8 @@ impl<'a> ApplyContext<'a> {
             TaskRef::Id(id) => Ok(*id),
             TaskRef::Name { namespace, name } => {
                 self.caller.check_namespace(namespace)?;
-                self.get(&Key::Name(namespace, name))?.ok_or_else(|| Rejection::unknown_task(task).into())
+                self.get(&Key::Name(namespace, name))?
+                    .ok_or_else(|| Rejection::unknown_task(task).into())
             }
         }
     }
@@ -310,7 +338,8 @@ impl<'a> ApplyContext<'a> {
         self.get(&Key::Status(id))
     }
 
-    /// Returns a task's status. If the caller has no access to the task's namespace, the task is reported as not found.
+    /// Returns a task's status. If the caller has no access to the task's namespace, the task is
+    /// reported as not found.
     pub(crate) fn status(&self, id: TaskId) -> Result<TaskStatus, HandlerError> {
         let status = self.find_status(id)?;
         let visible = status.filter(|status| self.caller.rights.reaches(&status.namespace));
@@ -326,35 +355,46 @@ impl<'a> ApplyContext<'a> {
     /// Like [`Self::status`], but cheap if it is called for the same task again.
     pub(crate) fn shared_status(&self, id: TaskId) -> Result<Rc<TaskStatus>, HandlerError> {
         let status = self.last_status.read(&self.staged, Key::Status(id))?;
-        status.filter(|status| self.caller.rights.reaches(&status.namespace)).ok_or_else(|| task_not_found(id))
+        status
+            .filter(|status| self.caller.rights.reaches(&status.namespace))
+            .ok_or_else(|| task_not_found(id))
     }
 
     pub(crate) fn find_run(&self, id: RunId) -> Result<Option<Run>, StorageFault> {
         self.get(&Key::Run(id))
     }
 
-    /// Returns a run that must exist, because an index, a task or another run refers to it. A missing run is a storage fault.
+    /// Returns a run that must exist, because an index, a task or another run refers to it. A
+    /// missing run is a storage fault.
     pub(crate) fn listed_run(&self, id: RunId) -> Result<Run, StorageFault> {
-        self.find_run(id)?.ok_or_else(|| StorageFault::Inconsistent(format!("run {id} has no record")))
+        self.find_run(id)?
+            .ok_or_else(|| StorageFault::Inconsistent(format!("run {id} has no record")))
     }
 
-    /// Returns a run. If the caller has no access to the run's namespace, the run is reported as not found.
+    /// Returns a run. If the caller has no access to the run's namespace, the run is reported as
+    /// not found.
     pub(crate) fn run(&self, id: RunId) -> Result<Run, HandlerError> {
         let visible = self.find_run(id)?.filter(|run| self.caller.rights.reaches(&run.namespace));
         visible.ok_or_else(|| Rejection::not_found(format!("run {id}")).into())
     }
 
-    /// Appends a line to a task's ledger (its log of missed occurrences and similar events). If the ledger is full, this deletes the oldest
-    /// line.
-    pub(crate) fn append_ledger_line(&mut self, task: TaskId, status: &mut TaskStatus, fact: LedgerLineContent) {
+    /// Appends a line to a task's ledger (its log of missed occurrences and similar events). If the
+    /// ledger is full, this deletes the oldest line.
+    pub(crate) fn append_ledger_line(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+        fact: LedgerLineContent,
+    ) {
         match &fact {
             LedgerLineContent::Missed(MissedRange { count, .. }) => {
                 self.meta.missed = self.meta.missed.saturating_add(*count);
                 status.recent.record_occurrences_without_run(OccurrenceOutcome::Missed, *count);
             }
             LedgerLineContent::Skipped { .. } => self.count_skipped(status, 1),
-            // Nothing is counted here. Occurrences that a calendar excludes (`Closed`) are counted in
-            // `record_calendar_skipped_occurrences`, because only that function knows how many of them are new.
+            // Nothing is counted here. Occurrences that a calendar excludes (`Closed`) are counted
+            // in `record_calendar_skipped_occurrences`, because only that function knows how many
+            // of them are new.
             _ => {}
         }
         if matches!(fact, LedgerLineContent::Missed { .. } | LedgerLineContent::Skipped { .. }) {
@@ -390,18 +430,27 @@ pub(crate) fn wrong_run_state(run: &Run, expected: &str) -> Rejection {
     Rejection::wrong_state(format!("run {}", run.id), run.state.as_str(), expected)
 }
 
-/// Rejects a command if the task's generation (version number) is not `expected`, which means that the task has changed since the command
-/// was prepared.
-pub(crate) fn require_generation(id: TaskId, status: &TaskStatus, expected: u64) -> Result<(), Rejection> {
+/// Rejects a command if the task's generation (version number) is not `expected`, which means that
+/// the task has changed since the command was prepared.
+pub(crate) fn require_generation(
+    id: TaskId,
+    status: &TaskStatus,
+    expected: u64,
+) -> Result<(), Rejection> {
     match status.generation {
         actual if actual == expected => Ok(()),
         actual => Err(Rejection::Changed { what: format!("task {id}"), expected, actual }),
     }
 }
 
-/// Rejects a command if a named record, such as a calendar, does not have the expected generation (version number). If `expected` is
-/// `None`, any generation is accepted.
-pub(crate) fn require_unchanged(kind: &str, name: &str, expected: Option<u64>, actual: u64) -> Result<(), Rejection> {
+/// Rejects a command if a named record, such as a calendar, does not have the expected generation
+/// (version number). If `expected` is `None`, any generation is accepted.
+pub(crate) fn require_unchanged(
+    kind: &str,
+    name: &str,
+    expected: Option<u64>,
+    actual: u64,
+) -> Result<(), Rejection> {
     match expected {
         Some(expected) if expected != actual => {
             Err(Rejection::Changed { what: format!("{kind} {name:?}"), expected, actual })
@@ -411,7 +460,11 @@ pub(crate) fn require_unchanged(kind: &str, name: &str, expected: Option<u64>, a
 }
 
 /// Rejects a command for a task that was dequeued.
-pub(crate) fn reject_if_dequeued(id: TaskId, status: &TaskStatus, expected: &str) -> Result<(), Rejection> {
+pub(crate) fn reject_if_dequeued(
+    id: TaskId,
+    status: &TaskStatus,
+    expected: &str,
+) -> Result<(), Rejection> {
     if status.state == TaskState::Terminated {
         return Err(wrong_task_state(id, status, expected));
     }

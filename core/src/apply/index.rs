@@ -14,11 +14,12 @@ use crate::tables::{Key, ReadyPosition, TaskList, WaitingEntry};
 use crate::task::{NextRun, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
-/// Priority of backfill runs. It is lower than any priority that a task can have, so all other runs go first.
+/// Priority of backfill runs. It is lower than any priority that a task can have, so all other runs
+/// go first.
 const YIELDING_PRIORITY: i8 = i8::MIN;
 
-/// Returns a task's main index key. An active task is in the waiting queue, sorted by due time. An ended task is in an index of ended
-/// tasks, sorted by end time.
+/// Returns a task's main index key. An active task is in the waiting queue, sorted by due time. An
+/// ended task is in an index of ended tasks, sorted by end time.
 pub(crate) fn task_index_key(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
     match status.state {
         TaskState::Spooled => None,
@@ -41,7 +42,8 @@ pub(crate) fn task_expiry_key(id: TaskId, status: &TaskStatus) -> Option<Key<'st
     Some(Key::Expiry(status.next_expiry()?, id))
 }
 
-/// Returns a task's key in its queue's index of failed one-shot tasks, or `None` if it is no such task.
+/// Returns a task's key in its queue's index of failed one-shot tasks, or `None` if it is no such
+/// task.
 pub(crate) fn failed_in_queue_key(id: TaskId, status: &TaskStatus) -> Option<Key<'_>> {
     status.queue_counter().filter(|(_, column)| *column == QueueColumn::Failed)?;
     Some(Key::FailedInQueue(&status.namespace, status.one_shot_queue()?, status.ended_at?, id))
@@ -57,46 +59,60 @@ pub(crate) fn local_task_key(id: TaskId, status: &TaskStatus) -> Option<Key<'sta
     status.needs_local_copy().then_some(Key::LocalTask(id, status.generation))
 }
 
-/// Returns a task's sort time for each list in [`TaskList::ALL`]. An element is `None` if the task is not in that list.
-pub(crate) fn task_list_sort_times(status: &TaskStatus) -> [Option<Timestamp>; TaskList::ALL.len()] {
+/// Returns a task's sort time for each list in [`TaskList::ALL`]. An element is `None` if the task
+/// is not in that list.
+pub(crate) fn task_list_sort_times(
+    status: &TaskStatus,
+) -> [Option<Timestamp>; TaskList::ALL.len()] {
     let ended_as = |state| status.ended_at.filter(|_| status.state == state);
     let paused_since = status.pause.as_ref().map(|pause| pause.since);
     TaskList::ALL.map(|list| match list {
         TaskList::Failing => status.failing_since(),
-        TaskList::Missed => status.recent.missed_at.filter(|_| status.state != TaskState::Terminated),
+        TaskList::Missed => {
+            status.recent.missed_at.filter(|_| status.state != TaskState::Terminated)
+        }
         TaskList::Paused => paused_since.filter(|_| !status.state.is_ended()),
         TaskList::Failed => ended_as(TaskState::Failed),
         TaskList::Terminated => ended_as(TaskState::Terminated),
     })
 }
 
-/// Returns the index keys of a run. An unfinished run is in the index of unfinished runs and in the index for its state. It is also in the
-/// waiting queue if it has a timer that the `Due` command must handle. A child run uses the indexes of children instead of the index of
-/// unfinished runs, and has no keys once it has ended.
+/// Returns the index keys of a run. An unfinished run is in the index of unfinished runs and in the
+/// index for its state. It is also in the waiting queue if it has a timer that the `Due` command
+/// must handle. A child run uses the indexes of children instead of the index of unfinished runs,
+/// and has no keys once it has ended.
 ///
-/// A call is also in its job's index of calls. It joins the index of unfinished runs only when it is admitted, so that a backlog does not
-/// bury the runs of other tasks.
+/// A call is also in its job's index of calls. It joins the index of unfinished runs only when it
+/// is admitted, so that a backlog does not bury the runs of other tasks.
 pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 5] {
     let (stage, (ended, number)) = (run.call_stage(), run.call_position());
     let call = stage.map(|stage| Key::JobCall(run.id.task, stage, ended, number));
     let (policy, at) = (&run.policy, run.scheduled_at);
-    // Give backfill runs the lowest priority. They have the oldest due times, so they would otherwise delay all regular runs until the
-    // backfill ends.
+    // Give backfill runs the lowest priority. They have the oldest due times, so they would
+    // otherwise delay all regular runs until the backfill ends.
     let priority = if run.origin.yields() { YIELDING_PRIORITY } else { policy.priority };
-    let timer = due_at(run).map(|due| Key::Waiting(policy.priority, due, WaitingEntry::Run(run.id)));
+    let timer =
+        due_at(run).map(|due| Key::Waiting(policy.priority, due, WaitingEntry::Run(run.id)));
     let list = match run.state {
-        RunState::Pending(Ready) => {
-            Some(Key::Ready(ReadyPosition { class: run.worker_requirements_key(), priority, due: at, run: run.id }))
-        }
+        RunState::Pending(Ready) => Some(Key::Ready(ReadyPosition {
+            class: run.worker_requirements_key(),
+            priority,
+            due: at,
+            run: run.id,
+        })),
         RunState::Pending(Blocked) => {
             let group = policy.group.as_ref().map_or("", |group| group.name.as_str());
             Some(Key::Blocked(&run.namespace, group, priority, at, run.id))
         }
-        RunState::Pending(Backlog) => run.lane().map(|lane| Key::Backlog(run.id.task, lane, at, number)),
+        RunState::Pending(Backlog) => {
+            run.lane().map(|lane| Key::Backlog(run.id.task, lane, at, number))
+        }
         // Other pending runs need no index, because the status of their task lists them.
         RunState::Pending(_) => None,
         RunState::Expanded => Some(Key::Expanded(run.id)),
-        RunState::Assigned { session, .. } | RunState::Running { session, .. } => Some(Key::Running(session, run.id)),
+        RunState::Assigned { session, .. } | RunState::Running { session, .. } => {
+            Some(Key::Running(session, run.id))
+        }
         RunState::Lost { .. } => Some(Key::Lost(run.id)),
         state if state.is_terminal() && run.child.is_some() => {
             return [timer, None, None, None, None];
@@ -118,7 +134,8 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 5] {
     let awaits_admission = matches!(stage, Some(CallStage::Scheduled | CallStage::Backlog));
     [
         call,
-        (!awaits_admission).then(|| worker.map_or(Key::Unfinished(at, run.id), |_| Key::UnfinishedChild(run.id))),
+        (!awaits_admission)
+            .then(|| worker.map_or(Key::Unfinished(at, run.id), |_| Key::UnfinishedChild(run.id))),
         worker
             .filter(|_| !is_lost)
             .map(|worker| Key::WorkerChild(worker, run.id))
@@ -134,7 +151,8 @@ pub(crate) fn need_keys(run: &Run) -> Vec<Key<'static>> {
     unmet.map(|need| Key::Need(need.task, need.at.unwrap_or(Timestamp::MIN), run.id)).collect()
 }
 
-/// Returns the reverse index keys for a task's policy `needs`. Each key maps the name of an upstream task to this task.
+/// Returns the reverse index keys for a task's policy `needs`. Each key maps the name of an
+/// upstream task to this task.
 pub(crate) fn needed_by_keys(id: TaskId, status: &TaskStatus) -> Vec<Key<'_>> {
     let names = status.policy.needs.iter().filter(|_| status.state != TaskState::Terminated);
     names.map(|name| Key::NeededBy(&status.namespace, name, id)).collect()
@@ -142,7 +160,10 @@ pub(crate) fn needed_by_keys(id: TaskId, status: &TaskStatus) -> Vec<Key<'_>> {
 
 /// Returns a task's keys in the index that records which tasks use each calendar.
 pub(crate) fn calendar_use_keys(id: TaskId, status: &TaskStatus) -> Vec<Key<'_>> {
-    calendars_in_use(status).iter().map(|name| Key::CalendarUse(&status.namespace, name, id)).collect()
+    calendars_in_use(status)
+        .iter()
+        .map(|name| Key::CalendarUse(&status.namespace, name, id))
+        .collect()
 }
 
 /// Returns the index to which an ended run belongs: finished or failed.
@@ -151,7 +172,8 @@ pub(crate) fn run_outcome(state: RunState) -> RunOutcome {
 }
 
 impl ApplyContext<'_> {
-    /// Writes a task's status, or deletes it if `new` is `None`, and updates the task's index entries.
+    /// Writes a task's status, or deletes it if `new` is `None`, and updates the task's index
+    /// entries.
     ///
     /// If the task has ended and its outcome is known, tasks that wait for it are updated too.
     pub(crate) fn set_status(
@@ -163,8 +185,9 @@ impl ApplyContext<'_> {
         let before = old.and_then(|status| task_index_key(id, status));
         let after = new.and_then(|status| task_index_key(id, status));
         self.move_key(&before, &after);
-        // If the task is due, wake the ticker even though the task's index key has not changed. The ticker may already have scanned past
-        // that key, for example if a pause ends exactly at a run time.
+        // If the task is due, wake the ticker even though the task's index key has not changed. The
+        // ticker may already have scanned past that key, for example if a pause ends exactly at a
+        // run time.
         if let Some(Key::Waiting(priority, at, _)) = after
             && before == after
             && at <= self.now()
@@ -180,7 +203,10 @@ impl ApplyContext<'_> {
             self.move_key(&local_before, &local);
             self.emit_effect(LeaderHint::LocalTaskChanged);
         }
-        self.move_queue_count(old.and_then(TaskStatus::queue_counter), new.and_then(TaskStatus::queue_counter));
+        self.move_queue_count(
+            old.and_then(TaskStatus::queue_counter),
+            new.and_then(TaskStatus::queue_counter),
+        );
         match new {
             Some(status) if status.has_final_outcome() && status.dependents > 0 => {
                 self.release_dependents(id, status)?;
@@ -190,9 +216,11 @@ impl ApplyContext<'_> {
             None => self.delete(&Key::Status(id)),
         }
         self.update_job_indexes(id, old, new);
-        let [used_before, used] = [old, new].map(|status| status.map(|status| calendar_use_keys(id, status)));
+        let [used_before, used] =
+            [old, new].map(|status| status.map(|status| calendar_use_keys(id, status)));
         self.move_keys(&used_before.unwrap_or_default(), &used.unwrap_or_default());
-        let [needed_before, needed] = [old, new].map(|status| status.map(|status| needed_by_keys(id, status)));
+        let [needed_before, needed] =
+            [old, new].map(|status| status.map(|status| needed_by_keys(id, status)));
         self.move_keys(&needed_before.unwrap_or_default(), &needed.unwrap_or_default());
         let schedule = |status: &TaskStatus| (status.generation, status.next == NextRun::Never);
         if old.is_some_and(|old| old.is_needed) && old.map(schedule) != new.map(schedule) {
@@ -201,7 +229,8 @@ impl ApplyContext<'_> {
         }
         self.update_task_list_indexes(id, old, new);
         self.update_task_count(old, new)?;
-        if let Some(old) = old.filter(|_| new.is_none_or(|new| new.state == TaskState::Terminated)) {
+        if let Some(old) = old.filter(|_| new.is_none_or(|new| new.state == TaskState::Terminated))
+        {
             self.close_task_problems(id, new.unwrap_or(old))?;
         }
         for (key, change) in [(after, 1), (before, -1)] {
@@ -221,7 +250,12 @@ impl ApplyContext<'_> {
     }
 
     /// Replaces the stored status of a task.
-    pub(crate) fn update_status(&mut self, id: TaskId, old: &TaskStatus, new: &TaskStatus) -> Result<(), StorageFault> {
+    pub(crate) fn update_status(
+        &mut self,
+        id: TaskId,
+        old: &TaskStatus,
+        new: &TaskStatus,
+    ) -> Result<(), StorageFault> {
         self.set_status(id, Some(old), Some(new))
     }
 
@@ -261,21 +295,29 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Wakes the leader's releaser, so that it rechecks the runs that wait for the occurrence of `task` at the time `at`.
+    /// Wakes the leader's releaser, so that it rechecks the runs that wait for the occurrence of
+    /// `task` at the time `at`.
     pub(crate) fn wake_releaser(&mut self, task: TaskId, at: Timestamp) {
         let (task, at) = (Some(task), Some(at));
         self.emit_effect(LeaderHint::WakeReleaser { task, at });
     }
 
-    /// Updates a task's entries in the task lists (failing, paused and so on). Each list exists once per namespace and once for the whole
-    /// cluster.
-    fn update_task_list_indexes(&mut self, id: TaskId, old: Option<&TaskStatus>, new: Option<&TaskStatus>) {
-        let times = |status: Option<&TaskStatus>| status.map(task_list_sort_times).unwrap_or_default();
+    /// Updates a task's entries in the task lists (failing, paused and so on). Each list exists
+    /// once per namespace and once for the whole cluster.
+    fn update_task_list_indexes(
+        &mut self,
+        id: TaskId,
+        old: Option<&TaskStatus>,
+        new: Option<&TaskStatus>,
+    ) {
+        let times =
+            |status: Option<&TaskStatus>| status.map(task_list_sort_times).unwrap_or_default();
         let (before, after) = (times(old), times(new));
         let Some(status) = new.or(old).filter(|_| before != after) else {
             return;
         };
-        for (list, (before, after)) in TaskList::ALL.into_iter().zip(before.into_iter().zip(after)) {
+        for (list, (before, after)) in TaskList::ALL.into_iter().zip(before.into_iter().zip(after))
+        {
             for namespace in [None, Some(status.namespace.as_str())] {
                 let key = |at| Key::Listed(list, namespace, at, id);
                 self.move_key(&before.map(key), &after.map(key));
@@ -289,8 +331,14 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Updates the index of jobs and the counters of a job's queue. If the job has changed, asks the leader to update its calls.
-    fn update_job_indexes(&mut self, id: TaskId, old: Option<&TaskStatus>, new: Option<&TaskStatus>) {
+    /// Updates the index of jobs and the counters of a job's queue. If the job has changed, asks
+    /// the leader to update its calls.
+    fn update_job_indexes(
+        &mut self,
+        id: TaskId,
+        old: Option<&TaskStatus>,
+        new: Option<&TaskStatus>,
+    ) {
         let [before, after] = [old, new].map(|status| job_key(id, status?));
         self.move_key(&before, &after);
         let [before, after] = [old, new].map(|status| status?.queue_counts_of_calls());
@@ -301,25 +349,39 @@ impl ApplyContext<'_> {
         let Some((old, job)) = old.and_then(|old| Some((old, old.job.as_ref()?))) else { return };
         match new {
             None => self.delete_job_records(id),
-            Some(new) if new.generation != old.generation && job.count(&CallStage::UNFINISHED) > 0 => {
+            Some(new)
+                if new.generation != old.generation && job.count(&CallStage::UNFINISHED) > 0 =>
+            {
                 self.request_sweeping(id, Refresh::Calls(0));
             }
             Some(_) => {}
         }
     }
 
-    /// Writes a run, or deletes it if `new` is `None`, and updates its index entries. If the change frees a place in a concurrency group,
-    /// the next blocked run gets that place.
-    pub(crate) fn set_run(&mut self, id: RunId, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
+    /// Writes a run, or deletes it if `new` is `None`, and updates its index entries. If the change
+    /// frees a place in a concurrency group, the next blocked run gets that place.
+    pub(crate) fn set_run(
+        &mut self,
+        id: RunId,
+        old: Option<&Run>,
+        new: Option<&Run>,
+    ) -> Result<(), StorageFault> {
         let before = old.map(run_index_keys).unwrap_or_default();
         let after = new.map(run_index_keys).unwrap_or_default();
-        for key in before.iter().flatten().filter(|key| !after.iter().flatten().any(|new| new == *key)) {
+        for key in
+            before.iter().flatten().filter(|key| !after.iter().flatten().any(|new| new == *key))
+        {
             self.delete(key);
         }
-        for key in after.iter().flatten().filter(|key| !before.iter().flatten().any(|old| old == *key)) {
+        for key in
+            after.iter().flatten().filter(|key| !before.iter().flatten().any(|old| old == *key))
+        {
             self.put_index_key(key);
         }
-        self.move_keys(&old.map(need_keys).unwrap_or_default(), &new.map(need_keys).unwrap_or_default());
+        self.move_keys(
+            &old.map(need_keys).unwrap_or_default(),
+            &new.map(need_keys).unwrap_or_default(),
+        );
         let holder = |run: Option<&Run>| run?.state.current_attempt_and_session();
         if let Some((token, session)) = holder(old).filter(|_| holder(old) != holder(new)) {
             self.emit_effect(LeaderHint::AttemptEnded { run: id, token, session });
@@ -350,8 +412,9 @@ impl ApplyContext<'_> {
         self.set_run(old.id, Some(old), Some(new))
     }
 
-    /// Returns the cluster-wide counter for the run's state, or `None` if the run is not counted. A child run is counted until it ends. A
-    /// parent run is counted only while it has no unfinished children.
+    /// Returns the cluster-wide counter for the run's state, or `None` if the run is not counted. A
+    /// child run is counted until it ends. A parent run is counted only while it has no unfinished
+    /// children.
     fn run_counter_mut(&mut self, run: &Run) -> Option<&mut u64> {
         Some(match run.state {
             RunState::Expanded => return None,

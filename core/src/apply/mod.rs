@@ -1,7 +1,9 @@
-//! The state machine: applies log entries to the tables, deterministically and without I/O of its own.
+//! The state machine: applies log entries to the tables, deterministically and without I/O of its
+//! own.
 //!
-//! Each command has its own file. `authorize` checks the caller first. Handlers validate a command, then change records through the
-//! `ApplyContext`, which maintains the indexes. If a handler rejects a command, its staged changes are rolled back.
+//! Each command has its own file. `authorize` checks the caller first. Handlers validate a command,
+//! then change records through the `ApplyContext`, which maintains the indexes. If a handler
+//! rejects a command, its staged changes are rolled back.
 
 mod access;
 pub(crate) mod alerts;
@@ -22,12 +24,6 @@ pub(crate) mod tasks;
 mod upgrade;
 pub(crate) mod workers;
 
-use crate::command::{Command, CommandWithOrigin, Entry, Outcome, Reply};
-use crate::error::{Rejection, StorageFault};
-use crate::ids::{RunId, TaskId};
-use crate::run::steps::StepAction;
-use crate::tables::{MemTables, StagedView, View};
-use crate::time::Timestamp;
 use alerts::{notice, problems};
 pub use ctx::LogPosition;
 use ctx::{ApplyContext, HandlerError};
@@ -40,10 +36,18 @@ use tasks::{calendar, dequeue, fire, move_task, pause, search, spool, submit, up
 pub use workers::session::decide_held_attempt_action;
 use workers::{session, worker};
 
+use crate::command::{Command, CommandWithOrigin, Entry, Outcome, Reply};
+use crate::error::{Rejection, StorageFault};
+use crate::ids::{RunId, TaskId};
+use crate::run::steps::StepAction;
+use crate::tables::{MemTables, StagedView, View};
+use crate::time::Timestamp;
+
 /// Applies an entry: stages its changes and returns one outcome per item, in order.
 ///
 /// # Errors
-/// Fails if this node's tables are damaged or cannot be read. The node must then stop without writing the staged changes.
+/// Fails if this node's tables are damaged or cannot be read. The node must then stop without
+/// writing the staged changes.
 pub fn apply_entry<V: View>(
     staged: &mut StagedView<V>,
     at: LogPosition,
@@ -61,7 +65,8 @@ pub fn apply_entry<V: View>(
         let mut outcome = apply_item(&mut ctx, item)?;
         ctx.submitted = match (&item.command, &outcome.reply) {
             (Command::Enqueue { .. }, Ok(Reply::Runs(runs))) => runs.first().copied(),
-            _ => (ctx.meta.last_task > last_task).then_some(RunId::new(TaskId(ctx.meta.last_task), 1)),
+            _ => (ctx.meta.last_task > last_task)
+                .then_some(RunId::new(TaskId(ctx.meta.last_task), 1)),
         };
         if entry.items.get(position + 1).is_none_or(|next| needs_settled_calls(&next.command)) {
             ctx.settle_calls()?;
@@ -74,7 +79,8 @@ pub fn apply_entry<V: View>(
     Ok(outcomes)
 }
 
-/// Whether the counters of jobs must be up to date before this command. The commands that come in large numbers do not read them.
+/// Whether the counters of jobs must be up to date before this command. The commands that come in
+/// large numbers do not read them.
 fn needs_settled_calls(command: &Command) -> bool {
     !matches!(
         command,
@@ -105,7 +111,10 @@ impl MemTables {
     }
 }
 
-fn apply_item(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Outcome, StorageFault> {
+fn apply_item(
+    ctx: &mut ApplyContext<'_>,
+    item: &CommandWithOrigin,
+) -> Result<Outcome, StorageFault> {
     let mark = ctx.savepoint();
     match authorize::authorize(ctx, item).and_then(|()| requests::apply_once(ctx, item, execute)) {
         Ok(reply) => Ok(Outcome { reply: Ok(reply), effects: ctx.take_effects() }),
@@ -138,7 +147,9 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::Step { run, token, name, action } => steps::write(ctx, *run, *token, name, action),
         Command::Answer { run, name, value } => steps::answer(ctx, *run, name, value),
         Command::Cancel { run } => cancel::cancel(ctx, *run),
-        Command::CancelAll { task, only_backfills } => cancel::cancel_all(ctx, task, *only_backfills),
+        Command::CancelAll { task, only_backfills } => {
+            cancel::cancel_all(ctx, task, *only_backfills)
+        }
         Command::Pause { task, until, note } => pause::pause(ctx, task, *until, note),
         Command::Resume { task, generation, next, paused } => {
             pause::resume(ctx, task, *generation, *next, paused.as_ref())
@@ -156,17 +167,31 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             runs::offline::adopt(ctx, &AttemptReport { run, token, session, position }, None)
         }
         &Command::Complete { run, token, session, position, ref result } if token.is_offline() => {
-            runs::offline::adopt(ctx, &AttemptReport { run, token, session, position }, Some(result))
+            runs::offline::adopt(
+                ctx,
+                &AttemptReport { run, token, session, position },
+                Some(result),
+            )
         }
-        Command::Grant { run, token, session, position } => assign::grant(ctx, *run, *token, *session, *position),
+        Command::Grant { run, token, session, position } => {
+            assign::grant(ctx, *run, *token, *session, *position)
+        }
         &Command::Complete { run, token, session, position, ref result } => {
             complete::complete(ctx, &AttemptReport { run, token, session, position }, result)
         }
-        &Command::Nack { run, token, session, ref reason } => {
-            complete::requeue_unstarted_run(ctx, &AttemptReport { run, token, session, position: None }, reason, false)
-        }
+        &Command::Nack { run, token, session, ref reason } => complete::requeue_unstarted_run(
+            ctx,
+            &AttemptReport { run, token, session, position: None },
+            reason,
+            false,
+        ),
         &Command::NotStarted { run, token, session, position, ref reason } => {
-            complete::requeue_unstarted_run(ctx, &AttemptReport { run, token, session, position }, reason, true)
+            complete::requeue_unstarted_run(
+                ctx,
+                &AttemptReport { run, token, session, position },
+                reason,
+                true,
+            )
         }
         Command::Resolve { run, resolution } => resolve::resolve_lost_run(ctx, *run, *resolution),
         Command::ResetClock { to } => clock::reset(ctx, *to),
@@ -217,7 +242,9 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::DrainWorker { worker, note } => worker::drain(ctx, worker, note),
         Command::UndrainWorker { worker } => worker::undrain(ctx, worker),
         Command::ForgetWorker { worker } => worker::forget(ctx, worker),
-        Command::Expand { run, generation, workers } => children::expand(ctx, *run, *generation, workers),
+        Command::Expand { run, generation, workers } => {
+            children::expand(ctx, *run, *generation, workers)
+        }
         Command::Release { run, generation, time_before_jitter, needed } => {
             needs::release(ctx, *run, *generation, *time_before_jitter, needed)
         }
@@ -228,24 +255,31 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             update::update(ctx, task, *generation, spec, policy, *next, due.as_ref())
         }
         Command::Configure { set, unset } => configure::configure(ctx, set, unset),
-        Command::DeleteHistory { task, runs, lines_before } => history::delete(ctx, task, runs, *lines_before),
+        Command::DeleteHistory { task, runs, lines_before } => {
+            history::delete(ctx, task, runs, *lines_before)
+        }
         Command::Retain { expired, oldest, requests_until } => {
             retain::apply_retention(ctx, expired, oldest, *requests_until)
         }
         Command::SetCalendar { namespace, name, calendar, generation } => {
             calendar::set(ctx, namespace, name, calendar, *generation)
         }
-        Command::DeleteCalendar { namespace, name, generation } => calendar::delete(ctx, namespace, name, *generation),
+        Command::DeleteCalendar { namespace, name, generation } => {
+            calendar::delete(ctx, namespace, name, *generation)
+        }
         Command::SearchedAgain { task, generation, next } => {
             search::store_search_result(ctx, *task, *generation, *next)
         }
         Command::Access(change) => access::apply_change(ctx, change),
-        // `Beat` needs no handler. Its purpose is to write the previous minute's statistics, which happens at the start of any log entry.
+        // `Beat` needs no handler. Its purpose is to write the previous minute's statistics, which
+        // happens at the start of any log entry.
         Command::Beat => Ok(Reply::Done),
         Command::NoticesDone { numbers } => notice::delete_notices(ctx, numbers),
         Command::Problems { open, close, review } => problems::update(ctx, open, close, review),
         Command::DismissProblem(id) => problems::dismiss(ctx, id),
-        Command::SettleQueue { namespace, queue, retry, until } => queue::settle(ctx, namespace, queue, *retry, *until),
+        Command::SettleQueue { namespace, queue, retry, until } => {
+            queue::settle(ctx, namespace, queue, *retry, *until)
+        }
         Command::Enqueue { namespace, calls, new_jobs, default_quota } => {
             enqueue::enqueue(ctx, namespace, calls, new_jobs, *default_quota).map(Reply::Runs)
         }
@@ -258,9 +292,17 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::Sweep { task } => sweep::take_step(ctx, *task),
         Command::DeleteCalls { task, count } => jobs::delete_oldest_calls(ctx, *task, *count),
         Command::Upgrade { level, now } => upgrade::upgrade(ctx, *level, *now),
-        Command::Restored { message, skipped_ids } => upgrade::mark_restored(ctx, message, *skipped_ids),
+        Command::Restored { message, skipped_ids } => {
+            upgrade::mark_restored(ctx, message, *skipped_ids)
+        }
         Command::SourceRead { namespace, name, generation, problem } => {
-            calendar::record_source_fetch_attempt(ctx, namespace, name, *generation, problem.as_deref())
+            calendar::record_source_fetch_attempt(
+                ctx,
+                namespace,
+                name,
+                *generation,
+                problem.as_deref(),
+            )
         }
     }
 }

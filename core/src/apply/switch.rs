@@ -1,4 +1,5 @@
-//! Handles the commands `Shutdown` and `Start`, which stop and restart scheduling for the whole cluster.
+//! Handles the commands `Shutdown` and `Start`, which stop and restart scheduling for the whole
+//! cluster.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::{LeaderHint, Reply};
@@ -18,7 +19,8 @@ pub(crate) fn shutdown(ctx: &mut ApplyContext<'_>, message: &str) -> Result<Repl
     Ok(Reply::Done)
 }
 
-/// Ends a shutdown. The leader first applies the operations that were spooled during the shutdown, and then fires tasks again.
+/// Ends a shutdown. The leader first applies the operations that were spooled during the shutdown,
+/// and then fires tasks again.
 pub(crate) fn start_scheduler(ctx: &mut ApplyContext<'_>) -> Result<Reply, HandlerError> {
     if ctx.meta.shutdown.take().is_none() {
         return Err(Rejection::wrong_state("the scheduler", "running", "nothing to start").into());

@@ -1,22 +1,28 @@
-//! Commands that would change very many records in one entry do a part of it, and later entries the rest.
+//! Commands that would change very many records in one entry do a part of it, and later entries the
+//! rest.
+
+use std::cell::Cell;
 
 use super::{LogPosition, apply_entry};
 use crate::check::check;
-use crate::command::{AssignItem, Command, CommandWithOrigin, Entry, FireItem, Reply, SpoolReleaseItem};
+use crate::command::{
+    AssignItem, Command, CommandWithOrigin, Entry, FireItem, Reply, SpoolReleaseItem,
+};
 use crate::error::{Rejection, StorageFault};
 use crate::history::outcomes::{list_outcomes, outcome_at};
 use crate::ids::{AttemptToken, RequestKey, RunId, SessionId, TaskId, TaskRef};
 use crate::limits::{
-    CHANGES_PER_COMMAND_MAX, DEPENDENTS_MAX, ENTRY_CHANGES_MAX, ITEMS_PER_COMMAND_MAX, LIVE_RUNS_MAX,
-    RUNS_PER_SESSION_EXPIRY_MAX, RUNS_PER_TASK_FIRING_MAX,
+    CHANGES_PER_COMMAND_MAX, DEPENDENTS_MAX, ENTRY_CHANGES_MAX, ITEMS_PER_COMMAND_MAX,
+    LIVE_RUNS_MAX, RUNS_PER_SESSION_EXPIRY_MAX, RUNS_PER_TASK_FIRING_MAX,
 };
 use crate::run::{RunResult, Verdict};
 use crate::schedule::{RequiredOutcome, Schedule};
-use crate::tables::{Change, Key, MemTables, Pair, SchedulerMetadata, StagedView, Table, View, keys, read_record};
+use crate::tables::{
+    Change, Key, MemTables, Pair, SchedulerMetadata, StagedView, Table, View, keys, read_record,
+};
 use crate::task::{EncodedAction, NextRun, OccurrenceOutcome, OverlapPolicy, Policy, TaskSpec};
 use crate::time::Timestamp;
 use crate::workers::session::HeldAttemptAction;
-use std::cell::Cell;
 
 /// Most records that the end of a task changes, with all its runs.
 const TASK_CHANGES_MAX: usize = 6 * LIVE_RUNS_MAX;
@@ -45,12 +51,24 @@ impl View for CountingView<'_> {
         self.0.get(table, key)
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+    fn scan(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
         self.1.update(|(gets, scans)| (gets, scans + 1));
         self.0.scan(table, from, to, limit)
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+    fn scan_back(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
         self.1.update(|(gets, scans)| (gets, scans + 1));
         self.0.scan_back(table, from, to, limit)
     }
@@ -127,7 +145,11 @@ impl State {
     }
 
     /// Adds a task with 320 runs that are ready, and tasks that follow each of them.
-    fn add_task_with_dependents(&mut self, finish_within_ms: Option<u64>, followers: usize) -> Vec<RunId> {
+    fn add_task_with_dependents(
+        &mut self,
+        finish_within_ms: Option<u64>,
+        followers: usize,
+    ) -> Vec<RunId> {
         let task = self.add_recurring_task(finish_within_ms);
         for _ in 0..followers {
             self.add_dependent(task, true);
@@ -145,8 +167,12 @@ impl State {
         runs
     }
 
-    /// Opens the session of a worker that holds these attempts. Returns the session, its opening, and what to do with each attempt.
-    fn open_session(&mut self, held: &[(RunId, AttemptToken)]) -> (SessionId, AttemptToken, Vec<HeldAttemptAction>) {
+    /// Opens the session of a worker that holds these attempts. Returns the session, its opening,
+    /// and what to do with each attempt.
+    fn open_session(
+        &mut self,
+        held: &[(RunId, AttemptToken)],
+    ) -> (SessionId, AttemptToken, Vec<HeldAttemptAction>) {
         let open = Command::SessionOpen {
             worker: "w".into(),
             journal: 1,
@@ -219,7 +245,12 @@ fn expire(session: SessionId, opened_at_position: AttemptToken, silent_ms: u64) 
 }
 
 /// The report of an attempt that started and succeeded at `at`.
-fn report_success(run: RunId, token: AttemptToken, session: SessionId, at: Timestamp) -> CommandWithOrigin {
+fn report_success(
+    run: RunId,
+    token: AttemptToken,
+    session: SessionId,
+    at: Timestamp,
+) -> CommandWithOrigin {
     CommandWithOrigin::from_leader(Command::Complete {
         run,
         token,
@@ -265,7 +296,8 @@ fn retention_deletes_many_runs_in_several_entries() {
         state.apply_one(dequeue(*task));
     }
     state.now += 30 * DAY_MS;
-    let retain = Command::Retain { expired: tasks, oldest: Vec::new(), requests_until: Timestamp::EPOCH };
+    let retain =
+        Command::Retain { expired: tasks, oldest: Vec::new(), requests_until: Timestamp::EPOCH };
     let most = CHANGES_PER_COMMAND_MAX + ITEM_CHANGES_MAX;
     let (_, entries) = repeat_until_done(&mut state, &retain, most);
     assert!(entries > 1);
@@ -307,7 +339,8 @@ fn a_spool_with_large_operations_is_released_in_several_entries() {
     }
     state.apply_one(Command::Start);
     let drain = state.drain_command(usize::MAX, 0);
-    let (done, entries) = repeat_until_done(&mut state, &drain, CHANGES_PER_COMMAND_MAX + TASK_CHANGES_MAX);
+    let (done, entries) =
+        repeat_until_done(&mut state, &drain, CHANGES_PER_COMMAND_MAX + TASK_CHANGES_MAX);
     assert!(done == 8 && entries > 1, "{done} in {entries}");
     state.check();
 }
@@ -319,7 +352,11 @@ fn dependent_can_be_updated_at_the_limit_of_dependents() {
     for _ in 0..DEPENDENTS_MAX {
         state.add_dependent(parent, false);
     }
-    let schedule = Schedule::After { parents: vec![TaskRef::Id(parent)], on: RequiredOutcome::default(), each: false };
+    let schedule = Schedule::After {
+        parents: vec![TaskRef::Id(parent)],
+        on: RequiredOutcome::default(),
+        each: false,
+    };
     let (reply, _) = state.apply_one(Command::Update {
         task: TaskRef::Id(TaskId(parent.0 + 1)),
         generation: 1,
@@ -376,10 +413,12 @@ fn session_expiry_with_many_dependents_spans_several_entries() {
     let runs = state.add_task_with_dependents(None, 100);
     let (session, opened_at_position, _) = state.open_session(&[]);
     state.assign(&runs, session);
-    let cancel = runs.iter().map(|run| CommandWithOrigin::from_leader(Command::Cancel { run: *run }));
+    let cancel =
+        runs.iter().map(|run| CommandWithOrigin::from_leader(Command::Cancel { run: *run }));
     state.apply(cancel.collect());
     let expire = expire(session, opened_at_position, u64::MAX);
-    let (done, entries) = repeat_until_done(&mut state, &expire, CHANGES_PER_COMMAND_MAX + ITEM_CHANGES_MAX);
+    let (done, entries) =
+        repeat_until_done(&mut state, &expire, CHANGES_PER_COMMAND_MAX + ITEM_CHANGES_MAX);
     assert!(done == runs.len() as u64 && entries > 1, "{done} in {entries}");
     state.check();
 }
@@ -387,9 +426,15 @@ fn session_expiry_with_many_dependents_spans_several_entries() {
 #[test]
 fn session_expiry_resumes_after_runs_with_unexpired_leases() {
     let mut state = State::new();
-    let policy = Policy { lease_ms: Some(60_000), overlap: OverlapPolicy::Allow, ..Policy::default() };
+    let policy =
+        Policy { lease_ms: Some(60_000), overlap: OverlapPolicy::Allow, ..Policy::default() };
     let task = state.submit(Schedule::Manual, policy, NextRun::Never);
-    let trigger = || CommandWithOrigin::from_leader(Command::Trigger { task: TaskRef::Id(task), params: Vec::new() });
+    let trigger = || {
+        CommandWithOrigin::from_leader(Command::Trigger {
+            task: TaskRef::Id(task),
+            params: Vec::new(),
+        })
+    };
     state.apply((0..LIVE_RUNS_MAX).map(|_| trigger()).collect());
     let runs: Vec<RunId> = (1..=LIVE_RUNS_MAX as u64).map(|n| RunId::new(task, n)).collect();
     let (session, opened_at_position, _) = state.open_session(&[]);
@@ -402,9 +447,13 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
     state.apply(held[..granted].iter().map(grant).collect());
     let (first, rest) = (RUNS_PER_SESSION_EXPIRY_MAX as u64, (runs.len() - granted) as u64);
     // The leases end between the two parts of the second pass, so a third one follows.
-    for (silent_ms, count, more) in
-        [(11_000, 0, true), (11_000, rest, false), (60_000, 0, true), (62_000, 10, true), (62_000, first, false)]
-    {
+    for (silent_ms, count, more) in [
+        (11_000, 0, true),
+        (11_000, rest, false),
+        (60_000, 0, true),
+        (62_000, 10, true),
+        (62_000, first, false),
+    ] {
         let (reply, _) = state.apply_one(expire(session, opened_at_position, silent_ms));
         assert_eq!(reply, Reply::Count { count, more });
     }
@@ -442,7 +491,8 @@ fn run_reports_with_many_dependents_are_recorded_in_several_entries() {
     let runs = state.add_task_with_dependents(None, 200);
     let (session, ..) = state.open_session(&[]);
     let report = |(run, token)| report_success(run, token, session, at_ms(1000));
-    let mut reports: Vec<CommandWithOrigin> = state.assign(&runs, session).into_iter().map(report).collect();
+    let mut reports: Vec<CommandWithOrigin> =
+        state.assign(&runs, session).into_iter().map(report).collect();
     let (replies, _) = state.apply(reports.clone());
     let recorded = replies.iter().take_while(|reply| reply.is_ok()).count();
     assert!(recorded > 0 && recorded < runs.len(), "{recorded} in one entry");
@@ -465,7 +515,9 @@ fn large_parameters_for_many_followers_are_copied_in_several_entries() {
     for _ in 0..DEPENDENTS_MAX {
         state.add_dependent(task, true);
     }
-    let params = |count: usize| -> Vec<_> { (0..count).map(|n| (format!("P{n}"), "x".repeat(4000))).collect() };
+    let params = |count: usize| -> Vec<_> {
+        (0..count).map(|n| (format!("P{n}"), "x".repeat(4000))).collect()
+    };
     assert!(crate::task::validate::validate_trigger_params(&params(4)).is_ok());
     assert!(crate::task::validate::validate_trigger_params(&params(5)).is_err());
     let runs: Vec<RunId> = (1..=10).map(|n| RunId::new(task, n)).collect();
@@ -496,9 +548,13 @@ fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
         .collect();
     let (replies, changes) = state.apply(requests.clone());
     assert_changes_at_most(changes, ENTRY_CHANGES_MAX + TASK_CHANGES_MAX);
-    let refused: Vec<&Rejection> = replies.iter().filter_map(|reply| reply.as_ref().err()).collect();
+    let refused: Vec<&Rejection> =
+        replies.iter().filter_map(|reply| reply.as_ref().err()).collect();
     assert!(!refused.is_empty() && refused.len() < tasks.len());
-    assert!(refused.iter().all(|reject| matches!(reject, Rejection::Overloaded { .. })), "{refused:?}");
+    assert!(
+        refused.iter().all(|reject| matches!(reject, Rejection::Overloaded { .. })),
+        "{refused:?}"
+    );
     let (replies, _) = state.apply(requests);
     assert!(replies.iter().all(Result::is_ok), "{replies:?}");
     state.check();
@@ -515,27 +571,36 @@ fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
     for round in 0..=Policy::default().retention.finished_max {
         state.reads.take();
         let now = state.now;
-        let once = |task: &TaskId| FireItem { runs: vec![at_ms(now)], ..full_fire_item(*task, now) };
-        let runs: Vec<RunId> = tasks.iter().map(|task| RunId::new(*task, u64::from(round) + 1)).collect();
+        let once =
+            |task: &TaskId| FireItem { runs: vec![at_ms(now)], ..full_fire_item(*task, now) };
+        let runs: Vec<RunId> =
+            tasks.iter().map(|task| RunId::new(*task, u64::from(round) + 1)).collect();
         let items = runs.iter().map(|run| AssignItem::new(*run, session)).collect();
         let start = [fire(tasks.iter().map(once).collect()), Command::Assign { items }];
         let (mut replies, started) = state.apply(start.map(CommandWithOrigin::from_leader).into());
         let Some(Ok(Reply::Assigned(tokens))) = replies.pop() else {
             panic!("not assigned");
         };
-        let complete =
-            |(run, token): (RunId, Option<AttemptToken>)| report_success(run, token.unwrap(), session, at_ms(now));
+        let complete = |(run, token): (RunId, Option<AttemptToken>)| {
+            report_success(run, token.unwrap(), session, at_ms(now))
+        };
         let (_, ended) = state.apply(runs.into_iter().zip(tokens).map(complete).collect());
         let (gets, scans) = state.reads.get();
         cost = ((gets / TASKS, scans), (started + ended) / TASKS);
         state.now += 1000;
     }
-    // Six writes put and delete the keys of an unfinished run. They cancel out in the write-back buffer.
+    // Six writes put and delete the keys of an unfinished run. They cancel out in the write-back
+    // buffer.
     assert_eq!(cost, ((5, 0), 18), "(reads of a run, scans of all), writes of a run");
 }
 
 /// Gives occurrences an outcome, in this order: `Finished` or `Failed`.
-fn end_occurrences(state: &mut State, task: TaskId, session: SessionId, outcomes: &[(Timestamp, OccurrenceOutcome)]) {
+fn end_occurrences(
+    state: &mut State,
+    task: TaskId,
+    session: SessionId,
+    outcomes: &[(Timestamp, OccurrenceOutcome)],
+) {
     let backfill = Command::Backfill {
         task: TaskRef::Id(task),
         generation: 1,
@@ -575,14 +640,19 @@ fn outcomes_in_any_order_match_a_plain_map() {
     for round in 0..6u64 {
         let pick = |n: u64| {
             let random = crate::hash::splitmix64_finalize(round * 1000 + n);
-            let outcome = [OccurrenceOutcome::Finished, OccurrenceOutcome::Failed][usize::from(random >> 62 == 0)];
+            let outcome = [OccurrenceOutcome::Finished, OccurrenceOutcome::Failed]
+                [usize::from(random >> 62 == 0)];
             (at_ms((random % 800) as i64), outcome)
         };
         let outcomes: Vec<_> = (0..200).map(pick).collect();
         end_occurrences(&mut state, task, session, &outcomes);
         expected.extend(outcomes);
         for at in (0..800).map(at_ms) {
-            assert_eq!(outcome_at(&state.tables, task, at).unwrap(), expected.get(&at).copied(), "{at}");
+            assert_eq!(
+                outcome_at(&state.tables, task, at).unwrap(),
+                expected.get(&at).copied(),
+                "{at}"
+            );
         }
     }
     let listed = list_outcomes(&state.tables, task, at_ms(400)).unwrap().spans;
@@ -596,7 +666,8 @@ fn outcomes_take_ten_bytes_at_worst_and_stay_for_400_days() {
     let mut state = State::new();
     let (task, session) = (state.add_recurring_task(None), state.open_session(&[]).0);
     let add_minutes = |state: &mut State, count: i64| {
-        let outcome = |n: i64| [OccurrenceOutcome::Finished, OccurrenceOutcome::Failed][(n % 2) as usize];
+        let outcome =
+            |n: i64| [OccurrenceOutcome::Finished, OccurrenceOutcome::Failed][(n % 2) as usize];
         let minute = |n: i64| (at_ms(state.now + n * 60_000 + n * n % 50_000), outcome(n));
         let outcomes: Vec<_> = (0..count).map(minute).collect();
         state.now += count * 60_000;
@@ -620,8 +691,15 @@ fn kept_runs_and_named_tasks_give_the_janitor_no_work() {
     let (task, session) = (state.add_recurring_task(None), state.open_session(&[]).0);
     let outcomes = [(at_ms(1), OccurrenceOutcome::Finished), (at_ms(2), OccurrenceOutcome::Failed)];
     end_occurrences(&mut state, task, session, &outcomes);
-    let spec = TaskSpec { name: Some("once".into()), ..TaskSpec::new(Schedule::Now, EncodedAction::default()) };
-    state.apply_one(Command::Submit { spec: Box::new(spec), policy: Box::default(), first: NextRun::Never });
+    let spec = TaskSpec {
+        name: Some("once".into()),
+        ..TaskSpec::new(Schedule::Now, EncodedAction::default())
+    };
+    state.apply_one(Command::Submit {
+        spec: Box::new(spec),
+        policy: Box::default(),
+        first: NextRun::Never,
+    });
     let run = RunId::new(TaskId(2), 1);
     state.apply_one(Command::Cancel { run });
     state.now += 30 * DAY_MS;
@@ -644,7 +722,8 @@ fn backlog_behind_a_rate_costs_nothing_while_it_waits() {
     let (session, ..) = state.open_session(&[]);
     let mut spec = Box::new(TaskSpec::new(Schedule::Now, EncodedAction::default()));
     spec.policy = crate::task::PolicySpec::parse([("group", "g"), ("rate", "10/s")]).unwrap();
-    let (policy, first) = (Box::new(spec.resolve_policy(&Policy::default()).unwrap()), NextRun::Never);
+    let (policy, first) =
+        (Box::new(spec.resolve_policy(&Policy::default()).unwrap()), NextRun::Never);
     let submit = CommandWithOrigin::from_leader(Command::Submit { spec, policy, first });
     for _ in 0..100 {
         state.apply(vec![submit.clone(); 1000]);

@@ -1,5 +1,5 @@
-//! Handles `Upgrade`, which raises the cluster's feature level, and `Restored`, which initializes a cluster that was restored from a
-//! backup.
+//! Handles `Upgrade`, which raises the cluster's feature level, and `Restored`, which initializes a
+//! cluster that was restored from a backup.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
@@ -7,17 +7,25 @@ use crate::error::Rejection;
 use crate::tables::keys;
 use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 
-/// Raises the feature level to `level` if `now` is true. Otherwise, only records the time at which all members were first seen to support
-/// `level`.
+/// Raises the feature level to `level` if `now` is true. Otherwise, only records the time at which
+/// all members were first seen to support `level`.
 ///
-/// The level is stored even if this release does not support it. Once an unsupported level takes effect, this node stops at the next log
-/// entry. Nodes with a newer release that supports the level continue.
-pub(crate) fn upgrade(ctx: &mut ApplyContext<'_>, level: u32, now: bool) -> Result<Reply, HandlerError> {
+/// The level is stored even if this release does not support it. Once an unsupported level takes
+/// effect, this node stops at the next log entry. Nodes with a newer release that supports the
+/// level continue.
+pub(crate) fn upgrade(
+    ctx: &mut ApplyContext<'_>,
+    level: u32,
+    now: bool,
+) -> Result<Reply, HandlerError> {
     if level < ctx.meta.level || (now && level == ctx.meta.level) {
         return Err(Rejection::wrong_state(
             "the cluster",
             format!("at feature level {}", ctx.meta.level),
-            format!("all members must support a higher one; this release supports {SUPPORTED_FEATURE_LEVEL_MAX}"),
+            format!(
+                "all members must support a higher one; this release supports \
+                 {SUPPORTED_FEATURE_LEVEL_MAX}"
+            ),
         )
         .into());
     }
@@ -33,8 +41,8 @@ pub(crate) fn upgrade(ctx: &mut ApplyContext<'_>, level: u32, now: bool) -> Resu
     Ok(Reply::Done)
 }
 
-/// Marks the cluster as restored from a backup, and shuts its scheduler down. The operator starts the scheduler once the old cluster is
-/// gone.
+/// Marks the cluster as restored from a backup, and shuts its scheduler down. The operator starts
+/// the scheduler once the old cluster is gone.
 pub(crate) fn mark_restored(
     ctx: &mut ApplyContext<'_>,
     message: &str,
@@ -44,7 +52,8 @@ pub(crate) fn mark_restored(
     for counter in [&mut meta.last_task, &mut meta.skipped_task_ids, &mut meta.last_access_token] {
         *counter = counter.saturating_add(skipped_ids);
     }
-    // Skip run numbers too. An application may hold the id of a call that was made after the backup, and must not get another call for it.
+    // Skip run numbers too. An application may hold the id of a call that was made after the
+    // backup, and must not get another call for it.
     for (key, _) in keys::Job::prefix().scan(&ctx.staged, usize::MAX)? {
         let (.., task) = keys::Job::parts(&key)?;
         ctx.change_status(task, |_, status| {

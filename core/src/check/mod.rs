@@ -1,12 +1,17 @@
 //! Checks the invariants of the state. The check reads the whole state. Tests, the simulation and
 //! operators run it.
 //!
-//! Indexes and counters are derived from the records, so most checks recompute them and compare the result with the stored values. A
-//! [`Checker`] keeps the decoded state in memory, which makes it cheap enough to check after every step. Nothing here repairs a state.
+//! Indexes and counters are derived from the records, so most checks recompute them and compare the
+//! result with the stored values. A [`Checker`] keeps the decoded state in memory, which makes it
+//! cheap enough to check after every step. Nothing here repairs a state.
 
 mod audit;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{Debug, Display};
+
 pub use audit::check_audit;
+use serde::de::DeserializeOwned;
 
 use crate::access::{AccessToken, ClusterKeyRecord, Namespace, Principal, Provider, Secret};
 use crate::alerts::problem::{Problem, ProblemKind};
@@ -28,14 +33,11 @@ use crate::run::steps::{Step, Subtask, SubtaskOutcome};
 use crate::run::{Run, RunState};
 use crate::tables::codec::Kind;
 use crate::tables::{
-    Change, GroupCapacity, Key, KeyPrefix, SchedulerMetadata, Table, TaskList, View, decode_record, decode_run, keys,
-    read_record, record_kind,
+    Change, GroupCapacity, Key, KeyPrefix, SchedulerMetadata, Table, TaskList, View, decode_record,
+    decode_run, keys, read_record, record_kind,
 };
 use crate::task::{NextRun, Task, TaskState, TaskStatus};
 use crate::workers::session::{AbsentWorker, Session};
-use serde::de::DeserializeOwned;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::{Debug, Display};
 
 /// A table, and an encoded key in it.
 type StoredKey = (Table, Vec<u8>);
@@ -44,7 +46,8 @@ fn stored_key(key: &Key<'_>) -> StoredKey {
     (key.table(), key.encode())
 }
 
-/// Checks the invariants of a state as it changes. The checker keeps a decoded copy of the state, so it only needs to read the changes.
+/// Checks the invariants of a state as it changes. The checker keeps a decoded copy of the state,
+/// so it only needs to read the changes.
 #[derive(Clone, PartialEq, Default)]
 pub struct Checker {
     meta: SchedulerMetadata,
@@ -53,7 +56,8 @@ pub struct Checker {
     runs: BTreeMap<RunId, Run>,
     spool: BTreeMap<u64, SpoolOp>,
     sessions: BTreeMap<crate::ids::SessionId, Session>,
-    /// Absent workers. Like every map here with `Vec<u8>` keys, this map is keyed by the record's encoded storage key.
+    /// Absent workers. Like every map here with `Vec<u8>` keys, this map is keyed by the record's
+    /// encoded storage key.
     absent: BTreeMap<Vec<u8>, AbsentWorker>,
     groups: BTreeMap<Vec<u8>, GroupCapacity>,
     start_logs: BTreeMap<Vec<u8>, StartLog>,
@@ -79,7 +83,8 @@ pub fn check(view: &impl View) -> Result<Vec<String>, StorageFault> {
     Ok([Checker::read(view)?.findings(), check_problems(view)?].concat())
 }
 
-/// Checks that the counters of problems are right, and that a task is reported as failing only while it fails.
+/// Checks that the counters of problems are right, and that a task is reported as failing only
+/// while it fails.
 fn check_problems(view: &impl View) -> Result<Vec<String>, StorageFault> {
     let meta = SchedulerMetadata::read(view)?;
     let (mut counts, mut findings) = (ProblemKind::ALL.map(|_| 0), Vec::new());
@@ -88,7 +93,9 @@ fn check_problems(view: &impl View) -> Result<Vec<String>, StorageFault> {
         if let (ProblemKind::Failing | ProblemKind::Missed, Some(task)) = (id.kind, report.task) {
             let status: Option<TaskStatus> = read_record(view, &Key::Status(task))?;
             let status = status.filter(|status| status.state != TaskState::Terminated);
-            if status.is_none_or(|status| id.kind == ProblemKind::Failing && status.failing_since().is_none()) {
+            if status.is_none_or(|status| {
+                id.kind == ProblemKind::Failing && status.failing_since().is_none()
+            }) {
                 findings.push(format!("problem {id} is open, but its task is well or gone"));
             }
         }
@@ -109,7 +116,8 @@ impl Checker {
             let page_size = if table == Table::Payloads { 16 } else { 1024 };
             let mut next = Some(Vec::new());
             while let Some(from) = next {
-                // 2048 bytes of `0xff` sort after every key, because all keys are shorter than that.
+                // 2048 bytes of `0xff` sort after every key, because all keys are shorter than
+                // that.
                 let page = view.scan(table, &from, &[0xff; 2048], page_size)?;
                 for (key, value) in &page {
                     state.set(table, key, Some(value))?;
@@ -120,12 +128,16 @@ impl Checker {
         Ok(state)
     }
 
-    /// Applies a change to the checker's copy of the state. `before` is the state before the change. It is needed to find the keys in a
-    /// deleted range.
+    /// Applies a change to the checker's copy of the state. `before` is the state before the
+    /// change. It is needed to find the keys in a deleted range.
     ///
     /// # Errors
     /// Fails if the tables cannot be read or a record cannot be decoded.
-    pub fn apply_change(&mut self, before: &impl View, change: &Change) -> Result<(), StorageFault> {
+    pub fn apply_change(
+        &mut self,
+        before: &impl View,
+        change: &Change,
+    ) -> Result<(), StorageFault> {
         match change {
             Change::Put { table, key, value } => self.set(*table, key, Some(value)),
             Change::Delete { table, key } => self.set(*table, key, None),
@@ -147,7 +159,12 @@ impl Checker {
 }
 
 /// Adds a finding if a stored value differs from the value that the records imply.
-fn compare<T: PartialEq + Debug>(findings: &mut Vec<String>, what: impl Display, stored: T, expected: T) {
+fn compare<T: PartialEq + Debug>(
+    findings: &mut Vec<String>,
+    what: impl Display,
+    stored: T,
+    expected: T,
+) {
     if stored != expected {
         findings.push(format!("{what}: {stored:?}, expected {expected:?}"));
     }
@@ -176,7 +193,8 @@ const INVARIANTS: [Invariant; 18] = [
     keys_list_their_calls,
 ];
 
-/// Returns the keys that follow from the records: all index entries, and the records that exist only as a part of another record.
+/// Returns the keys that follow from the records: all index entries, and the records that exist
+/// only as a part of another record.
 fn derived_keys(state: &Checker) -> Vec<Key<'_>> {
     let mut derived = Vec::new();
     for (&id, status) in &state.statuses {
@@ -197,7 +215,9 @@ fn derived_keys(state: &Checker) -> Vec<Key<'_>> {
             }
         }
         let Some(Task { spec, .. }) = state.tasks.get(&id) else { continue };
-        derived.extend(spec.labels.iter().map(|(label, value)| Key::Label(&spec.namespace, label, value, id)));
+        derived.extend(
+            spec.labels.iter().map(|(label, value)| Key::Label(&spec.namespace, label, value, id)),
+        );
         if status.state != TaskState::Terminated {
             derived.extend(spec.name.iter().map(|name| Key::Name(&spec.namespace, name)));
         }
@@ -206,7 +226,9 @@ fn derived_keys(state: &Checker) -> Vec<Key<'_>> {
         derived.extend(index::run_index_keys(run).into_iter().flatten());
         derived.extend(index::need_keys(run));
         derived.extend(run.has_arguments_record().then_some(Key::Arguments(id)));
-        derived.extend(run.call.iter().filter(|call| call.has_large_result).map(|_| Key::LargeResult(id)));
+        derived.extend(
+            run.call.iter().filter(|call| call.has_large_result).map(|_| Key::LargeResult(id)),
+        );
     }
     for AbsentWorker { since, session } in state.absent.values() {
         if let Principal::Token(id) = session.principal {
@@ -220,7 +242,9 @@ fn derived_keys(state: &Checker) -> Vec<Key<'_>> {
         );
     }
     for (key, _) in state.calendars.iter().filter(|(_, calendar)| calendar.spec.source.is_some()) {
-        derived.extend(keys::Calendar::decode(key).map(|(namespace, name)| Key::SourceStatus(namespace, name)));
+        derived.extend(
+            keys::Calendar::decode(key).map(|(namespace, name)| Key::SourceStatus(namespace, name)),
+        );
     }
     for (&id, token) in &state.tokens {
         derived.extend(token.index_keys(id));
@@ -228,7 +252,8 @@ fn derived_keys(state: &Checker) -> Vec<Key<'_>> {
     derived
 }
 
-/// Checks that the tables hold exactly the [`derived_keys`], and that no two tasks have the same name.
+/// Checks that the tables hold exactly the [`derived_keys`], and that no two tasks have the same
+/// name.
 fn indexes_match_records(state: &Checker, findings: &mut Vec<String>) {
     let mut expected = BTreeSet::new();
     for key in derived_keys(state) {
@@ -241,51 +266,69 @@ fn indexes_match_records(state: &Checker, findings: &mut Vec<String>) {
     }
     for table in Table::ALL {
         for key in state.index(table) {
-            if let None | Some(Kind::NameEntry | Kind::Payload | Kind::FollowedRun | Kind::SourceStatus) =
+            if let None
+            | Some(Kind::NameEntry | Kind::Payload | Kind::FollowedRun | Kind::SourceStatus) =
                 record_kind(table, key)
                 && !expected.contains(&(table, key.clone()))
             {
-                findings.push(format!("table {} has entry {key:02x?}, which belongs to no record", table.name()));
+                findings.push(format!(
+                    "table {} has entry {key:02x?}, which belongs to no record",
+                    table.name()
+                ));
             }
         }
     }
 }
 
-/// Checks that each step belongs to a run that counts it, that a gather counts its subtasks, and that no run waits for something that is
-/// over.
+/// Checks that each step belongs to a run that counts it, that a gather counts its subtasks, and
+/// that no run waits for something that is over.
 fn steps_match_their_runs(state: &Checker, findings: &mut Vec<String>) {
     let mut records = 0;
-    for (id, run, summary) in state.runs.iter().filter_map(|(id, run)| Some((*id, run, run.steps.as_ref()?))) {
+    for (id, run, summary) in
+        state.runs.iter().filter_map(|(id, run)| Some((*id, run, run.steps.as_ref()?)))
+    {
         let (mut count, mut bytes, mut open) = (0, 0, BTreeMap::new());
         for step in state.keys(keys::Step::with(id)).map(|key| &state.steps[key]) {
-            let mut expected = Step { total: 0, ended: 0, failed: 0, result_bytes: 0, ..step.clone() };
+            let mut expected =
+                Step { total: 0, ended: 0, failed: 0, result_bytes: 0, ..step.clone() };
             for Subtask { run, outcome } in
                 state.keys(keys::Subtask::with(id).with(&step.name)).map(|key| &state.subtasks[key])
             {
                 expected.total += 1;
-                let actual = (*outcome == SubtaskOutcome::Open).then(|| SubtaskOutcome::of(state.runs.get(run)));
+                let actual = (*outcome == SubtaskOutcome::Open)
+                    .then(|| SubtaskOutcome::of(state.runs.get(run)));
                 expected.count(actual.as_ref().unwrap_or(outcome), 1);
             }
             expected.close_if_over(crate::Timestamp::MIN);
             findings.extend(
-                (expected != *step).then(|| format!("step {:?} of run {id} miscounts its subtasks", step.name)),
+                (expected != *step)
+                    .then(|| format!("step {:?} of run {id} miscounts its subtasks", step.name)),
             );
             open.extend(step.suspends().then(|| (step.name.clone(), step.until)));
-            (count, bytes, records) = (count + 1, bytes + step.bytes(), records + 1 + step.total as usize);
+            (count, bytes, records) =
+                (count + 1, bytes + step.bytes(), records + 1 + step.total as usize);
         }
-        let oversleeps = run.is_suspended() && run.awaited_step().is_none_or(|(_, name)| !open.contains_key(name));
+        let oversleeps = run.is_suspended()
+            && run.awaited_step().is_none_or(|(_, name)| !open.contains_key(name));
         if oversleeps || (summary.count, summary.bytes, &summary.open) != (count, bytes, &open) {
             findings.push(format!("run {id} does not match its steps"));
         }
     }
-    findings.extend((records != state.index(Table::Steps).len()).then(|| "some steps belong to no run".to_owned()));
+    findings.extend(
+        (records != state.index(Table::Steps).len())
+            .then(|| "some steps belong to no run".to_owned()),
+    );
 }
 
-/// Checks that each stored counter equals the actual number of records, and that no access token has an id above the last issued id.
+/// Checks that each stored counter equals the actual number of records, and that no access token
+/// has an id above the last issued id.
 fn counters_match_records(state: &Checker, findings: &mut Vec<String>) {
-    let counted = || state.runs.values().filter(|run| run.child.is_none() || !run.state.is_terminal());
-    let runs = |wanted: fn(&RunState) -> bool| counted().filter(|run| wanted(&run.state)).count() as u64;
-    let task_keys = state.statuses.iter().filter_map(|(id, status)| index::task_index_key(*id, status));
+    let counted =
+        || state.runs.values().filter(|run| run.child.is_none() || !run.state.is_terminal());
+    let runs =
+        |wanted: fn(&RunState) -> bool| counted().filter(|run| wanted(&run.state)).count() as u64;
+    let task_keys =
+        state.statuses.iter().filter_map(|(id, status)| index::task_index_key(*id, status));
     let waiting = task_keys.filter(|key| matches!(key, Key::Waiting(..))).count() as u64;
     let listed = |list| state.count(keys::Listed::with(list).with(None));
     let meta = &state.meta;
@@ -317,8 +360,8 @@ fn counters_match_records(state: &Checker, findings: &mut Vec<String>) {
     compare(findings, "newest token", meta.last_access_token, newest);
 }
 
-/// Checks each task's lists of unfinished runs and counters of ended runs. Every unfinished run is in exactly one of `live`, `deferred`
-/// and `lost`.
+/// Checks each task's lists of unfinished runs and counters of ended runs. Every unfinished run is
+/// in exactly one of `live`, `deferred` and `lost`.
 fn tasks_list_their_runs(state: &Checker, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
         let [mut live, mut deferred, mut lost, mut yielding]: [Vec<u64>; 4] = Default::default();
@@ -339,14 +382,22 @@ fn tasks_list_their_runs(state: &Checker, findings: &mut Vec<String>) {
         compare(
             findings,
             format_args!("live, deferred, lost, yielding, finished and failed runs of task {id}"),
-            (&status.live, &status.deferred, &status.lost, &status.yielding, status.finished_kept, status.failed_kept),
+            (
+                &status.live,
+                &status.deferred,
+                &status.lost,
+                &status.yielding,
+                status.finished_kept,
+                status.failed_kept,
+            ),
             (&live, &deferred, &lost, &yielding, finished, failed),
         );
     }
 }
 
-/// Checks that a parent run has exactly one child run per selected worker, and that the parent's counters match its children. The parent
-/// must be `Expanded` if and only if some child has not ended. A child may only be assigned to the worker that it was created for.
+/// Checks that a parent run has exactly one child run per selected worker, and that the parent's
+/// counters match its children. The parent must be `Expanded` if and only if some child has not
+/// ended. A child may only be assigned to the worker that it was created for.
 fn parents_count_their_children(state: &Checker, findings: &mut Vec<String>) {
     let mut families: BTreeMap<RunId, Vec<&Run>> = BTreeMap::new();
     for (id, run) in &state.runs {
@@ -357,7 +408,8 @@ fn parents_count_their_children(state: &Checker, findings: &mut Vec<String>) {
         }
     }
     for (id, run) in &state.runs {
-        let (counted, children) = (run.children.unwrap_or_default(), families.remove(id).unwrap_or_default());
+        let (counted, children) =
+            (run.children.unwrap_or_default(), families.remove(id).unwrap_or_default());
         let mut actual = Children {
             first: counted.first,
             total: children.len() as u32,
@@ -371,8 +423,13 @@ fn parents_count_their_children(state: &Checker, findings: &mut Vec<String>) {
             }
         }
         let is_in_order = children.is_sorted_by(|a, b| a.required_worker() < b.required_worker());
-        if actual != counted || !is_in_order || !children.iter().map(|child| child.id.number).eq(counted.numbers()) {
-            findings.push(format!("run {id} counts {counted:?}, expected one child per worker and {actual:?}"));
+        if actual != counted
+            || !is_in_order
+            || !children.iter().map(|child| child.id.number).eq(counted.numbers())
+        {
+            findings.push(format!(
+                "run {id} counts {counted:?}, expected one child per worker and {actual:?}"
+            ));
         }
         if (run.state == RunState::Expanded) == actual.have_ended() {
             findings.push(format!("run {id} is {:?} with children {actual:?}", run.state));
@@ -383,15 +440,19 @@ fn parents_count_their_children(state: &Checker, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that a child run is deferred only if another child run for the same task and worker is ahead of it. Also checks that a child run
-/// is ready or blocked only while its worker has an open session.
+/// Checks that a child run is deferred only if another child run for the same task and worker is
+/// ahead of it. Also checks that a child run is ready or blocked only while its worker has an open
+/// session.
 fn children_wait_only_for_a_reason(state: &Checker, findings: &mut Vec<String>) {
     let children = || state.runs.values().filter_map(|run| Some((run, run.required_worker()?)));
     let is_ahead = |run: &Run| {
-        !run.state.is_terminal() && !matches!(run.state, RunState::Pending(Deferred) | RunState::Lost { .. })
+        !run.state.is_terminal()
+            && !matches!(run.state, RunState::Pending(Deferred) | RunState::Lost { .. })
     };
-    let ahead: BTreeSet<_> =
-        children().filter(|(run, _)| is_ahead(run)).map(|(run, worker)| (run.id.task, worker)).collect();
+    let ahead: BTreeSet<_> = children()
+        .filter(|(run, _)| is_ahead(run))
+        .map(|(run, worker)| (run.id.task, worker))
+        .collect();
     let open = state.sessions.values().filter(|session| !session.closing);
     let present: BTreeSet<&str> = open.map(|session| session.worker.as_str()).collect();
     for (run, worker) in children() {
@@ -401,15 +462,23 @@ fn children_wait_only_for_a_reason(state: &Checker, findings: &mut Vec<String>) 
             _ => true,
         };
         if !has_reason {
-            findings.push(format!("child {} is {:?}, which does not fit worker {worker}", run.id, run.state));
+            findings.push(format!(
+                "child {} is {:?}, which does not fit worker {worker}",
+                run.id, run.state
+            ));
         }
     }
 }
 
-/// Checks that each outcome record belongs to an existing task, and that each task's `outcome_records` counter is right.
+/// Checks that each outcome record belongs to an existing task, and that each task's
+/// `outcome_records` counter is right.
 fn tasks_count_their_outcome_records(state: &Checker, findings: &mut Vec<String>) {
-    let owners = state.index(Table::Outcomes).iter().map(|key| keys::Outcomes::decode(key).map(|(task, ..)| task));
-    let counted = |(id, status): (&TaskId, &TaskStatus)| vec![Some(*id); status.outcome_records as usize];
+    let owners = state
+        .index(Table::Outcomes)
+        .iter()
+        .map(|key| keys::Outcomes::decode(key).map(|(task, ..)| task));
+    let counted =
+        |(id, status): (&TaskId, &TaskStatus)| vec![Some(*id); status.outcome_records as usize];
     if !owners.eq(state.statuses.iter().flat_map(counted)) {
         findings.push("the records of outcomes differ from the counters of the tasks".to_owned());
     }
@@ -418,13 +487,15 @@ fn tasks_count_their_outcome_records(state: &Checker, findings: &mut Vec<String>
 /// Checks that each run's state fits its task, its session and its needs.
 fn runs_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
     for (id, run) in &state.runs {
-        let mut report = |problem: &str| findings.push(format!("run {id} is {:?}, but {problem}", run.state));
+        let mut report =
+            |problem: &str| findings.push(format!("run {id} is {:?}, but {problem}", run.state));
         let Some(status) = state.statuses.get(&id.task) else {
             report("its task does not exist");
             continue;
         };
         // The calls of a paused job wait in the backlog instead.
-        let is_due = matches!(run.state, RunState::Pending(Ready | Blocked | Paused)) && run.call.is_none();
+        let is_due =
+            matches!(run.state, RunState::Pending(Ready | Blocked | Paused)) && run.call.is_none();
         if is_due && status.pause.is_some() != (run.state == RunState::Pending(Paused)) {
             report(&format!("the pause of its task is {:?}", status.pause));
         }
@@ -436,13 +507,18 @@ fn runs_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
         }
         // Retention would never reach a run before the run that the task records as its oldest.
         let oldest = status.oldest[usize::from(run.state != RunState::Finished)];
-        if run.state.is_terminal() && is_listed_by_task(run) && oldest.is_none_or(|oldest| oldest.number > id.number) {
+        if run.state.is_terminal()
+            && is_listed_by_task(run)
+            && oldest.is_none_or(|oldest| oldest.number > id.number)
+        {
             report(&format!("retention starts at {oldest:?}"));
         }
         // A run with unmet needs has no attempts, and is `Needing` once it is due.
         let fits_needs = match run.state {
             RunState::Pending(Needing { .. }) => run.has_unmet_needs(),
-            RunState::Pending(Deferred | Delayed { .. }) | RunState::Failed | RunState::Terminated => true,
+            RunState::Pending(Deferred | Delayed { .. })
+            | RunState::Failed
+            | RunState::Terminated => true,
             _ => !run.has_unmet_needs(),
         };
         if !fits_needs || run.has_unmet_needs() && run.attempts_count > 0 {
@@ -451,12 +527,17 @@ fn runs_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that each task's state fits its runs, and that the task waits for nothing that has ended or does not exist.
+/// Checks that each task's state fits its runs, and that the task waits for nothing that has ended
+/// or does not exist.
 fn tasks_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
-        let mut report = |problem: &str| findings.push(format!("task {id} is {:?}, but {problem}", status.state));
+        let mut report = |problem: &str| {
+            findings.push(format!("task {id} is {:?}, but {problem}", status.state))
+        };
         let TaskStatus { live, deferred, turn, ended_at, dependents, .. } = status;
-        if status.state != TaskState::Terminated && status.is_busy() != (status.state == TaskState::Running) {
+        if status.state != TaskState::Terminated
+            && status.is_busy() != (status.state == TaskState::Running)
+        {
             report(&format!("has the live runs {live:?}"));
         }
         if !deferred.is_empty() && live.is_empty() {
@@ -486,7 +567,9 @@ fn tasks_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
             }
         }
         for name in calendars_in_use(status) {
-            if status.next != NextRun::Never && !state.contains(&Key::Calendar(&status.namespace, name)) {
+            if status.next != NextRun::Never
+                && !state.contains(&Key::Calendar(&status.namespace, name))
+            {
                 report(&format!("uses calendar {name:?}, which does not exist"));
             }
         }
@@ -496,8 +579,8 @@ fn tasks_fit_their_states(state: &Checker, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that no two sessions share a worker journal. If they did, runs could stay assigned to a worker's old session after the worker has
-/// moved to a new session.
+/// Checks that no two sessions share a worker journal. If they did, runs could stay assigned to a
+/// worker's old session after the worker has moved to a new session.
 fn journals_belong_to_one_session(state: &Checker, findings: &mut Vec<String>) {
     let mut journals = BTreeSet::new();
     for (id, session) in &state.sessions {
@@ -515,8 +598,8 @@ fn spool_has_no_gaps(state: &Checker, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that a group's counters match its runs. A group may have blocked runs only while other runs use its capacity, or while a blocked
-/// run has a rate limit timer.
+/// Checks that a group's counters match its runs. A group may have blocked runs only while other
+/// runs use its capacity, or while a blocked run has a rate limit timer.
 fn group_counters_match_runs(state: &Checker, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Vec<u8>, GroupCapacity> = BTreeMap::new();
     let mut timed = BTreeSet::new();
@@ -535,7 +618,10 @@ fn group_counters_match_runs(state: &Checker, findings: &mut Vec<String>) {
     compare(findings, "counters of groups", &state.groups, &expected);
     for (key, room) in &state.groups {
         if room.taken == 0 && room.blocked > 0 && !timed.contains(key) {
-            findings.push(format!("{} runs are blocked by group {key:02x?}, which is empty", room.blocked));
+            findings.push(format!(
+                "{} runs are blocked by group {key:02x?}, which is empty",
+                room.blocked
+            ));
         }
     }
 }
@@ -555,21 +641,24 @@ fn queues_count_their_jobs(state: &Checker, findings: &mut Vec<String>) {
     compare(findings, "counters of queues", &state.queues, &expected);
 }
 
-/// Checks the stored revisions (earlier task definitions). Each must belong to an existing task, and must be at most `REVISIONS_MAX`
-/// revisions behind the task's current definition.
+/// Checks the stored revisions (earlier task definitions). Each must belong to an existing task,
+/// and must be at most `REVISIONS_MAX` revisions behind the task's current definition.
 fn revisions_belong_to_a_task(state: &Checker, findings: &mut Vec<String>) {
     for key in state.index(Table::Revisions) {
-        let age = |id: RunId| state.tasks.get(&id.task)?.last_change().revision.checked_sub(id.number);
+        let age =
+            |id: RunId| state.tasks.get(&id.task)?.last_change().revision.checked_sub(id.number);
         if !matches!(decode_run(key).and_then(age), Some(1..=crate::limits::REVISIONS_MAX)) {
             findings.push(format!("the earlier definition {key:?} belongs to no task"));
         }
     }
 }
 
-/// Checks the counters that the quotas of a namespace apply to: tasks, calendars, and bytes of calls.
+/// Checks the counters that the quotas of a namespace apply to: tasks, calendars, and bytes of
+/// calls.
 fn namespaces_count_their_usage(state: &Checker, findings: &mut Vec<String>) {
     let mut expected = BTreeMap::<_, u64>::new();
-    let mut add = |key: Key<'_>, count: u64| *expected.entry(stored_key(&key)).or_default() += count;
+    let mut add =
+        |key: Key<'_>, count: u64| *expected.entry(stored_key(&key)).or_default() += count;
     for status in state.statuses.values() {
         add(Key::TaskCount(&status.namespace), status.uses_task_quota().into());
     }
@@ -603,7 +692,8 @@ fn jobs_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
             lane.admitted += u64::from(stage == CallStage::Admitted);
         }
     }
-    let counted = state.statuses.iter().filter_map(|(id, status)| Some((*id, status.job.as_ref()?.counts)));
+    let counted =
+        state.statuses.iter().filter_map(|(id, status)| Some((*id, status.job.as_ref()?.counts)));
     for (name, is_right) in [
         ("stage", counted.filter(|(_, counts)| counts.iter().any(|count| *count > 0)).eq(stages)),
         ("cause", state.causes.iter().map(|(id, cause)| (*id, cause.count)).eq(causes)),
@@ -615,27 +705,39 @@ fn jobs_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that a job has asked the leader for `Sweep` if it has an incomplete sweep, an outdated admitted call, or a lane that could admit
-/// more calls. Also checks that retention reaches every ended call, and that a deleted job leaves no records.
+/// Checks that a job has asked the leader for `Sweep` if it has an incomplete sweep, an outdated
+/// admitted call, or a lane that could admit more calls. Also checks that retention reaches every
+/// ended call, and that a deleted job leaves no records.
 fn jobs_leave_no_work_undone(state: &Checker, findings: &mut Vec<String>) {
     let is_sweeping = |task| state.contains(&Key::Sweeping(task));
     for (run, stage) in state.calls() {
         let task = run.id.task;
-        let Some(status @ TaskStatus { job: Some(job), .. }) = state.statuses.get(&task) else { continue };
+        let Some(status @ TaskStatus { job: Some(job), .. }) = state.statuses.get(&task) else {
+            continue;
+        };
         let lane = run.lane().and_then(|id| state.lanes.get(&(task, id)));
         let needs_sweep = match stage {
             _ if status.state == TaskState::Terminated => run.state.is_pending(),
             CallStage::Admitted => status.pause.is_some() || run.generation != status.generation,
-            _ => status.pause.is_none() && lane.is_some_and(|lane| lane.admitted < ADMITTED_CALLS_MAX),
+            _ => {
+                status.pause.is_none()
+                    && lane.is_some_and(|lane| lane.admitted < ADMITTED_CALLS_MAX)
+            }
         };
-        let oldest = CallStage::ENDED.iter().position(|ended| *ended == stage).map(|index| job.oldest[index]);
-        let escapes_retention = oldest.is_some_and(|oldest| oldest.is_none_or(|at| at > run.call_position().0));
+        let oldest = CallStage::ENDED
+            .iter()
+            .position(|ended| *ended == stage)
+            .map(|index| job.oldest[index]);
+        let escapes_retention =
+            oldest.is_some_and(|oldest| oldest.is_none_or(|at| at > run.call_position().0));
         if escapes_retention || needs_sweep && !is_sweeping(task) {
             findings.push(format!("call {} is stuck in the stage {stage:?}", run.id));
         }
     }
     for (id, status) in &state.statuses {
-        if status.job.iter().flat_map(|job| &job.sweeps).any(|sweep| sweep.next.is_some()) && !is_sweeping(*id) {
+        if status.job.iter().flat_map(|job| &job.sweeps).any(|sweep| sweep.next.is_some())
+            && !is_sweeping(*id)
+        {
             findings.push(format!("a sweep of job {id} is stuck"));
         }
     }
@@ -649,12 +751,16 @@ fn jobs_leave_no_work_undone(state: &Checker, findings: &mut Vec<String>) {
     }
 }
 
-/// Checks that each key lists only calls that have it, among them all unfinished ones. Only the second call of a key is a successor.
+/// Checks that each key lists only calls that have it, among them all unfinished ones. Only the
+/// second call of a key is a successor.
 fn keys_list_their_calls(state: &Checker, findings: &mut Vec<String>) {
     let mut listed = 0;
     for (run, stage) in state.calls() {
         let Some(key) = run.call_key() else { continue };
-        let numbers = state.call_keys.get(&Key::CallKey(run.id.task, key).encode()).map_or(&[][..], Vec::as_slice);
+        let numbers = state
+            .call_keys
+            .get(&Key::CallKey(run.id.task, key).encode())
+            .map_or(&[][..], Vec::as_slice);
         let place = numbers.iter().position(|number| *number == run.id.number);
         listed += usize::from(place.is_some());
         let fits = match run.state {
@@ -663,7 +769,8 @@ fn keys_list_their_calls(state: &Checker, findings: &mut Vec<String>) {
             other => place == Some(usize::from(other == RunState::Pending(Successor))),
         };
         if !fits {
-            findings.push(format!("call {} is {:?}, but its key lists {numbers:?}", run.id, run.state));
+            findings
+                .push(format!("call {} is {:?}, but its key lists {numbers:?}", run.id, run.state));
         }
     }
     if listed != state.call_keys.values().flatten().count() {
@@ -676,24 +783,29 @@ fn is_listed_by_task(run: &Run) -> bool {
     run.child.is_none() && run.call.is_none()
 }
 
-/// Tables that the functions in `INVARIANTS` do not need. [`check_audit`] reads `Audit` directly, and [`check_problems`] reads `Notices`
-/// directly.
+/// Tables that the functions in `INVARIANTS` do not need. [`check_audit`] reads `Audit` directly,
+/// and [`check_problems`] reads `Notices` directly.
 const UNCHECKED_TABLES: [Table; 4] = [Table::Ledger, Table::Requests, Table::Audit, Table::Notices];
-/// Tables that contain only records and no index entries. Their keys are not copied into `Checker::indexes`, because the decoded records are
-/// enough.
-const RECORD_TABLES: [Table; 5] = [Table::Tasks, Table::Status, Table::Runs, Table::Spool, Table::Meta];
+/// Tables that contain only records and no index entries. Their keys are not copied into
+/// `Checker::indexes`, because the decoded records are enough.
+const RECORD_TABLES: [Table; 5] =
+    [Table::Tasks, Table::Status, Table::Runs, Table::Spool, Table::Meta];
 
 impl Checker {
     /// Inserts or replaces a record, or deletes it if there is no value.
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageFault> {
         let write = Write { table, key, value };
         match record_kind(table, key) {
-            Some(Kind::Task) if table == Table::Tasks => write.apply(&mut self.tasks, keys::Task::parts(key)?)?,
+            Some(Kind::Task) if table == Table::Tasks => {
+                write.apply(&mut self.tasks, keys::Task::parts(key)?)?
+            }
             Some(Kind::TaskStatus) => write.apply(&mut self.statuses, keys::Status::parts(key)?)?,
             Some(Kind::Run) => write.apply(&mut self.runs, keys::Run::parts(key)?)?,
             Some(Kind::SpoolOp) => write.apply(&mut self.spool, keys::Spool::parts(key)?)?,
             Some(Kind::Session) => write.apply(&mut self.sessions, keys::Session::parts(key)?)?,
-            Some(Kind::AccessToken) => write.apply(&mut self.tokens, keys::AccessToken::parts(key)?)?,
+            Some(Kind::AccessToken) => {
+                write.apply(&mut self.tokens, keys::AccessToken::parts(key)?)?
+            }
             Some(Kind::Absent) => write.apply(&mut self.absent, key.to_vec())?,
             Some(Kind::GroupCapacity) => write.apply(&mut self.groups, key.to_vec())?,
             Some(Kind::QueueCounts) => write.apply(&mut self.queues, key.to_vec())?,
@@ -703,7 +815,9 @@ impl Checker {
                 write.apply(&mut self.usage, (table, key.to_vec()))?
             }
             Some(Kind::Lane) => write.apply(&mut self.lanes, keys::Lane::parts(key)?)?,
-            Some(Kind::FailureCause) => write.apply(&mut self.causes, keys::FailureCause::parts(key)?)?,
+            Some(Kind::FailureCause) => {
+                write.apply(&mut self.causes, keys::FailureCause::parts(key)?)?
+            }
             Some(Kind::CallKey) => write.apply(&mut self.call_keys, key.to_vec())?,
             Some(Kind::Step) => write.apply(&mut self.steps, key.to_vec())?,
             Some(Kind::Subtask) => write.apply(&mut self.subtasks, key.to_vec())?,
@@ -727,7 +841,8 @@ impl Checker {
         Ok(())
     }
 
-    /// Returns a task's runs. Child runs and calls are left out, because the task's lists and counters do not include them either.
+    /// Returns a task's runs. Child runs and calls are left out, because the task's lists and
+    /// counters do not include them either.
     fn runs_of(&self, task: TaskId) -> impl Iterator<Item = &Run> {
         self.runs
             .range(RunId::new(task, 0)..=RunId::new(task, u64::MAX))
@@ -772,7 +887,11 @@ impl Write<'_> {
     }
 
     /// Inserts, replaces or removes the decoded record in a map.
-    fn apply<K: Ord, T: DeserializeOwned>(&self, records: &mut BTreeMap<K, T>, id: K) -> Result<(), StorageFault> {
+    fn apply<K: Ord, T: DeserializeOwned>(
+        &self,
+        records: &mut BTreeMap<K, T>,
+        id: K,
+    ) -> Result<(), StorageFault> {
         match self.decode()? {
             Some(record) => records.insert(id, record),
             None => records.remove(&id),

@@ -1,17 +1,20 @@
 //! Commands that change access records, such as tokens, namespace rules, secrets and cluster keys.
 
+use core::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
 use super::Reply;
 use crate::access::{
-    AllowList, EncryptedValue, NamespaceRules, NewToken, Person, Principal, Provider, Refusal, RefusalCounter,
+    AllowList, EncryptedValue, NamespaceRules, NewToken, Person, Principal, Provider, Refusal,
+    RefusalCounter,
 };
 use crate::alerts::channel::Format;
 use crate::call::Call;
 use crate::ids::NodeId;
-use core::net::IpAddr;
-use serde::{Deserialize, Serialize};
 
-/// A change to access records, such as tokens or secrets. The order of the variants is part of the disk format, so add new variants at the
-/// end.
+/// A change to access records, such as tokens or secrets. The order of the variants is part of the
+/// disk format, so add new variants at the end.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum AccessChange {
     /// Creates a token.
@@ -25,8 +28,8 @@ pub enum AccessChange {
     Login {
         /// SHA-256 of the new token's secret.
         hash: [u8; 32],
-        /// Upper limit for the new token's lifetime, in milliseconds. It is set if the user wants the token to expire earlier than it
-        /// otherwise would.
+        /// Upper limit for the new token's lifetime, in milliseconds. It is set if the user wants
+        /// the token to expire earlier than it otherwise would.
         lifetime_ms: Option<u64>,
     },
     /// Uses the caller's one-time token to let a node join.
@@ -40,8 +43,8 @@ pub enum AccessChange {
         namespace: String,
         /// Complete new rules.
         rules: Box<NamespaceRules>,
-        /// Expected generation of the current rules, or 0 if the namespace has no rules. The command is rejected if the stored generation
-        /// differs.
+        /// Expected generation of the current rules, or 0 if the namespace has no rules. The
+        /// command is rejected if the stored generation differs.
         generation: Option<u64>,
     },
     /// Deletes the rules of a namespace. The rules of the namespace `default` then apply to it.
@@ -55,7 +58,8 @@ pub enum AccessChange {
         namespace: String,
         /// Name.
         name: String,
-        /// The secret version for which `value` was encrypted. It must be the stored version plus one, or the command is rejected.
+        /// The secret version for which `value` was encrypted. It must be the stored version plus
+        /// one, or the command is rejected.
         version: u64,
         /// Value.
         value: EncryptedValue,
@@ -77,7 +81,8 @@ pub enum AccessChange {
         format: Format,
         /// Public part of the address.
         destination: String,
-        /// The channel version that `address` was encrypted for. It must be the stored version plus one, or the command is rejected.
+        /// The channel version that `address` was encrypted for. It must be the stored version plus
+        /// one, or the command is rejected.
         version: u64,
         /// Address.
         address: EncryptedValue,
@@ -109,7 +114,8 @@ pub enum AccessChange {
         namespace: String,
         /// Name.
         name: String,
-        /// Expected version of the secret. The command is rejected if the secret has changed in the meantime.
+        /// Expected version of the secret. The command is rejected if the secret has changed in the
+        /// meantime.
         version: u64,
         /// The same value, encrypted again.
         value: EncryptedValue,
@@ -127,20 +133,23 @@ pub enum AccessChange {
         principal: Principal,
         /// The caller's name at the time of the backup.
         name: String,
-        /// The caller's IP address. It is `None` if the caller is a scheduled backup task that reads the data from its own node.
+        /// The caller's IP address. It is `None` if the caller is a scheduled backup task that
+        /// reads the data from its own node.
         address: Option<IpAddr>,
-        /// Human-readable note that says whether the backup contains the cluster key, and in what form.
+        /// Human-readable note that says whether the backup contains the cluster key, and in what
+        /// form.
         content: String,
     },
-    /// Creates or replaces an identity provider. Existing tokens are revoked if the rule that granted them was removed, or if the issuer or
-    /// client has changed.
+    /// Creates or replaces an identity provider. Existing tokens are revoked if the rule that
+    /// granted them was removed, or if the issuer or client has changed.
     SetProvider {
         /// Name.
         name: String,
-        /// Complete new record. Its generation must be the stored generation plus one, or the command is rejected.
+        /// Complete new record. Its generation must be the stored generation plus one, or the
+        /// command is rejected.
         provider: Provider,
-        /// Client secret, encrypted for `provider.generation`. If this is `None`, the stored secret is kept, provided that the client id
-        /// and the issuer are unchanged.
+        /// Client secret, encrypted for `provider.generation`. If this is `None`, the stored secret
+        /// is kept, provided that the client id and the issuer are unchanged.
         secret: Option<EncryptedValue>,
     },
     /// Deletes an identity provider, and revokes its tokens.
@@ -148,13 +157,15 @@ pub enum AccessChange {
         /// Name.
         name: String,
     },
-    /// Creates a token for a person who has signed on. The identity provider's rules determine the token's rights.
+    /// Creates a token for a person who has signed on. The identity provider's rules determine the
+    /// token's rights.
     SignOn {
         /// Person.
         person: Person,
         /// Name to display.
         name: String,
-        /// Generation that the provider had when the person was identified. The command is rejected if the provider has changed since.
+        /// Generation that the provider had when the person was identified. The command is rejected
+        /// if the provider has changed since.
         generation: u64,
         /// SHA-256 of the token's secret.
         hash: [u8; 32],
@@ -189,10 +200,13 @@ impl AccessChange {
         }
     }
 
-    /// Describes the changed object for the audit log. Returns `None` for internal bookkeeping changes.
+    /// Describes the changed object for the audit log. Returns `None` for internal bookkeeping
+    /// changes.
     pub(crate) fn describe_changed_object(&self, reply: &Reply) -> Option<String> {
         Some(match (self, reply) {
-            (AccessChange::CreateToken(token), Reply::AccessToken { id }) => format!("token {id} {}", token.name),
+            (AccessChange::CreateToken(token), Reply::AccessToken { id }) => {
+                format!("token {id} {}", token.name)
+            }
             (AccessChange::Login { .. }, Reply::AccessToken { id }) => format!("token {id}"),
             (AccessChange::RevokeToken { id }, _) => format!("token {id}"),
             (AccessChange::Enter { node }, _) => format!("node {node}"),
@@ -205,13 +219,23 @@ impl AccessChange {
             (AccessChange::SetChannel { name, .. } | AccessChange::DeleteChannel { name }, _) => {
                 format!("channel {name}")
             }
-            (AccessChange::SetNamespace { namespace, .. } | AccessChange::DeleteNamespace { namespace }, _) => {
+            (
+                AccessChange::SetNamespace { namespace, .. }
+                | AccessChange::DeleteNamespace { namespace },
+                _,
+            ) => {
                 format!("namespace {namespace}")
             }
-            (AccessChange::SetSecret { namespace, name, .. } | AccessChange::DeleteSecret { namespace, name }, _) => {
+            (
+                AccessChange::SetSecret { namespace, name, .. }
+                | AccessChange::DeleteSecret { namespace, name },
+                _,
+            ) => {
                 format!("secret {namespace}/{name}")
             }
-            (AccessChange::AddKey { revoke_tokens: true, .. }, _) => "cluster key and all other tokens".to_owned(),
+            (AccessChange::AddKey { revoke_tokens: true, .. }, _) => {
+                "cluster key and all other tokens".to_owned()
+            }
             (AccessChange::AddKey { .. }, _) => "cluster key".to_owned(),
             _ => return None,
         })
@@ -219,7 +243,8 @@ impl AccessChange {
 }
 
 impl RefusalCounter {
-    /// Returns a command that records the rejected calls counted so far, and resets the counter. Returns `None` if no call was rejected.
+    /// Returns a command that records the rejected calls counted so far, and resets the counter.
+    /// Returns `None` if no call was rejected.
     pub fn take(&mut self) -> Option<AccessChange> {
         let refusals: Vec<Refusal> = std::mem::take(&mut self.0).into_values().collect();
         (!refusals.is_empty()).then_some(AccessChange::CallsRefused(refusals))

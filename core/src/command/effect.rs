@@ -1,4 +1,5 @@
-//! Outcomes of commands: replies for the proposer, and hints for the leader's duties (its background loops).
+//! Outcomes of commands: replies for the proposer, and hints for the leader's duties (its
+//! background loops).
 
 use super::Reply;
 use crate::error::Rejection;
@@ -7,8 +8,8 @@ use crate::run::RunState;
 use crate::tables::ReadyPosition;
 use crate::time::Timestamp;
 
-/// A hint that tells one of the leader's duties (background loops) about new work. Losing a hint is harmless, because the duty finds the
-/// work in its next round.
+/// A hint that tells one of the leader's duties (background loops) about new work. Losing a hint is
+/// harmless, because the duty finds the work in its next round.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LeaderHint {
     /// The waiting queue has a new entry.
@@ -26,7 +27,8 @@ pub enum LeaderHint {
     WakeDispatcher,
     /// The spool contains operations that can now be carried out.
     WakeDrain,
-    /// The worker must start the attempt. For an at-most-once run, the worker must first request a grant (permission to start).
+    /// The worker must start the attempt. For an at-most-once run, the worker must first request a
+    /// grant (permission to start).
     StartAttempt {
         /// Run.
         run: RunId,
@@ -34,7 +36,8 @@ pub enum LeaderHint {
         token: AttemptToken,
         /// Worker session to which the attempt is assigned.
         session: SessionId,
-        /// [`crate::hash::identity_hash`] of the run's namespace. The occupied worker slot is counted against this namespace.
+        /// [`crate::hash::identity_hash`] of the run's namespace. The occupied worker slot is
+        /// counted against this namespace.
         namespace: u64,
     },
     /// An attempt is no longer assigned to its worker session.
@@ -55,7 +58,8 @@ pub enum LeaderHint {
         /// Worker session to which the attempt is assigned.
         session: SessionId,
     },
-    /// The worker must give back a prefetched attempt unless it has started, because its job was paused or changed.
+    /// The worker must give back a prefetched attempt unless it has started, because its job was
+    /// paused or changed.
     Recall {
         /// Run.
         run: RunId,
@@ -76,14 +80,16 @@ pub enum LeaderHint {
         /// Task.
         task: TaskId,
     },
-    /// The task's monitoring URL must be pinged, because a run was assigned for the first time or has ended.
+    /// The task's monitoring URL must be pinged, because a run was assigned for the first time or
+    /// has ended.
     Heartbeat {
         /// Run.
         run: RunId,
         /// Whether the run has ended.
         ended: bool,
     },
-    /// A run has finished or failed. The value identifies the [waiting line](crate::run::Run::queue_line) that the run belonged to.
+    /// A run has finished or failed. The value identifies the [waiting
+    /// line](crate::run::Run::queue_line) that the run belonged to.
     LineAdvanced(u64),
     /// A run ended.
     RunClosed {
@@ -103,7 +109,8 @@ pub enum LeaderHint {
     WakeReleaser {
         /// Upstream task whose downstream runs must be checked. `None` means all tasks.
         task: Option<TaskId>,
-        /// Scheduled time of the upstream occurrence that the runs wait for. `None` means all occurrences.
+        /// Scheduled time of the upstream occurrence that the runs wait for. `None` means all
+        /// occurrences.
         at: Option<Timestamp>,
     },
     /// The workers of a local task need a new copy of it.
@@ -124,8 +131,8 @@ pub enum LeaderHint {
     },
     /// Rights or rules have changed: calls and connections in progress must be checked again.
     AccessChanged,
-    /// Marks the end of a log entry. All effects since the previous `Applied` belong to this entry. Every replica produces the effects in
-    /// the same order.
+    /// Marks the end of a log entry. All effects since the previous `Applied` belong to this entry.
+    /// Every replica produces the effects in the same order.
     Applied {
         /// Index of the log entry that was applied.
         index: u64,

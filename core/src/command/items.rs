@@ -1,10 +1,11 @@
 //! Items of the leader's batched commands.
 
+use serde::{Deserialize, Serialize};
+
 use crate::history::ledger::{CalendarSkippedRange, MissedRange};
 use crate::ids::{RunId, SessionId, TaskId};
 use crate::task::NextRun;
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
 /// The part of a [`super::Command::Fire`] that concerns one task.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -13,7 +14,8 @@ pub struct FireItem {
     pub task: TaskId,
     /// Generation that the task had when the leader prepared the command.
     pub generation: u64,
-    /// The task's next occurrence when the leader prepared the command. It must still equal the task's stored next run time (its cursor).
+    /// The task's next occurrence when the leader prepared the command. It must still equal the
+    /// task's stored next run time (its cursor).
     pub cursor: Timestamp,
     /// The occurrences to run, oldest first. They lie between `cursor` and the current time.
     pub runs: Vec<Timestamp>,
@@ -21,20 +23,22 @@ pub struct FireItem {
     pub missed: Option<MissedRange>,
     /// The task's new next run time.
     pub next: NextRun,
-    /// Occurrences that are skipped because a calendar is closed. If this is set, the item contains no other occurrences.
+    /// Occurrences that are skipped because a calendar is closed. If this is set, the item contains
+    /// no other occurrences.
     pub closed: Option<CalendarSkippedRange>,
     /// Calendar generation that the leader saw; ignored for tasks without calendars.
     pub calendars: u64,
 }
 
-/// The occurrences that are left over when a task's schedule is replaced. They are already due under the old schedule, but have not been
-/// fired yet.
+/// The occurrences that are left over when a task's schedule is replaced. They are already due
+/// under the old schedule, but have not been fired yet.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DueOccurrences {
     /// The occurrences.
     pub range: MissedRange,
-    /// Value of the counter [`crate::task::TaskStatus::occurrences`] when the leader computed `range`. A `Fire` command may still handle
-    /// the first occurrences in `range` before the schedule is replaced. If the counter has since grown by 2, for example, the first two
+    /// Value of the counter [`crate::task::TaskStatus::occurrences`] when the leader computed
+    /// `range`. A `Fire` command may still handle the first occurrences in `range` before the
+    /// schedule is replaced. If the counter has since grown by 2, for example, the first two
     /// occurrences are already handled.
     pub handled: u64,
 }
@@ -46,7 +50,8 @@ pub struct AssignItem {
     pub run: RunId,
     /// Worker session to which the run is assigned.
     pub session: SessionId,
-    /// If true, the worker has no free slot yet, and the attempt waits on the worker. See [`crate::run::Run::may_be_prefetched`].
+    /// If true, the worker has no free slot yet, and the attempt waits on the worker. See
+    /// [`crate::run::Run::may_be_prefetched`].
     pub prefetch: bool,
 }
 
@@ -57,15 +62,18 @@ impl AssignItem {
     }
 }
 
-/// An item of [`super::Command::Release`]: the occurrence of one upstream task that a run depends on.
+/// An item of [`super::Command::Release`]: the occurrence of one upstream task that a run depends
+/// on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NeededOccurrence {
     /// Upstream task.
     pub task: TaskId,
-    /// Generation that the upstream task had when the leader prepared the command, or 0 if the task does not exist.
+    /// Generation that the upstream task had when the leader prepared the command, or 0 if the task
+    /// does not exist.
     pub generation: u64,
     /// Scheduled time of the occurrence. `None` if the leader found no matching occurrence.
     pub at: Option<Timestamp>,
-    /// Whether the leader must pair the run again when this occurrence has finished, because the run may need others (`needs_all`).
+    /// Whether the leader must pair the run again when this occurrence has finished, because the
+    /// run may need others (`needs_all`).
     pub is_partial: bool,
 }

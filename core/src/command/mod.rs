@@ -1,17 +1,22 @@
 //! Commands and their replies: the only way to change the state.
 //!
-//! A command is stored in the log and applied by every replica, so it carries every value that replicas could compute differently, such as
-//! next run times. Many commands also carry the generation (version number) of the record that the leader read, so that the command is
-//! rejected if the record has changed since. The rules are in [`crate::apply`].
+//! A command is stored in the log and applied by every replica, so it carries every value that
+//! replicas could compute differently, such as next run times. Many commands also carry the
+//! generation (version number) of the record that the leader read, so that the command is rejected
+//! if the record has changed since. The rules are in [`crate::apply`].
 
 mod access;
 mod effect;
 mod items;
 mod spool;
 
+use core::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+
 pub use access::AccessChange;
 pub use effect::{LeaderHint, Outcome};
 pub use items::{AssignItem, DueOccurrences, FireItem, NeededOccurrence};
+use serde::{Deserialize, Serialize};
 pub use spool::{SpoolAction, SpoolOp, SpoolReleaseItem};
 
 use crate::access::Principal;
@@ -32,9 +37,6 @@ use crate::task::trace::TraceContext;
 use crate::task::{NextRun, Policy, PolicySpec, TaskSpec, TaskState};
 use crate::time::Timestamp;
 use crate::workers::session::{HeldAttemptAction, JournalPosition};
-use core::net::IpAddr;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// An entry of the replicated log: many commands with one timestamp.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -50,17 +52,19 @@ pub struct Entry {
 /// A command and its origin.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct CommandWithOrigin {
-    /// Idempotency key by which a repeated request is recognized. `None` for the leader's own commands, because their precondition checks
-    /// already make repeating them harmless.
+    /// Idempotency key by which a repeated request is recognized. `None` for the leader's own
+    /// commands, because their precondition checks already make repeating them harmless.
     pub request: Option<RequestKey>,
-    /// Hash of the request as the caller sent it, used to detect that a request key is reused for a different request. The command itself
-    /// cannot be compared, because the leader computes parts of it anew for each retry.
+    /// Hash of the request as the caller sent it, used to detect that a request key is reused for a
+    /// different request. The command itself cannot be compared, because the leader computes parts
+    /// of it anew for each retry.
     pub content: u64,
     /// Caller.
     pub principal: Principal,
     /// Address of the caller, for the audit log.
     pub address: Option<IpAddr>,
-    /// The caller's trace context, which is passed on to the tasks and runs that the command creates.
+    /// The caller's trace context, which is passed on to the tasks and runs that the command
+    /// creates.
     pub trace: Option<TraceContext>,
     /// Command.
     pub command: Command,
@@ -74,16 +78,25 @@ impl CommandWithOrigin {
 
     /// Wraps a command that comes from the leader itself instead of a client.
     pub fn from_leader(command: Command) -> Self {
-        Self { request: None, content: 0, principal: Principal::Leader, address: None, trace: None, command }
+        Self {
+            request: None,
+            content: 0,
+            principal: Principal::Leader,
+            address: None,
+            trace: None,
+            command,
+        }
     }
 }
 
-/// A command that changes the replicated state. The order of the variants is part of the disk format, so add new variants at the end.
+/// A command that changes the replicated state. The order of the variants is part of the disk
+/// format, so add new variants at the end.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Command {
     /// Accepts a task.
     Submit {
-        /// Task definition. A relative start time (`in`) is already converted to an absolute time (`at`).
+        /// Task definition. A relative start time (`in`) is already converted to an absolute time
+        /// (`at`).
         spec: Box<TaskSpec>,
         /// The task's policies, with defaults filled in by the leader.
         policy: Box<Policy>,
@@ -101,7 +114,8 @@ pub enum Command {
     Move {
         /// Task to move.
         task: TaskRef,
-        /// The task's generation when the leader computed `next`. The command is rejected if the task has changed since.
+        /// The task's generation when the leader computed `next`. The command is rejected if the
+        /// task has changed since.
         generation: u64,
         /// Schedule with its new start.
         schedule: Schedule,
@@ -142,7 +156,8 @@ pub enum Command {
     Resume {
         /// Task to resume.
         task: TaskRef,
-        /// The task's generation when the leader prepared this command. The command is rejected if the task has changed since then.
+        /// The task's generation when the leader prepared this command. The command is rejected if
+        /// the task has changed since then.
         generation: u64,
         /// Next run time.
         next: NextRun,
@@ -151,7 +166,8 @@ pub enum Command {
     },
     /// Deletes spooled operations, oldest first. One command deletes only a limited number.
     ClearSpool {
-        /// Only operations with a sequence number below this value are deleted, so that operations accepted in the meantime are kept.
+        /// Only operations with a sequence number below this value are deleted, so that operations
+        /// accepted in the meantime are kept.
         upto: u64,
     },
     /// Shuts the scheduler down: nothing is fired, and new operations stay in the spool.
@@ -168,13 +184,14 @@ pub enum Command {
     },
     /// Creates runs for due occurrences, and advances each task's next run time.
     Fire {
-        /// Time at which the leader's term began. Occurrences that became due shortly before this time, while the cluster had no leader,
-        /// are not dropped by the overlap policy.
+        /// Time at which the leader's term began. Occurrences that became due shortly before this
+        /// time, while the cluster had no leader, are not dropped by the overlap policy.
         leader_since: Timestamp,
         /// One item per task.
         items: Vec<FireItem>,
     },
-    /// Handles runs whose timer has expired. Delayed runs proceed, and runs that have missed a deadline are stopped.
+    /// Handles runs whose timer has expired. Delayed runs proceed, and runs that have missed a
+    /// deadline are stopped.
     Due {
         /// Runs whose wait is over.
         runs: Vec<RunId>,
@@ -184,7 +201,8 @@ pub enum Command {
         /// Assignments, in the order of the plan.
         items: Vec<AssignItem>,
     },
-    /// Gives a worker permission to start an attempt that [needs a grant](crate::workers::lease::needs_grant).
+    /// Gives a worker permission to start an attempt that [needs a
+    /// grant](crate::workers::lease::needs_grant).
     Grant {
         /// Run.
         run: RunId,
@@ -192,7 +210,8 @@ pub enum Command {
         token: AttemptToken,
         /// Session that holds the attempt.
         session: SessionId,
-        /// End position of the worker's journal, after the worker has recorded the start of this attempt.
+        /// End position of the worker's journal, after the worker has recorded the start of this
+        /// attempt.
         position: Option<JournalPosition>,
     },
     /// Reports the end of an attempt.
@@ -201,15 +220,16 @@ pub enum Command {
         run: RunId,
         /// Attempt.
         token: AttemptToken,
-        /// Session that sends the report. This is either the session to which the attempt was assigned, or a later session with the same
-        /// journal.
+        /// Session that sends the report. This is either the session to which the attempt was
+        /// assigned, or a later session with the same journal.
         session: SessionId,
         /// End position of the worker's journal, after the worker has recorded this result.
         position: Option<JournalPosition>,
         /// Result of the attempt.
         result: Box<RunResult>,
     },
-    /// Reports that a worker rejects an attempt that was just assigned to it. The worker keeps no record of the attempt.
+    /// Reports that a worker rejects an attempt that was just assigned to it. The worker keeps no
+    /// record of the attempt.
     Nack {
         /// Run.
         run: RunId,
@@ -234,49 +254,57 @@ pub enum Command {
         labels: BTreeMap<String, String>,
         /// Attempts that the worker still has from earlier assignments.
         held: Vec<(RunId, AttemptToken)>,
-        /// Queues that the worker serves. If the set is empty, the worker takes the runs that belong to no queue.
+        /// Queues that the worker serves. If the set is empty, the worker takes the runs that
+        /// belong to no queue.
         queues: BTreeSet<String>,
         /// End position of the worker's journal. `None` if the worker keeps no journal on disk.
         position: Option<JournalPosition>,
-        /// Nonces of the worker's requests to open a session, as recorded in its journal. The list starts with the last acknowledged
-        /// request and ends with the current request. See [`crate::workers::session`].
+        /// Nonces of the worker's requests to open a session, as recorded in its journal. The list
+        /// starts with the last acknowledged request and ends with the current request. See
+        /// [`crate::workers::session`].
         openings: Vec<u64>,
         /// See [`crate::workers::session::Session::dedicated`].
         dedicated: bool,
         /// See [`crate::workers::session::Session::temporary`].
         temporary: bool,
     },
-    /// Takes back runs with expired leases from a worker that has lost contact. The worker's session ends once it has no runs left.
+    /// Takes back runs with expired leases from a worker that has lost contact. The worker's
+    /// session ends once it has no runs left.
     SessionExpire {
         /// Session of the worker.
         session: SessionId,
-        /// Log position of the newest `SessionOpen` that the leader saw. The command is rejected if the session has been reopened since.
+        /// Log position of the newest `SessionOpen` that the leader saw. The command is rejected if
+        /// the session has been reopened since.
         opened_at_position: AttemptToken,
-        /// Milliseconds since the last contact with the worker. Leaders measure this time on their monotonic clocks, and only while they
-        /// have a quorum.
+        /// Milliseconds since the last contact with the worker. Leaders measure this time on their
+        /// monotonic clocks, and only while they have a quorum.
         silent_ms: u64,
     },
-    /// Takes back all runs of a session without waiting for their leases. Used after a backup is restored, because the session's worker
-    /// belongs to the old cluster.
+    /// Takes back all runs of a session without waiting for their leases. Used after a backup is
+    /// restored, because the session's worker belongs to the old cluster.
     SessionAbandon {
         /// Session to end.
         session: SessionId,
     },
-    /// Takes back the runs of a worker that has left. The session ends, unless some runs keep running without the worker.
+    /// Takes back the runs of a worker that has left. The session ends, unless some runs keep
+    /// running without the worker.
     SessionClose {
         /// Session to close.
         session: SessionId,
-        /// Log position of the `SessionOpen` with which the worker opened the session. The command is rejected if the session has been
-        /// reopened since.
+        /// Log position of the `SessionOpen` with which the worker opened the session. The command
+        /// is rejected if the session has been reopened since.
         opened_at_position: AttemptToken,
-        /// Runs that keep running after the worker has left. They stay assigned until their leases expire.
+        /// Runs that keep running after the worker has left. They stay assigned until their leases
+        /// expire.
         kept: BTreeSet<RunId>,
     },
     /// Applies the retention rules.
     Retain {
-        /// Tasks to clean up. Each task's expired runs are deleted. If the task has ended and has expired too, the task itself is deleted.
+        /// Tasks to clean up. Each task's expired runs are deleted. If the task has ended and has
+        /// expired too, the task itself is deleted.
         expired: Vec<TaskId>,
-        /// The oldest ended tasks. Each one is deleted only if the number of ended tasks still exceeds the cluster's limit.
+        /// The oldest ended tasks. Each one is deleted only if the number of ended tasks still
+        /// exceeds the cluster's limit.
         oldest: Vec<TaskId>,
         /// Stored replies are deleted if they expire at or before this time.
         requests_until: Timestamp,
@@ -285,22 +313,26 @@ pub enum Command {
     Backfill {
         /// Task to backfill.
         task: TaskRef,
-        /// Generation that the task had when the leader computed `times`. The command is rejected if the task has changed since.
+        /// Generation that the task had when the leader computed `times`. The command is rejected
+        /// if the task has changed since.
         generation: u64,
         /// Times of the occurrences to backfill, in ascending order.
         times: Vec<Timestamp>,
         /// Lets all runs start at once instead of one after the other.
         at_once: bool,
-        /// If true, an occurrence is run again even if it has already finished or still has an unfinished run.
+        /// If true, an occurrence is run again even if it has already finished or still has an
+        /// unfinished run.
         repeat: bool,
     },
     /// Replaces the definition of a task.
     Update {
         /// Task to update.
         task: TaskRef,
-        /// The task's generation when the caller read its definition. The update is rejected if the task has changed since then.
+        /// The task's generation when the caller read its definition. The update is rejected if the
+        /// task has changed since then.
         generation: u64,
-        /// Complete new definition. A relative start time (`in`) is already converted to an absolute time (`at`).
+        /// Complete new definition. A relative start time (`in`) is already converted to an
+        /// absolute time (`at`).
         spec: Box<TaskSpec>,
         /// The task's new policies, with defaults filled in by the leader.
         policy: Box<Policy>,
@@ -322,16 +354,19 @@ pub enum Command {
         task: TaskRef,
         /// Numbers of the runs to delete; runs that have not ended are kept.
         runs: Vec<u64>,
-        /// Lines of the task's ledger (its record of occurrences that did not run) are deleted if they are older than this time.
+        /// Lines of the task's ledger (its record of occurrences that did not run) are deleted if
+        /// they are older than this time.
         lines_before: Option<Timestamp>,
     },
     /// Stores a task's next run time after the leader has searched the task's schedule again.
     SearchedAgain {
         /// Task.
         task: TaskId,
-        /// The task's generation when the leader prepared this command. The command is rejected if the task has changed since then.
+        /// The task's generation when the leader prepared this command. The command is rejected if
+        /// the task has changed since then.
         generation: u64,
-        /// The task's next run time. If the search gave up without a result, this field holds the time at which to search again.
+        /// The task's next run time. If the search gave up without a result, this field holds the
+        /// time at which to search again.
         next: NextRun,
     },
     /// Creates or replaces a calendar.
@@ -342,8 +377,8 @@ pub enum Command {
         name: String,
         /// Calendar definition.
         calendar: Box<CalendarSpec>,
-        /// Expected generation of the calendar, or 0 if the calendar must not exist yet. The command is rejected if the stored generation
-        /// differs.
+        /// Expected generation of the calendar, or 0 if the calendar must not exist yet. The
+        /// command is rejected if the stored generation differs.
         generation: Option<u64>,
     },
     /// Deletes a calendar that no task uses.
@@ -352,7 +387,8 @@ pub enum Command {
         namespace: String,
         /// Calendar name.
         name: String,
-        /// Expected generation of the calendar. The command is rejected if the stored generation differs.
+        /// Expected generation of the calendar. The command is rejected if the stored generation
+        /// differs.
         generation: Option<u64>,
     },
     /// Drains a worker: it gets no new runs, even after it reconnects.
@@ -367,17 +403,18 @@ pub enum Command {
         /// Worker name.
         worker: String,
     },
-    /// Reports that, according to the worker's journal, an attempt has not started and will never start. The command also applies to LOST
-    /// runs.
+    /// Reports that, according to the worker's journal, an attempt has not started and will never
+    /// start. The command also applies to LOST runs.
     NotStarted {
         /// Run.
         run: RunId,
         /// Attempt.
         token: AttemptToken,
-        /// Session that sends the report. This is either the session to which the attempt was assigned, or a later session with the same
-        /// journal.
+        /// Session that sends the report. This is either the session to which the attempt was
+        /// assigned, or a later session with the same journal.
         session: SessionId,
-        /// End position of the worker's journal, after the worker has recorded that it will not start the attempt.
+        /// End position of the worker's journal, after the worker has recorded that it will not
+        /// start the attempt.
         position: Option<JournalPosition>,
         /// Reason why the attempt did not start.
         reason: String,
@@ -389,7 +426,8 @@ pub enum Command {
         /// Outcome.
         resolution: LostRunOutcome,
     },
-    /// Sets the cluster's replicated time back. An operator requests this after a wrong clock has moved the time far into the future.
+    /// Sets the cluster's replicated time back. An operator requests this after a wrong clock has
+    /// moved the time far into the future.
     ResetClock {
         /// New leader time, confirmed by the clocks of a majority.
         to: Timestamp,
@@ -401,8 +439,8 @@ pub enum Command {
     },
     /// Changes access records: tokens, namespaces, secrets, cluster keys.
     Access(Box<AccessChange>),
-    /// Changes nothing. The leader proposes it once a minute, so that a statistics record exists for every minute in which the cluster had
-    /// a leader ([`crate::history::minute`]).
+    /// Changes nothing. The leader proposes it once a minute, so that a statistics record exists
+    /// for every minute in which the cluster had a leader ([`crate::history::minute`]).
     Beat,
     /// Deletes notifications that were sent, or whose delivery was abandoned.
     NoticesDone {
@@ -411,7 +449,8 @@ pub enum Command {
     },
     /// Opens and closes the problems that the leader has found, and notifies their receivers.
     Problems {
-        /// Problems to open. If a problem is already open, its report is replaced, and no new notification is sent.
+        /// Problems to open. If a problem is already open, its report is replaced, and no new
+        /// notification is sent.
         open: Vec<(ProblemId, Report)>,
         /// Problems that are over.
         close: Vec<ProblemId>,
@@ -422,25 +461,28 @@ pub enum Command {
     Upgrade {
         /// New level, which all members support.
         level: u32,
-        /// If true, the new level takes effect now. If false, the command only records when all members were first seen to support that
-        /// level.
+        /// If true, the new level takes effect now. If false, the command only records when all
+        /// members were first seen to support that level.
         now: bool,
     },
-    /// Prepares a state that was restored from a backup for use by a new cluster, and shuts the scheduler down.
+    /// Prepares a state that was restored from a backup for use by a new cluster, and shuts the
+    /// scheduler down.
     Restored {
         /// Message for operators.
         message: String,
-        /// Number of task ids, token ids and run numbers of jobs to skip, because the old cluster may have issued them since the backup.
+        /// Number of task ids, token ids and run numbers of jobs to skip, because the old cluster
+        /// may have issued them since the backup.
         skipped_ids: u64,
     },
-    /// Records that reading a calendar's source failed or found no changes. If the contents have changed, the leader proposes `SetCalendar`
-    /// instead.
+    /// Records that reading a calendar's source failed or found no changes. If the contents have
+    /// changed, the leader proposes `SetCalendar` instead.
     SourceRead {
         /// Namespace.
         namespace: String,
         /// Calendar name.
         name: String,
-        /// The calendar's generation when the leader prepared this command. The command is rejected if the calendar has changed since then.
+        /// The calendar's generation when the leader prepared this command. The command is rejected
+        /// if the calendar has changed since then.
         generation: u64,
         /// Why the calendar's source could not be read, or `None` if the read succeeded.
         problem: Option<String>,
@@ -450,8 +492,9 @@ pub enum Command {
         /// Whether more tasks are still due after the ticker's current round of firing tasks.
         has_more: bool,
     },
-    /// Assigns the run that the preceding `Submit` or `Enqueue` in the same log entry creates. The leader cannot use `Assign` for this,
-    /// because it does not know the run's id yet. The reply is the same as for `Assign`.
+    /// Assigns the run that the preceding `Submit` or `Enqueue` in the same log entry creates. The
+    /// leader cannot use `Assign` for this, because it does not know the run's id yet. The reply is
+    /// the same as for `Assign`.
     AssignSubmitted {
         /// Session that gets the run.
         session: SessionId,
@@ -469,29 +512,34 @@ pub enum Command {
         run: RunId,
         /// Generation that the task had when the workers were selected.
         generation: u64,
-        /// Names of the workers that each get a child run. A retried parent run keeps its original workers instead.
+        /// Names of the workers that each get a child run. A retried parent run keeps its original
+        /// workers instead.
         workers: BTreeSet<String>,
     },
-    /// Deletes the record of a worker that has no session, so that no more child runs are created for that worker.
+    /// Deletes the record of a worker that has no session, so that no more child runs are created
+    /// for that worker.
     ForgetWorker {
         /// Worker name.
         worker: String,
     },
-    /// Records which upstream occurrences a downstream run depends on. If the runs for these occurrences have finished, the downstream run
-    /// stops waiting.
+    /// Records which upstream occurrences a downstream run depends on. If the runs for these
+    /// occurrences have finished, the downstream run stops waiting.
     Release {
         /// Run that waits for upstream runs.
         run: RunId,
         /// Generation that the run's task had when the leader prepared the command.
         generation: u64,
-        /// The run's scheduled time before jitter was added. `None` if the leader could not compute that time.
+        /// The run's scheduled time before jitter was added. `None` if the leader could not compute
+        /// that time.
         time_before_jitter: Option<Timestamp>,
         /// One item for each upstream task that the run depends on.
         needed: Vec<NeededOccurrence>,
     },
-    /// Closes a problem at a user's request. The problem opens again the next time its cause occurs.
+    /// Closes a problem at a user's request. The problem opens again the next time its cause
+    /// occurs.
     DismissProblem(ProblemId),
-    /// Retries or dismisses the failed tasks of a queue, oldest first. One command handles only a limited number of tasks.
+    /// Retries or dismisses the failed tasks of a queue, oldest first. One command handles only a
+    /// limited number of tasks.
     SettleQueue {
         /// Namespace.
         namespace: String,
@@ -499,8 +547,8 @@ pub enum Command {
         queue: String,
         /// If true, the tasks are retried. If false, they are dismissed.
         retry: bool,
-        /// Cutoff time: tasks that fail after this time are left alone. This includes those that an earlier `SettleQueue` command retried and
-        /// that failed again.
+        /// Cutoff time: tasks that fail after this time are left alone. This includes those that an
+        /// earlier `SettleQueue` command retried and that failed again.
         until: Timestamp,
     },
     /// Stores calls of jobs: all of them, or none.
@@ -511,7 +559,8 @@ pub enum Command {
         calls: Vec<NewCall>,
         /// Definitions for the called jobs that did not exist when the leader prepared the command.
         new_jobs: Vec<(TaskSpec, Policy)>,
-        /// The namespace's quota in bytes if its rules set none. The leader derives it from the size of the disks.
+        /// The namespace's quota in bytes if its rules set none. The leader derives it from the
+        /// size of the disks.
         default_quota: u64,
     },
     /// Records which releases of an application know a job.
@@ -524,7 +573,8 @@ pub enum Command {
         remove: Vec<ReleaseId>,
         /// The policies in the application's code, if they have changed.
         policy: Option<PolicySpec>,
-        /// Whether to dequeue the job if no release knows it, and none of its calls is unfinished or has failed.
+        /// Whether to dequeue the job if no release knows it, and none of its calls is unfinished
+        /// or has failed.
         retires: bool,
     },
     /// Starts to retry or cancel the calls of a job that match a filter.
@@ -536,7 +586,8 @@ pub enum Command {
         /// Selects the calls.
         filter: CallFilter,
     },
-    /// Takes one step of the work that a job has left to the leader ([`crate::tables::Key::Sweeping`]).
+    /// Takes one step of the work that a job has left to the leader
+    /// ([`crate::tables::Key::Sweeping`]).
     Sweep {
         /// The job.
         task: TaskId,
@@ -644,14 +695,16 @@ impl Command {
     /// Returns the run that a client's command changes.
     pub(crate) fn run(&self) -> Option<RunId> {
         match self {
-            Self::Retry { run, .. } | Self::Answer { run, .. } | Self::Cancel { run } | Self::Resolve { run, .. } => {
-                Some(*run)
-            }
+            Self::Retry { run, .. }
+            | Self::Answer { run, .. }
+            | Self::Cancel { run }
+            | Self::Resolve { run, .. } => Some(*run),
             _ => None,
         }
     }
 
-    /// Returns the existing task that a client's command changes or starts, or `None` if the command names no task.
+    /// Returns the existing task that a client's command changes or starts, or `None` if the
+    /// command names no task.
     pub fn task(&self) -> Option<&TaskRef> {
         match self {
             Command::Update { task, .. }
@@ -675,7 +728,8 @@ impl Command {
 pub enum Reply {
     /// Accepted, without further data.
     Done,
-    /// Result of `Submit`, `Dequeue`, `Move`, `Pause`, `Resume`, `Update` and `SearchedAgain`: the task as the command left it.
+    /// Result of `Submit`, `Dequeue`, `Move`, `Pause`, `Resume`, `Update` and `SearchedAgain`: the
+    /// task as the command left it.
     Task {
         /// Task id.
         id: TaskId,
@@ -687,10 +741,11 @@ pub enum Reply {
         next: NextRun,
         /// Generation of the definition.
         generation: u64,
-        /// Whether an `Update` changed nothing, because the new definition equals the stored definition.
+        /// Whether an `Update` changed nothing, because the new definition equals the stored
+        /// definition.
         unchanged: bool,
-        /// Tasks that depend on this task, filled in only after a `Dequeue` or a rename. Each entry is a task name, or the id of an unnamed
-        /// task.
+        /// Tasks that depend on this task, filled in only after a `Dequeue` or a rename. Each entry
+        /// is a task name, or the id of an unnamed task.
         dependents: Vec<String>,
     },
     /// Result of `Trigger`, `Retry`, `Cancel` and `Resolve`: the affected run.
@@ -700,7 +755,8 @@ pub enum Reply {
         /// Task of the run.
         task: TaskId,
     },
-    /// Progress of `ClearSpool`, `Due`, `Drain`, `SessionExpire`, `SessionClose`, `Retain`, `SettleQueue`.
+    /// Progress of `ClearSpool`, `Due`, `Drain`, `SessionExpire`, `SessionClose`, `Retain`,
+    /// `SettleQueue`.
     Count {
         /// Number of processed records.
         count: u64,
@@ -718,11 +774,13 @@ pub enum Reply {
         /// Number of occurrences that were skipped because a calendar was closed.
         closed: u64,
     },
-    /// Result of `Assign`. Contains the attempt token for each assignment, or `None` if that assignment was rejected.
+    /// Result of `Assign`. Contains the attempt token for each assignment, or `None` if that
+    /// assignment was rejected.
     Assigned(Vec<Option<AttemptToken>>),
     /// Result of `Complete`, `Nack`, `NotStarted`.
     Completed {
-        /// Whether the reported attempt was still the run's current attempt. If not, the report is flagged as stale.
+        /// Whether the reported attempt was still the run's current attempt. If not, the report is
+        /// flagged as stale.
         current: bool,
     },
     /// Result of `SessionOpen`.
@@ -740,7 +798,8 @@ pub enum Reply {
     Backfilled {
         /// Created runs, with their scheduled times.
         runs: Vec<(RunId, Timestamp)>,
-        /// Number of occurrences that were skipped because they have already finished or still have an unfinished run.
+        /// Number of occurrences that were skipped because they have already finished or still have
+        /// an unfinished run.
         left_out: u64,
     },
     /// Result of `Configure`: all settings.
@@ -766,7 +825,8 @@ pub enum Reply {
     Sweep(Box<Sweep>),
     /// Result of `Step`.
     Step {
-        /// The step as it is stored, or `None` if it may not start because the attempt must suspend.
+        /// The step as it is stored, or `None` if it may not start because the attempt must
+        /// suspend.
         step: Option<Box<Step>>,
         /// Whether the attempt has met an open sleep, wait or gather.
         must_suspend: bool,
@@ -785,16 +845,21 @@ pub struct StoredReply {
 }
 
 impl StoredReply {
-    /// Returns the stored reply, after checking that `call` and `content` (the request's hash) match the original request.
+    /// Returns the stored reply, after checking that `call` and `content` (the request's hash)
+    /// match the original request.
     ///
     /// # Errors
-    /// Fails if they do not match. The request key was then used for a different request, and the stored reply would mislead the caller.
+    /// Fails if they do not match. The request key was then used for a different request, and the
+    /// stored reply would mislead the caller.
     pub fn into_matching_reply(self, call: Call, content: u64) -> Result<Reply, Rejection> {
         let used_for = match (self.call == call, self.content == content) {
             (true, true) => return Ok(self.reply),
             (true, false) => "the same call with other content",
             (false, _) => "another call",
         };
-        Err(Rejection::invalid("request", format!("this request key was used for {used_for}; use a new one")))
+        Err(Rejection::invalid(
+            "request",
+            format!("this request key was used for {used_for}; use a new one"),
+        ))
     }
 }

@@ -1,10 +1,11 @@
 //! Operations that were accepted but are not yet applied.
 
+use serde::{Deserialize, Serialize};
+
 use crate::ids::{RequestKey, TaskId};
 use crate::task::NextRun;
 use crate::task::trace::TraceContext;
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
 /// A spooled operation.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -46,7 +47,9 @@ impl SpoolAction {
     /// Returns the task that the operation concerns.
     pub fn task(&self) -> TaskId {
         match self {
-            SpoolAction::Enqueue(task) | SpoolAction::Dequeue { task, .. } | SpoolAction::Trigger { task, .. } => *task,
+            SpoolAction::Enqueue(task)
+            | SpoolAction::Dequeue { task, .. }
+            | SpoolAction::Trigger { task, .. } => *task,
         }
     }
 
@@ -65,8 +68,8 @@ impl SpoolAction {
 pub struct SpoolReleaseItem {
     /// Sequence number of the operation in the spool.
     pub seq: u64,
-    /// Generation that the task had when the leader computed `next`. If the task has changed since, an `enqueue` operation stays in the
-    /// spool.
+    /// Generation that the task had when the leader computed `next`. If the task has changed since,
+    /// an `enqueue` operation stays in the spool.
     pub generation: u64,
     /// Recomputed next run time, for an `enqueue`.
     pub next: NextRun,

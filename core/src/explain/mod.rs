@@ -1,7 +1,8 @@
-//! Explains in sentences why a task or run is in its state, what comes next, and what could prevent it. Reads only the state tables.
+//! Explains in sentences why a task or run is in its state, what comes next, and what could prevent
+//! it. Reads only the state tables.
 //!
-//! The sentences are made here so that all front ends show the same text. They are never stored. Facts that need time zone data come from
-//! the caller, as [`NextOccurrenceFacts`].
+//! The sentences are made here so that all front ends show the same text. They are never stored.
+//! Facts that need time zone data come from the caller, as [`NextOccurrenceFacts`].
 
 pub mod wording;
 
@@ -10,12 +11,16 @@ use crate::calendar::CALENDAR_END_WARNING_MS;
 use crate::command::{SpoolAction, SpoolOp};
 use crate::dependencies::needs::{explain_wait, read_task};
 use crate::error::StorageFault;
-use crate::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, backfill_command};
+use crate::history::ledger::{
+    CalendarSkippedRange, LedgerLine, LedgerLineContent, backfill_command,
+};
 use crate::ids::{RunId, TaskId};
 use crate::jobs::calls::{ALL_POSITIONS, FailureCause, Order, scan_calls};
 use crate::jobs::{CallStage, SweepAction};
 use crate::plan::{WorkerRequirements, next_after_pause, next_run};
-use crate::run::WaitReason::{Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
+use crate::run::WaitReason::{
+    Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor,
+};
 use crate::run::queue::ACTION_KIND_QUEUE_PREFIX;
 use crate::run::rate::StartLog;
 use crate::run::reason::RunReason;
@@ -23,7 +28,8 @@ use crate::run::steps::{Step, StepKind, StepState};
 use crate::run::{AttemptEnd, Run, RunOrigin, RunOutcome, RunState};
 use crate::schedule::{Occurrences, format_approx_duration};
 use crate::tables::{
-    GroupCapacity, Key, SchedulerMetadata, Table, View, decode_record, decode_trailing_number, keys, read_record,
+    GroupCapacity, Key, SchedulerMetadata, Table, View, decode_record, decode_trailing_number,
+    keys, read_record,
 };
 use crate::task::{NextRun, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
@@ -32,29 +38,33 @@ use crate::workers::session::{DrainedWorker, Session};
 
 /// Maximum number of runs and ledger lines to describe.
 const DESCRIBED_ITEMS_MAX: usize = 10;
-/// How many of the newest spooled operations to examine when checking whether a task is about to be dequeued. The search is limited because
-/// the spool has no index by task.
+/// How many of the newest spooled operations to examine when checking whether a task is about to be
+/// dequeued. The search is limited because the spool has no index by task.
 const SEARCHED_SPOOL_OPERATIONS_MAX: usize = 1000;
 /// Maximum number of workers that an explanation lists by name.
 const NAMED_WORKERS_MAX: usize = 3;
 /// Maximum number of workers to read.
 const WORKERS_MAX: usize = 100_000;
-/// Maximum number of output lines to quote from a failed attempt. `schedcli logs` shows the full output.
+/// Maximum number of output lines to quote from a failed attempt. `schedcli logs` shows the full
+/// output.
 const OUTPUT_LINES_MAX: usize = 5;
 /// Maximum length of a quoted output line, in characters.
 const OUTPUT_CHARS_MAX: usize = 200;
 
-/// Facts about a task's next occurrence. The caller supplies them, because they depend on time zone data, which is not in the tables.
+/// Facts about a task's next occurrence. The caller supplies them, because they depend on time zone
+/// data, which is not in the tables.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct NextOccurrenceFacts {
     /// Next run time of a paused task.
     pub after_pause: Option<NextRun>,
-    /// If a calendar is closed at the next occurrence: the calendar's name and the time at which it opens again.
+    /// If a calendar is closed at the next occurrence: the calendar's name and the time at which it
+    /// opens again.
     pub closed: Option<(String, Timestamp)>,
     /// The next occurrence at which all calendars are open.
     pub open: Option<NextRun>,
-    /// Calendars that are running out of dates, as pairs of name and last closed time. A calendar is listed if its last closed time is
-    /// before, or only shortly after, the task's next occurrence.
+    /// Calendars that are running out of dates, as pairs of name and last closed time. A calendar
+    /// is listed if its last closed time is before, or only shortly after, the task's next
+    /// occurrence.
     pub over: Vec<(String, Timestamp)>,
     /// Description of the upstream occurrences that the next run depends on
     /// ([`crate::dependencies::needs::PairingInputs::describe_pairs`]).
@@ -72,9 +82,12 @@ impl NextOccurrenceFacts {
         let soon = next.plus_millis(CALENDAR_END_WARNING_MS);
         let over = occurrences.calendars().last_closed_times().filter(|(_, end)| *end < soon);
         let over = over.map(|(name, end)| (name.to_owned(), end)).collect();
-        let closed =
-            occurrences.calendars().closed_interval_at(next).map(|(name, stretch)| (name.to_owned(), stretch.to));
-        let open = closed.is_some().then(|| next_run(occurrences.next_allowed_by_calendars(next), next));
+        let closed = occurrences
+            .calendars()
+            .closed_interval_at(next)
+            .map(|(name, stretch)| (name.to_owned(), stretch.to));
+        let open =
+            closed.is_some().then(|| next_run(occurrences.next_allowed_by_calendars(next), next));
         Self { after_pause, closed, open, over, needs: None }
     }
 }
@@ -113,40 +126,59 @@ pub fn explain_task(
     Ok(Some(lines))
 }
 
-/// If the task is a job, appends sentences about its calls: how many there are, why some have failed, and what the first one waits for.
-fn explain_job(view: &impl View, id: TaskId, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), StorageFault> {
+/// If the task is a job, appends sentences about its calls: how many there are, why some have
+/// failed, and what the first one waits for.
+fn explain_job(
+    view: &impl View,
+    id: TaskId,
+    status: &TaskStatus,
+    lines: &mut Vec<String>,
+) -> Result<(), StorageFault> {
     let Some((job, (_, [scheduled, waiting, running, failed]))) =
         status.job.as_ref().zip(status.queue_counts_of_calls())
     else {
         return Ok(());
     };
     lines.push(format!(
-        "Calls of the job: {scheduled} scheduled, {waiting} waiting, {running} running, {failed} failed."
+        "Calls of the job: {scheduled} scheduled, {waiting} waiting, {running} running, {failed} \
+         failed."
     ));
     for cause in FailureCause::read_all(view, id)?.iter().take(DESCRIBED_ITEMS_MAX) {
         lines.push(format!("  {} × {} (cause {:08x})", cause.count, cause.title(), cause.id));
     }
     for sweep in job.sweeps.iter().filter(|sweep| sweep.next.is_some()) {
-        let verb = if sweep.action == SweepAction::Retry { "retried" } else { "cancelled or dismissed" };
-        lines.push(format!("Calls are being {verb}: {} of {} examined.", sweep.examined, sweep.total));
+        let verb =
+            if sweep.action == SweepAction::Retry { "retried" } else { "cancelled or dismissed" };
+        lines.push(format!(
+            "Calls are being {verb}: {} of {} examined.",
+            sweep.examined, sweep.total
+        ));
     }
     if job.releases.is_empty() {
-        lines.push("No worker has published the job. Check its name and namespace, and start a worker.".to_owned());
+        lines.push(
+            "No worker has published the job. Check its name and namespace, and start a worker."
+                .to_owned(),
+        );
     }
-    for (_, number) in scan_calls(view, id, &[CallStage::Admitted], ALL_POSITIONS, Order::OldestFirst, 1)? {
+    for (_, number) in
+        scan_calls(view, id, &[CallStage::Admitted], ALL_POSITIONS, Order::OldestFirst, 1)?
+    {
         lines.extend(explain_run(view, RunId::new(id, number))?.unwrap_or_default());
     }
     Ok(())
 }
 
-/// Whether a task is RUNNING although none of its runs is assigned to a worker. Such a task is displayed as WAITING.
+/// Whether a task is RUNNING although none of its runs is assigned to a worker. Such a task is
+/// displayed as WAITING.
 ///
 /// # Errors
 /// Fails if the tables cannot be read.
 pub fn is_waiting(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
     for number in &status.live {
         let run: Option<Run> = read_record(view, &Key::Run(RunId::new(id, *number)))?;
-        if run.is_some_and(|run| run.state.current_attempt_and_session().is_some() || run.state == RunState::Expanded) {
+        if run.is_some_and(|run| {
+            run.state.current_attempt_and_session().is_some() || run.state == RunState::Expanded
+        }) {
             return Ok(false);
         }
     }
@@ -154,10 +186,15 @@ pub fn is_waiting(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<b
 }
 
 /// Appends sentences to `lines` that say what prevents the task from starting new runs.
-fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), StorageFault> {
+fn explain_blockers(
+    view: &impl View,
+    status: &TaskStatus,
+    lines: &mut Vec<String>,
+) -> Result<(), StorageFault> {
     if status.state.is_ended() {
         if let Some(reason) = &status.fail_reason {
-            let what = if status.kind == ScheduleKind::Chained { "has ended" } else { "did not run" };
+            let what =
+                if status.kind == ScheduleKind::Chained { "has ended" } else { "did not run" };
             lines.push(format!("It {what}: {reason}."));
         }
         return Ok(());
@@ -165,7 +202,9 @@ fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<Strin
     let meta = SchedulerMetadata::read(view)?;
     if let Some(message) = &meta.shutdown {
         let why = in_parentheses(message);
-        lines.push(format!("The scheduler is shut down{why}. No new runs start until `schedcli start`."));
+        lines.push(format!(
+            "The scheduler is shut down{why}. No new runs start until `schedcli start`."
+        ));
     }
     if status.state == TaskState::Spooled {
         lines.push(format!("It is in the spool, which holds {} operations.", meta.spool_len()));
@@ -178,7 +217,9 @@ fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<Strin
         let note = in_parentheses(&pause.note);
         lines.push(format!("It has been paused since {}{note} and resumes {until}.", pause.since));
         if !status.live.is_empty() {
-            lines.push("Attempts that are with a worker continue. No other starts before then.".to_owned());
+            lines.push(
+                "Attempts that are with a worker continue. No other starts before then.".to_owned(),
+            );
         }
     }
     if !status.waits_for.is_empty() {
@@ -186,7 +227,9 @@ fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<Strin
         let tasks = if upstreams.len() == 1 { "task" } else { "tasks" };
         let (upstreams, on) = (upstreams.join(", "), status.waits_on.as_str());
         lines.push(match status.kind {
-            ScheduleKind::Chained => format!("It runs after each run of {tasks} {upstreams} (on {on})."),
+            ScheduleKind::Chained => {
+                format!("It runs after each run of {tasks} {upstreams} (on {on}).")
+            }
             _ => format!("It waits for {tasks} {upstreams} to end (on {on})."),
         });
     }
@@ -201,7 +244,8 @@ fn is_dequeue_spooled(view: &impl View, id: TaskId) -> Result<bool, StorageFault
     let meta = SchedulerMetadata::read(view)?;
     for seq in (meta.spool_head..meta.spool_tail).rev().take(SEARCHED_SPOOL_OPERATIONS_MAX) {
         let op: Option<SpoolOp> = read_record(view, &Key::Spool(seq))?;
-        if op.is_some_and(|op| matches!(op.action, SpoolAction::Dequeue { task, .. } if task == id)) {
+        if op.is_some_and(|op| matches!(op.action, SpoolAction::Dequeue { task, .. } if task == id))
+        {
             return Ok(true);
         }
     }
@@ -209,22 +253,29 @@ fn is_dequeue_spooled(view: &impl View, id: TaskId) -> Result<bool, StorageFault
 }
 
 /// Appends sentences to `lines` that say when the task is next due, and what could change that.
-fn explain_next_occurrence(status: &TaskStatus, ahead: &NextOccurrenceFacts, lines: &mut Vec<String>) {
+fn explain_next_occurrence(
+    status: &TaskStatus,
+    ahead: &NextOccurrenceFacts,
+    lines: &mut Vec<String>,
+) {
     if status.state.is_ended() {
         return;
     }
     let only_resumed = status.pause.as_ref().is_some_and(|pause| pause.until.is_none());
     match ahead.after_pause.unwrap_or(status.next) {
-        // Add nothing for a pause without an end time, because `explain_blockers` has already described the pause.
+        // Add nothing for a pause without an end time, because `explain_blockers` has already
+        // described the pause.
         _ if only_resumed => {}
         NextRun::At(at) => lines.push(format!("It is next due at {at}.")),
-        NextRun::GaveUp { retry_at, .. } => {
-            lines.push(format!("The search for its next run time reached its limit and continues at {retry_at}."))
-        }
+        NextRun::GaveUp { retry_at, .. } => lines.push(format!(
+            "The search for its next run time reached its limit and continues at {retry_at}."
+        )),
         NextRun::Never if status.kind == ScheduleKind::Manual => {
             lines.push("It has no schedule and runs only on request.".into())
         }
-        NextRun::Never if status.waits_for.is_empty() => lines.push("Its schedule has no more occurrences.".into()),
+        NextRun::Never if status.waits_for.is_empty() => {
+            lines.push("Its schedule has no more occurrences.".into())
+        }
         NextRun::Never => {}
     }
     explain_calendars(status, ahead, lines);
@@ -247,7 +298,9 @@ fn explain_next_occurrence(status: &TaskStatus, ahead: &NextOccurrenceFacts, lin
             "waits at most for regular runs and one run of the backfill"
         }
         OverlapPolicy::Skip => "is skipped",
-        OverlapPolicy::QueueOne if status.regular_runs(&status.deferred).next().is_none() => "waits",
+        OverlapPolicy::QueueOne if status.regular_runs(&status.deferred).next().is_none() => {
+            "waits"
+        }
         OverlapPolicy::QueueOne => "is skipped, because one is already waiting",
         OverlapPolicy::QueueAll => "waits",
         OverlapPolicy::Replace => "replaces that run",
@@ -269,14 +322,18 @@ fn explain_calendars(status: &TaskStatus, ahead: &NextOccurrenceFacts, lines: &m
             let open = match ahead.open {
                 Some(NextRun::At(at)) => format!("the next open one is at {at}"),
                 Some(NextRun::Never) => "no later one is open".to_owned(),
-                Some(NextRun::GaveUp { .. }) | None => "the search for an open one reached its limit".to_owned(),
+                Some(NextRun::GaveUp { .. }) | None => {
+                    "the search for an open one reached its limit".to_owned()
+                }
             };
             lines.push(format!(
-                "Calendar {name:?} closes that time until {until}. The occurrence will be skipped; {open}."
+                "Calendar {name:?} closes that time until {until}. The occurrence will be \
+                 skipped; {open}."
             ));
         }
         Some((name, until)) => lines.push(format!(
-            "Calendar {name:?} closes that time until {until}. The task will not run unless you change the calendar or move the task."
+            "Calendar {name:?} closes that time until {until}. The task will not run unless you \
+             change the calendar or move the task."
         )),
         None => lines.push(format!(
             "It does not run at times that these calendars close: {}.",
@@ -285,12 +342,14 @@ fn explain_calendars(status: &TaskStatus, ahead: &NextOccurrenceFacts, lines: &m
     }
     for (name, end) in &ahead.over {
         lines.push(format!(
-            "Calendar {name:?} closes nothing after {end}. Add future dates, or the task will run on days that should be closed."
+            "Calendar {name:?} closes nothing after {end}. Add future dates, or the task will \
+             run on days that should be closed."
         ));
     }
 }
 
-/// Appends sentences about the task's history to `lines`: its newest ledger lines, its run counts, and its last failure.
+/// Appends sentences about the task's history to `lines`: its newest ledger lines, its run counts,
+/// and its last failure.
 fn explain_history(
     view: &impl View,
     id: TaskId,
@@ -326,15 +385,26 @@ fn explain_ledger_line(fact: LedgerLineContent) -> String {
     };
     match fact {
         Missed(range) => {
-            format!("{} did not run: {}.", occurrences(range.first, range.last, range.count), range.explanation())
+            format!(
+                "{} did not run: {}.",
+                occurrences(range.first, range.last, range.count),
+                range.explanation()
+            )
         }
-        Skipped { scheduled_at, reason } => format!("The occurrence at {scheduled_at} was skipped: {reason}."),
+        Skipped { scheduled_at, reason } => {
+            format!("The occurrence at {scheduled_at} was skipped: {reason}.")
+        }
         Closed(CalendarSkippedRange { first, last, count, calendar }) => {
-            let (verb, times) = if count == 1 { ("was", "that time") } else { ("were", "those times") };
-            format!("{} {verb} skipped: calendar {calendar:?} closes {times}.", occurrences(first, last, count))
+            let (verb, times) =
+                if count == 1 { ("was", "that time") } else { ("were", "those times") };
+            format!(
+                "{} {verb} skipped: calendar {calendar:?} closes {times}.",
+                occurrences(first, last, count)
+            )
         }
         StaleReport { run, worker, verdict, .. } => format!(
-            "Worker {worker} reported {} for run {run} after the attempt had been given up. It may have overlapped with a later attempt.",
+            "Worker {worker} reported {} for run {run} after the attempt had been given up. It \
+             may have overlapped with a later attempt.",
             verdict.as_str()
         ),
         Resolved { run, resolution, principal } => {
@@ -345,9 +415,13 @@ fn explain_ledger_line(fact: LedgerLineContent) -> String {
     }
 }
 
-/// Returns the failed or lost run to mention when explaining a task. This is the newest such run, provided that no later run has succeeded.
-/// Runs that the task still lists as live are left out.
-fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Option<RunId>, StorageFault> {
+/// Returns the failed or lost run to mention when explaining a task. This is the newest such run,
+/// provided that no later run has succeeded. Runs that the task still lists as live are left out.
+fn last_failure(
+    view: &impl View,
+    id: TaskId,
+    status: &TaskStatus,
+) -> Result<Option<RunId>, StorageFault> {
     let newest = |outcome| -> Result<Option<u64>, StorageFault> {
         let (from, to) = keys::EndedOfTask::with(id).with(outcome).all();
         let last = view.scan_back(Table::Ended, &from, &to, 1)?.pop();
@@ -356,8 +430,9 @@ fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Opt
     let lost = status.lost.last().copied().filter(|number| !status.live.contains(number));
     let failed = newest(RunOutcome::Failed)?.max(lost);
     let is_last = failed > newest(RunOutcome::Finished)?;
-    // A successful backfill run does not stop a task from counting as failing. So if the newest run succeeded but the task is still
-    // failing, fall back to the run that marked the task as failing.
+    // A successful backfill run does not stop a task from counting as failing. So if the newest run
+    // succeeded but the task is still failing, fall back to the run that marked the task as
+    // failing.
     let failing = status.recent.failing_since.map(|_| status.recent.health_run);
     let failing = failing.filter(|number| *number > 0 && !status.live.contains(number));
     Ok(failed.filter(|_| is_last).or(failing).map(|number| RunId { task: id, number }))
@@ -384,9 +459,13 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     if let Some((task, status)) = &job {
         let name = task.spec.name.as_deref().unwrap_or_default();
         let used = run.tries_in_round();
-        lines.push(format!("It calls job {name:?}, and has used {used} of {} tries.", run.tries_max(status)));
+        lines.push(format!(
+            "It calls job {name:?}, and has used {used} of {} tries.",
+            run.tries_max(status)
+        ));
         if run.state == RunState::Failed && run.failure_cause().is_none() {
-            lines.push("It was dismissed, and no longer counts as a failure of its job.".to_owned());
+            lines
+                .push("It was dismissed, and no longer counts as a failure of its job.".to_owned());
         }
         if status.pause.is_some() && run.state.is_pending() {
             lines.push("Its job is paused.".to_owned());
@@ -405,7 +484,10 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         }
         RunState::Pending(Absent { until }) => {
             let why = find_worker_absence(view, &run)?.map(|absence| absence.to_string());
-            lines.push(format!("It waits for its worker until {until}{}.", in_parentheses(&why.unwrap_or_default())));
+            lines.push(format!(
+                "It waits for its worker until {until}{}.",
+                in_parentheses(&why.unwrap_or_default())
+            ));
         }
         RunState::Pending(Ready) => lines.push(format!(
             "It waits for a worker{}: {}{reason}.",
@@ -425,18 +507,29 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         RunState::Pending(Deferred) if run.origin.yields() => {
             lines.push("It waits for its turn in the backfill. Regular runs go first.".to_owned());
         }
-        RunState::Pending(Deferred) => lines.push("It waits for another run of its task.".to_owned()),
-        RunState::Pending(Backlog) => lines.push(format!("It waits in the backlog of its job{reason}.")),
+        RunState::Pending(Deferred) => {
+            lines.push("It waits for another run of its task.".to_owned())
+        }
+        RunState::Pending(Backlog) => {
+            lines.push(format!("It waits in the backlog of its job{reason}."))
+        }
         RunState::Pending(Successor) => {
             lines.push("It waits for the end of an earlier call with the same key.".to_owned())
         }
         RunState::Pending(Needing { .. }) => {}
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => {
             if let Some(attempt) = run.attempts.last() {
-                let (worker, at, number) = (&attempt.worker, attempt.assigned_at, run.attempts_count);
-                lines.push(format!("It was assigned to worker {worker} at {at} (attempt {number})."));
+                let (worker, at, number) =
+                    (&attempt.worker, attempt.assigned_at, run.attempts_count);
+                lines.push(format!(
+                    "It was assigned to worker {worker} at {at} (attempt {number})."
+                ));
                 if attempt.is_prefetched {
-                    lines.push("The worker had no free slot and prefetched it, so it may still wait there.".to_owned());
+                    lines.push(
+                        "The worker had no free slot and prefetched it, so it may still wait \
+                         there."
+                            .to_owned(),
+                    );
                 }
                 let session = read_record::<Session>(view, &Key::Session(session))?;
                 if let Some(no_contact) = session.and_then(|session| session.no_contact_message()) {
@@ -448,8 +541,12 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
                     } else {
                         "starts elsewhere"
                     };
-                    lines.push(format!("There is {no_contact}. After its lease of {lease}, the run {then}."));
-                    lines.push("If the machine is dead, `schedcli resolve` ends the wait.".to_owned());
+                    lines.push(format!(
+                        "There is {no_contact}. After its lease of {lease}, the run {then}."
+                    ));
+                    lines.push(
+                        "If the machine is dead, `schedcli resolve` ends the wait.".to_owned(),
+                    );
                 }
             }
             if run.stopping.is_some() {
@@ -459,10 +556,14 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         RunState::Lost { .. } => {
             lines.push(format!("Its worker has not reported a result{reason}."));
             lines.push(
-                "Its worker may still report one. Otherwise, set the outcome with `schedcli resolve`.".to_owned(),
+                "Its worker may still report one. Otherwise, set the outcome with `schedcli \
+                 resolve`."
+                    .to_owned(),
             );
         }
-        RunState::Finished | RunState::Failed | RunState::Terminated => explain_ended_run(&run, &mut lines),
+        RunState::Finished | RunState::Failed | RunState::Terminated => {
+            explain_ended_run(&run, &mut lines)
+        }
     }
     explain_wait(view, &run, &mut lines)?;
     if let Some((parent, worker)) = run.parent().zip(run.required_worker()) {
@@ -476,7 +577,8 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     }
     if run.stale_reports > 0 {
         lines.push(format!(
-            "{} reports came from attempts that had been given up. These attempts may have overlapped with later ones.",
+            "{} reports came from attempts that had been given up. These attempts may have \
+             overlapped with later ones.",
             run.stale_reports
         ));
     }
@@ -486,8 +588,13 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     Ok(Some(lines))
 }
 
-/// Appends a sentence to `lines` for each child run that has not finished successfully, up to `DESCRIBED_ITEMS_MAX` children.
-fn explain_children(view: &impl View, parent: &Run, lines: &mut Vec<String>) -> Result<(), StorageFault> {
+/// Appends a sentence to `lines` for each child run that has not finished successfully, up to
+/// `DESCRIBED_ITEMS_MAX` children.
+fn explain_children(
+    view: &impl View,
+    parent: &Run,
+    lines: &mut Vec<String>,
+) -> Result<(), StorageFault> {
     let children = parent.children.unwrap_or_default();
     if !parent.state.is_terminal() {
         lines.push(format!("So far, {children}."));
@@ -516,7 +623,10 @@ fn explain_children(view: &impl View, parent: &Run, lines: &mut Vec<String>) -> 
 fn explain_ended_run(run: &Run, lines: &mut Vec<String>) {
     if let Some(attempt) = run.attempts.last() {
         let start = run.late_ms().map_or("started offline".into(), |late| {
-            format!("was first assigned {} after it was due", format_approx_duration(u64::try_from(late).unwrap_or(0)))
+            format!(
+                "was first assigned {} after it was due",
+                format_approx_duration(u64::try_from(late).unwrap_or(0))
+            )
         });
         lines.push(format!("It {start}. Its last worker was {}.", attempt.worker));
     } else {
@@ -532,7 +642,9 @@ fn explain_ended_run(run: &Run, lines: &mut Vec<String>) {
 fn explain_steps(view: &impl View, run: &Run, lines: &mut Vec<String>) -> Result<(), StorageFault> {
     const EXPLAINED_STEPS_MAX: usize = 5;
     lines.extend(
-        run.subtask.iter().map(|link| format!("It is a subtask of step {:?} of run {}.", link.step, link.parent)),
+        run.subtask
+            .iter()
+            .map(|link| format!("It is a subtask of step {:?} of run {}.", link.step, link.parent)),
     );
     let steps = Step::read_all(view, run)?;
     let others = Vec::from_iter(steps.iter().filter(|step| step.state != StepState::Finished));
@@ -543,11 +655,19 @@ fn explain_steps(view: &impl View, run: &Run, lines: &mut Vec<String>) -> Result
             steps.len()
         ));
     }
-    for step @ Step { name, total, ended, failed, .. } in &others[others.len().saturating_sub(EXPLAINED_STEPS_MAX)..] {
+    for step @ Step { name, total, ended, failed, .. } in
+        &others[others.len().saturating_sub(EXPLAINED_STEPS_MAX)..]
+    {
         let what = match (step.kind, step.state, step.until.unwrap_or_default()) {
-            (StepKind::Gather, ..) => format!("has {total} subtasks: {ended} ended, {failed} failed"),
-            (_, StepState::Open, _) if run.state.is_terminal() => "was open when the run ended".to_owned(),
-            (_, StepState::Answered, _) => format!("was answered by {}, but the run has not asked for it", step.by),
+            (StepKind::Gather, ..) => {
+                format!("has {total} subtasks: {ended} ended, {failed} failed")
+            }
+            (_, StepState::Open, _) if run.state.is_terminal() => {
+                "was open when the run ended".to_owned()
+            }
+            (_, StepState::Answered, _) => {
+                format!("was answered by {}, but the run has not asked for it", step.by)
+            }
             (StepKind::Sleep, _, until) => format!("sleeps until {until}"),
             (StepKind::Wait, StepState::Open, until) => {
                 format!("waits for an answer until {until}{}", in_parentheses(&step.prompt))
@@ -568,7 +688,9 @@ fn explain_failure(run: &Run, lines: &mut Vec<String>) {
         return;
     }
     let cause = run.reason.reported_message().unwrap_or_default();
-    let is_new = |code: &i32| !cause.split([' ', ',', ':', ';', '(', ')']).any(|word| word.parse::<i32>() == Ok(*code));
+    let is_new = |code: &i32| {
+        !cause.split([' ', ',', ':', ';', '(', ')']).any(|word| word.parse::<i32>() == Ok(*code))
+    };
     if let Some(code) = run.exit_code.filter(is_new) {
         lines.push(format!("Its last attempt ended with code {code}."));
     }
@@ -601,7 +723,10 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
         let dedicated = if dedicated.is_empty() || !run.policy.placement.require.is_empty() {
             String::new()
         } else {
-            format!("; dedicated workers ({}) take only runs that require one of their labels", join_names(&dedicated))
+            format!(
+                "; dedicated workers ({}) take only runs that require one of their labels",
+                join_names(&dedicated)
+            )
         };
         return Ok(format!("no connected worker matches{dedicated}"));
     }
@@ -626,13 +751,21 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
         ""
     };
     Ok(match free {
-        0 if drained.len() == all => format!("all matching workers are drained ({})", join_names(&drained)),
+        0 if drained.len() == all => {
+            format!("all matching workers are drained ({})", join_names(&drained))
+        }
         0 if !drained.is_empty() => {
-            format!("all {all} matching workers are full, closing, or drained ({})", join_names(&drained))
+            format!(
+                "all {all} matching workers are full, closing, or drained ({})",
+                join_names(&drained)
+            )
         }
         0 => format!("all matching workers ({all}) are full or closing"),
         free => {
-            format!("{free} of {all} matching workers have free slots, and one will get it {when}{spare}")
+            format!(
+                "{free} of {all} matching workers have free slots, and one will get it \
+                 {when}{spare}"
+            )
         }
     })
 }
@@ -644,13 +777,14 @@ fn join_names(names: &[&str]) -> String {
     if more > 0 { format!("{first} and {more} more") } else { first }
 }
 
-/// Wraps a remark in parentheses, with a leading space. Returns an empty string if the remark is empty.
+/// Wraps a remark in parentheses, with a leading space. Returns an empty string if the remark is
+/// empty.
 fn in_parentheses(remark: &str) -> String {
     if remark.is_empty() { String::new() } else { format!(" ({remark})") }
 }
 
-/// Describes which workers can take a run, as text to append to "a worker". Example: ` of queue images with gpu=yes`. The text is empty if
-/// any worker will do.
+/// Describes which workers can take a run, as text to append to "a worker". Example:
+/// ` of queue images with gpu=yes`. The text is empty if any worker will do.
 pub fn describe_worker_requirements(run: &Run) -> String {
     if let Some(worker) = run.required_worker() {
         return format!(" named {worker}");
@@ -683,9 +817,12 @@ fn explain_blocked_run(view: &impl View, run: &Run) -> Result<String, StorageFau
         let meta = SchedulerMetadata::read(view)?;
         let log: Option<StartLog> = read_record(view, &Key::StartLog(&run.namespace, name))?;
         return Ok(match log.and_then(|log| log.held_until()).filter(|until| *until > meta.now) {
-            Some(until) => format!("It waits with its group {name:?} until {until}, because of a Retry-After."),
+            Some(until) => {
+                format!("It waits with its group {name:?} until {until}, because of a Retry-After.")
+            }
             None => format!(
-                "It waits for the rate of group {name:?}: {rate}, ready for a worker {}, waiting {}.",
+                "It waits for the rate of group {name:?}: {rate}, ready for a worker {}, waiting \
+                 {}.",
                 room.reserved, room.blocked
             ),
         });

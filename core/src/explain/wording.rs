@@ -1,7 +1,11 @@
-//! Produces the English text for stored [reasons](crate::run::reason) and [reports](crate::alerts::report).
+//! Produces the English text for stored [reasons](crate::run::reason) and
+//! [reports](crate::alerts::report).
 //!
-//! Nothing from this module is stored, so a release may reword all of it. Instants are written in RFC 3339 and UTC. The node does not know
-//! its reader's time zone, so front ends convert them with [`rewrite_instants`](crate::time::rewrite_instants).
+//! Nothing from this module is stored, so a release may reword all of it. Instants are written in
+//! RFC 3339 and UTC. The node does not know its reader's time zone, so front ends convert them with
+//! [`rewrite_instants`](crate::time::rewrite_instants).
+
+use std::fmt::{Display, Formatter, Result};
 
 use crate::access::is_plain_word;
 use crate::alerts::report::{Incident, Report, RunSummary};
@@ -15,14 +19,15 @@ use crate::run::RunState;
 use crate::run::children::Children;
 use crate::run::queue::display_name;
 use crate::run::reason::{
-    AbsenceKind, Cause, NeedProgress, NeedSummary, NoRunReason, RequeueReason, RunReason, StopReason, WorkerAbsence,
+    AbsenceKind, Cause, NeedProgress, NeedSummary, NoRunReason, RequeueReason, RunReason,
+    StopReason, WorkerAbsence,
 };
 use crate::schedule::{format_approx_duration, format_duration};
 use crate::task::{MissedRunPolicy, TaskState};
 use crate::text::{is_safe_to_display, shortened_to, strip_escape_sequences};
-use std::fmt::{Display, Formatter, Result};
 
-/// Maximum length of a run's reason in a report, so that a chat message has space left for the output.
+/// Maximum length of a run's reason in a report, so that a chat message has space left for the
+/// output.
 const REASON_CHARS_MAX: usize = 300;
 /// Maximum number of lines of output in a report: enough for the end of a stack trace.
 const OUTPUT_LINES_MAX: usize = 10;
@@ -39,7 +44,8 @@ impl Display for RunReason {
             Expired(at) => NoRunReason::Expired(*at).fmt(f),
             SnoozedTooOften { count, total_ms, limit_ms, message } => write!(
                 f,
-                "snoozed too often: {count} times over {}, the limits are {SNOOZES_MAX} times and {}: {message}",
+                "snoozed too often: {count} times over {}, the limits are {SNOOZES_MAX} times \
+                 and {}: {message}",
                 format_approx_duration(*total_ms),
                 format_duration(*limit_ms)
             ),
@@ -51,20 +57,31 @@ impl Display for RunReason {
                 write!(f, "lost, resolved as {} by {by}", outcome.as_str())
             }
             Retried => write!(f, "retried by an operator"),
-            CatchUpInterval(ms) => write!(f, "missed runs start at least {} apart", format_duration(*ms)),
+            CatchUpInterval(ms) => {
+                write!(f, "missed runs start at least {} apart", format_duration(*ms))
+            }
             NeedImpossible(need) => write!(f, "it needs {need}"),
-            NeedsUnmet(needs) if needs.is_empty() => write!(f, "waited in vain for runs that finished too late"),
+            NeedsUnmet(needs) if needs.is_empty() => {
+                write!(f, "waited in vain for runs that finished too late")
+            }
             NeedsUnmet(needs) => {
                 let needs = Vec::from_iter(needs.iter().map(NeedSummary::to_string));
                 write!(f, "waited in vain for {}", needs.join(", and "))
             }
             InputsTooLarge(bytes) => write!(
                 f,
-                "the results that it needs have {bytes} bytes, at most {INPUTS_BYTES_MAX}; pass the address of large data"
+                "the results that it needs have {bytes} bytes, at most {INPUTS_BYTES_MAX}; pass \
+                 the address of large data"
             ),
             NoWorkerMatches => write!(f, "no worker matches the task"),
-            TooManyWorkers => write!(f, "more than {CHILDREN_MAX} workers match the task; select fewer with labels"),
-            TooManyChildren => write!(f, "the task would have more than {UNFINISHED_CHILDREN_MAX} unfinished children"),
+            TooManyWorkers => write!(
+                f,
+                "more than {CHILDREN_MAX} workers match the task; select fewer with labels"
+            ),
+            TooManyChildren => write!(
+                f,
+                "the task would have more than {UNFINISHED_CHILDREN_MAX} unfinished children"
+            ),
             ChildrenEnded(children, Some(stop)) => write!(f, "{stop}; {children}"),
             ChildrenEnded(children, _) => children.fmt(f),
             WorkerAbsent(absence) if absence.skips_child => write!(f, "skipped: {absence}"),
@@ -73,17 +90,23 @@ impl Display for RunReason {
             Printed => write!(f, "it has printed output"),
             StepIgnored(name) => write!(
                 f,
-                "it went on without waiting for step {name:?}: do not catch the suspension; in a script, use `set -e`"
+                "it went on without waiting for step {name:?}: do not catch the suspension; in a \
+                 script, use `set -e`"
             ),
             Overlap(run) => {
-                write!(f, "skipped: run {run} has not ended on this worker, and the overlap policy is skip")
+                write!(
+                    f,
+                    "skipped: run {run} has not ended on this worker, and the overlap policy is \
+                     skip"
+                )
             }
         }
     }
 }
 
 impl FailureCause {
-    /// Says what the failed calls have in common, such as `TimeoutError in charge (shop.py:42)` or `expired`.
+    /// Says what the failed calls have in common, such as `TimeoutError in charge (shop.py:42)` or
+    /// `expired`.
     pub fn title(&self) -> String {
         if self.id == Self::OTHERS { "other causes".to_owned() } else { cause_title(&self.reason) }
     }
@@ -101,15 +124,21 @@ impl Display for RequeueReason {
         use RequeueReason::*;
         match self {
             TryFailed { done, max, cause, .. } => write!(f, "try {done} of {max} failed: {cause}"),
-            Snoozed { delay_ms, message } => write!(f, "snoozed for {}: {message}", format_duration(*delay_ms)),
+            Snoozed { delay_ms, message } => {
+                write!(f, "snoozed for {}: {message}", format_duration(*delay_ms))
+            }
             Refused(message) => write!(f, "refused by its worker: {message}"),
             Unfit(message) => write!(f, "waits for a worker of another version: {message}"),
             Suspended(name) => write!(f, "waits for step {name:?}"),
             Woken(_) => write!(f, "continues after a step"),
             Interrupted(cause) => cause.fmt(f),
-            AttemptLost(losses, cause) => write!(f, "worker lost ({losses} of {WORKER_LOSSES_MAX}): {cause}"),
+            AttemptLost(losses, cause) => {
+                write!(f, "worker lost ({losses} of {WORKER_LOSSES_MAX}): {cause}")
+            }
             PrefetchLost(cause) => write!(f, "worker lost after it prefetched the run: {cause}"),
-            AwaitsReattach(cause) => write!(f, "continues, and waits for a worker to follow it: {cause}"),
+            AwaitsReattach(cause) => {
+                write!(f, "continues, and waits for a worker to follow it: {cause}")
+            }
         }
     }
 }
@@ -133,10 +162,14 @@ impl Display for StopReason {
             Dequeued => write!(f, "task was dequeued"),
             Replaced => write!(f, "replaced by a later run"),
             ReplacedManually => write!(f, "replaced by a manual run"),
-            Deadline(ms) => write!(f, "not finished within {} of its scheduled time", format_duration(ms)),
+            Deadline(ms) => {
+                write!(f, "not finished within {} of its scheduled time", format_duration(ms))
+            }
             NeverReported => write!(f, "lost, and no result was reported"),
             ParentEnded => write!(f, "the run that started this subtask has ended"),
-            SiblingsFailed(count) => write!(f, "cancelled after failures on {}", count_workers(count)),
+            SiblingsFailed(count) => {
+                write!(f, "cancelled after failures on {}", count_workers(count))
+            }
         }
     }
 }
@@ -149,10 +182,15 @@ fn count_workers(count: u32) -> String {
 impl Display for Children {
     fn fmt(&self, f: &mut Formatter) -> Result {
         write!(f, "{} of {} finished", self.finished, count_workers(self.total))?;
-        [(self.failed, "failed"), (self.lost, "lost"), (self.cancelled, "cancelled"), (self.skipped, "skipped")]
-            .iter()
-            .filter(|(count, _)| *count > 0)
-            .try_for_each(|(count, word)| write!(f, ", {count} {word}"))
+        [
+            (self.failed, "failed"),
+            (self.lost, "lost"),
+            (self.cancelled, "cancelled"),
+            (self.skipped, "skipped"),
+        ]
+        .iter()
+        .filter(|(count, _)| *count > 0)
+        .try_for_each(|(count, word)| write!(f, ", {count} {word}"))
     }
 }
 
@@ -177,11 +215,18 @@ impl Display for NeedSummary {
         let Self(name, progress) = self;
         match progress {
             Dequeued => write!(f, "task {name}, which was dequeued"),
-            NoOccurrence => write!(f, "an occurrence of {name} at or before its time, of which none is known"),
+            NoOccurrence => {
+                write!(f, "an occurrence of {name} at or before its time, of which none is known")
+            }
             NoRun(at) => write!(f, "the occurrence of {name} at {at}, which has no run"),
             Finished(at) => write!(f, "the occurrence of {name} at {at}, which has finished"),
             Run { number, state, ended_at } => {
-                write!(f, "{name}:{number}, which is {}{}", state.as_str(), prefixed(" since ", *ended_at))
+                write!(
+                    f,
+                    "{name}:{number}, which is {}{}",
+                    state.as_str(),
+                    prefixed(" since ", *ended_at)
+                )
             }
         }
     }
@@ -212,35 +257,58 @@ impl Display for NoRunReason {
             }
             BeyondGrace => write!(f, "later than the grace period"),
             MissedPolicy(policy) => f.write_str(match policy {
-                MissedRunPolicy::Skip => "the cluster was unavailable or late, and the missed-run policy is skip",
-                MissedRunPolicy::Latest => "the missed-run policy is latest, and a later one was due",
+                MissedRunPolicy::Skip => {
+                    "the cluster was unavailable or late, and the missed-run policy is skip"
+                }
+                MissedRunPolicy::Latest => {
+                    "the missed-run policy is latest, and a later one was due"
+                }
                 MissedRunPolicy::All { .. } => "more were due than the missed-run policy runs",
             }),
-            TooManyRuns => write!(f, "the task has {LIVE_RUNS_MAX} unfinished runs, which is the maximum"),
+            TooManyRuns => {
+                write!(f, "the task has {LIVE_RUNS_MAX} unfinished runs, which is the maximum")
+            }
             Overlap(run) => write!(f, "run {run} has not ended, and the overlap policy is skip"),
-            OneQueued => write!(f, "one run is already waiting, and the overlap policy is queue-one"),
+            OneQueued => {
+                write!(f, "one run is already waiting, and the overlap policy is queue-one")
+            }
             Unserved(run) => {
                 write!(f, "run {run} was still waiting for a worker")
             }
             UpstreamDeleted(task) => write!(f, "task {task} no longer exists"),
             UpstreamRunsOnce(task) => write!(f, "task {task} runs only once"),
             UpstreamFull(task) => {
-                write!(f, "task {task} already has {DEPENDENTS_MAX} waiting tasks, which is the maximum")
+                write!(
+                    f,
+                    "task {task} already has {DEPENDENTS_MAX} waiting tasks, which is the maximum"
+                )
             }
-            UpstreamOutcome(task, TaskState::Terminated, _) => write!(f, "task {task} was dequeued"),
+            UpstreamOutcome(task, TaskState::Terminated, _) => {
+                write!(f, "task {task} was dequeued")
+            }
             UpstreamOutcome(task, state, required) => {
                 write!(f, "task {task} ended {}, expected {}", state.as_str(), required.as_str())
             }
             UpstreamRunOutcome(run, state, required) => {
                 write!(f, "run {run} ended {}, expected {}", state.as_str(), required.as_str())
             }
-            UpstreamEnded(name, state) => write!(f, "task {name}, which it follows, is {}", state.as_str()),
+            UpstreamEnded(name, state) => {
+                write!(f, "task {name}, which it follows, is {}", state.as_str())
+            }
             AllUpstreamEnded => write!(f, "all tasks that it follows have ended"),
             UpstreamBacklog(run) => {
-                write!(f, "run {run} is not followed: {RUNS_TO_FOLLOW_MAX} others still wait, which is the maximum")
+                write!(
+                    f,
+                    "run {run} is not followed: {RUNS_TO_FOLLOW_MAX} others still wait, which is \
+                     the maximum"
+                )
             }
             InputsTooLarge(bytes) => {
-                write!(f, "the results of the tasks that it waits for have {bytes} bytes, at most {INPUTS_BYTES_MAX}")
+                write!(
+                    f,
+                    "the results of the tasks that it waits for have {bytes} bytes, at most \
+                     {INPUTS_BYTES_MAX}"
+                )
             }
         }
     }
@@ -256,7 +324,8 @@ impl Display for SpoolFailure {
 }
 
 impl MissedRange {
-    /// Returns a text that explains why the occurrences were missed. If `count` is only a lower bound, the text says so.
+    /// Returns a text that explains why the occurrences were missed. If `count` is only a lower
+    /// bound, the text says so.
     pub fn explanation(&self) -> String {
         format!("{}{}", if self.is_count_exact { "" } else { "at least this many; " }, self.reason)
     }
@@ -272,7 +341,12 @@ impl Display for RunSummary {
             _ => "was lost",
         };
         let worker = prefixed(" on ", self.worker.as_ref());
-        write!(f, "{verb} at {}{worker}{}", self.at, prefixed(" after ", self.ran_ms.map(format_approx_duration)))?;
+        write!(
+            f,
+            "{verb} at {}{worker}{}",
+            self.at,
+            prefixed(" after ", self.ran_ms.map(format_approx_duration))
+        )?;
         let reason = self.reason.to_string();
         if self.state != RunState::Finished && !reason.is_empty() {
             write!(f, ": {}", shortened_to(reason.trim_end_matches('.'), REASON_CHARS_MAX))?;
@@ -281,14 +355,18 @@ impl Display for RunSummary {
     }
 }
 
-/// Formats the incident as a sentence without its subject. The caller puts the name of the task, queue or receiver in front.
+/// Formats the incident as a sentence without its subject. The caller puts the name of the task,
+/// queue or receiver in front.
 impl Display for Incident {
     fn fmt(&self, f: &mut Formatter) -> Result {
         use Incident::*;
         match self {
             Observed { message, .. } | Stalled(message) => message.fmt(f),
             RunEnded(run) => run.fmt(f),
-            Printed(run) => write!(f, "{run} Its output is shown here once, and not again while it keeps printing."),
+            Printed(run) => write!(
+                f,
+                "{run} Its output is shown here once, and not again while it keeps printing."
+            ),
             Failing { run, failures, last_success } => {
                 run.fmt(f)?;
                 if *failures > 1 {
@@ -297,14 +375,22 @@ impl Display for Incident {
                 last_success.map_or(Ok(()), |at| write!(f, " Last success: {at}."))
             }
             Missed { range: range @ MissedRange { first, last, count, .. }, .. } => match count {
-                1 if first == last => write!(f, "missed its start at {first}: {}.", range.explanation()),
-                _ => write!(f, "missed {count} of its starts from {first} to {last}: {}.", range.explanation()),
+                1 if first == last => {
+                    write!(f, "missed its start at {first}: {}.", range.explanation())
+                }
+                _ => write!(
+                    f,
+                    "missed {count} of its starts from {first} to {last}: {}.",
+                    range.explanation()
+                ),
             },
             CallsFailed { run, count: 1, .. } => write!(f, "has a call that {run}"),
             CallsFailed { run, count, .. } => {
                 write!(f, "has {count} failed calls with the same cause. The newest {run}")
             }
-            CallsSettled(reason) => write!(f, "has no more failed calls with the cause {}.", cause_title(reason)),
+            CallsSettled(reason) => {
+                write!(f, "has no more failed calls with the cause {}.", cause_title(reason))
+            }
             Orphaned(reason) => write!(f, "runs no more: {reason}."),
             Recovered(run) => write!(f, "has recovered: it {run}"),
             Unscheduled => write!(f, "has lost its schedule."),
@@ -316,7 +402,11 @@ impl Display for Incident {
             QuietSince(at) => write!(f, "had no failure since {at}."),
             DismissedBy(by) => write!(f, "had a problem, which {by} has dismissed."),
             QueueSettled { by, is_retried } => {
-                write!(f, "had failures, which {by} has {}.", if *is_retried { "retried" } else { "dismissed" })
+                write!(
+                    f,
+                    "had failures, which {by} has {}.",
+                    if *is_retried { "retried" } else { "dismissed" }
+                )
             }
             TaskRemoved => write!(f, "was removed."),
             Asks { prompt, key, until, .. } => {
@@ -327,9 +417,15 @@ impl Display for Incident {
                     prefixed(" for ", key.as_ref())
                 )
             }
-            Answered { run, by, .. } if by.is_empty() => write!(f, "asks no longer: run {run} got no answer."),
+            Answered { run, by, .. } if by.is_empty() => {
+                write!(f, "asks no longer: run {run} got no answer.")
+            }
             Answered { run, by, is_no } => {
-                write!(f, "asks no longer: {by} has {} run {run}.", if *is_no { "rejected" } else { "answered" })
+                write!(
+                    f,
+                    "asks no longer: {by} has {} run {run}.",
+                    if *is_no { "rejected" } else { "answered" }
+                )
             }
             ChannelSet => write!(f, "was set again."),
             ChannelDeleted => write!(f, "was deleted."),
@@ -338,7 +434,8 @@ impl Display for Incident {
 }
 
 impl Report {
-    /// Returns the display name of the task, queue or receiver that the report is about. The name is empty for an alarm.
+    /// Returns the display name of the task, queue or receiver that the report is about. The name
+    /// is empty for an alarm.
     pub fn subject(&self) -> String {
         match self.queue.as_deref() {
             Some("") => "Tasks without a name".to_owned(),
@@ -354,14 +451,19 @@ impl Report {
         }
     }
 
-    /// Describes what has happened. The text continues a sentence that begins with the [subject](Self::subject).
+    /// Describes what has happened. The text continues a sentence that begins with the
+    /// [subject](Self::subject).
     pub fn message(&self) -> String {
         let lead = match self.queue_failures {
             0 => String::new(),
             1 => format!("had a failure: {} ", self.task_or_receiver()),
             count => format!("had {count} failures. The newest: {} ", self.task_or_receiver()),
         };
-        let farewell = if self.is_rerouted { " This problem goes on, but is no longer sent here." } else { "" };
+        let farewell = if self.is_rerouted {
+            " This problem goes on, but is no longer sent here."
+        } else {
+            ""
+        };
         format!("{lead}{}{farewell}", self.incident)
     }
 
@@ -377,15 +479,20 @@ impl Report {
         }
         match (&self.incident, self.run) {
             (Incident::Observed { advice, .. }, _) => advice.clone(),
-            (Incident::Stalled(_), _) => {
-                "cancel the runs that hang (`schedcli cancel RUN`) and give their jobs a time limit, or add workers"
-                    .into()
-            }
-            (Incident::Failing { run, .. } | Incident::CallsFailed { run, .. }, Some(id)) if run.state.is_lost() => {
+            (Incident::Stalled(_), _) => "cancel the runs that hang (`schedcli cancel RUN`) and \
+                                          give their jobs a time limit, or add workers"
+                .into(),
+            (Incident::Failing { run, .. } | Incident::CallsFailed { run, .. }, Some(id))
+                if run.state.is_lost() =>
+            {
                 format!("find out its outcome, and record it: `schedcli resolve {id}`")
             }
             (Incident::CallsFailed { cause, .. }, Some(id)) => {
-                format!("mend the cause, and retry these calls: `schedcli retry {} --cause {cause:08x}`", id.task)
+                format!(
+                    "mend the cause, and retry these calls: `schedcli retry {} --cause \
+                     {cause:08x}`",
+                    id.task
+                )
             }
             (Incident::Unscheduled, _) => format!(
                 "deploy the job with its schedule again, or run `schedcli dismiss missed:{}`",
@@ -409,7 +516,8 @@ impl Report {
                 .replace(|c| c != '\t' && !is_safe_to_display(c), "")
         };
         let output = String::from_utf8_lossy(&self.output);
-        let lines: Vec<String> = output.lines().map(clean).filter(|line| !line.trim().is_empty()).collect();
+        let lines: Vec<String> =
+            output.lines().map(clean).filter(|line| !line.trim().is_empty()).collect();
         lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..].join("\n")
     }
 }
@@ -429,12 +537,14 @@ mod tests {
     #[test]
     fn missed_starts_get_a_backfill_command_that_front_ends_leave_alone() {
         let (first, last) = (Timestamp::EPOCH, Timestamp::from_millis(1000));
-        let range = MissedRange { last, count: 2, ..MissedRange::single(first, NoRunReason::BeyondGrace) };
+        let range =
+            MissedRange { last, count: 2, ..MissedRange::single(first, NoRunReason::BeyondGrace) };
         let advice = |can_backfill| {
             let incident = Incident::Missed { range: range.clone(), can_backfill };
             Report { incident, task: Some(TaskId(7)), ..Report::default() }.advice()
         };
-        let command = "`schedcli backfill 7 --from 1970-01-01T00:00:00.000+00:00 --to 1970-01-01T00:00:01.000+00:00`";
+        let command = "`schedcli backfill 7 --from 1970-01-01T00:00:00.000+00:00 --to \
+                       1970-01-01T00:00:01.000+00:00`";
         assert!(rewrite_instants(&advice(true), |_| String::new()).contains(command));
         assert_eq!(advice(false), "");
     }

@@ -1,17 +1,18 @@
 //! A task's ledger records the events that are not stored in any run, such as missed occurrences.
 //!
-//! Each occurrence leaves a run or a ledger line, so an operator can always find out why a task did not start. One line can stand for many
-//! occurrences, which keeps a long outage cheap. A task keeps only its newest lines; the records in [`crate::history::outcomes`] reach
-//! further back.
+//! Each occurrence leaves a run or a ledger line, so an operator can always find out why a task did
+//! not start. One line can stand for many occurrences, which keeps a long outage cheap. A task
+//! keeps only its newest lines; the records in [`crate::history::outcomes`] reach further back.
+
+use serde::{Deserialize, Serialize};
 
 use crate::ids::{AttemptToken, RunId};
 use crate::run::reason::NoRunReason;
 use crate::run::{LostRunOutcome, Verdict};
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
-/// One line of a task's ledger. It records either an occurrence for which no run was created, or an event that happened after a run's
-/// regular end.
+/// One line of a task's ledger. It records either an occurrence for which no run was created, or an
+/// event that happened after a run's regular end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LedgerLine {
     /// Time at which the line was written, according to the leader's clock.
@@ -23,7 +24,8 @@ pub struct LedgerLine {
 /// Content of a [`LedgerLine`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LedgerLineContent {
-    /// Occurrences that got no run, because they were overdue by more than the grace period or the missed-run policy dropped them.
+    /// Occurrences that got no run, because they were overdue by more than the grace period or the
+    /// missed-run policy dropped them.
     Missed(MissedRange),
     /// An occurrence that was skipped on purpose.
     Skipped {
@@ -34,11 +36,11 @@ pub enum LedgerLineContent {
     },
     /// A spooled operation that failed.
     DrainFailed(SpoolFailure),
-    /// Consecutive occurrences that were skipped because a calendar was closed. If the next occurrence is skipped too, it is added to the
-    /// same ledger line.
+    /// Consecutive occurrences that were skipped because a calendar was closed. If the next
+    /// occurrence is skipped too, it is added to the same ledger line.
     Closed(CalendarSkippedRange),
-    /// A worker reported a result for an attempt that the cluster had already given up on. That attempt may have run at the same time as a
-    /// later attempt.
+    /// A worker reported a result for an attempt that the cluster had already given up on. That
+    /// attempt may have run at the same time as a later attempt.
     StaleReport {
         /// Run.
         run: RunId,
@@ -91,7 +93,8 @@ pub struct MissedRange {
     pub last: Timestamp,
     /// Number of occurrences.
     pub count: u64,
-    /// Whether `count` is exact. If false, counting stopped at a limit, and `count` is a lower bound.
+    /// Whether `count` is exact. If false, counting stopped at a limit, and `count` is a lower
+    /// bound.
     pub is_count_exact: bool,
     /// Reason.
     pub reason: NoRunReason,
@@ -105,8 +108,13 @@ impl MissedRange {
 }
 
 /// Returns the command that runs the occurrences of a task from `first` to `last`.
-pub(crate) fn backfill_command(task: impl std::fmt::Display, first: Timestamp, last: Timestamp) -> String {
-    // Front ends reformat times that end in `Z` for display, and `schedcli` would not accept the reformatted time.
+pub(crate) fn backfill_command(
+    task: impl std::fmt::Display,
+    first: Timestamp,
+    last: Timestamp,
+) -> String {
+    // Front ends reformat times that end in `Z` for display, and `schedcli` would not accept the
+    // reformatted time.
     let [from, to] = [first, last].map(|at| at.to_string().replace('Z', "+00:00"));
     format!("schedcli backfill {task} --from {from} --to {to}")
 }

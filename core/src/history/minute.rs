@@ -1,16 +1,19 @@
 //! Counts started and failed runs per minute. Charts use these totals to show past activity.
 //!
-//! The totals of the current minute are in [`SchedulerMetadata`](crate::tables::SchedulerMetadata). When the first log entry of a later
-//! minute is applied, the totals are moved into a separate record. The leader proposes at least one entry per minute, so a missing record
-//! means that the cluster had no leader during that minute.
+//! The totals of the current minute are in [`SchedulerMetadata`](crate::tables::SchedulerMetadata).
+//! When the first log entry of a later minute is applied, the totals are moved into a separate
+//! record. The leader proposes at least one entry per minute, so a missing record means that the
+//! cluster had no leader during that minute.
+
+use serde::{Deserialize, Serialize};
 
 use crate::run::RunState;
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
 /// Length of a minute.
 pub const MINUTE_MS: i64 = 60_000;
-/// How long the per-minute totals are kept. A week allows a day to be compared with the same weekday one week earlier.
+/// How long the per-minute totals are kept. A week allows a day to be compared with the same
+/// weekday one week earlier.
 pub const RETENTION_MS: i64 = 7 * 86_400_000;
 
 /// Returns the beginning of the minute in which an instant lies.
@@ -41,8 +44,14 @@ mod tests {
 
     #[test]
     fn minutes_begin_at_full_minutes_also_before_1970() {
-        for (at, begins) in [(0, 0), (59_999, 0), (60_000, 60_000), (-1, -60_000), (-60_000, -60_000)] {
-            assert_eq!(start_of_minute(Timestamp::from_millis(at)), Timestamp::from_millis(begins), "{at}");
+        for (at, begins) in
+            [(0, 0), (59_999, 0), (60_000, 60_000), (-1, -60_000), (-60_000, -60_000)]
+        {
+            assert_eq!(
+                start_of_minute(Timestamp::from_millis(at)),
+                Timestamp::from_millis(begins),
+                "{at}"
+            );
         }
     }
 }

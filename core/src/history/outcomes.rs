@@ -1,22 +1,26 @@
-//! Stores the outcome of each occurrence of a task with a recurring schedule. Outcomes are kept longer than runs and ledger lines.
+//! Stores the outcome of each occurrence of a task with a recurring schedule. Outcomes are kept
+//! longer than runs and ledger lines.
 //!
-//! Evenly spaced occurrences with the same outcome are stored as one *span*, so a regular task needs a new span only when its outcome
-//! changes. In the worst case, an occurrence takes 10 bytes, so a task that runs every minute takes less than 6 MB in 400 days. Each record
-//! holds the spans up to the timestamp in its key. The newest record has the key [`Timestamp::MAX`], so that it can be found without a scan
-//! when a run ends.
+//! Evenly spaced occurrences with the same outcome are stored as one *span*, so a regular task
+//! needs a new span only when its outcome changes. In the worst case, an occurrence takes 10 bytes,
+//! so a task that runs every minute takes less than 6 MB in 400 days. Each record holds the spans
+//! up to the timestamp in its key. The newest record has the key [`Timestamp::MAX`], so that it can
+//! be found without a scan when a run ends.
 //!
-//! If several occurrences in a row are missed, or skipped because of a calendar, `apply` knows only the times of the first and the last.
-//! Such a *range* is stored in a separate record. If an occurrence inside a range also has its own outcome, that outcome takes precedence.
+//! If several occurrences in a row are missed, or skipped because of a calendar, `apply` knows only
+//! the times of the first and the last. Such a *range* is stored in a separate record. If an
+//! occurrence inside a range also has its own outcome, that outcome takes precedence.
+
+use serde::{Deserialize, Serialize};
 
 use crate::error::StorageFault;
 use crate::ids::TaskId;
 use crate::tables::{Key, Pair, Table, View, decode_record, keys, read_record};
 use crate::task::OccurrenceOutcome;
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
-/// `list_outcomes` reads at most this many span records, and at most this many range records. If every record is full, the reply is half a
-/// MiB in size.
+/// `list_outcomes` reads at most this many span records, and at most this many range records. If
+/// every record is full, the reply is half a MiB in size.
 const LISTED_RECORDS_MAX: usize = 256;
 
 /// Occurrences with the same outcome.
@@ -57,10 +61,11 @@ impl Span {
         [self.within(self.first, from.plus_millis(-1)), self.within(to.plus_millis(1), self.last)]
     }
 
-    /// Extends this span with `next` if both have the same outcome and the occurrences stay evenly spaced. Returns whether the span was
-    /// extended.
+    /// Extends this span with `next` if both have the same outcome and the occurrences stay evenly
+    /// spaced. Returns whether the span was extended.
     pub(crate) fn append(&mut self, next: &Self) -> bool {
-        let keeps_step = |span: &Self| span.count == 1 || span.step_ms() == next.first.millis_since(self.last);
+        let keeps_step =
+            |span: &Self| span.count == 1 || span.step_ms() == next.first.millis_since(self.last);
         let continues = self.outcome == next.outcome && keeps_step(self) && keeps_step(next);
         if continues {
             self.last = next.last;
@@ -70,14 +75,16 @@ impl Span {
     }
 }
 
-/// The stored form of a list of spans, sorted by time. A span is a series of occurrences with the same outcome.
+/// The stored form of a list of spans, sorted by time. A span is a series of occurrences with the
+/// same outcome.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OutcomeRecord {
-    /// Time of the last change, according to the leader's clock. The record's age is measured from this time, so outcomes from a backfill
-    /// of old dates are kept as long as other outcomes.
+    /// Time of the last change, according to the leader's clock. The record's age is measured from
+    /// this time, so outcomes from a backfill of old dates are kept as long as other outcomes.
     pub written_at: Timestamp,
-    /// One tuple per span: the gap since the previous span (ms), the span's length (ms), the number of occurrences, and the outcome. Times
-    /// are stored as differences, because small numbers take fewer bytes.
+    /// One tuple per span: the gap since the previous span (ms), the span's length (ms), the number
+    /// of occurrences, and the outcome. Times are stored as differences, because small numbers take
+    /// fewer bytes.
     spans: Vec<(i64, i64, u64, OccurrenceOutcome)>,
 }
 
@@ -109,8 +116,8 @@ fn decode((key, value): &Pair) -> Result<(Timestamp, OutcomeRecord), StorageFaul
     Ok((until, decode_record(Table::Outcomes, key, value)?))
 }
 
-/// Returns the task's first outcome record that ends at or after `at`, together with the end time from the record's key. `is_range` selects
-/// range records instead of span records.
+/// Returns the task's first outcome record that ends at or after `at`, together with the end time
+/// from the record's key. `is_range` selects range records instead of span records.
 pub(crate) fn find_record(
     view: &impl View,
     task: TaskId,
@@ -118,8 +125,11 @@ pub(crate) fn find_record(
     at: Timestamp,
 ) -> Result<Option<(Timestamp, OutcomeRecord)>, StorageFault> {
     if !is_range {
-        let newest: Option<OutcomeRecord> = read_record(view, &Key::Outcomes(task, false, Timestamp::MAX))?;
-        let has_begun = |record: &OutcomeRecord| record.spans.first().is_some_and(|span| span.0 <= at.as_millis());
+        let newest: Option<OutcomeRecord> =
+            read_record(view, &Key::Outcomes(task, false, Timestamp::MAX))?;
+        let has_begun = |record: &OutcomeRecord| {
+            record.spans.first().is_some_and(|span| span.0 <= at.as_millis())
+        };
         if newest.as_ref().is_none_or(has_begun) {
             return Ok(newest.map(|record| (Timestamp::MAX, record)));
         }
@@ -128,8 +138,9 @@ pub(crate) fn find_record(
     view.scan(Table::Outcomes, &from, &to, 1)?.first().map(decode).transpose()
 }
 
-/// Returns the outcome of the occurrence at `scheduled_at`, a time that includes jitter. Returns `None` if the occurrence has no outcome,
-/// or if the outcome is no longer stored. An occurrence that is being run again keeps its earlier outcome in the meantime.
+/// Returns the outcome of the occurrence at `scheduled_at`, a time that includes jitter. Returns
+/// `None` if the occurrence has no outcome, or if the outcome is no longer stored. An occurrence
+/// that is being run again keeps its earlier outcome in the meantime.
 ///
 /// # Errors
 /// Fails if the tables cannot be read.
@@ -154,7 +165,8 @@ pub fn outcome_at(
 pub struct OutcomeList {
     /// Series of evenly spaced occurrences, oldest first.
     pub spans: Vec<Span>,
-    /// Ranges of missed or skipped occurrences, sorted by time. A range's count excludes the occurrences that also appear in `spans`.
+    /// Ranges of missed or skipped occurrences, sorted by time. A range's count excludes the
+    /// occurrences that also appear in `spans`.
     pub ranges: Vec<Span>,
     /// Whether older outcomes may be missing from this list.
     pub is_cut: bool,
@@ -164,7 +176,11 @@ pub struct OutcomeList {
 ///
 /// # Errors
 /// Fails if the tables cannot be read.
-pub fn list_outcomes(view: &impl View, task: TaskId, until: Timestamp) -> Result<OutcomeList, StorageFault> {
+pub fn list_outcomes(
+    view: &impl View,
+    task: TaskId,
+    until: Timestamp,
+) -> Result<OutcomeList, StorageFault> {
     let mut list = OutcomeList::default();
     for (is_range, spans) in [(false, &mut list.spans), (true, &mut list.ranges)] {
         let end = find_record(view, task, is_range, until)?.map_or(until, |(end, _)| end);

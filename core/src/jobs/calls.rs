@@ -1,9 +1,15 @@
 //! Rules for a single call, and reads of a job's calls from the tables.
 
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
 use super::{CallFilter, CallPosition, CallStage, Lane, NewCall, ReleaseId};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
-use crate::limits::{CALL_HEADER_BYTES_MAX, CALL_OVERHEAD_BYTES, CALL_VALUE_BYTES_MAX, FAILURE_CAUSES_MAX, TRIES_MAX};
+use crate::limits::{
+    CALL_HEADER_BYTES_MAX, CALL_OVERHEAD_BYTES, CALL_VALUE_BYTES_MAX, FAILURE_CAUSES_MAX, TRIES_MAX,
+};
 use crate::run::WaitReason::{Backlog, Blocked, Delayed, Ready};
 use crate::run::queue::is_application_queue;
 use crate::run::reason::{Cause, RequeueReason, RunReason};
@@ -12,8 +18,6 @@ use crate::tables::{Key, KeyRange, Table, View, keys, read_record};
 use crate::task::TaskStatus;
 use crate::task::validate::{validate_duration, validate_name};
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
-use std::ops::Range;
 
 /// All positions of calls.
 pub const ALL_POSITIONS: Range<CallPosition> = (Timestamp::MIN, 0)..(Timestamp::MAX, u64::MAX);
@@ -46,7 +50,8 @@ impl FailureCause {
     /// # Errors
     /// Fails if the tables cannot be read.
     pub fn read_all(view: &impl View, task: TaskId) -> Result<Vec<Self>, StorageFault> {
-        let mut causes: Vec<Self> = keys::FailureCause::with(task).values(view, FAILURE_CAUSES_MAX + 1)?;
+        let mut causes: Vec<Self> =
+            keys::FailureCause::with(task).values(view, FAILURE_CAUSES_MAX + 1)?;
         causes.sort_by_key(|cause| std::cmp::Reverse(cause.count));
         Ok(causes)
     }
@@ -57,15 +62,20 @@ impl RunReason {
     pub fn reported_message(&self) -> Option<&str> {
         match self {
             Self::Failed(Cause::Reported(message))
-            | Self::Requeued(RequeueReason::TryFailed { cause: Cause::Reported(message), .. }) => Some(message),
+            | Self::Requeued(RequeueReason::TryFailed {
+                cause: Cause::Reported(message), ..
+            }) => Some(message),
             _ => None,
         }
     }
 
-    /// Returns the text by which failures are grouped. For a message such as `TimeoutError in charge (shop.py:42): no reply from 10.0.0.7`,
-    /// it is the part before the first `": "`, which names the exception and its place. Without a message, it is the reason code.
+    /// Returns the text by which failures are grouped. For a message such as `TimeoutError in
+    /// charge (shop.py:42): no reply from 10.0.0.7`, it is the part before the first `": "`, which
+    /// names the exception and its place. Without a message, it is the reason code.
     pub fn fingerprint(&self) -> &str {
-        self.reported_message().and_then(|message| message.split(": ").next()).unwrap_or(self.into())
+        self.reported_message()
+            .and_then(|message| message.split(": ").next())
+            .unwrap_or(self.into())
     }
 }
 
@@ -77,14 +87,25 @@ impl NewCall {
     pub fn validate(&self) -> Result<(), Rejection> {
         let (options, bytes) = (&self.options, self.arguments.len());
         validate_name("job", &self.job)?;
-        for (field, name) in [("key", &options.key), ("group_key", &options.group_key), ("queue", &options.queue)] {
+        for (field, name) in
+            [("key", &options.key), ("group_key", &options.group_key), ("queue", &options.queue)]
+        {
             name.as_ref().map_or(Ok(()), |name| validate_name(field, name))?;
         }
         validate_duration("max_wait", self.wait_ms_max.unwrap_or(0))?;
         let (field, problem) = if bytes > CALL_VALUE_BYTES_MAX {
-            ("args", format!("has {bytes} bytes, at most {CALL_VALUE_BYTES_MAX}; pass the address of large data"))
+            (
+                "args",
+                format!(
+                    "has {bytes} bytes, at most {CALL_VALUE_BYTES_MAX}; pass the address of \
+                     large data"
+                ),
+            )
         } else if options.header_bytes() > CALL_HEADER_BYTES_MAX {
-            ("headers", format!("have {} bytes, at most {CALL_HEADER_BYTES_MAX}", options.header_bytes()))
+            (
+                "headers",
+                format!("have {} bytes, at most {CALL_HEADER_BYTES_MAX}", options.header_bytes()),
+            )
         } else if options.queue.as_ref().is_some_and(|queue| !is_application_queue(queue)) {
             ("queue", "is reserved for the cluster; expected a queue of the application".to_owned())
         } else if options.priority.is_some_and(|priority| priority.unsigned_abs() > 100) {
@@ -107,9 +128,13 @@ impl NewCall {
 }
 
 impl Lane {
-    /// Returns the range of the keys in [`Table::Backlog`] that belong to this lane, which has the given job and id.
+    /// Returns the range of the keys in [`Table::Backlog`] that belong to this lane, which has the
+    /// given job and id.
     pub fn backlog_range(&self, task: TaskId, id: u64) -> KeyRange {
-        (Key::Backlog(task, id, self.front.0, self.front.1).encode(), keys::Backlog::with(task).with(id).all().1)
+        (
+            Key::Backlog(task, id, self.front.0, self.front.1).encode(),
+            keys::Backlog::with(task).with(id).all().1,
+        )
     }
 }
 
@@ -128,7 +153,8 @@ impl CallFilter {
 }
 
 impl TaskStatus {
-    /// Returns the releases whose workers may take the task's runs, or `None` if the task is not a job.
+    /// Returns the releases whose workers may take the task's runs, or `None` if the task is not a
+    /// job.
     pub fn releases(&self) -> Option<Vec<ReleaseId>> {
         Some(self.job.as_ref()?.releases.iter().map(|release| release.id).collect())
     }
@@ -142,14 +168,17 @@ impl Run {
             RunState::Pending(Delayed { .. }) => CallStage::Scheduled,
             RunState::Pending(Ready | Blocked) => CallStage::Admitted,
             RunState::Pending(_) => CallStage::Backlog,
-            RunState::Assigned { .. } | RunState::Running { .. } | RunState::Expanded => CallStage::Running,
+            RunState::Assigned { .. } | RunState::Running { .. } | RunState::Expanded => {
+                CallStage::Running
+            }
             RunState::Finished => CallStage::Finished,
             RunState::Failed | RunState::Lost { .. } if call.cause.is_some() => CallStage::Failed,
             RunState::Failed | RunState::Lost { .. } | RunState::Terminated => CallStage::Discarded,
         })
     }
 
-    /// Returns the position of a call within its stage. A LOST call has no end time, so the time of its last assignment is used.
+    /// Returns the position of a call within its stage. A LOST call has no end time, so the time of
+    /// its last assignment is used.
     pub fn call_position(&self) -> CallPosition {
         let lost_at = self.last_assigned_at().filter(|_| self.state.is_lost());
         (self.ended_at.or(lost_at).unwrap_or(Timestamp::MIN), self.id.number)
@@ -171,10 +200,13 @@ impl Run {
         matches!(self.state, RunState::Pending(Backlog | Ready | Blocked)).then(|| call.lane())
     }
 
-    /// Returns the time at which a call fails because it has not started. A call that an operator has retried does not expire.
+    /// Returns the time at which a call fails because it has not started. A call that an operator
+    /// has retried does not expire.
     pub(crate) fn call_expiry(&self) -> Option<Timestamp> {
         let expires = self.call.as_ref()?.options.expires;
-        expires.filter(|_| self.state.is_pending() && !self.has_started() && self.tries_before.is_none())
+        expires.filter(|_| {
+            self.state.is_pending() && !self.has_started() && self.tries_before.is_none()
+        })
     }
 
     /// Returns the number of bytes that this run counts against its namespace's quota for calls.
@@ -192,7 +224,8 @@ impl Run {
 
     /// Whether the run is a call whose arguments have a record of their own.
     pub(crate) fn has_arguments_record(&self) -> bool {
-        self.state != RunState::Finished && self.call.as_ref().is_some_and(|call| call.has_large_arguments())
+        self.state != RunState::Finished
+            && self.call.as_ref().is_some_and(|call| call.has_large_arguments())
     }
 
     /// Returns the maximum number of tries: the caller's, or else the task's.
@@ -204,22 +237,28 @@ impl Run {
     pub(crate) fn apply_call_options(&mut self, status: &TaskStatus) {
         let Some(call) = &self.call else { return };
         self.generation = status.generation;
-        // These two policies are meant for the job's schedule. A call runs once, however late it is.
+        // These two policies are meant for the job's schedule. A call runs once, however late it
+        // is.
         self.policy.each_worker = false;
         self.policy.finish_within_ms = None;
         self.policy.priority = call.options.priority.unwrap_or(self.policy.priority);
         self.queue = call.options.queue.clone().or(self.queue.take());
-        if let Some((group, key)) = self.policy.group.as_mut().zip(call.options.group_key.as_ref()) {
+        if let Some((group, key)) = self.policy.group.as_mut().zip(call.options.group_key.as_ref())
+        {
             group.name = format!("{}/{key}", group.name);
         }
-        // If the arguments fit no release, any worker may take the call, so that it uses its tries and fails visibly.
+        // If the arguments fit no release, any worker may take the call, so that it uses its tries
+        // and fails visibly.
         let may_fit = |release: &ReleaseId| !call.unfit.contains(release);
-        if let Some(releases) = self.releases.as_mut().filter(|releases| releases.iter().any(may_fit)) {
+        if let Some(releases) =
+            self.releases.as_mut().filter(|releases| releases.iter().any(may_fit))
+        {
             releases.retain(may_fit);
         }
     }
 
-    /// Reads the whole arguments of a call. Returns `None` for other runs, and for a finished call that has given up large arguments.
+    /// Reads the whole arguments of a call. Returns `None` for other runs, and for a finished call
+    /// that has given up large arguments.
     ///
     /// # Errors
     /// Fails if the tables cannot be read.
@@ -238,7 +277,9 @@ impl Run {
     /// Fails if the tables cannot be read.
     pub fn read_result(&self, view: &impl View) -> Result<Vec<u8>, StorageFault> {
         if self.call.as_ref().is_some_and(|call| call.has_large_result) {
-            return Ok(read_record(view, &Key::LargeResult(self.id))?.map(|Payload(bytes)| bytes).unwrap_or_default());
+            return Ok(read_record(view, &Key::LargeResult(self.id))?
+                .map(|Payload(bytes)| bytes)
+                .unwrap_or_default());
         }
         Ok(self.result.clone())
     }
@@ -266,8 +307,11 @@ pub fn scan_calls(
     limit: usize,
 ) -> Result<Vec<CallPosition>, StorageFault> {
     let mut found = Vec::new();
-    for stage in CallStage::ALL.into_iter().filter(|stage| stages.contains(stage) && !range.is_empty()) {
-        let [from, to] = [range.start, range.end].map(|(at, number)| Key::JobCall(task, stage, at, number).encode());
+    for stage in
+        CallStage::ALL.into_iter().filter(|stage| stages.contains(stage) && !range.is_empty())
+    {
+        let [from, to] = [range.start, range.end]
+            .map(|(at, number)| Key::JobCall(task, stage, at, number).encode());
         let page = match order {
             Order::OldestFirst => view.scan(Table::Calls, &from, &to, limit)?,
             Order::NewestFirst => view.scan_back(Table::Calls, &from, &to, limit)?,
@@ -285,7 +329,8 @@ pub fn scan_calls(
     Ok(found)
 }
 
-/// Returns the newest calls of a job that have this key, oldest first: at most two, among them all that wait or run.
+/// Returns the newest calls of a job that have this key, oldest first: at most two, among them all
+/// that wait or run.
 ///
 /// # Errors
 /// Fails if the tables cannot be read.

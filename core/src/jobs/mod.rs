@@ -1,22 +1,28 @@
-//! Jobs and their calls. A *job* is a named task whose code is a function of an application, and a *call* is a run of that task.
+//! Jobs and their calls. A *job* is a named task whose code is a function of an application, and a
+//! *call* is a run of that task.
 //!
-//! A job can have millions of calls, and a pause or an update must hold for all of them at once. So a due call first waits in the job's
-//! *backlog*, where it has only its arguments and the options that its caller gave. A few calls at the front of the backlog are *admitted*:
-//! they get the job's current policies, and wait for a group and a worker like any other run. When the job changes, only the admitted
-//! calls have to go back.
+//! A job can have millions of calls, and a pause or an update must hold for all of them at once. So
+//! a due call first waits in the job's *backlog*, where it has only its arguments and the options
+//! that its caller gave. A few calls at the front of the backlog are *admitted*: they get the job's
+//! current policies, and wait for a group and a worker like any other run. When the job changes,
+//! only the admitted calls have to go back.
 //!
-//! The backlog is divided into *lanes*, and each lane admits calls on its own. Calls are in different lanes if one may be able to start
-//! while the other cannot, for example because they have different priorities or count against the limits of different customers.
+//! The backlog is divided into *lanes*, and each lane admits calls on its own. Calls are in
+//! different lanes if one may be able to start while the other cannot, for example because they
+//! have different priorities or count against the limits of different customers.
 //!
-//! Work on many calls is done by a [`Sweep`], which is stored with the job and which the leader continues in small steps.
+//! Work on many calls is done by a [`Sweep`], which is stored with the job and which the leader
+//! continues in small steps.
 
 pub mod calls;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
 
 use crate::error::Rejection;
 use crate::hash::identity_hash;
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 /// Label of a worker or job with the name of its application.
 pub const APP_LABEL: &str = "app";
@@ -24,8 +30,9 @@ pub const APP_LABEL: &str = "app";
 pub const NAMESPACE_LABEL: &str = "app-namespace";
 /// Label of a worker with the version of its application.
 pub const VERSION_LABEL: &str = "app-version";
-/// If a release has a job with this name, that job gets a call for each run of its other jobs that fails for good or is LOST. The call has
-/// the arguments `{"run": ID}`, and inherits the failed run's queue, headers and trace.
+/// If a release has a job with this name, that job gets a call for each run of its other jobs that
+/// fails for good or is LOST. The call has the arguments `{"run": ID}`, and inherits the failed
+/// run's queue, headers and trace.
 pub const FAILURE_JOB: &str = "on_failure";
 
 /// Identifies one version of one application in one namespace.
@@ -38,9 +45,14 @@ impl ReleaseId {
         Self(identity_hash([namespace, app, version].join("\0").as_bytes()))
     }
 
-    /// Returns the release that a worker with these labels runs, or `None` if the worker belongs to no application.
+    /// Returns the release that a worker with these labels runs, or `None` if the worker belongs to
+    /// no application.
     pub fn of_worker(labels: &BTreeMap<String, String>) -> Option<Self> {
-        Some(Self::new(labels.get(NAMESPACE_LABEL)?, labels.get(APP_LABEL)?, labels.get(VERSION_LABEL)?))
+        Some(Self::new(
+            labels.get(NAMESPACE_LABEL)?,
+            labels.get(APP_LABEL)?,
+            labels.get(VERSION_LABEL)?,
+        ))
     }
 }
 
@@ -49,7 +61,8 @@ impl ReleaseId {
 pub struct Release {
     /// The release.
     pub id: ReleaseId,
-    /// Hash of the job's definition in this release. Two releases agree on the job if their hashes are equal.
+    /// Hash of the job's definition in this release. Two releases agree on the job if their hashes
+    /// are equal.
     pub definition: u64,
     /// Time at which the release first published the job.
     pub since: Timestamp,
@@ -62,10 +75,11 @@ pub struct JobStatus {
     pub releases: Vec<Release>,
     /// Number of stored calls, indexed by [`CallStage`].
     pub counts: [u64; CallStage::ALL.len()],
-    /// For each stage in [`CallStage::ENDED`] that has calls, a time before which none of them has ended.
+    /// For each stage in [`CallStage::ENDED`] that has calls, a time before which none of them has
+    /// ended.
     pub oldest: [Option<Timestamp>; CallStage::ENDED.len()],
-    /// The sweeps in the order in which they were requested. The newest ones stay after they are complete, so that their
-    /// callers can read the results.
+    /// The sweeps in the order in which they were requested. The newest ones stay after they are
+    /// complete, so that their callers can read the results.
     pub sweeps: Vec<Sweep>,
 }
 
@@ -81,8 +95,8 @@ impl JobStatus {
     }
 }
 
-/// The categories in which a job counts and indexes its calls. A call's stage follows from its run state. The order of the variants is part
-/// of the disk format.
+/// The categories in which a job counts and indexes its calls. A call's stage follows from its run
+/// state. The order of the variants is part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum CallStage {
     /// The call waits for its due time, or for its next try.
@@ -103,15 +117,24 @@ pub enum CallStage {
 
 impl CallStage {
     /// All stages.
-    pub const ALL: [Self; 7] =
-        [Self::Scheduled, Self::Backlog, Self::Admitted, Self::Running, Self::Failed, Self::Finished, Self::Discarded];
+    pub const ALL: [Self; 7] = [
+        Self::Scheduled,
+        Self::Backlog,
+        Self::Admitted,
+        Self::Running,
+        Self::Failed,
+        Self::Finished,
+        Self::Discarded,
+    ];
     /// The stages of calls that are due and have no worker yet.
     pub const WAITING: [Self; 2] = [Self::Backlog, Self::Admitted];
     /// The stages of calls that have not ended.
-    pub const UNFINISHED: [Self; 4] = [Self::Scheduled, Self::Backlog, Self::Admitted, Self::Running];
+    pub const UNFINISHED: [Self; 4] =
+        [Self::Scheduled, Self::Backlog, Self::Admitted, Self::Running];
     /// The stages of calls that have ended.
     pub const ENDED: [Self; 3] = [Self::Failed, Self::Finished, Self::Discarded];
-    /// The stages of calls that need no more work or attention. These calls may be deleted to free disk space.
+    /// The stages of calls that need no more work or attention. These calls may be deleted to free
+    /// disk space.
     pub const HISTORY: [Self; 2] = [Self::Finished, Self::Discarded];
 
     /// Whether a call in this stage has ended.
@@ -120,7 +143,8 @@ impl CallStage {
     }
 }
 
-/// Orders the calls of a job by end time, and then by run number. The time of a call that has not ended is [`Timestamp::MIN`].
+/// Orders the calls of a job by end time, and then by run number. The time of a call that has not
+/// ended is [`Timestamp::MIN`].
 pub type CallPosition = (Timestamp, u64);
 
 /// The options that a caller can give to a single call. All other options are the job's.
@@ -134,13 +158,16 @@ pub struct CallOptions {
     pub tries: Option<u32>,
     /// The call fails if it has not started by this time.
     pub expires: Option<Timestamp>,
-    /// The job's rate and concurrency limits count separately for each group key, such as the id of a customer.
+    /// The job's rate and concurrency limits count separately for each group key, such as the id of
+    /// a customer.
     pub group_key: Option<String>,
     /// Of the job's calls with the same key, at most one runs and one waits.
     pub key: Option<String>,
-    /// Whether the call replaces a waiting call with the same key. If not, the waiting call is kept and this call is merged into it.
+    /// Whether the call replaces a waiting call with the same key. If not, the waiting call is kept
+    /// and this call is merged into it.
     pub replaces: bool,
-    /// Values that the worker gets beside the arguments, such as a tenant. The header `traceparent` also sets the run's trace.
+    /// Values that the worker gets beside the arguments, such as a tenant. The header `traceparent`
+    /// also sets the run's trace.
     pub headers: BTreeMap<String, String>,
 }
 
@@ -156,12 +183,17 @@ impl CallOptions {
 pub struct NewCall {
     /// Name of the job.
     pub job: String,
-    /// The arguments, exactly as the caller sent them; at most [`crate::limits::CALL_VALUE_BYTES_MAX`] bytes.
-    #[serde(serialize_with = "serde_bytes::serialize", deserialize_with = "crate::tables::codec::copy_bytes")]
+    /// The arguments, exactly as the caller sent them; at most
+    /// [`crate::limits::CALL_VALUE_BYTES_MAX`] bytes.
+    #[serde(
+        serialize_with = "serde_bytes::serialize",
+        deserialize_with = "crate::tables::codec::copy_bytes"
+    )]
     pub arguments: Vec<u8>,
     /// Due time. `None` and times in the past mean now.
     pub due: Option<Timestamp>,
-    /// If the call replaces a waiting call, it is due at most this long after the waiting call was created.
+    /// If the call replaces a waiting call, it is due at most this long after the waiting call was
+    /// created.
     pub wait_ms_max: Option<u64>,
     /// Whether a call with the same key stands for this call even if it has started.
     pub joins: bool,
@@ -174,8 +206,9 @@ pub struct NewCall {
 pub struct CallDetails {
     /// The options that the caller gave.
     pub options: CallOptions,
-    /// The arguments, or only their beginning if they exceed [`crate::limits::INLINE_ARGUMENT_BYTES_MAX`]. Such arguments have a record of
-    /// their own until the call has finished.
+    /// The arguments, or only their beginning if they exceed
+    /// [`crate::limits::INLINE_ARGUMENT_BYTES_MAX`]. Such arguments have a record of their own
+    /// until the call has finished.
     #[serde(with = "serde_bytes")]
     pub arguments: Vec<u8>,
     /// Size of the whole arguments.
@@ -186,7 +219,8 @@ pub struct CallDetails {
     pub created_at: Option<Timestamp>,
     /// Releases whose workers have found that the arguments do not fit their function.
     pub unfit: Vec<ReleaseId>,
-    /// Id of the [`calls::FailureCause`]. It counts only while the call has failed or is LOST, and is removed when the call is dismissed.
+    /// Id of the [`calls::FailureCause`]. It counts only while the call has failed or is LOST, and
+    /// is removed when the call is dismissed.
     pub cause: Option<u32>,
 }
 
@@ -223,7 +257,8 @@ pub struct Lane {
     pub backlog: u64,
     /// Admitted calls that have no worker yet.
     pub admitted: u64,
-    /// Due time and run number before which the backlog has no call. A read from here skips the deleted entries of all earlier calls.
+    /// Due time and run number before which the backlog has no call. A read from here skips the
+    /// deleted entries of all earlier calls.
     pub front: (Timestamp, u64),
 }
 
@@ -234,7 +269,8 @@ pub struct CallFilter {
     pub stages: Vec<CallStage>,
     /// The call has this key.
     pub key: Option<String>,
-    /// The message of the call's last failure contains this text, or its reason code equals this text.
+    /// The message of the call's last failure contains this text, or its reason code equals this
+    /// text.
     pub error: Option<String>,
     /// The call has failed with the [`calls::FailureCause`] that has this id.
     pub cause: Option<u32>,
@@ -249,7 +285,8 @@ pub enum SweepAction {
     Cancel,
 }
 
-/// A request to retry or cancel many calls, and its progress. Calls that are created or end after the request are left alone.
+/// A request to retry or cancel many calls, and its progress. Calls that are created or end after
+/// the request are left alone.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Sweep {
     /// Serial number within the job, starting at 1.
@@ -258,7 +295,8 @@ pub struct Sweep {
     pub action: SweepAction,
     /// Selects the calls.
     pub filter: CallFilter,
-    /// The newest end time and the highest run number among the job's calls at the time of the request.
+    /// The newest end time and the highest run number among the job's calls at the time of the
+    /// request.
     pub last: CallPosition,
     /// Position at which the next step begins, or `None` if the sweep is complete.
     pub next: Option<CallPosition>,
@@ -268,14 +306,17 @@ pub struct Sweep {
     pub examined: u64,
     /// Number of calls that were retried or cancelled.
     pub changed: u64,
-    /// Number of selected calls that were not retried, because they are LOST or because a later call has the same key.
+    /// Number of selected calls that were not retried, because they are LOST or because a later
+    /// call has the same key.
     pub skipped: u64,
 }
 
-/// How far the change of a job has been applied to its calls. A job has this record while the leader must propose `Sweep` for it.
+/// How far the change of a job has been applied to its calls. A job has this record while the
+/// leader must propose `Sweep` for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Refresh {
-    /// Admitted and prefetched calls with this or a higher run number may still have the old policies.
+    /// Admitted and prefetched calls with this or a higher run number may still have the old
+    /// policies.
     Calls(u64),
     /// Lanes with this or a higher id may have calls to admit.
     Lanes(u64),
@@ -299,7 +340,8 @@ pub struct JobMinute {
 }
 
 impl JobMinute {
-    /// Number of minutes that a job keeps. The records form a ring, so each replaces the one of the day before.
+    /// Number of minutes that a job keeps. The records form a ring, so each replaces the one of the
+    /// day before.
     pub const KEPT: u32 = 24 * 60;
 
     /// Returns the place in the ring for the minute that contains `at`.
@@ -310,5 +352,8 @@ impl JobMinute {
 
 /// Returns the error for a task that was expected to be a job.
 pub fn not_a_job(task: impl std::fmt::Display) -> Rejection {
-    Rejection::invalid("job", format!("task {task} is not a job of an application, so it has no calls"))
+    Rejection::invalid(
+        "job",
+        format!("task {task} is not a job of an application, so it has no calls"),
+    )
 }

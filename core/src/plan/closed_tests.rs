@@ -1,11 +1,12 @@
 //! Plans with calendars, and the search limit of a plan.
 
+use std::sync::Arc;
+
 use super::tests::{NoZones, compile, every, missed_policy, missed_seconds, seconds, status, t};
 use super::*;
 use crate::calendar::CalendarSpec;
 use crate::schedule::{ClosedTimes, DstPolicy, Recurrence};
 use crate::task::MissedRunPolicy::{All, Latest, Skip};
-use std::sync::Arc;
 
 /// Builds one calendar per list of `from..to`, in seconds.
 fn calendars(lists: &[(&str, &[(i64, i64)])]) -> Calendars {
@@ -41,7 +42,9 @@ fn plan_all_due(
     now: i64,
 ) -> (Vec<String>, NextRun) {
     let mut found = Vec::new();
-    while let Some(item) = plan_fire(TaskId(1), &status, &mut Occurrences::new(recurrence, calendars), t(now)) {
+    while let Some(item) =
+        plan_fire(TaskId(1), &status, &mut Occurrences::new(recurrence, calendars), t(now))
+    {
         assert_eq!(item.calendars, calendars.generation());
         assert!(found.len() < 100, "{found:?}");
         found.extend(format_decisions(&item));
@@ -68,16 +71,42 @@ fn calendar_skipped_occurrences_are_listed_apart_from_missed_ones() {
         (&[(90, 100)], 100, Latest, None, &["run 100"]),
         (&[(95, 115)], 112, Latest, None, &["closed a 100..110/2"]),
         // After an outage, the latest open occurrence runs unless a later open one came due.
-        (&[(150, 300)], 200, Latest, None, &["missed 100..130/4", "run 140", "closed a 150..200/6"]),
-        (&[(150, 190)], 200, Latest, None, &["missed 100..140/5", "closed a 150..180/4", "run 190", "run 200"]),
-        (&[(150, 190)], 200, Skip, None, &["missed 100..140/5", "closed a 150..180/4", "run 190", "run 200"]),
+        (
+            &[(150, 300)],
+            200,
+            Latest,
+            None,
+            &["missed 100..130/4", "run 140", "closed a 150..200/6"],
+        ),
+        (
+            &[(150, 190)],
+            200,
+            Latest,
+            None,
+            &["missed 100..140/5", "closed a 150..180/4", "run 190", "run 200"],
+        ),
+        (
+            &[(150, 190)],
+            200,
+            Skip,
+            None,
+            &["missed 100..140/5", "closed a 150..180/4", "run 190", "run 200"],
+        ),
         // The last three open occurrences run, before and after the closed time.
         (
             &[(150, 170)],
             200,
             three,
             None,
-            &["missed 100..130/4", "run 140", "closed a 150..160/2", "run 170", "run 180", "run 190", "run 200"],
+            &[
+                "missed 100..130/4",
+                "run 140",
+                "closed a 150..160/2",
+                "run 170",
+                "run 180",
+                "run 190",
+                "run 200",
+            ],
         ),
         (
             &[(110, 120), (130, 140)],
@@ -98,7 +127,13 @@ fn calendar_skipped_occurrences_are_listed_apart_from_missed_ones() {
             ],
         ),
         // Closed occurrences count: the three are 100, 110 and 120.
-        (&[(110, 115)], 500, Latest, Some(3), &["missed 100..100/1", "closed a 110..110/1", "run 120"]),
+        (
+            &[(110, 115)],
+            500,
+            Latest,
+            Some(3),
+            &["missed 100..100/1", "closed a 110..110/1", "run 120"],
+        ),
     ];
     for (closed, now, missed, count, expected) in rows {
         let mut status = status(ScheduleKind::Periodic, t(100), missed_policy(missed));
@@ -136,12 +171,15 @@ fn outdated_calendars_are_reported() {
     let (_, recurrence) = every(10);
     let over = |next| {
         let status = TaskStatus { next: NextRun::At(t(next)), ..status.clone() };
-        let ahead =
-            crate::explain::NextOccurrenceFacts::compute(&status, &mut Occurrences::new(&recurrence, &calendars));
+        let ahead = crate::explain::NextOccurrenceFacts::compute(
+            &status,
+            &mut Occurrences::new(&recurrence, &calendars),
+        );
         let names: Vec<String> = ahead.over.into_iter().map(|(name, _)| name).collect();
         names.join(" ")
     };
-    // A calendar is reported if it ends within 30 days after the next occurrence, even if that is closed.
+    // A calendar is reported if it ends within 30 days after the next occurrence, even if that is
+    // closed.
     assert_eq!((over(0), over(100)), ("old soon".to_owned(), "old soon".to_owned()));
     assert_eq!(over(11 * day), "old soon good");
 }
@@ -152,7 +190,8 @@ fn one_shot_in_closed_time_is_refused_or_missed() {
     let schedule = Schedule::At(t(50));
     let recurrence = compile(&schedule);
     let occurrences = Occurrences::new(&recurrence, &calendars);
-    let first = |now, late_ok| first_run(&schedule, &occurrences, &Policy::default(), late_ok, t(now));
+    let first =
+        |now, late_ok| first_run(&schedule, &occurrences, &Policy::default(), late_ok, t(now));
     let refused = first(10, false).expect_err("closed").to_string();
     assert!(refused.contains("calendar \"a\"") && refused.contains("00:01:00"), "{refused}");
     // It is late, and its new start is open.
@@ -168,14 +207,15 @@ fn backfill_skips_occurrences_excluded_by_calendars() {
     let calendars = calendars(&[("a", &[(105, 125)])]);
     let (_, recurrence) = every(10);
     let occurrences = Occurrences::new(&recurrence, &calendars);
-    let plan = |from, to| plan_backfill(&occurrences, t(from), t(to), t(500)).map(|times| seconds(&times));
+    let plan =
+        |from, to| plan_backfill(&occurrences, t(from), t(to), t(500)).map(|times| seconds(&times));
     assert_eq!(plan(100, 140), Ok(vec![100, 130, 140]));
     let refused = plan(110, 120).expect_err("none").to_string();
     assert!(refused.contains("calendars"), "{refused}");
 }
 
-/// Every search for this rule is expensive. The plan stays within its limit, applies the policy to the occurrence that is due, and leaves
-/// the rest to a later search.
+/// Every search for this rule is expensive. The plan stays within its limit, applies the policy to
+/// the occurrence that is due, and leaves the rest to a later search.
 #[test]
 fn plan_at_search_limit_decides_one_occurrence() {
     let schedule = Schedule::Rrule {
@@ -189,9 +229,12 @@ fn plan_at_search_limit_decides_one_occurrence() {
     let recurrence = compile(&schedule);
     let none = Calendars::default();
     let now = t(3_000_000_000);
-    for (missed, grace_ms, runs) in
-        [(Latest, 1, 0), (Latest, u64::MAX, 1), (Skip, u64::MAX, 0), (All { max: 1000 }, u64::MAX, 1)]
-    {
+    for (missed, grace_ms, runs) in [
+        (Latest, 1, 0),
+        (Latest, u64::MAX, 1),
+        (Skip, u64::MAX, 0),
+        (All { max: 1000 }, u64::MAX, 1),
+    ] {
         let policy = Policy { missed, grace_ms, ..Policy::default() };
         let status = status(ScheduleKind::Periodic, t(1), policy);
         let mut due = Occurrences::new(&recurrence, &none);
@@ -200,7 +243,10 @@ fn plan_at_search_limit_decides_one_occurrence() {
         assert!(steps <= crate::schedule::DECISION_STEPS_MAX, "{steps}");
         if due.hit_step_limit() {
             assert_eq!((item.runs.len(), item.missed.is_none()), (runs, runs == 1), "{missed:?}");
-            assert!(matches!(item.next, NextRun::GaveUp { searched_until, .. } if searched_until == t(1)));
+            assert!(matches!(
+                item.next,
+                NextRun::GaveUp { searched_until, .. } if searched_until == t(1)
+            ));
         } else {
             assert!(item.missed.is_some() || !item.runs.is_empty());
         }

@@ -1,15 +1,16 @@
 //! Requirements that a worker must meet to take a run.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::access::AllowList;
 use crate::jobs::{APP_LABEL, NAMESPACE_LABEL, ReleaseId};
 use crate::run::Run;
 use crate::run::queue::Isolation;
 use crate::task::{Placement, TaskStatus};
 use crate::workers::session::{Session, serves_queue};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Requirements that a worker must meet to take a run. The ready list groups runs into classes, and all runs in a class have the same
-/// requirements.
+/// Requirements that a worker must meet to take a run. The ready list groups runs into classes, and
+/// all runs in a class have the same requirements.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WorkerRequirements {
     /// The namespace that the worker must have access to.
@@ -22,12 +23,15 @@ pub struct WorkerRequirements {
     pub avoid: Option<String>,
     /// For a child run, the only worker that may take the run. `None` for other runs.
     pub worker: Option<String>,
-    /// Whether the run belongs to a backfill. A backfill leaves the last free worker slot to other runs.
+    /// Whether the run belongs to a backfill. A backfill leaves the last free worker slot to other
+    /// runs.
     pub is_backfill: bool,
-    /// How the run is kept apart from other runs. Set only if the run is suspected of having crashed its earlier workers.
+    /// How the run is kept apart from other runs. Set only if the run is suspected of having
+    /// crashed its earlier workers.
     pub isolation: Option<Isolation>,
-    /// For a run of a job, the releases that know the job. Other runs go to an application's workers only if they require
-    /// the label `app`. Schedules that a library creates at run time do so.
+    /// For a run of a job, the releases that know the job. Other runs go to an application's
+    /// workers only if they require the label `app`. Schedules that a library creates at run time
+    /// do so.
     pub releases: Option<Vec<ReleaseId>>,
 }
 
@@ -58,7 +62,11 @@ impl WorkerRequirements {
     pub fn for_task(status: &TaskStatus) -> Self {
         Self {
             releases: status.releases(),
-            ..Self::for_new_run(&status.namespace, status.queue.as_deref(), &status.policy.run.placement)
+            ..Self::for_new_run(
+                &status.namespace,
+                status.queue.as_deref(),
+                &status.policy.run.placement,
+            )
         }
     }
 
@@ -86,12 +94,22 @@ impl WorkerRequirements {
 
     /// Whether the worker of a session may take the run.
     pub fn allows_session(&self, session: &Session) -> bool {
-        self.allows_worker(&session.worker, &session.queues, (&session.labels, session.dedicated), &session.namespaces)
+        self.allows_worker(
+            &session.worker,
+            &session.queues,
+            (&session.labels, session.dedicated),
+            &session.namespaces,
+        )
     }
 
-    /// Returns a sort key that says how well a worker suits this run. Lower is better. The first value counts the preferred labels that the
-    /// worker lacks. The second value is true if the run should avoid this worker.
-    pub fn preference_penalty(&self, worker: &str, labels: &BTreeMap<String, String>) -> (usize, bool) {
+    /// Returns a sort key that says how well a worker suits this run. Lower is better. The first
+    /// value counts the preferred labels that the worker lacks. The second value is true if the run
+    /// should avoid this worker.
+    pub fn preference_penalty(
+        &self,
+        worker: &str,
+        labels: &BTreeMap<String, String>,
+    ) -> (usize, bool) {
         (self.placement.count_missing_preferred(labels), self.avoid.as_deref() == Some(worker))
     }
 }

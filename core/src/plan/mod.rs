@@ -1,7 +1,9 @@
-//! Decides what the leader proposes next, as pure functions of the state. `apply` validates every proposal again.
+//! Decides what the leader proposes next, as pure functions of the state. `apply` validates every
+//! proposal again.
 //!
-//! Searching a schedule needs time zone data, which differs between hosts. So only the leader searches, and puts the results into its
-//! commands. This module decides which due occurrences run and which are missed; overlaps and groups are left to `apply`.
+//! Searching a schedule needs time zone data, which differs between hosts. So only the leader
+//! searches, and puts the results into its commands. This module decides which due occurrences run
+//! and which are missed; overlaps and groups are left to `apply`.
 
 mod demands;
 
@@ -14,27 +16,31 @@ use crate::ids::TaskId;
 use crate::limits::{BACKFILL_MAX, CATCH_UP_MAX, MISSED_THRESHOLD_MS, RUNS_PER_TASK_FIRING_MAX};
 use crate::run::reason::NoRunReason;
 use crate::schedule::{
-    Calendars, Interval, NextOccurrence, Occurrences, Schedule, format_approx_duration, format_duration,
+    Calendars, Interval, NextOccurrence, Occurrences, Schedule, format_approx_duration,
+    format_duration,
 };
-use crate::task::{MissedRunPolicy, NextRun, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
+use crate::task::{
+    MissedRunPolicy, NextRun, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus,
+};
 use crate::time::Timestamp;
 
-/// How far an occurrence can move when time zone data or calendars change. In the worst case, a calendar is closed for so long that the
-/// occurrence moves by a year.
+/// How far an occurrence can move when time zone data or calendars change. In the worst case, a
+/// calendar is closed for so long that the occurrence moves by a year.
 const OCCURRENCE_SHIFT_MS_MAX: i64 = 366 * 86_400_000;
 /// If the search for a next run time hits its step limit, it is resumed after this delay.
 const SEARCH_RETRY_DELAY_MS: i64 = 60 * 60 * 1000;
-/// Maximum number of missed occurrences to count. If there are more, the ledger says "at least". This maximum does not apply to a task that
-/// has a fixed total number of occurrences.
+/// Maximum number of missed occurrences to count. If there are more, the ledger says "at least".
+/// This maximum does not apply to a task that has a fixed total number of occurrences.
 const MISSED_COUNT_MAX: u64 = 10_000;
-/// Maximum number of occurrences that one `Fire` command skips because a calendar is closed. The next `Fire` adds any further skipped
-/// occurrences to the same line in the task's ledger.
+/// Maximum number of occurrences that one `Fire` command skips because a calendar is closed. The
+/// next `Fire` adds any further skipped occurrences to the same line in the task's ledger.
 const CALENDAR_SKIPPED_COUNT_MAX: u64 = 1000;
 /// Computes the first run time of a new task.
 ///
 /// # Errors
-/// Fails if the time is further in the past than the grace period allows (unless `late_ok` is set), if one of the task's calendars is
-/// closed at that time, or if the schedule has no future occurrence.
+/// Fails if the time is further in the past than the grace period allows (unless `late_ok` is set),
+/// if one of the task's calendars is closed at that time, or if the schedule has no future
+/// occurrence.
 pub fn first_run(
     schedule: &Schedule,
     occurrences: &Occurrences<'_>,
@@ -50,7 +56,9 @@ pub fn first_run(
     }
     match occurrences.first_from(now) {
         NextOccurrence::At(at) => Ok(NextRun::At(at)),
-        NextOccurrence::Exhausted if matches!(schedule, Schedule::Manual | Schedule::After { .. }) => {
+        NextOccurrence::Exhausted
+            if matches!(schedule, Schedule::Manual | Schedule::After { .. }) =>
+        {
             Ok(NextRun::Never)
         }
         NextOccurrence::Exhausted => Err(Rejection::invalid(
@@ -76,14 +84,15 @@ fn first_run_at(
         _ if late_ok => now,
         _ if policy.missed == MissedRunPolicy::Skip => {
             return Err(invalid(format!(
-                "{at} is in the past, and the missed-run policy is skip; give a later time, or allow a late start (--late-ok)"
+                "{at} is in the past, and the missed-run policy is skip; give a later time, or \
+                 allow a late start (--late-ok)"
             )));
         }
         _ if covered => at,
         _ => {
             return Err(invalid(format!(
-                "{at} is {} in the past, more than the grace period of {}; \
-                 give a later time or a longer grace period, or allow a late start (--late-ok)",
+                "{at} is {} in the past, more than the grace period of {}; give a later time or \
+                 a longer grace period, or allow a late start (--late-ok)",
                 format_approx_duration(late_ms.unsigned_abs()),
                 format_duration(policy.late_ms_max())
             )));
@@ -92,19 +101,22 @@ fn first_run_at(
     match calendars.closed_interval_at(first) {
         None => Ok(NextRun::At(first)),
         Some((name, closed)) => Err(invalid(format!(
-            "{first} is closed by calendar {name:?} until {}; give a time when it is open, or remove the calendar",
+            "{first} is closed by calendar {name:?} until {}; give a time when it is open, or \
+             remove the calendar",
             closed.to
         ))),
     }
 }
 
-/// Returns the `NextRun` value to store if the search for a task's next run time has failed. The value schedules another search.
-/// That one can succeed after a system update restores a missing time zone, or a new release fixes a bug.
+/// Returns the `NextRun` value to store if the search for a task's next run time has failed. The
+/// value schedules another search. That one can succeed after a system update restores a missing
+/// time zone, or a new release fixes a bug.
 pub fn retry_search_later(searched_until: Timestamp, now: Timestamp) -> NextRun {
     NextRun::GaveUp { retry_at: now.plus_millis(SEARCH_RETRY_DELAY_MS), searched_until }
 }
 
-/// Converts the result of a search for the next occurrence to the `NextRun` value that the task's record stores.
+/// Converts the result of a search for the next occurrence to the `NextRun` value that the task's
+/// record stores.
 pub fn next_run(next: NextOccurrence, now: Timestamp) -> NextRun {
     match next {
         NextOccurrence::At(at) => NextRun::At(at),
@@ -113,14 +125,16 @@ pub fn next_run(next: NextOccurrence, now: Timestamp) -> NextRun {
     }
 }
 
-/// Computes the next run time of a task that is released from the spool or resumed after a pause. A one-shot task keeps its run time even
-/// if that time has passed, so that the missed-run policy applies. A periodic task continues from now.
+/// Computes the next run time of a task that is released from the spool or resumed after a pause. A
+/// one-shot task keeps its run time even if that time has passed, so that the missed-run policy
+/// applies. A periodic task continues from now.
 pub fn run_time_on_resume(occurrences: &Occurrences<'_>, now: Timestamp) -> NextRun {
     next_run(occurrences.first_from(now), now)
 }
 
-/// Recomputes the next run time of a task after time zones or calendars have changed. Returns the occurrence nearest to the old run time,
-/// so that no occurrence is repeated or lost. Returns `None` if the run time is unchanged.
+/// Recomputes the next run time of a task after time zones or calendars have changed. Returns the
+/// occurrence nearest to the old run time, so that no occurrence is repeated or lost. Returns
+/// `None` if the run time is unchanged.
 pub fn recompute_next_run(status: &TaskStatus, occurrences: &Occurrences<'_>) -> Option<NextRun> {
     let (NextRun::At(old), ScheduleKind::Periodic) = (status.next, status.kind) else {
         return None;
@@ -141,8 +155,8 @@ pub fn recompute_next_run(status: &TaskStatus, occurrences: &Occurrences<'_>) ->
     Some(nearest.map_or(NextRun::Never, NextRun::At))
 }
 
-/// Computes the next run time of a recurring task after the cluster's time was set back: the first occurrence from now on. Returns `None`
-/// if the next run time does not change.
+/// Computes the next run time of a recurring task after the cluster's time was set back: the first
+/// occurrence from now on. Returns `None` if the next run time does not change.
 pub fn next_run_after_clock_reset(
     status: &TaskStatus,
     occurrences: &Occurrences<'_>,
@@ -154,37 +168,47 @@ pub fn next_run_after_clock_reset(
     }
 }
 
-/// Returns the occurrences that a paused task has missed, from its stored next run time until `now`. Returns `None` for a one-shot task,
-/// because such a task runs after the pause instead.
-pub fn missed_during_pause(status: &TaskStatus, due: &mut Occurrences<'_>, now: Timestamp) -> Option<MissedRange> {
+/// Returns the occurrences that a paused task has missed, from its stored next run time until
+/// `now`. Returns `None` for a one-shot task, because such a task runs after the pause instead.
+pub fn missed_during_pause(
+    status: &TaskStatus,
+    due: &mut Occurrences<'_>,
+    now: Timestamp,
+) -> Option<MissedRange> {
     missed_before(status, due, now, NoRunReason::Paused(status.pause.as_ref()?.note.clone()))
 }
 
-/// Whether a task that is already due keeps its stored next run time after an update. This concerns updates that rename the task or change
-/// the bounds of its schedule. The time is kept only if it is also one of the occurrences in `new`.
+/// Whether a task that is already due keeps its stored next run time after an update. This concerns
+/// updates that rename the task or change the bounds of its schedule. The time is kept only if it
+/// is also one of the occurrences in `new`.
 pub fn keeps_due_cursor(
     status: &TaskStatus,
     (stored, spec): (&TaskSpec, &TaskSpec),
     new: &Occurrences<'_>,
     now: Timestamp,
 ) -> bool {
-    // A change to the schedule's end time (`until`) matters only if the old or the new value lies in the past. Such a change would add or
-    // drop occurrences that are already due.
+    // A change to the schedule's end time (`until`) matters only if the old or the new value lies
+    // in the past. Such a change would add or drop occurrences that are already due.
     let past_end = |spec: &TaskSpec| spec.bounds.until.filter(|until| *until < now);
-    (&spec.schedule, spec.bounds.count, past_end(spec)) == (&stored.schedule, stored.bounds.count, past_end(stored))
+    (&spec.schedule, spec.bounds.count, past_end(spec))
+        == (&stored.schedule, stored.bounds.count, past_end(stored))
         && status.state != TaskState::Spooled
-        && matches!(status.next, NextRun::At(at) if at <= now && new.first_from(at) == NextOccurrence::At(at))
+        && matches!(
+            status.next,
+            NextRun::At(at) if at <= now && new.first_from(at) == NextOccurrence::At(at)
+        )
 }
 
-/// Returns the occurrences of a task's old schedule that are still due when the schedule is replaced. `next` is the first run time of the
-/// new schedule.
+/// Returns the occurrences of a task's old schedule that are still due when the schedule is
+/// replaced. `next` is the first run time of the new schedule.
 pub fn due_before_reschedule(
     status: &TaskStatus,
     old: &mut Occurrences<'_>,
     next: NextRun,
     now: Timestamp,
 ) -> Option<DueOccurrences> {
-    // If both schedules have an occurrence exactly at `now`, leave that occurrence to the new schedule.
+    // If both schedules have an occurrence exactly at `now`, leave that occurrence to the new
+    // schedule.
     let to = now.plus_millis(i64::from(next != NextRun::At(now)));
     let range = match status.pause {
         Some(_) => missed_during_pause(status, old, to),
@@ -194,11 +218,13 @@ pub fn due_before_reschedule(
     range.map(|range| DueOccurrences { range, handled })
 }
 
-/// Returns the range and count of the occurrences that a recurring task has missed. The range starts at the task's stored next run time and
-/// ends before `to`. Returns `None` for a task that is still in the spool.
+/// Returns the range and count of the occurrences that a recurring task has missed. The range
+/// starts at the task's stored next run time and ends before `to`. Returns `None` for a task that
+/// is still in the spool.
 ///
-/// A task may be limited to a fixed number of occurrences, and missed occurrences count towards that limit. For such a task, this function
-/// keeps counting for as long as the search budget allows.
+/// A task may be limited to a fixed number of occurrences, and missed occurrences count towards
+/// that limit. For such a task, this function keeps counting for as long as the search budget
+/// allows.
 fn missed_before(
     status: &TaskStatus,
     due: &Occurrences<'_>,
@@ -222,11 +248,17 @@ fn missed_before(
         count += 1;
     }
     let all = last >= newest || Some(count) == left;
-    Some(MissedRange { first, last: if all { last } else { newest }, count, is_count_exact: all, reason })
+    Some(MissedRange {
+        first,
+        last: if all { last } else { newest },
+        count,
+        is_count_exact: all,
+        reason,
+    })
 }
 
-/// Returns the task's next run time. For a paused task, this is the first run time after the pause, or `Never` if the pause has no end
-/// time.
+/// Returns the task's next run time. For a paused task, this is the first run time after the pause,
+/// or `Never` if the pause has no end time.
 pub fn next_after_pause(status: &TaskStatus, due: &mut Occurrences<'_>) -> NextRun {
     let Some(pause) = &status.pause else { return status.next };
     let Some(until) = pause.until else {
@@ -246,17 +278,23 @@ pub fn next_after_pause(status: &TaskStatus, due: &mut Occurrences<'_>) -> NextR
     }
 }
 
-/// Computes the past occurrences to backfill. Occurrences at which a calendar is closed are left out.
+/// Computes the past occurrences to backfill. Occurrences at which a calendar is closed are left
+/// out.
 ///
 /// # Errors
-/// Fails if the range is reversed, reaches into the future, contains no occurrence, or contains too many occurrences.
+/// Fails if the range is reversed, reaches into the future, contains no occurrence, or contains too
+/// many occurrences.
 pub fn plan_backfill(
     occurrences: &Occurrences<'_>,
     from: Timestamp,
     to: Timestamp,
     now: Timestamp,
 ) -> Result<Vec<Timestamp>, Rejection> {
-    reject_if(to > now, "to", format_args!("{to} is after now, {now}; the schedule itself runs future occurrences"))?;
+    reject_if(
+        to > now,
+        "to",
+        format_args!("{to} is after now, {now}; the schedule itself runs future occurrences"),
+    )?;
     reject_if(from > to, "from", format_args!("{from} is after the end of the range, {to}"))?;
     let mut times = Vec::new();
     let mut next = occurrences.next_allowed_by_calendars(from.plus_millis(-1));
@@ -264,32 +302,45 @@ pub fn plan_backfill(
         match next {
             NextOccurrence::At(at) if at <= to => {
                 if let Some(last) = times.get(BACKFILL_MAX - 1) {
-                    let problem = format!("a backfill has at most {BACKFILL_MAX} occurrences; end this one at {last}");
+                    let problem = format!(
+                        "a backfill has at most {BACKFILL_MAX} occurrences; end this one at {last}"
+                    );
                     return Err(Rejection::invalid("to", problem));
                 }
                 times.push(at);
                 next = occurrences.next_allowed_by_calendars(at);
             }
             NextOccurrence::GaveUp { searched_until } if searched_until < to => {
-                let problem = format!("the search reached its limit at {searched_until}; give a shorter range");
+                let problem = format!(
+                    "the search reached its limit at {searched_until}; give a shorter range"
+                );
                 return Err(Rejection::invalid("from", problem));
             }
             _ => break,
         }
     }
     if times.is_empty() {
-        let open = if occurrences.calendars().is_empty() { "" } else { " outside the task's calendars" };
-        return Err(Rejection::invalid("from", format!("no occurrence lies between {from} and {to}{open}")));
+        let open =
+            if occurrences.calendars().is_empty() { "" } else { " outside the task's calendars" };
+        return Err(Rejection::invalid(
+            "from",
+            format!("no occurrence lies between {from} and {to}{open}"),
+        ));
     }
     Ok(times)
 }
 
-/// Enforces the task's `count`, its maximum number of occurrences. If the last allowed occurrence is already due, all later occurrences are
-/// removed from `due`.
+/// Enforces the task's `count`, its maximum number of occurrences. If the last allowed occurrence
+/// is already due, all later occurrences are removed from `due`.
 ///
-/// Returns the exclusive end of the time range that one `Fire` command may cover. The range is limited because one command can keep an
-/// exact tally of only so many occurrences.
-fn limit_to_count(status: &TaskStatus, due: &mut Occurrences<'_>, cursor: Timestamp, now: Timestamp) -> Timestamp {
+/// Returns the exclusive end of the time range that one `Fire` command may cover. The range is
+/// limited because one command can keep an exact tally of only so many occurrences.
+fn limit_to_count(
+    status: &TaskStatus,
+    due: &mut Occurrences<'_>,
+    cursor: Timestamp,
+    now: Timestamp,
+) -> Timestamp {
     let after_now = now.plus_millis(1);
     let Some(count) = status.bounds.count else {
         return after_now;
@@ -329,15 +380,21 @@ fn fire_item_without_runs(
     }
 }
 
-/// Decides which of a task's due occurrences run and which are missed, and computes when the task runs next. Returns `None` if no
-/// occurrence is due.
+/// Decides which of a task's due occurrences run and which are missed, and computes when the task
+/// runs next. Returns `None` if no occurrence is due.
 ///
-/// An occurrence runs if it is less than [`MISSED_THRESHOLD_MS`] late. For older occurrences, the task's missed-run policy decides. That
-/// policy ignores occurrences at which a calendar is closed.
+/// An occurrence runs if it is less than [`MISSED_THRESHOLD_MS`] late. For older occurrences, the
+/// task's missed-run policy decides. That policy ignores occurrences at which a calendar is closed.
 ///
-/// If more occurrences are due than fit into one `Fire` command, the task stays due, and the caller must call this function again. The time
-/// range that one `Fire` covers also ends where a calendar closes or opens, so that each recorded range holds only consecutive occurrences.
-pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now: Timestamp) -> Option<FireItem> {
+/// If more occurrences are due than fit into one `Fire` command, the task stays due, and the caller
+/// must call this function again. The time range that one `Fire` covers also ends where a calendar
+/// closes or opens, so that each recorded range holds only consecutive occurrences.
+pub fn plan_fire(
+    id: TaskId,
+    status: &TaskStatus,
+    due: &mut Occurrences<'_>,
+    now: Timestamp,
+) -> Option<FireItem> {
     let cursor = next_run_time_if_due(status, now)?;
     if status.kind != ScheduleKind::Periodic {
         return plan_single_occurrence(id, status, due.calendars(), NextRun::Never, now);
@@ -354,9 +411,10 @@ pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now
     item
 }
 
-/// Returns the time that [`plan_fire`] should treat as the current time for a due task. If the task has waited long behind other due tasks,
-/// the result is earlier than `now`, so that the wait does not make an occurrence count as missed. `firing_since` is the time at which the
-/// leader began firing those other tasks. The task's own deadlines still apply.
+/// Returns the time that [`plan_fire`] should treat as the current time for a due task. If the task
+/// has waited long behind other due tasks, the result is earlier than `now`, so that the wait does
+/// not make an occurrence count as missed. `firing_since` is the time at which the leader began
+/// firing those other tasks. The task's own deadlines still apply.
 pub fn decision_time(status: &TaskStatus, firing_since: Timestamp, now: Timestamp) -> Timestamp {
     let Some(cursor) = next_run_time_if_due(status, now) else {
         return now;
@@ -370,8 +428,9 @@ pub fn decision_time(status: &TaskStatus, firing_since: Timestamp, now: Timestam
     cursor.plus_millis(MISSED_THRESHOLD_MS - 1).max(firing_since).min(now)
 }
 
-/// Like `decision_time`, but for a task to which [no grace period applies](TaskSpec::has_grace_period). Such a task counts as too late only
-/// if one of its own deadlines has passed.
+/// Like `decision_time`, but for a task to which [no grace period
+/// applies](TaskSpec::has_grace_period). Such a task counts as too late only if one of its own
+/// deadlines has passed.
 pub fn decision_time_without_grace(status: &TaskStatus, now: Timestamp) -> Timestamp {
     decision_time(status, Timestamp::MIN, now)
 }
@@ -379,13 +438,18 @@ pub fn decision_time_without_grace(status: &TaskStatus, now: Timestamp) -> Times
 /// Returns the task's next run time if that time has come and the task is neither paused nor ended.
 fn next_run_time_if_due(status: &TaskStatus, now: Timestamp) -> Option<Timestamp> {
     match status.next {
-        NextRun::At(cursor) if cursor <= now && status.pause.is_none() && !status.state.is_ended() => Some(cursor),
+        NextRun::At(cursor)
+            if cursor <= now && status.pause.is_none() && !status.state.is_ended() =>
+        {
+            Some(cursor)
+        }
         _ => None,
     }
 }
 
-/// Decides whether to create a run for the occurrence at the task's stored next run time. This function is used if the task has no later
-/// occurrences, or if the later occurrences cannot be computed right now. In the second case, they are handled once `next` is due.
+/// Decides whether to create a run for the occurrence at the task's stored next run time. This
+/// function is used if the task has no later occurrences, or if the later occurrences cannot be
+/// computed right now. In the second case, they are handled once `next` is due.
 pub fn plan_single_occurrence(
     id: TaskId,
     status: &TaskStatus,
@@ -398,7 +462,8 @@ pub fn plan_single_occurrence(
     let closed = calendars.closed_interval_at(cursor).map(|(name, _)| name.to_owned());
     let missed = match closed {
         Some(calendar) if status.kind == ScheduleKind::Periodic => {
-            item.closed = Some(CalendarSkippedRange { first: cursor, last: cursor, count: 1, calendar });
+            item.closed =
+                Some(CalendarSkippedRange { first: cursor, last: cursor, count: 1, calendar });
             return Some(item);
         }
         Some(calendar) => Some(NoRunReason::Closed(calendar)),
@@ -411,10 +476,11 @@ pub fn plan_single_occurrence(
     Some(item)
 }
 
-/// Returns the reason why the due occurrence `at` must not run, if any. Reasons that depend on other occurrences are not checked here.
+/// Returns the reason why the due occurrence `at` must not run, if any. Reasons that depend on
+/// other occurrences are not checked here.
 fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Option<NoRunReason> {
-    // `to_follow` lists the upstream runs for which this task still has to run. The task must not fail before it has handled all of them,
-    // so ignore `fail_reason` until the list is empty.
+    // `to_follow` lists the upstream runs for which this task still has to run. The task must not
+    // fail before it has handled all of them, so ignore `fail_reason` until the list is empty.
     let has_runs_to_follow = status.kind == ScheduleKind::Chained && !status.to_follow.is_empty();
     if let Some(reason) = status.fail_reason.as_ref().filter(|_| !has_runs_to_follow) {
         return Some(reason.clone());
@@ -429,11 +495,13 @@ fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Opti
     }
     let late_ms = late_ms.unsigned_abs();
     let grace_ms = (policy.missed != MissedRunPolicy::Skip).then(|| policy.late_ms_max());
-    grace_ms.is_none_or(|grace_ms| late_ms > grace_ms).then_some(NoRunReason::Late { late_ms, grace_ms })
+    grace_ms
+        .is_none_or(|grace_ms| late_ms > grace_ms)
+        .then_some(NoRunReason::Late { late_ms, grace_ms })
 }
 
-/// Builds a `FireItem` that skips due occurrences because a calendar is closed. The item covers only one period in which the calendar is
-/// closed.
+/// Builds a `FireItem` that skips due occurrences because a calendar is closed. The item covers
+/// only one period in which the calendar is closed.
 fn plan_calendar_skipped_range(
     id: TaskId,
     status: &TaskStatus,
@@ -445,7 +513,9 @@ fn plan_calendar_skipped_range(
     let (mut last, mut count) = (cursor, 1);
     let next = loop {
         match due.next_after(last) {
-            NextOccurrence::At(at) if at <= now && at < stretch.to && count < CALENDAR_SKIPPED_COUNT_MAX => {
+            NextOccurrence::At(at)
+                if at <= now && at < stretch.to && count < CALENDAR_SKIPPED_COUNT_MAX =>
+            {
                 last = at;
                 count += 1;
             }
@@ -453,12 +523,14 @@ fn plan_calendar_skipped_range(
         }
     };
     let mut item = fire_item_without_runs(id, status, due.calendars(), cursor, next_run(next, now));
-    item.closed = Some(CalendarSkippedRange { first: cursor, last, count, calendar: calendar.to_owned() });
+    item.closed =
+        Some(CalendarSkippedRange { first: cursor, last, count, calendar: calendar.to_owned() });
     Some(item)
 }
 
-/// Decides which occurrences run and which are missed. Planning starts at the time `cursor`, at which all calendars must be open. It stops
-/// before `end` or when a calendar closes, whichever comes first.
+/// Decides which occurrences run and which are missed. Planning starts at the time `cursor`, at
+/// which all calendars must be open. It stops before `end` or when a calendar closes, whichever
+/// comes first.
 fn plan_open_range(
     id: TaskId,
     status: &TaskStatus,
@@ -468,7 +540,8 @@ fn plan_open_range(
 ) -> Option<FireItem> {
     let end = due.calendars().next_closed_start(cursor).map_or(end, |at| at.min(end));
     let fresh_from = now.plus_millis(1 - MISSED_THRESHOLD_MS);
-    let (mut runs, mut missed) = decide_overdue_occurrences(&status.policy, due, (cursor, end), fresh_from, now);
+    let (mut runs, mut missed) =
+        decide_overdue_occurrences(&status.policy, due, (cursor, end), fresh_from, now);
     let mut last = runs.last().copied().or(missed.as_ref().map(|missed| missed.last));
     let mut next = last.map_or(NextOccurrence::At(cursor), |last| due.next_after(last));
     while let NextOccurrence::At(at) = next {
@@ -481,15 +554,21 @@ fn plan_open_range(
     }
     // `last` is never `None` here, because at least the occurrence at `cursor` is due.
     last?;
-    // Count the missed occurrences last, so that counting cannot use up the step budget that the searches above need.
+    // Count the missed occurrences last, so that counting cannot use up the step budget that the
+    // searches above need.
     if let Some(missed) = &mut missed {
         let (count, is_exact) = due.count_in(cursor, missed.last.plus_millis(1), MISSED_COUNT_MAX);
         (missed.count, missed.is_count_exact) = (count.max(1), is_exact);
     }
-    Some(FireItem { runs, missed, ..fire_item_without_runs(id, status, due.calendars(), cursor, next_run(next, now)) })
+    Some(FireItem {
+        runs,
+        missed,
+        ..fire_item_without_runs(id, status, due.calendars(), cursor, next_run(next, now))
+    })
 }
 
-/// Decides on the occurrences before `fresh_from`. Returns the times to run and the missed range, which the caller must count.
+/// Decides on the occurrences before `fresh_from`. Returns the times to run and the missed range,
+/// which the caller must count.
 fn decide_overdue_occurrences(
     policy: &Policy,
     due: &Occurrences<'_>,
@@ -502,22 +581,23 @@ fn decide_overdue_occurrences(
     }
     let (mut runs, reason) = select_late_runs(policy, due, cursor, fresh_from, now);
     let missed_to = runs.first().copied().unwrap_or(fresh_from).min(end);
-    // `select_late_runs` has chosen among all due occurrences, without regard to `end`. Drop the runs at or after `end`, because a later
-    // `FireItem` handles them.
+    // `select_late_runs` has chosen among all due occurrences, without regard to `end`. Drop the
+    // runs at or after `end`, because a later `FireItem` handles them.
     runs.retain(|at| *at < end);
     let last = due.latest_in(cursor, missed_to);
     let mut missed = last.map(|last| MissedRange { last, ..MissedRange::single(cursor, reason) });
     if runs.is_empty() && missed.is_none() {
-        // The time `cursor` is no longer an occurrence of the schedule, so record it as missed. This happens if new time zone data or a new
-        // release has changed the schedule's times since `cursor` was computed.
+        // The time `cursor` is no longer an occurrence of the schedule, so record it as missed.
+        // This happens if new time zone data or a new release has changed the schedule's times
+        // since `cursor` was computed.
         missed = Some(MissedRange::single(cursor, NoRunReason::NoLongerScheduled));
     }
     runs.truncate(RUNS_PER_TASK_FIRING_MAX);
     (runs, missed)
 }
 
-/// Applies the missed-run policy to the occurrences before `fresh_from`. Returns the occurrences that still run, and the reason why the
-/// remaining occurrences do not.
+/// Applies the missed-run policy to the occurrences before `fresh_from`. Returns the occurrences
+/// that still run, and the reason why the remaining occurrences do not.
 fn select_late_runs(
     policy: &Policy,
     due: &Occurrences<'_>,
@@ -531,7 +611,10 @@ fn select_late_runs(
         MissedRunPolicy::Skip => 0,
         MissedRunPolicy::Latest => {
             let newest = due.latest_allowed_by_calendars_in(cursor, fresh_from).unwrap_or(cursor);
-            let fresh = matches!(due.next_allowed_by_calendars(newest), NextOccurrence::At(at) if at <= now);
+            let fresh = matches!(
+                due.next_allowed_by_calendars(newest),
+                NextOccurrence::At(at) if at <= now
+            );
             u32::from(!fresh)
         }
         MissedRunPolicy::All { max } => max.min(CATCH_UP_MAX),

@@ -11,7 +11,12 @@ impl Zones for NoZones {
 }
 
 /// Plans without calendars.
-fn plan_fire(id: TaskId, status: &TaskStatus, recurrence: &Recurrence, now: Timestamp) -> Option<FireItem> {
+fn plan_fire(
+    id: TaskId,
+    status: &TaskStatus,
+    recurrence: &Recurrence,
+    now: Timestamp,
+) -> Option<FireItem> {
     let none = Calendars::default();
     super::plan_fire(id, status, &mut Occurrences::new(recurrence, &none), now)
 }
@@ -22,7 +27,12 @@ pub(super) fn t(s: i64) -> Timestamp {
 
 pub(super) fn status(kind: ScheduleKind, cursor: Timestamp, policy: Policy) -> TaskStatus {
     let spec = TaskSpec::new(Schedule::Manual, EncodedAction::default());
-    TaskStatus { state: TaskState::Queued, generation: 4, kind, ..TaskStatus::new(&spec, &policy, NextRun::At(cursor)) }
+    TaskStatus {
+        state: TaskState::Queued,
+        generation: 4,
+        kind,
+        ..TaskStatus::new(&spec, &policy, NextRun::At(cursor))
+    }
 }
 
 pub(super) fn missed_policy(missed: MissedRunPolicy) -> Policy {
@@ -49,7 +59,8 @@ pub(super) fn seconds(times: &[Timestamp]) -> Vec<i64> {
     times.iter().map(|at| at.as_millis() / 1000).collect()
 }
 
-/// (now, missed-run policy, grace period) -> runs, missed first..last/count, next; every ten seconds, times in seconds.
+/// (now, missed-run policy, grace period) -> runs, missed first..last/count, next; every ten
+/// seconds, times in seconds.
 #[test]
 fn periodic_tasks_follow_missed_run_policy_after_outage() {
     let cursor = 100;
@@ -142,7 +153,8 @@ fn first_run_in_the_past_requires_grace_period_or_late_ok() {
     assert_eq!(first(at(10_001), Policy::default(), false), Ok(NextRun::At(t(10_001))));
     // Late, but within the grace period of an hour.
     assert_eq!(first(at(9_990), Policy::default(), false), Ok(NextRun::At(t(9_990))));
-    let is_invalid = |result: Result<NextRun, Rejection>| matches!(result, Err(Rejection::Invalid { .. }));
+    let is_invalid =
+        |result: Result<NextRun, Rejection>| matches!(result, Err(Rejection::Invalid { .. }));
     assert!(is_invalid(first(at(1_000), Policy::default(), false)));
     assert_eq!(first(at(1_000), Policy::default(), true), Ok(NextRun::At(t(10_000))));
     let strict = Policy { grace_ms: 0, ..Policy::default() };
@@ -164,7 +176,8 @@ fn occurrences_stay_between_not_before_and_until() {
 #[test]
 fn count_includes_occurrences_that_do_not_run() {
     let (_, recurrence) = every(10);
-    // count, occurrences so far, now -> runs, missed, next; the cursor is at 100, the missed-run policy is `latest`.
+    // count, occurrences so far, now -> runs, missed, next; the cursor is at 100, the missed-run
+    // policy is `latest`.
     type Row = (u64, u64, i64, Vec<i64>, Option<(i64, i64, u64)>, Option<i64>);
     let rows: Vec<Row> = vec![
         (3, 0, 100, vec![100], None, Some(110)),
@@ -217,8 +230,9 @@ fn occurrences_during_a_pause_are_reported_as_missed() {
     let mut status = status(ScheduleKind::Periodic, t(100), Policy::default());
     let (_, recurrence) = every(10);
     let none = Calendars::default();
-    let paused_range =
-        |status: &TaskStatus, now| super::missed_during_pause(status, &mut Occurrences::new(&recurrence, &none), now);
+    let paused_range = |status: &TaskStatus, now| {
+        super::missed_during_pause(status, &mut Occurrences::new(&recurrence, &none), now)
+    };
     assert_eq!(paused_range(&status, t(131)), None, "not paused");
     status.pause = Some(crate::task::Pause { note: "repairs".into(), until: None, since: t(95) });
     let range = paused_range(&status, t(131)).expect("a range");
@@ -258,7 +272,9 @@ fn backfill_covers_its_range() {
     let (_, recurrence) = every(10);
     let none = Calendars::default();
     let occurrences = Occurrences::new(&recurrence, &none);
-    let plan = |from, to, now| plan_backfill(&occurrences, t(from), t(to), t(now)).map(|times| seconds(&times));
+    let plan = |from, to, now| {
+        plan_backfill(&occurrences, t(from), t(to), t(now)).map(|times| seconds(&times))
+    };
     assert_eq!(plan(100, 120, 500), Ok(vec![100, 110, 120]));
     for (from, to, now, problem) in [
         (100, 600, 500, "after now"),
@@ -283,7 +299,8 @@ fn large_count_is_used_up_exactly_by_a_long_pause() {
     ] {
         status.bounds.count = count;
         let range =
-            missed_during_pause(&status, &mut Occurrences::new(&recurrence, &none), t(15_000)).expect("a range");
+            missed_during_pause(&status, &mut Occurrences::new(&recurrence, &none), t(15_000))
+                .expect("a range");
         assert_eq!((range.last, range.count, range.explanation().as_str()), expected);
     }
 }
@@ -302,7 +319,12 @@ fn occurrence_at_the_instant_of_a_reschedule_belongs_to_one_schedule() {
     let status = status(ScheduleKind::Periodic, t(100), Policy::default());
     let (recurrence, none) = (every(10).1, Calendars::default());
     let due = |next, now| {
-        let due = due_before_reschedule(&status, &mut Occurrences::new(&recurrence, &none), NextRun::At(next), now);
+        let due = due_before_reschedule(
+            &status,
+            &mut Occurrences::new(&recurrence, &none),
+            NextRun::At(next),
+            now,
+        );
         due.map(|due| (due.range.last, due.range.count))
     };
     assert_eq!(due(t(125), t(120)), Some((t(120), 3)));
@@ -319,9 +341,12 @@ fn due_cursor_is_kept_only_with_the_same_end_in_the_past() {
         spec.bounds.until = until.map(t);
         spec
     };
-    for (old, new, is_kept) in
-        [(Some(300), None, true), (Some(150), Some(150), true), (Some(150), None, false), (None, Some(150), false)]
-    {
+    for (old, new, is_kept) in [
+        (Some(300), None, true),
+        (Some(150), Some(150), true),
+        (Some(150), None, false),
+        (None, Some(150), false),
+    ] {
         let occurrences = Occurrences::new(&recurrence, &none);
         let found = keeps_due_cursor(&status, (&spec(old), &spec(new)), &occurrences, t(200));
         assert_eq!(found, is_kept, "{old:?} to {new:?}");

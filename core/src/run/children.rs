@@ -1,13 +1,17 @@
-//! Support for tasks that run on every worker. Such a task's *parent* run has one *child* run for each suitable worker.
+//! Support for tasks that run on every worker. Such a task's *parent* run has one *child* run for
+//! each suitable worker.
 //!
-//! Only the parent appears in the task's lists of runs. A child is an ordinary run that only one specific worker may take. A parent's
-//! children have consecutive run numbers, in the order of their workers' names, and are deleted together with the parent.
+//! Only the parent appears in the task's lists of runs. A child is an ordinary run that only one
+//! specific worker may take. A parent's children have consecutive run numbers, in the order of
+//! their workers' names, and are deleted together with the parent.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
 
 use crate::ids::{RunId, TaskId};
 use crate::run::{Run, RunState};
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
-use std::ops::Range;
 
 /// The part of a run's record that only a child has.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -16,13 +20,15 @@ pub struct Child {
     pub parent: u64,
     /// Name of the only worker that may take this child run.
     pub worker: String,
-    /// Whether the child run was skipped on purpose. A skipped child is TERMINATED, but its parent can still finish successfully.
+    /// Whether the child run was skipped on purpose. A skipped child is TERMINATED, but its parent
+    /// can still finish successfully.
     pub is_skipped: bool,
     /// Time at which the child run fails if it is still LOST.
     pub lost_until: Option<Timestamp>,
 }
 
-/// Counts a parent run's children by state. A child that is still waiting or running is counted only in `total`.
+/// Counts a parent run's children by state. A child that is still waiting or running is counted
+/// only in `total`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Children {
     /// Run number of the first child.
@@ -56,7 +62,8 @@ impl Children {
         self.finished + self.failed + self.cancelled + self.skipped == self.total
     }
 
-    /// Returns the counter for the state that `child` is in, or `None` if the child is still waiting or running.
+    /// Returns the counter for the state that `child` is in, or `None` if the child is still
+    /// waiting or running.
     pub fn count_mut(&mut self, child: &Run) -> Option<&mut u32> {
         match child.state {
             RunState::Finished => Some(&mut self.finished),
@@ -68,8 +75,8 @@ impl Children {
         }
     }
 
-    /// Returns the final state of the parent run. If all children were skipped, no work was done, so the state is `Terminated` instead of
-    /// `Finished`.
+    /// Returns the final state of the parent run. If all children were skipped, no work was done,
+    /// so the state is `Terminated` instead of `Finished`.
     pub fn outcome(&self) -> RunState {
         if self.failed > 0 {
             RunState::Failed
@@ -82,7 +89,8 @@ impl Children {
 }
 
 impl Run {
-    /// Whether this is a parent run. A parent run is never assigned to a worker, because its child runs do the work.
+    /// Whether this is a parent run. A parent run is never assigned to a worker, because its child
+    /// runs do the work.
     pub fn is_parent(&self) -> bool {
         self.policy.each_worker || self.children.is_some()
     }
@@ -103,7 +111,8 @@ impl Run {
     }
 }
 
-/// Returns the name of the concurrency group that enforces the policy `parallel` for a task's child runs.
+/// Returns the name of the concurrency group that enforces the policy `parallel` for a task's child
+/// runs.
 pub fn parallel_group_name(task: TaskId) -> String {
     format!("task-{task}/parallel")
 }

@@ -1,8 +1,9 @@
 //! Runs: single occurrences of tasks, with their states, attempts and results.
 //!
-//! A run is one unit of work, and an *attempt* is one assignment of a run to a worker. An attempt uses up a *try* unless it was snoozed,
-//! refused or interrupted. A run's record contains a copy of the task policies that affect its index entries, so that the entries can be
-//! derived from the record alone. The transitions between states are in [`crate::apply`].
+//! A run is one unit of work, and an *attempt* is one assignment of a run to a worker. An attempt
+//! uses up a *try* unless it was snoozed, refused or interrupted. A run's record contains a copy of
+//! the task policies that affect its index entries, so that the entries can be derived from the
+//! record alone. The transitions between states are in [`crate::apply`].
 
 pub mod children;
 pub(crate) mod origin;
@@ -12,6 +13,8 @@ pub mod reason;
 mod state;
 pub mod steps;
 
+use WaitReason::{Blocked, Delayed};
+use serde::{Deserialize, Serialize};
 pub use state::{LostRunOutcome, RunOutcome, RunState, WaitReason};
 
 use crate::hash::identity_hash;
@@ -25,11 +28,9 @@ use crate::run::steps::{RunSteps, SubtaskLink};
 use crate::task::trace::TraceContext;
 use crate::task::{DeliveryGuarantee, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
-use WaitReason::{Blocked, Delayed};
-use serde::{Deserialize, Serialize};
 
-/// The class (partition of the ready list) that holds parent runs. Parent runs are kept apart because they wait for their children to be
-/// created, not for a worker.
+/// The class (partition of the ready list) that holds parent runs. Parent runs are kept apart
+/// because they wait for their children to be created, not for a worker.
 pub const PARENT_CLASS: u64 = u64::MAX;
 
 /// Origin of a run.
@@ -38,11 +39,14 @@ pub enum RunOrigin {
     /// The task's schedule created the run.
     #[default]
     Scheduled,
-    /// A manual trigger created the run. The value is the key of the trigger request, which is carried out at most once.
+    /// A manual trigger created the run. The value is the key of the trigger request, which is
+    /// carried out at most once.
     Manual(Option<RequestKey>),
-    /// A backfill of past occurrences created the run. The value is the key of the backfill request, which is carried out at most once.
+    /// A backfill of past occurrences created the run. The value is the key of the backfill
+    /// request, which is carried out at most once.
     Backfill(Option<RequestKey>),
-    /// The missed-run policy created the run to make up for a scheduled occurrence that could not start in time.
+    /// The missed-run policy created the run to make up for a scheduled occurrence that could not
+    /// start in time.
     CatchUp,
     /// The run was created because an upstream task's run ended.
     After {
@@ -72,7 +76,8 @@ impl RunOrigin {
 /// One attempt to execute a run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attempt {
-    /// Identifies the attempt. It also serves as a fencing token, by which late reports from older attempts are recognized.
+    /// Identifies the attempt. It also serves as a fencing token, by which late reports from older
+    /// attempts are recognized.
     pub token: AttemptToken,
     /// Worker name.
     pub worker: String,
@@ -80,23 +85,28 @@ pub struct Attempt {
     pub assigned_at: Timestamp,
     /// How the attempt ended; absent while it runs.
     pub ended: Option<AttemptEnd>,
-    /// Whether the attempt is at-most-once. This field and the next three are copied from the task, so later changes to the task do not
-    /// affect the attempt.
+    /// Whether the attempt is at-most-once. This field and the next three are copied from the task,
+    /// so later changes to the task do not affect the attempt.
     pub at_most_once: bool,
-    /// Whether another worker can reattach to the action ([`crate::task::ExecutionLocation::Remote`]).
+    /// Whether another worker can reattach to the action
+    /// ([`crate::task::ExecutionLocation::Remote`]).
     pub can_reattach: bool,
-    /// How long the cluster waits after losing contact with the worker before it gives up on the attempt, in milliseconds.
+    /// How long the cluster waits after losing contact with the worker before it gives up on the
+    /// attempt, in milliseconds.
     pub lease_ms: u64,
     /// Maximum time that the attempt may run, in milliseconds.
     pub time_limit_ms: Option<u64>,
-    /// Journal id of the worker to which the attempt was assigned. Only that worker may report the attempt's result.
+    /// Journal id of the worker to which the attempt was assigned. Only that worker may report the
+    /// attempt's result.
     pub journal: u128,
-    /// Length of the worker's journal when the cluster permitted the attempt to start. The length includes the journal record for that
-    /// start. It is 0 if no permission was given.
+    /// Length of the worker's journal when the cluster permitted the attempt to start. The length
+    /// includes the journal record for that start. It is 0 if no permission was given.
     pub journal_length: u64,
-    /// Whether the attempt was assigned to a worker that had no free slot. Such an attempt waits on that worker until a slot is free.
+    /// Whether the attempt was assigned to a worker that had no free slot. Such an attempt waits on
+    /// that worker until a slot is free.
     pub is_prefetched: bool,
-    /// Whether the worker has reported that the attempt ended, even if the reported outcome is unknown.
+    /// Whether the worker has reported that the attempt ended, even if the reported outcome is
+    /// unknown.
     pub is_reported: bool,
     /// Resources that the attempt has used. `None` unless the worker has reported its usage.
     pub usage: Option<ResourceUsage>,
@@ -133,10 +143,11 @@ pub enum AttemptEnd {
     Snoozed,
     /// Cancelled by an operator or the overlap policy.
     Cancelled,
-    /// The attempt was first recorded as lost or refused, but its worker later reported a result. The attempt may have overlapped with a
-    /// later attempt.
+    /// The attempt was first recorded as lost or refused, but its worker later reported a result.
+    /// The attempt may have overlapped with a later attempt.
     ReportedLate,
-    /// The worker ended the attempt for a reason unrelated to the run, for example because the worker was shutting down.
+    /// The worker ended the attempt for a reason unrelated to the run, for example because the
+    /// worker was shutting down.
     WorkerStopped,
     /// An operator set the outcome.
     Resolved,
@@ -158,9 +169,12 @@ pub struct RunResult {
     /// End of the output, at most [`crate::limits::OUTPUT_TAIL_BYTES_MAX`] bytes.
     #[serde(with = "serde_bytes")]
     pub output_tail: Vec<u8>,
-    /// If the attempt succeeded, this is the run's result. Otherwise it is data that the next attempt needs. At most
-    /// [`crate::limits::RESULT_BYTES_MAX`] bytes.
-    #[serde(serialize_with = "serde_bytes::serialize", deserialize_with = "crate::tables::codec::copy_bytes")]
+    /// If the attempt succeeded, this is the run's result. Otherwise it is data that the next
+    /// attempt needs. At most [`crate::limits::RESULT_BYTES_MAX`] bytes.
+    #[serde(
+        serialize_with = "serde_bytes::serialize",
+        deserialize_with = "crate::tables::codec::copy_bytes"
+    )]
     pub result: Vec<u8>,
     /// CPU time and memory that the command used. `None` if the action is not a command.
     pub usage: Option<ResourceUsage>,
@@ -180,13 +194,16 @@ impl RunResult {
         }
     }
 
-    /// Truncates the fields to their size limits. The reason keeps its beginning, and the output keeps its end. If a successful attempt's
-    /// result is too large, the verdict becomes a failure, because a downstream task could not tell that the result was truncated.
+    /// Truncates the fields to their size limits. The reason keeps its beginning, and the output
+    /// keeps its end. If a successful attempt's result is too large, the verdict becomes a failure,
+    /// because a downstream task could not tell that the result was truncated.
     #[must_use]
     pub fn truncate_to_limits(mut self) -> Self {
         let most = limits::RESULT_BYTES_MAX;
         if self.verdict.is_success() && self.result.len() > most {
-            let reason = format!("its result has more than {most} bytes; keep it elsewhere, and pass on where it is");
+            let reason = format!(
+                "its result has more than {most} bytes; keep it elsewhere, and pass on where it is"
+            );
             self.verdict = Verdict::Failure { reason };
             self.result = Vec::new();
         }
@@ -238,7 +255,8 @@ pub enum Verdict {
     Abandoned {
         /// Explanation for operators.
         reason: String,
-        /// Whether the worker was shut down on purpose. A deliberate shutdown does not add to the run's count of lost workers.
+        /// Whether the worker was shut down on purpose. A deliberate shutdown does not add to the
+        /// run's count of lost workers.
         stopping: bool,
     },
     /// Outcome unknown: the worker crashed or was killed during the run, and has restarted.
@@ -257,13 +275,15 @@ pub enum Verdict {
         /// Explanation for operators.
         reason: String,
     },
-    /// The arguments of a call do not fit the function in this worker's release. Another release may accept them.
+    /// The arguments of a call do not fit the function in this worker's release. Another release
+    /// may accept them.
     #[strum(serialize = "failure")]
     Unfit {
         /// Explanation for operators.
         reason: String,
     },
-    /// Failed; if the run has tries left, the next one starts after this delay instead of the policy's.
+    /// Failed; if the run has tries left, the next one starts after this delay instead of the
+    /// policy's.
     #[strum(serialize = "failure")]
     Retry {
         /// Delay, in milliseconds.
@@ -271,7 +291,8 @@ pub enum Verdict {
         /// Explanation for operators.
         reason: String,
     },
-    /// Neither success nor failure: the worker has skipped the occurrence, or has ended a job of cron that had nothing to report.
+    /// Neither success nor failure: the worker has skipped the occurrence, or has ended a job of
+    /// cron that had nothing to report.
     Terminated {
         /// Explanation for operators.
         reason: String,
@@ -281,16 +302,16 @@ pub enum Verdict {
     Printed,
 }
 
-/// A run's dependency on one occurrence of an upstream task. While a run waits, its `Need` entries are in the same order as the names in
-/// its task's `needs` policy.
+/// A run's dependency on one occurrence of an upstream task. While a run waits, its `Need` entries
+/// are in the same order as the names in its task's `needs` policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Need {
     /// Id of the upstream task, or 0 if the name in the `needs` policy matched no task.
     pub task: TaskId,
     /// Scheduled time of the upstream occurrence. `None` until the leader has computed it.
     pub at: Option<Timestamp>,
-    /// Number of the upstream run that satisfied this dependency, or 0 if that run had already been deleted. The `Release` command sets
-    /// this field for all of a run's dependencies at once.
+    /// Number of the upstream run that satisfied this dependency, or 0 if that run had already been
+    /// deleted. The `Release` command sets this field for all of a run's dependencies at once.
     pub met_by: Option<u64>,
 }
 
@@ -299,7 +320,8 @@ pub struct Need {
 pub struct Run {
     /// Run id.
     pub id: RunId,
-    /// Generation that the task had when the run was created. For a call, it is the generation whose policies the call has.
+    /// Generation that the task had when the run was created. For a call, it is the generation
+    /// whose policies the call has.
     pub generation: u64,
     /// Origin of the run.
     pub origin: RunOrigin,
@@ -309,23 +331,27 @@ pub struct Run {
     pub policy: RunPolicy,
     /// Namespace of the task. The run's group, if any, is looked up in this namespace.
     pub namespace: String,
-    /// Parameters of a manual trigger or of the upstream run, passed to the process as `SCHED_PARAM_*`.
+    /// Parameters of a manual trigger or of the upstream run, passed to the process as
+    /// `SCHED_PARAM_*`.
     pub params: Vec<(String, String)>,
     /// Results of the upstream runs that this run follows or needs, keyed by task name.
     pub inputs: Vec<(String, Vec<u8>)>,
     /// Current state.
     pub state: RunState,
-    /// Reason why the cluster has asked the worker to stop the run. The field is cleared once the worker has stopped the run.
+    /// Reason why the cluster has asked the worker to stop the run. The field is cleared once the
+    /// worker has stopped the run.
     pub stopping: Option<StopReason>,
-    /// Whether this ready run has given up its slot in its concurrency group, because no worker could take the run. The group must have a
-    /// free slot again before the run can be assigned.
+    /// Whether this ready run has given up its slot in its concurrency group, because no worker
+    /// could take the run. The group must have a free slot again before the run can be assigned.
     pub has_left_group: bool,
     /// Number of tries.
     pub tries: u32,
-    /// Number of tries that the run had used when an operator last retried it. `None` if no operator has retried the run.
+    /// Number of tries that the run had used when an operator last retried it. `None` if no
+    /// operator has retried the run.
     pub tries_before: Option<u32>,
-    /// Set if an attempt of an at-most-once run may already have started the action. The value says which try that attempt belongs to.
-    /// Later attempts of the same try only reattach to the action, and never start it again.
+    /// Set if an attempt of an at-most-once run may already have started the action. The value says
+    /// which try that attempt belongs to. Later attempts of the same try only reattach to the
+    /// action, and never start it again.
     pub reattach_try: Option<u32>,
     /// Number of workers lost during the run.
     pub losses: u32,
@@ -335,7 +361,8 @@ pub struct Run {
     pub attempts: Vec<Attempt>,
     /// Time of the first assignment, according to the leader's clock.
     pub assigned_at: Option<Timestamp>,
-    /// Start time of the newest attempt, according to the worker's clock. Absent until the worker reports the time.
+    /// Start time of the newest attempt, according to the worker's clock. Absent until the worker
+    /// reports the time.
     pub started_at: Option<Timestamp>,
     /// How long the newest attempt ran, by its worker's clock; absent until it is reported.
     pub ran_ms: Option<u64>,
@@ -348,7 +375,8 @@ pub struct Run {
     /// The last part of the newest attempt's output. Empty until the worker reports the output.
     #[serde(with = "serde_bytes")]
     pub output_tail: Vec<u8>,
-    /// Number of reports that came with an outdated attempt token. Such a report means that two attempts may have overlapped.
+    /// Number of reports that came with an outdated attempt token. Such a report means that two
+    /// attempts may have overlapped.
     pub stale_reports: u32,
     /// Number of snoozes since the run was created or last retried by an operator.
     pub snoozes: u32,
@@ -369,14 +397,15 @@ pub struct Run {
     pub children: Option<Children>,
     /// Occurrences of upstream tasks that must finish before this run can start.
     pub needs: Vec<Need>,
-    /// The run's scheduled time before jitter was added. The run stores this time because it cannot be recomputed after the schedule has
-    /// changed. The field is set when the leader first works out which upstream occurrences the run needs.
+    /// The run's scheduled time before jitter was added. The run stores this time because it cannot
+    /// be recomputed after the schedule has changed. The field is set when the leader first works
+    /// out which upstream occurrences the run needs.
     pub time_before_jitter: Option<Timestamp>,
-    /// Whether this backfill run must queue behind the task's other runs again when its delay ends. Backfill runs take turns, and a run
-    /// loses its turn if it was LOST before the delay.
+    /// Whether this backfill run must queue behind the task's other runs again when its delay ends.
+    /// Backfill runs take turns, and a run loses its turn if it was LOST before the delay.
     pub has_lost_turn: bool,
-    /// Time at which the group's rate limit allows the next start. It is set on the group's first blocked run, and is ignored once the run
-    /// is no longer blocked.
+    /// Time at which the group's rate limit allows the next start. It is set on the group's first
+    /// blocked run, and is ignored once the run is no longer blocked.
     pub rate_timer: Option<Timestamp>,
     /// For a run of a job: the releases whose workers may take it, copied from the task.
     pub releases: Option<Vec<ReleaseId>>,
@@ -390,7 +419,12 @@ pub struct Run {
 
 impl Run {
     /// Creates a run for a task. The run is ready and has no attempts yet.
-    pub(crate) fn new(id: RunId, status: &TaskStatus, origin: RunOrigin, scheduled_at: Timestamp) -> Self {
+    pub(crate) fn new(
+        id: RunId,
+        status: &TaskStatus,
+        origin: RunOrigin,
+        scheduled_at: Timestamp,
+    ) -> Self {
         Self {
             id,
             generation: status.generation,
@@ -404,20 +438,24 @@ impl Run {
         }
     }
 
-    /// Whether the run stands for an occurrence of its task. Returns `false` for a manual run and for a call.
+    /// Whether the run stands for an occurrence of its task. Returns `false` for a manual run and
+    /// for a call.
     pub fn has_occurrence(&self) -> bool {
         !matches!(self.origin, RunOrigin::Manual(_) | RunOrigin::Call)
     }
 
-    /// Whether the run has children, or an attempt that may have started. Attempts that a worker refused do not count.
+    /// Whether the run has children, or an attempt that may have started. Attempts that a worker
+    /// refused do not count.
     pub(crate) fn has_started(&self) -> bool {
         let is_refused = |attempt: &&Attempt| attempt.ended == Some(AttemptEnd::Refused);
-        self.attempts_count as usize > self.attempts.iter().filter(is_refused).count() || self.children.is_some()
+        self.attempts_count as usize > self.attempts.iter().filter(is_refused).count()
+            || self.children.is_some()
     }
 
     /// Whether the run gets another try if its newest attempt fails.
     pub(crate) fn has_try_left(&self, status: &TaskStatus) -> bool {
-        self.tries_in_round() < self.tries_max(status) && self.attempts.last().is_none_or(|last| !last.at_most_once)
+        self.tries_in_round() < self.tries_max(status)
+            && self.attempts.last().is_none_or(|last| !last.at_most_once)
     }
 
     /// Returns the number of tries since the run was created or last retried by an operator.
@@ -425,18 +463,20 @@ impl Run {
         self.tries.saturating_sub(self.tries_before.unwrap_or(0))
     }
 
-    /// Decrements `losses` if the attempt `token` has expired and was counted as a loss. This is called when the attempt's worker turns out
-    /// to be alive.
+    /// Decrements `losses` if the attempt `token` has expired and was counted as a loss. This is
+    /// called when the attempt's worker turns out to be alive.
     pub(crate) fn take_back_loss(&mut self, token: AttemptToken) {
-        let was_counted = |attempt: &Attempt| attempt.token == token && attempt.has_expired() && !attempt.is_prefetched;
+        let was_counted = |attempt: &Attempt| {
+            attempt.token == token && attempt.has_expired() && !attempt.is_prefetched
+        };
         self.losses = self.losses.saturating_sub(self.attempts.iter().any(was_counted).into());
     }
 
     /// Copies the task's current policies and queue into this waiting run.
     pub(crate) fn adopt_policy(&mut self, status: &TaskStatus) {
         self.policy = status.policy.run.clone();
-        // Do not switch a run to `each_worker` once it has had an attempt, because its action may still be running, and child runs would
-        // start the action again.
+        // Do not switch a run to `each_worker` once it has had an attempt, because its action may
+        // still be running, and child runs would start the action again.
         self.policy.each_worker &= self.attempts_count == 0;
         self.queue.clone_from(&status.queue);
         self.has_left_group = false;
@@ -454,13 +494,15 @@ impl Run {
         Some((&self.policy.group.as_ref()?.name, self.policy.rate?))
     }
 
-    /// Whether the run holds a reservation in its group's rate limit. A rate-limited run holds a reservation while it is ready.
+    /// Whether the run holds a reservation in its group's rate limit. A rate-limited run holds a
+    /// reservation while it is ready.
     pub fn reserves_start(&self) -> bool {
         self.state.is_ready() && self.policy.rate.is_some()
     }
 
-    /// Whether the run gives up its slot in its concurrency group while no worker matches its labels and queue. A rate-limited run keeps
-    /// its slot. Without this exception, the group's whole backlog would become ready and start as soon as a worker connects.
+    /// Whether the run gives up its slot in its concurrency group while no worker matches its
+    /// labels and queue. A rate-limited run keeps its slot. Without this exception, the group's
+    /// whole backlog would become ready and start as soon as a worker connects.
     pub fn is_selective_in_group(&self) -> bool {
         let is_selective = self.queue.is_some() || !self.policy.placement.require.is_empty();
         let has_only_limit = self.policy.group.is_some() && self.policy.rate.is_none();
@@ -472,8 +514,8 @@ impl Run {
         self.attempts.last().is_some_and(|last| last.token.is_offline())
     }
 
-    /// Returns the delay from the due time to the first assignment. A run that started offline has no such delay, because its assignment
-    /// only records when the worker's report arrived.
+    /// Returns the delay from the due time to the first assignment. A run that started offline has
+    /// no such delay, because its assignment only records when the worker's report arrived.
     pub fn late_ms(&self) -> Option<i64> {
         let is_offline = self.attempts.iter().any(|attempt| attempt.token.is_offline());
         self.assigned_at.filter(|_| !is_offline).map(|at| at.millis_since(self.scheduled_at))
@@ -487,7 +529,8 @@ impl Run {
         }
     }
 
-    /// Returns the scheduled time that is passed to the executor. A downstream run inherits this time from its upstream run.
+    /// Returns the scheduled time that is passed to the executor. A downstream run inherits this
+    /// time from its upstream run.
     pub fn occurrence_time(&self) -> Timestamp {
         match self.origin {
             RunOrigin::After { scheduled_at, .. } => scheduled_at,
@@ -503,22 +546,27 @@ impl Run {
         }
     }
 
-    /// Whether the run is waiting for a delay that was computed before the cluster's time was set back to `now`. Always true for a run that
-    /// waits for a rate limit timer, because that timer may also date from before the clock reset.
+    /// Whether the run is waiting for a delay that was computed before the cluster's time was set
+    /// back to `now`. Always true for a run that waits for a rate limit timer, because that timer
+    /// may also date from before the clock reset.
     pub fn is_delayed_before_clock_reset(&self, now: Timestamp) -> bool {
         let last = self.attempts.last();
-        matches!(self.state, RunState::Pending(Delayed { .. })) && last.is_some_and(|attempt| attempt.assigned_at > now)
+        matches!(self.state, RunState::Pending(Delayed { .. }))
+            && last.is_some_and(|attempt| attempt.assigned_at > now)
             || self.state == RunState::Pending(Blocked) && self.rate_timer.is_some()
     }
 
-    /// Whether the run may be prefetched. A prefetched run is assigned to a worker that has no free slot, and waits on that worker.
+    /// Whether the run may be prefetched. A prefetched run is assigned to a worker that has no free
+    /// slot, and waits on that worker.
     ///
-    /// The cluster does not learn when a prefetched attempt starts, so losing the worker of such an attempt does not count towards the
-    /// run's limit on lost workers. A run that keeps crashing its workers still reaches that limit, because it is not prefetched again
-    /// after it has lost a worker.
+    /// The cluster does not learn when a prefetched attempt starts, so losing the worker of such an
+    /// attempt does not count towards the run's limit on lost workers. A run that keeps crashing
+    /// its workers still reaches that limit, because it is not prefetched again after it has lost a
+    /// worker.
     ///
-    /// Some runs are never prefetched. A run in a group would block the group while it waits, an at-most-once run could become LOST without
-    /// having started, and a run with an expiry time could start too late.
+    /// Some runs are never prefetched. A run in a group would block the group while it waits, an
+    /// at-most-once run could become LOST without having started, and a run with an expiry time
+    /// could start too late.
     pub fn may_be_prefetched(&self, task: &TaskStatus) -> bool {
         let is_at_most_once = task.policy.delivery == Some(DeliveryGuarantee::AtMostOnce);
         let is_plain = self.policy.group.is_none() && self.child.is_none();
@@ -527,13 +575,18 @@ impl Run {
             use AttemptEnd::{Cancelled, Failure, Refused, Snoozed, Suspended};
             matches!(attempt.ended, Some(Failure | Refused | Snoozed | Suspended | Cancelled))
         };
-        self.losses == 0 && self.attempts.iter().all(was_harmless) && is_plain && !is_at_most_once && expires.is_none()
+        self.losses == 0
+            && self.attempts.iter().all(was_harmless)
+            && is_plain
+            && !is_at_most_once
+            && expires.is_none()
     }
 
-    /// Whether the run is a call that was prefetched before its job was paused or changed. Its worker must give it back unless it has
-    /// started.
+    /// Whether the run is a call that was prefetched before its job was paused or changed. Its
+    /// worker must give it back unless it has started.
     pub fn must_be_recalled(&self, task: &TaskStatus) -> bool {
-        let is_prefetched = self.attempts.last().is_some_and(|last| last.is_prefetched && last.ended.is_none());
+        let is_prefetched =
+            self.attempts.last().is_some_and(|last| last.is_prefetched && last.ended.is_none());
         self.call.is_some() && is_prefetched && self.generation != task.generation
     }
 
@@ -542,27 +595,34 @@ impl Run {
         Some(self.attempts.last()?.assigned_at)
     }
 
-    /// For a child run, returns the worker that the run is bound to. For other runs, returns the worker of the newest attempt.
+    /// For a child run, returns the worker that the run is bound to. For other runs, returns the
+    /// worker of the newest attempt.
     pub fn worker(&self) -> Option<&str> {
         self.required_worker().or_else(|| Some(&self.attempts.last()?.worker))
     }
 
-    /// Returns the worker of the last attempt if that attempt failed, or was lost, refused or snoozed. The next attempt prefers a different
-    /// worker.
+    /// Returns the worker of the last attempt if that attempt failed, or was lost, refused or
+    /// snoozed. The next attempt prefers a different worker.
     pub fn worker_to_avoid(&self) -> Option<&str> {
         let last = self.attempts.last()?;
         let bad = matches!(
             last.ended,
-            Some(AttemptEnd::Failure | AttemptEnd::WorkerLost | AttemptEnd::Refused | AttemptEnd::Snoozed)
+            Some(
+                AttemptEnd::Failure
+                    | AttemptEnd::WorkerLost
+                    | AttemptEnd::Refused
+                    | AttemptEnd::Snoozed
+            )
         );
         bad.then_some(last.worker.as_str())
     }
 
-    /// Returns the partition of the ready list to which the run belongs. Without partitions, a run that has no suitable worker would block
-    /// the runs behind it.
+    /// Returns the partition of the ready list to which the run belongs. Without partitions, a run
+    /// that has no suitable worker would block the runs behind it.
     ///
-    /// The value is 0 if any worker can take the run, and otherwise a hash of the run's worker requirements. A namespace other than
-    /// `default` counts as a requirement, because workers can be limited to certain namespaces.
+    /// The value is 0 if any worker can take the run, and otherwise a hash of the run's worker
+    /// requirements. A namespace other than `default` counts as a requirement, because workers can
+    /// be limited to certain namespaces.
     pub fn worker_requirements_key(&self) -> u64 {
         if self.is_parent() {
             return PARENT_CLASS;
@@ -576,7 +636,9 @@ impl Run {
                 bytes.push(0);
             }
         };
-        for (tag, labels) in [(1, &self.policy.placement.require), (2, &self.policy.placement.prefer)] {
+        for (tag, labels) in
+            [(1, &self.policy.placement.require), (2, &self.policy.placement.prefer)]
+        {
             for (label, value) in labels {
                 add(tag, &[label, value]);
             }

@@ -1,7 +1,9 @@
-//! Application queues and their counters. They hold plain tasks, and the calls of [jobs](crate::jobs).
+//! Application queues and their counters. They hold plain tasks, and the calls of
+//! [jobs](crate::jobs).
 //!
-//! A queue is only a name that tasks and workers refer to, so nobody creates or deletes it. `apply` keeps counters for each queue, so that
-//! queues can be listed without reading their runs. This module also decides how to isolate a run that may be killing its workers.
+//! A queue is only a name that tasks and workers refer to, so nobody creates or deletes it. `apply`
+//! keeps counters for each queue, so that queues can be listed without reading their runs. This
+//! module also decides how to isolate a run that may be killing its workers.
 
 use crate::hash::identity_hash;
 use crate::ids::TaskId;
@@ -10,15 +12,19 @@ use crate::limits::{SUSPECT_LOSSES_MIN, WORKER_LOSSES_MAX};
 use crate::run::WaitReason::Delayed;
 use crate::run::{Run, RunState};
 use crate::tables::Key;
-use crate::task::{ConcurrencyGroup, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
+use crate::task::{
+    ConcurrencyGroup, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskState, TaskStatus,
+};
 
-/// Queue for the work of the cluster itself, such as backups. The worker that is built into each node serves this queue in addition to its
-/// other runs. Only admins can submit tasks to it.
+/// Queue for the work of the cluster itself, such as backups. The worker that is built into each
+/// node serves this queue in addition to its other runs. Only admins can submit tasks to it.
 pub const NODE_QUEUE: &str = "sched.node";
-/// Prefix of queue names such as `@container`. Each such queue is for a kind of action that only some workers can run.
+/// Prefix of queue names such as `@container`. Each such queue is for a kind of action that only
+/// some workers can run.
 pub const ACTION_KIND_QUEUE_PREFIX: &str = "@";
 
-/// The categories in which a queue counts its one-shot tasks and its runs. The order of the variants is part of the disk format.
+/// The categories in which a queue counts its one-shot tasks and its runs. The order of the
+/// variants is part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QueueColumn {
     /// Tasks that are not due yet, and delayed runs.
@@ -27,40 +33,49 @@ pub enum QueueColumn {
     Waiting,
     /// Runs that are assigned to a worker.
     Running,
-    /// Tasks and calls that have failed or were missed. They are counted here until they are retried, dismissed or deleted.
+    /// Tasks and calls that have failed or were missed. They are counted here until they are
+    /// retried, dismissed or deleted.
     Failed,
 }
 
-/// A queue's counters, indexed by [`QueueColumn`]. The record is stored only while at least one counter is not 0.
+/// A queue's counters, indexed by [`QueueColumn`]. The record is stored only while at least one
+/// counter is not 0.
 pub type QueueCounts = [u64; 4];
 
-/// Identifies one counter of a queue: the key of the queue's `QueueCounts` record, and the column in that record.
+/// Identifies one counter of a queue: the key of the queue's `QueueCounts` record, and the column
+/// in that record.
 pub(crate) type QueueCounter<'a> = (Key<'a>, QueueColumn);
 
-/// Whether `name` is a queue that an application defines. The other queues are built in: the nodes' own queue, and the queues for specific
-/// kinds of action.
+/// Whether `name` is a queue that an application defines. The other queues are built in: the nodes'
+/// own queue, and the queues for specific kinds of action.
 pub fn is_application_queue(name: &str) -> bool {
     !name.starts_with(ACTION_KIND_QUEUE_PREFIX) && name != NODE_QUEUE
 }
 
-/// Returns a job's result in the form in which it is stored. A result that is too large is replaced with `{"$unstored": REASON}`. The job
-/// does not fail in that case, because a retry would repeat work that is already done.
+/// Returns a job's result in the form in which it is stored. A result that is too large is replaced
+/// with `{"$unstored": REASON}`. The job does not fail in that case, because a retry would repeat
+/// work that is already done.
 pub fn storable_result(result: Vec<u8>, bytes_max: usize) -> Vec<u8> {
     match result.len() {
         bytes if bytes <= bytes_max => result,
-        bytes => format!(r#"{{"$unstored":"result: has {bytes} bytes; expected at most {bytes_max}"}}"#).into(),
+        bytes => {
+            format!(r#"{{"$unstored":"result: has {bytes} bytes; expected at most {bytes_max}"}}"#)
+                .into()
+        }
     }
 }
 
-/// How a *suspect* run, which has repeatedly lost its workers, is kept apart from other runs. All runs on a worker die when the worker
-/// crashes, so without isolation it is unclear whether the run caused the crashes.
+/// How a *suspect* run, which has repeatedly lost its workers, is kept apart from other runs. All
+/// runs on a worker die when the worker crashes, so without isolation it is unclear whether the run
+/// caused the crashes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Isolation {
-    /// The run is assigned to a worker that has no other suspect run. So the run can finish, unless it is the one that causes the crashes.
-    /// The worker keeps using all its slots.
+    /// The run is assigned to a worker that has no other suspect run. So the run can finish, unless
+    /// it is the one that causes the crashes. The worker keeps using all its slots.
     Apart,
-    /// The run has a worker to itself: the worker first finishes its other runs, and takes no new runs. This is used for the run's last
-    /// attempt, so that the run cannot fail because of another run.
+    /// The run has a worker to itself: the worker first finishes its other runs, and takes no new
+    /// runs. This is used for the run's last attempt, so that the run cannot fail because of
+    /// another run.
     Alone,
 }
 
@@ -70,7 +85,8 @@ impl Run {
         self.queue.as_deref().filter(|name| is_application_queue(name))
     }
 
-    /// Returns how the run is isolated from other runs, or `None` if the run is not suspected of crashing its workers.
+    /// Returns how the run is isolated from other runs, or `None` if the run is not suspected of
+    /// crashing its workers.
     pub fn isolation(&self) -> Option<Isolation> {
         if self.losses < SUSPECT_LOSSES_MIN || self.application_queue().is_none() {
             None
@@ -87,8 +103,9 @@ impl Run {
         group.is_some_and(|group| group.limit != ConcurrencyGroup::UNLIMITED)
     }
 
-    /// Whether the run's attempts must never overlap. If so, a worker that loses contact with the cluster must stop its attempt. A run in
-    /// an application queue is exclusive only if it has a concurrency limit, a key, or a schedule that forbids overlaps.
+    /// Whether the run's attempts must never overlap. If so, a worker that loses contact with the
+    /// cluster must stop its attempt. A run in an application queue is exclusive only if it has a
+    /// concurrency limit, a key, or a schedule that forbids overlaps.
     pub fn is_exclusive(&self, task: &TaskStatus) -> bool {
         if self.call.is_some() {
             return self.has_concurrency_limit() || self.call_key().is_some();
@@ -98,21 +115,27 @@ impl Run {
             || task.kind != ScheduleKind::OneShot && task.policy.overlap != OverlapPolicy::Allow
     }
 
-    /// Runs that wait for a worker slot in the same application queue form a *line*. Returns the id of this run's line, which is a hash of
-    /// the queue's key. Each job has a line of its own.
+    /// Runs that wait for a worker slot in the same application queue form a *line*. Returns the id
+    /// of this run's line, which is a hash of the queue's key. Each job has a line of its own.
     pub fn queue_line(&self) -> Option<u64> {
         let queue = Key::Queue(&self.namespace, self.application_queue()?);
-        Some(identity_hash(&if self.releases.is_some() { Key::Task(self.id.task) } else { queue }.encode()))
+        Some(identity_hash(
+            &if self.releases.is_some() { Key::Task(self.id.task) } else { queue }.encode(),
+        ))
     }
 
-    /// Runs that wait for capacity in the same group form a *line*. Returns the id of this run's line, which is a hash of the group's key.
+    /// Runs that wait for capacity in the same group form a *line*. Returns the id of this run's
+    /// line, which is a hash of the group's key.
     pub fn group_line(&self) -> Option<u64> {
-        Some(identity_hash(&Key::Group(&self.namespace, &self.policy.group.as_ref()?.name).encode()))
+        Some(identity_hash(
+            &Key::Group(&self.namespace, &self.policy.group.as_ref()?.name).encode(),
+        ))
     }
 
     /// Returns the queue counter in which this run is currently counted, if any.
     pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
-        // Calls are counted through their job, because a call in the backlog does not know its queue.
+        // Calls are counted through their job, because a call in the backlog does not know its
+        // queue.
         let queue = self.application_queue().filter(|_| self.call.is_none())?;
         let column = match self.state {
             RunState::Finished | RunState::Failed | RunState::Terminated => return None,
@@ -129,22 +152,35 @@ impl TaskStatus {
     /// Returns the key of a job's queue, and what the job's calls add to the queue's counters.
     pub(crate) fn queue_counts_of_calls(&self) -> Option<(Key<'_>, QueueCounts)> {
         let job = self.job.as_ref()?;
-        let columns: [&[CallStage]; 4] =
-            [&[CallStage::Scheduled], &CallStage::WAITING, &[CallStage::Running], &[CallStage::Failed]];
-        Some((Key::Queue(&self.namespace, self.queue.as_ref()?), columns.map(|stages| job.count(stages))))
+        let columns: [&[CallStage]; 4] = [
+            &[CallStage::Scheduled],
+            &CallStage::WAITING,
+            &[CallStage::Running],
+            &[CallStage::Failed],
+        ];
+        Some((
+            Key::Queue(&self.namespace, self.queue.as_ref()?),
+            columns.map(|stages| job.count(stages)),
+        ))
     }
 
     /// Returns the task's queue if the task is a one-shot task in an application queue.
     pub fn one_shot_queue(&self) -> Option<&str> {
-        self.queue.as_deref().filter(|name| self.kind == ScheduleKind::OneShot && is_application_queue(name))
+        self.queue
+            .as_deref()
+            .filter(|name| self.kind == ScheduleKind::OneShot && is_application_queue(name))
     }
 
-    /// Returns the queue counter in which this task is counted, if any. While the task has a live run, the run is counted instead.
+    /// Returns the queue counter in which this task is counted, if any. While the task has a live
+    /// run, the run is counted instead.
     pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
-        let is_cancelled = self.recent.strip.outcomes().next() == Some(OccurrenceOutcome::Cancelled);
+        let is_cancelled =
+            self.recent.strip.outcomes().next() == Some(OccurrenceOutcome::Cancelled);
         let column = match self.state {
             TaskState::Spooled | TaskState::Queued => QueueColumn::Scheduled,
-            TaskState::Failed if self.recent.failing_since.is_some() && self.lost.is_empty() && !is_cancelled => {
+            TaskState::Failed
+                if self.recent.failing_since.is_some() && self.lost.is_empty() && !is_cancelled =>
+            {
                 QueueColumn::Failed
             }
             _ => return None,

@@ -1,17 +1,22 @@
 //! Rate limits, which restrict how many of a group's runs may start within any sliding time window.
 //!
-//! Fixed windows and token buckets admit twice the rate around a boundary, so each group keeps a log of its start times instead. Starts
-//! that are close together share one log entry, which carries the time of the latest start. This bounds the size of the log. The
-//! approximation never lets a run start early, and delays a run by at most 1/32 of the window.
+//! Fixed windows and token buckets admit twice the rate around a boundary, so each group keeps a
+//! log of its start times instead. Starts that are close together share one log entry, which
+//! carries the time of the latest start. This bounds the size of the log. The approximation never
+//! lets a run start early, and delays a run by at most 1/32 of the window.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
 
 use crate::schedule::{format_duration, parse_duration};
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
-use std::fmt;
 
-/// Number of equal slices into which a rate window is divided. Runs that start within the same slice share one entry in the `StartLog`.
+/// Number of equal slices into which a rate window is divided. Runs that start within the same
+/// slice share one entry in the `StartLog`.
 const SLICES_PER_WINDOW: i64 = 32;
-/// Maximum number of entries in a `StartLog`. A group reaches this limit only if its tasks use many different window lengths.
+/// Maximum number of entries in a `StartLog`. A group reaches this limit only if its tasks use many
+/// different window lengths.
 const ENTRIES_MAX: usize = 256;
 /// Longest allowed rate window: 31 days, which is enough for a monthly quota.
 const WINDOW_MS_MAX: i64 = 31 * 86_400_000;
@@ -32,7 +37,8 @@ impl Rate {
         let one = if window.starts_with(char::is_lowercase) { "1" } else { "" };
         let window_ms = i64::try_from(parse_duration(&format!("{one}{window}")).ok()?).ok()?;
         let starts = starts.parse().ok()?;
-        (starts > 0 && (1..=WINDOW_MS_MAX).contains(&window_ms)).then_some(Self { starts, window_ms })
+        (starts > 0 && (1..=WINDOW_MS_MAX).contains(&window_ms))
+            .then_some(Self { starts, window_ms })
     }
 }
 
@@ -48,7 +54,8 @@ impl fmt::Display for Rate {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StartLog {
     entries: Vec<Starts>,
-    /// Start and end of a period in which no run may start, because a server asked for a delay with `Retry-After`.
+    /// Start and end of a period in which no run may start, because a server asked for a delay with
+    /// `Retry-After`.
     hold: Option<(Timestamp, Timestamp)>,
 }
 
@@ -56,25 +63,30 @@ pub struct StartLog {
 struct Starts {
     last: Timestamp,
     count: u64,
-    /// Length of the rate limit's window at the time when these runs started. The entry is removed once it reaches this age.
+    /// Length of the rate limit's window at the time when these runs started. The entry is removed
+    /// once it reaches this age.
     window_ms: i64,
 }
 
 impl StartLog {
     /// Removes the entries that are at least one window old. Also clears `hold` if it has expired.
     ///
-    /// An entry can lie in the future if the clock was set back. Such an entry is kept if it is less than one window ahead. This way, a
-    /// small clock correction does not reset a monthly quota, and a large correction does not block runs for long.
+    /// An entry can lie in the future if the clock was set back. Such an entry is kept if it is
+    /// less than one window ahead. This way, a small clock correction does not reset a monthly
+    /// quota, and a large correction does not block runs for long.
     pub fn advance_to(&mut self, now: Timestamp) {
         self.entries.retain(|starts| now.millis_since(starts.last).abs() < starts.window_ms);
         self.hold = self.hold.filter(|(since, until)| (*since..*until).contains(&now));
     }
 
-    /// Returns the earliest time at which `rate` lets a run start, given that `reserved` other runs start first. Returns `None` if those
-    /// other runs already take all the starts that `rate` allows.
+    /// Returns the earliest time at which `rate` lets a run start, given that `reserved` other runs
+    /// start first. Returns `None` if those other runs already take all the starts that `rate`
+    /// allows.
     pub fn next_start(&self, rate: Rate, reserved: u64) -> Option<Timestamp> {
         let mut left = u64::from(rate.starts).checked_sub(reserved + 1)?;
-        let end = |starts: &Starts| (starts.last.plus_millis(starts.window_ms.min(rate.window_ms)), starts.count);
+        let end = |starts: &Starts| {
+            (starts.last.plus_millis(starts.window_ms.min(rate.window_ms)), starts.count)
+        };
         let mut ends: Vec<_> = self.entries.iter().map(end).collect();
         ends.sort_unstable();
         let held_until = self.held_until().unwrap_or(Timestamp::MIN);
@@ -91,7 +103,9 @@ impl StartLog {
     pub fn add(&mut self, Rate { window_ms, .. }: Rate, now: Timestamp) {
         let slice = |at: Timestamp| at.as_millis() / (window_ms / SLICES_PER_WINDOW).max(1);
         let is_full = self.entries.len() >= ENTRIES_MAX;
-        let fits = |starts: &&mut Starts| is_full || (starts.window_ms, slice(starts.last)) == (window_ms, slice(now));
+        let fits = |starts: &&mut Starts| {
+            is_full || (starts.window_ms, slice(starts.last)) == (window_ms, slice(now))
+        };
         match self.entries.iter_mut().rfind(fits) {
             Some(starts) => {
                 starts.count += 1;
@@ -102,7 +116,8 @@ impl StartLog {
         }
     }
 
-    /// Prevents runs from starting during the next `delay_ms`. If an existing hold ends later, its end time is kept.
+    /// Prevents runs from starting during the next `delay_ms`. If an existing hold ends later, its
+    /// end time is kept.
     pub fn hold(&mut self, now: Timestamp, delay_ms: u64) {
         let until = now.plus_millis(i64::try_from(delay_ms).unwrap_or(i64::MAX).min(WINDOW_MS_MAX));
         self.hold = Some((now, until.max(self.held_until().unwrap_or(now))));
@@ -113,7 +128,8 @@ impl StartLog {
         self.hold.map(|(_, until)| until)
     }
 
-    /// Returns the time at which this log of run starts no longer affects the rate limit, and can be deleted.
+    /// Returns the time at which this log of run starts no longer affects the rate limit, and can
+    /// be deleted.
     pub fn expires_at(&self) -> Timestamp {
         let ends = self.entries.iter().map(|starts| starts.last.plus_millis(starts.window_ms));
         ends.chain(self.held_until()).max().unwrap_or(Timestamp::MIN)
@@ -152,7 +168,8 @@ mod tests {
     #[test]
     fn backlog_keeps_the_rate_in_every_window_and_nearly_reaches_it() {
         for text in ["1/s", "2/10ms", "10/s", "500/m"] {
-            let (rate, mut log, mut now) = (Rate::parse(text).unwrap(), StartLog::default(), Timestamp::EPOCH);
+            let (rate, mut log, mut now) =
+                (Rate::parse(text).unwrap(), StartLog::default(), Timestamp::EPOCH);
             let (count, mut times) = (rate.starts as usize, Vec::new());
             for step in 0..5000 {
                 let pause_ms = splitmix64_finalize(step) % (rate.window_ms as u64 / count as u64);
@@ -162,7 +179,10 @@ mod tests {
                 times.push(now.as_millis());
                 assert!(log.entries.len() <= 35, "{text}");
             }
-            assert!(times.windows(count + 1).all(|run| run[count] - run[0] >= rate.window_ms), "{text}");
+            assert!(
+                times.windows(count + 1).all(|run| run[count] - run[0] >= rate.window_ms),
+                "{text}"
+            );
             assert!(now.as_millis() < 5200 * rate.window_ms / count as i64, "{text}");
         }
     }

@@ -1,12 +1,17 @@
 //! Reasons: why a run is in its state, and why an occurrence got no run.
 //!
-//! Replicas compare a hash of everything that `apply` writes. If `apply` composed sentences, then two releases with different wording would
-//! look like a damaged replica during a rolling upgrade. So the state holds these values, and [`crate::explain::wording`] turns them into
-//! English when they are read. A string in a variant is a name, or a message that arrived in the log and is therefore the same on every
-//! replica.
+//! Replicas compare a hash of everything that `apply` writes. If `apply` composed sentences, then
+//! two releases with different wording would look like a damaged replica during a rolling upgrade.
+//! So the state holds these values, and [`crate::explain::wording`] turns them into English when
+//! they are read. A string in a variant is a name, or a message that arrived in the log and is
+//! therefore the same on every replica.
 //!
-//! The order of the variants is part of the disk format. The variant names in snake case are the `reason_code` of the API.
+//! The order of the variants is part of the disk format. The variant names in snake case are the
+//! `reason_code` of the API.
 #![expect(missing_docs, reason = "the comment of a variant describes its fields")]
+
+use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 
 use crate::ids::{RunId, TaskId};
 use crate::run::children::Children;
@@ -14,8 +19,6 @@ use crate::run::{LostRunOutcome, RunState};
 use crate::schedule::RequiredOutcome;
 use crate::task::{MissedRunPolicy, TaskState};
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
-use strum::IntoStaticStr;
 
 /// Why a run is in its state.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, IntoStaticStr)]
@@ -37,8 +40,8 @@ pub enum RunReason {
     Stopped(StopReason),
     /// The run did not start by this deadline.
     Expired(Timestamp),
-    /// The run exceeded its snooze limits. It was snoozed `count` times over a period of `total_ms`, and its task allows snoozing for
-    /// `limit_ms`.
+    /// The run exceeded its snooze limits. It was snoozed `count` times over a period of
+    /// `total_ms`, and its task allows snoozing for `limit_ms`.
     SnoozedTooOften { count: u32, total_ms: u64, limit_ms: u64, message: String },
     /// The run has lost its worker too many times.
     WorkerLost,
@@ -56,19 +59,23 @@ pub enum RunReason {
     NeedImpossible(NeedSummary),
     /// The run gave up waiting, because these upstream occurrences did not finish in time.
     NeedsUnmet(Vec<NeedSummary>),
-    /// The results of the upstream runs exceed the size limit for inputs. The value is their total size in bytes.
+    /// The results of the upstream runs exceed the size limit for inputs. The value is their total
+    /// size in bytes.
     InputsTooLarge(u64),
     /// The task should run on every matching worker, but no worker matches.
     NoWorkerMatches,
-    /// The task should run on every matching worker, but the number of these workers exceeds the limit on child runs.
+    /// The task should run on every matching worker, but the number of these workers exceeds the
+    /// limit on child runs.
     TooManyWorkers,
-    /// Creating a child run for every matching worker would exceed the task's limit on unfinished child runs.
+    /// Creating a child run for every matching worker would exceed the task's limit on unfinished
+    /// child runs.
     TooManyChildren,
     /// All children of the run have ended, possibly because the cluster stopped them.
     ChildrenEnded(Children, Option<StopReason>),
     /// This is a child run, and the worker that it is bound to is not available.
     WorkerAbsent(WorkerAbsence),
-    /// The child run was skipped, because an earlier child run on the same worker has not ended. The value is the id of the earlier run.
+    /// The child run was skipped, because an earlier child run on the same worker has not ended.
+    /// The value is the id of the earlier run.
     Overlap(RunId),
     /// The worker has skipped or ended the run without a failure, with this message.
     Terminated(String),
@@ -82,13 +89,15 @@ pub enum RunReason {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum RequeueReason {
-    /// Try number `done` of `max` has failed. `is_backoff` is set if the policy has chosen the delay, and not the executor.
+    /// Try number `done` of `max` has failed. `is_backoff` is set if the policy has chosen the
+    /// delay, and not the executor.
     TryFailed { done: u32, max: u32, cause: Cause, is_backoff: bool },
     /// The executor has asked for a delay.
     Snoozed { delay_ms: u64, message: String },
     /// The worker did not start the attempt, and sent this message.
     Refused(String),
-    /// The worker was shut down, or it was lost before it was given permission to start the attempt.
+    /// The worker was shut down, or it was lost before it was given permission to start the
+    /// attempt.
     Interrupted(Cause),
     /// The worker was lost. The number says how many workers have been lost during this run so far.
     AttemptLost(u32, Cause),
@@ -96,7 +105,8 @@ pub enum RequeueReason {
     PrefetchLost(Cause),
     /// The worker was lost, but the action goes on, and another worker can reattach to it.
     AwaitsReattach(Cause),
-    /// The call's arguments do not fit the release of its last worker, which sent this message. Another release may accept them.
+    /// The call's arguments do not fit the release of its last worker, which sent this message.
+    /// Another release may accept them.
     Unfit(String),
     /// The run waits for this step.
     Suspended(String),
@@ -133,7 +143,8 @@ pub enum StopReason {
     Deadline(u64),
     /// The run was lost, and the cluster no longer waits for its result.
     NeverReported,
-    /// Too many other child runs of the same parent have failed. The value is the number of failures.
+    /// Too many other child runs of the same parent have failed. The value is the number of
+    /// failures.
     SiblingsFailed(u32),
     /// The run is a subtask, and the run that has started it has ended.
     ParentEnded,
@@ -156,7 +167,8 @@ pub struct WorkerAbsence {
     pub worker: String,
     /// What has happened to the worker.
     pub kind: AbsenceKind,
-    /// If true, the child run is skipped. If false, the child run waits for the worker, and fails if the worker does not return in time.
+    /// If true, the child run is skipped. If false, the child run waits for the worker, and fails
+    /// if the worker does not return in time.
     pub skips_child: bool,
 }
 
@@ -175,7 +187,8 @@ pub enum AbsenceKind {
     Mismatch,
 }
 
-/// Summary of one dependency of a run: the upstream task's name, and the state of the required occurrence.
+/// Summary of one dependency of a run: the upstream task's name, and the state of the required
+/// occurrence.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NeedSummary(pub String, pub NeedProgress);
 
@@ -210,7 +223,8 @@ pub enum NoRunReason {
     Closed(String),
     /// The task did not start by this deadline.
     Expired(Timestamp),
-    /// A single occurrence was too late. `grace_ms` is `None` if the task's missed-run policy is `skip`.
+    /// A single occurrence was too late. `grace_ms` is `None` if the task's missed-run policy is
+    /// `skip`.
     Late { late_ms: u64, grace_ms: Option<u64> },
     /// Several occurrences were late by more than the grace period.
     BeyondGrace,
@@ -226,7 +240,8 @@ pub enum NoRunReason {
     Unserved(u64),
     /// This upstream task no longer exists.
     UpstreamDeleted(TaskId),
-    /// The task is set to run after each run of this upstream task, but the upstream task runs only once.
+    /// The task is set to run after each run of this upstream task, but the upstream task runs only
+    /// once.
     UpstreamRunsOnce(TaskId),
     /// This upstream task already has the maximum number of downstream tasks.
     UpstreamFull(TaskId),
@@ -238,8 +253,10 @@ pub enum NoRunReason {
     UpstreamEnded(String, TaskState),
     /// All upstream tasks had ended before this task began to wait.
     AllUpstreamEnded,
-    /// The given upstream run did not trigger a run of this task, because the task's backlog of upstream runs was already full.
+    /// The given upstream run did not trigger a run of this task, because the task's backlog of
+    /// upstream runs was already full.
     UpstreamBacklog(RunId),
-    /// The results of the upstream tasks exceed the size limit for inputs. The value is their total size in bytes.
+    /// The results of the upstream tasks exceed the size limit for inputs. The value is their total
+    /// size in bytes.
     InputsTooLarge(u64),
 }

@@ -1,11 +1,13 @@
 //! The states of a run.
 //!
-//! All runs that have yet to start share one state, and a [`WaitReason`] says what holds them up. A new feature that makes runs wait adds a
-//! reason instead of a state. Existing checks for whether a run has started therefore need no change.
+//! All runs that have yet to start share one state, and a [`WaitReason`] says what holds them up. A
+//! new feature that makes runs wait adds a reason instead of a state. Existing checks for whether a
+//! run has started therefore need no change.
+
+use serde::{Deserialize, Serialize};
 
 use crate::ids::{AttemptToken, SessionId};
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
 /// State of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -42,8 +44,8 @@ pub enum RunState {
     Terminated,
 }
 
-/// The reason why a pending run is waiting. `apply` checks the reasons in the order of the variants, and stores only the first reason that
-/// applies.
+/// The reason why a pending run is waiting. `apply` checks the reasons in the order of the
+/// variants, and stores only the first reason that applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WaitReason {
     /// The run waits for the time of its next try, or for the end of a snooze.
@@ -60,18 +62,21 @@ pub enum WaitReason {
     },
     /// The run is a call that waits for the end of an earlier call with the same key.
     Successor,
-    /// The run is a call that waits in the backlog of its job ([`crate::jobs`]), which may be paused.
+    /// The run is a call that waits in the backlog of its job ([`crate::jobs`]), which may be
+    /// paused.
     Backlog,
     /// The run waits for its paused task to be resumed.
     Paused,
-    /// The run waits for its worker to return. This applies only to child runs, because only they are bound to a specific worker.
+    /// The run waits for its worker to return. This applies only to child runs, because only they
+    /// are bound to a specific worker.
     Absent {
         /// If the worker has not returned by this time, the run fails or is skipped.
         until: Timestamp,
     },
     /// The run waits because its group has reached its concurrency limit or rate limit.
     Blocked,
-    /// The run waits only for a free slot on a worker. The dispatcher considers only runs in this state.
+    /// The run waits only for a free slot on a worker. The dispatcher considers only runs in this
+    /// state.
     Ready,
 }
 
@@ -100,7 +105,8 @@ impl RunState {
         self == Self::Pending(WaitReason::Ready)
     }
 
-    /// Whether the run is waiting for its first or next attempt, regardless of the reason for the wait.
+    /// Whether the run is waiting for its first or next attempt, regardless of the reason for the
+    /// wait.
     pub fn is_pending(self) -> bool {
         matches!(self, Self::Pending(_))
     }
@@ -112,7 +118,8 @@ impl RunState {
 
     /// Whether the run uses group capacity: it has started or may start at any moment.
     pub fn uses_capacity(self) -> bool {
-        self.is_ready() || matches!(self, Self::Assigned { .. } | Self::Running { .. } | Self::Expanded)
+        self.is_ready()
+            || matches!(self, Self::Assigned { .. } | Self::Running { .. } | Self::Expanded)
     }
 
     /// Whether the run has ended. Only a retry by an operator revives it.
@@ -123,7 +130,9 @@ impl RunState {
     /// Returns the current attempt and the session that holds it.
     pub fn current_attempt_and_session(self) -> Option<(AttemptToken, SessionId)> {
         match self {
-            Self::Assigned { token, session } | Self::Running { token, session } => Some((token, session)),
+            Self::Assigned { token, session } | Self::Running { token, session } => {
+                Some((token, session))
+            }
             _ => None,
         }
     }
@@ -151,7 +160,8 @@ impl LostRunOutcome {
     }
 }
 
-/// Selects one of the two indexes of ended runs. A run's outcome determines which index lists the run.
+/// Selects one of the two indexes of ended runs. A run's outcome determines which index lists the
+/// run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum RunOutcome {

@@ -1,8 +1,14 @@
-//! Steps. A step is a named value of a run that is written once: by the job, by time, by an answer, or by *subtasks*.
+//! Steps. A step is a named value of a run that is written once: by the job, by time, by an answer,
+//! or by *subtasks*.
 //!
-//! An attempt that meets an open step ends with a snooze, and its run is *suspended*: it is delayed, and holds no slot. When the step
-//! closes, the next attempt starts from the top, and closed steps give their values at once. Steps are matched by name and not by position,
-//! so a run can continue with new code.
+//! An attempt that meets an open step ends with a snooze, and its run is *suspended*: it is
+//! delayed, and holds no slot. When the step closes, the next attempt starts from the top, and
+//! closed steps give their values at once. Steps are matched by name and not by position, so a run
+//! can continue with new code.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
 
 use crate::error::{Rejection, StorageFault};
 use crate::ids::RunId;
@@ -13,10 +19,9 @@ use crate::run::{Run, RunState, WaitReason};
 use crate::tables::{View, keys};
 use crate::task::{Policy, TaskSpec};
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Label by which a task or job allows the runs of the named task to start it as a subtask. Applications need no such permission.
+/// Label by which a task or job allows the runs of the named task to start it as a subtask.
+/// Applications need no such permission.
 pub const SUBTASK_LABEL: &str = "subtask-of";
 
 /// The record of a step.
@@ -123,11 +128,13 @@ pub struct Gather {
 pub struct NewSubtask {
     /// A call without a key.
     pub call: NewCall,
-    /// Set if the call names a task that is not a job. That task gets a manual run with these parameters.
+    /// Set if the call names a task that is not a job. That task gets a manual run with these
+    /// parameters.
     pub params: Option<Vec<(String, String)>>,
 }
 
-/// The record in which a step keeps the outcome of a subtask, because retention may delete the subtask first.
+/// The record in which a step keeps the outcome of a subtask, because retention may delete the
+/// subtask first.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Subtask {
     /// Its run.
@@ -143,7 +150,8 @@ pub enum SubtaskOutcome {
     Open,
     /// The run has finished with this result.
     Finished(String),
-    /// The run has failed or was cancelled. The text is the beginning of its worker's message, or else its reason code.
+    /// The run has failed or was cancelled. The text is the beginning of its worker's message, or
+    /// else its reason code.
     Failed(String),
     /// The run has finished, but the step cannot store its result.
     TooLarge,
@@ -175,8 +183,8 @@ pub struct RunSteps {
     pub open: BTreeMap<String, Option<Timestamp>>,
     /// The steps that were open when the newest attempt last asked for them.
     pub awaited: BTreeSet<String>,
-    /// The steps that a retry repeats, with their ends. They have failed or timed out, and no step has begun since. If one had, the job
-    /// would have handled the failure.
+    /// The steps that a retry repeats, with their ends. They have failed or timed out, and no step
+    /// has begun since. If one had, the job would have handled the failure.
     pub unhandled: BTreeMap<String, Timestamp>,
 }
 
@@ -208,14 +216,21 @@ impl Step {
     ///
     /// # Errors
     /// Fails if the tables cannot be read.
-    pub fn read_subtasks(&self, view: &impl View, run: RunId) -> Result<Vec<Subtask>, StorageFault> {
+    pub fn read_subtasks(
+        &self,
+        view: &impl View,
+        run: RunId,
+    ) -> Result<Vec<Subtask>, StorageFault> {
         keys::Subtask::with(run).with(&self.name).values(view, self.total as usize)
     }
 
-    /// Returns the size that the step and its subtasks count against [`crate::limits::STEPS_BYTES_MAX`].
+    /// Returns the size that the step and its subtasks count against
+    /// [`crate::limits::STEPS_BYTES_MAX`].
     pub fn bytes(&self) -> u64 {
         let texts = [&self.name, &self.value, &self.error, &self.by, &self.prompt].map(String::len);
-        STEP_OVERHEAD_BYTES * u64::from(1 + self.total) + self.result_bytes + texts.iter().sum::<usize>() as u64
+        STEP_OVERHEAD_BYTES * u64::from(1 + self.total)
+            + self.result_bytes
+            + texts.iter().sum::<usize>() as u64
     }
 
     /// Whether an attempt that needs the step must suspend.
@@ -240,7 +255,9 @@ impl Step {
         match outcome {
             SubtaskOutcome::Open => return,
             SubtaskOutcome::Finished(result) => {
-                self.result_bytes = self.result_bytes.saturating_add_signed(i64::from(change) * result.len() as i64);
+                self.result_bytes = self
+                    .result_bytes
+                    .saturating_add_signed(i64::from(change) * result.len() as i64);
             }
             _ => self.failed = self.failed.saturating_add_signed(change),
         }
@@ -253,7 +270,9 @@ impl SubtaskOutcome {
     pub(crate) fn of(run: Option<&Run>) -> Self {
         let Some(run) = run else { return Self::Deleted };
         match run.state {
-            RunState::Finished if run.call.as_ref().is_some_and(|call| call.has_large_result) => Self::TooLarge,
+            RunState::Finished if run.call.as_ref().is_some_and(|call| call.has_large_result) => {
+                Self::TooLarge
+            }
             RunState::Finished => Self::Finished(String::from_utf8_lossy(&run.result).into_owned()),
             RunState::Failed | RunState::Terminated => {
                 let error = run.reason.reported_message().unwrap_or((&run.reason).into());
@@ -271,16 +290,23 @@ impl Run {
             && matches!(self.reason, RunReason::Requeued(RequeueReason::Suspended(_)))
     }
 
-    /// Returns the time from which a waiting run counts as late. That is its due time, or the end of its suspension.
+    /// Returns the time from which a waiting run counts as late. That is its due time, or the end
+    /// of its suspension.
     pub fn due_since(&self) -> Timestamp {
-        if let RunReason::Requeued(RequeueReason::Woken(at)) = self.reason { at } else { self.scheduled_at }
+        if let RunReason::Requeued(RequeueReason::Woken(at)) = self.reason {
+            at
+        } else {
+            self.scheduled_at
+        }
     }
 
-    /// Returns the awaited step that wakes the run first, and when it does so: at [`Timestamp::MIN`] if the step has closed, and at
-    /// [`Timestamp::MAX`] if it has no deadline.
+    /// Returns the awaited step that wakes the run first, and when it does so: at
+    /// [`Timestamp::MIN`] if the step has closed, and at [`Timestamp::MAX`] if it has no deadline.
     pub fn awaited_step(&self) -> Option<(Timestamp, &String)> {
         let steps = self.steps.as_ref()?;
-        let wakes_at = |name| steps.open.get(name).map_or(Timestamp::MIN, |until| until.unwrap_or(Timestamp::MAX));
+        let wakes_at = |name| {
+            steps.open.get(name).map_or(Timestamp::MIN, |until| until.unwrap_or(Timestamp::MAX))
+        };
         steps.awaited.iter().map(|name| (wakes_at(name), name)).min()
     }
 

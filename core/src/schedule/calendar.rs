@@ -1,9 +1,10 @@
 //! Wall-clock rules: YEARLY, MONTHLY, WEEKLY, DAILY, and cron with fixed hours.
 //!
-//! All times here are local times, as if clock changes never skipped or repeated any time. `rule.rs` maps these times to instants. A period
-//! (year, month, week or day) belongs to the rule if its distance to the first period is a multiple of the interval. The search computes
-//! the next selected day and period directly. Its cost does not depend on how long ago the rule started, and a year without occurrences
-//! costs one step.
+//! All times here are local times, as if clock changes never skipped or repeated any time.
+//! `rule.rs` maps these times to instants. A period (year, month, week or day) belongs to the rule
+//! if its distance to the first period is a multiple of the interval. The search computes the next
+//! selected day and period directly. Its cost does not depend on how long ago the rule started, and
+//! a year without occurrences costs one step.
 
 use super::civil::{self, DAY_S};
 use super::days::SelectedDays;
@@ -33,7 +34,8 @@ impl Period {
         match self {
             Period::Year => civil::year_from_day(day),
             Period::Month => civil::month_from_day(day),
-            // Add 3 because day -3 (1969-12-29) was a Monday. If weeks start on Monday, week 0 begins on that day.
+            // Add 3 because day -3 (1969-12-29) was a Monday. If weeks start on Monday, week 0
+            // begins on that day.
             Period::Week { start } => (day + 3 - i64::from(start)).div_euclid(7),
             Period::Day => day,
         }
@@ -71,7 +73,11 @@ pub(super) struct WallClockRule {
 
 impl WallClockRule {
     /// Returns the first occurrence at or after local second `from`.
-    pub(super) fn next_occurrence(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
+    pub(super) fn next_occurrence(
+        &self,
+        from: i64,
+        steps: &mut RemainingSearchSteps,
+    ) -> SearchResult {
         let from = from.max(self.start);
         let found = if self.positions.keeps_all() {
             self.next_without_bysetpos(from, steps)
@@ -96,14 +102,15 @@ impl WallClockRule {
     fn next_with_bysetpos(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let mut day = from.div_euclid(DAY_S);
         loop {
-            // An occurrence can only fall on a selected day, so skip to the next selected day and evaluate the whole period that contains
-            // it.
+            // An occurrence can only fall on a selected day, so skip to the next selected day and
+            // evaluate the whole period that contains it.
             day = self.next_day(day, steps)?;
             steps.consume(self.positions.cost(), day * DAY_S)?;
             let (first, end) = self.period_bounds(day);
             let per_day = self.times.len();
             let set_len = self.days.count(first, end) * per_day;
-            if let Some(index) = self.positions.next_kept_index(set_len, self.count_candidates_before(first, from))
+            if let Some(index) =
+                self.positions.next_kept_index(set_len, self.count_candidates_before(first, from))
                 && let Some(found) = self.days.nth_selected_day(first, end, index / per_day)
             {
                 return Ok(found * DAY_S + self.times.nth_second(index % per_day));
@@ -112,26 +119,32 @@ impl WallClockRule {
         }
     }
 
-    /// Counts a period's candidate times that lie before the local time `from`, without applying BYSETPOS. `first` is the period's first
-    /// day.
+    /// Counts a period's candidate times that lie before the local time `from`, without applying
+    /// BYSETPOS. `first` is the period's first day.
     fn count_candidates_before(&self, first: i64, from: i64) -> u64 {
         let day = from.div_euclid(DAY_S);
         if day < first {
             return 0;
         }
-        // The range from `first` to `day` is at most one period long, because the search never evaluates a period that ends before `from`.
+        // The range from `first` to `day` is at most one period long, because the search never
+        // evaluates a period that ends before `from`.
         let whole = self.days.count(first, day) * self.times.len();
-        if self.days.contains(day) { whole + self.times.count_before(from.rem_euclid(DAY_S)) } else { whole }
+        if self.days.contains(day) {
+            whole + self.times.count_before(from.rem_euclid(DAY_S))
+        } else {
+            whole
+        }
     }
 
-    /// Returns the first day of the period that contains `day`, and the first day after that period.
+    /// Returns the first day of the period that contains `day`, and the first day after that
+    /// period.
     fn period_bounds(&self, day: i64) -> (i64, i64) {
         let number = self.period.number_for_day(day);
         (self.period.start(number), self.period.start(number + 1))
     }
 
-    /// Returns the first selected day at or after `day`, taking the rule's interval into account. For example, a weekly rule with an
-    /// interval of 2 skips every other week.
+    /// Returns the first selected day at or after `day`, taking the rule's interval into account.
+    /// For example, a weekly rule with an interval of 2 skips every other week.
     fn next_day(&self, mut day: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let last = self.end.div_euclid(DAY_S).min(civil::LAST_DAY);
         loop {
@@ -152,7 +165,8 @@ impl WallClockRule {
         }
     }
 
-    /// Whether BYSETPOS filters out all candidate times in every period, so that the rule never occurs.
+    /// Whether BYSETPOS filters out all candidate times in every period, so that the rule never
+    /// occurs.
     pub(super) fn bysetpos_excludes_all(&self) -> bool {
         if self.positions.keeps_all() {
             return false;
@@ -163,8 +177,8 @@ impl WallClockRule {
             Period::Week { .. } => self.days.weekdays().count_ones().into(),
             Period::Day => 1,
         };
-        // Checking the longest period is enough. If a BYSETPOS position is out of range there, it is also out of range in every shorter
-        // period.
+        // Checking the longest period is enough. If a BYSETPOS position is out of range there, it
+        // is also out of range in every shorter period.
         self.positions.next_kept_index(days * self.times.len(), 0).is_none()
     }
 }

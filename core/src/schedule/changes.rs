@@ -9,7 +9,8 @@ use super::search::RemainingSearchSteps;
 use super::words;
 use crate::time::Timestamp;
 
-/// Maximum number of affected local times to list for one clock change. Further times are summarized as "and more".
+/// Maximum number of affected local times to list for one clock change. Further times are
+/// summarized as "and more".
 const LISTED_TIMES_MAX: usize = 4;
 /// Maximum number of clock changes to examine. Most zones have two per year, and Morocco has four.
 const CHANGES_MAX: usize = 64;
@@ -19,7 +20,8 @@ const CHANGES_MAX: usize = 64;
 pub struct ClockChange {
     /// Time of the clock change.
     pub at: Timestamp,
-    /// True if the clock jumps forward and skips local times. False if the clock goes back and repeats local times.
+    /// True if the clock jumps forward and skips local times. False if the clock goes back and
+    /// repeats local times.
     pub gap: bool,
     /// Time at which the first affected occurrence runs, or `None` if that occurrence is dropped.
     pub runs_at: Option<Timestamp>,
@@ -30,11 +32,13 @@ pub struct ClockChange {
 /// How clock changes affect a schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClockBehavior {
-    /// The schedule is not affected, because the period has no clock changes, or because the schedule uses no local times.
+    /// The schedule is not affected, because the period has no clock changes, or because the
+    /// schedule uses no local times.
     Untouched,
     /// The schedule follows the wall clock, so clock changes can move or drop occurrences.
     Wall,
-    /// The schedule repeats after a fixed amount of elapsed time. Local time is used only to filter the occurrences.
+    /// The schedule repeats after a fixed amount of elapsed time. Local time is used only to filter
+    /// the occurrences.
     Absolute,
 }
 
@@ -87,7 +91,8 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
     for (rule, instants) in set.wall_clock_rules() {
         let steps = &mut RemainingSearchSteps::default();
         let mut from = first;
-        // Search for one more occurrence than can be listed, to find out whether the text needs "and more".
+        // Search for one more occurrence than can be listed, to find out whether the text needs
+        // "and more".
         for _ in 0..=LISTED_TIMES_MAX {
             let Ok(local) = rule.next_occurrence(from, steps) else { break };
             let instant = set.zone.local_to_instant(local, DstPolicy::Shift);
@@ -102,7 +107,8 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
     readings.dedup();
     let runs_at = |reading: i64| set.zone.local_to_instant(reading, set.dst);
     readings.retain(|reading| !runs_at(*reading).is_some_and(|at| set.is_excluded(at)));
-    let shown: Vec<String> = readings.iter().take(LISTED_TIMES_MAX).map(|at| words::format_time(*at)).collect();
+    let shown: Vec<String> =
+        readings.iter().take(LISTED_TIMES_MAX).map(|at| words::format_time(*at)).collect();
     let (date, runs_at) = (words::format_date(*readings.first()?), runs_at(readings[0]));
     let times = if readings.len() > shown.len() {
         format!("{} and more", shown.join(", "))

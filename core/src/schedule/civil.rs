@@ -1,6 +1,7 @@
 //! Days, years and Easter of the proleptic Gregorian calendar, as integers.
 //!
-//! A *day* is a number of days since 1970-01-01; a *local second* is a number of seconds since 1970-01-01T00:00:00 on a zone's local clock.
+//! A *day* is a number of days since 1970-01-01; a *local second* is a number of seconds since
+//! 1970-01-01T00:00:00 on a zone's local clock.
 
 use crate::time::Timestamp;
 
@@ -11,7 +12,8 @@ pub(super) const LAST_DAY: i64 = 2_932_896;
 /// The first day of year 1.
 pub(super) const FIRST_DAY: i64 = -719_162;
 
-/// Days before each month of a common year and of a leap year; the last entry is the length of the year.
+/// Days before each month of a common year and of a leap year; the last entry is the length of the
+/// year.
 const MONTH_STARTS: [[u16; 13]; 2] = [
     [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334, 365],
     [0, 31, 60, 91, 121, 152, 182, 213, 244, 274, 305, 335, 366],
@@ -28,7 +30,8 @@ pub(super) fn is_leap(year: i64) -> bool {
     (year % 4 == 0 && year % 100 != 0) || year % 400 == 0
 }
 
-/// Returns the day of the year on which each month starts. A 13th entry holds the number of days in the year.
+/// Returns the day of the year on which each month starts. A 13th entry holds the number of days in
+/// the year.
 pub(super) fn month_starts(leap: bool) -> &'static [u16; 13] {
     &MONTH_STARTS[usize::from(leap)]
 }
@@ -36,7 +39,9 @@ pub(super) fn month_starts(leap: bool) -> &'static [u16; 13] {
 /// Returns 1 January of `year`, in days since 1970-01-01.
 pub(super) fn year_start(year: i64) -> i64 {
     let before = year - 1;
-    before * 365 + before.div_euclid(4) - before.div_euclid(100) + before.div_euclid(400) + FIRST_DAY
+    before * 365 + before.div_euclid(4) - before.div_euclid(100)
+        + before.div_euclid(400)
+        + FIRST_DAY
 }
 
 /// Returns the first day of `month`, which is a number of months since January of year 0.
@@ -49,7 +54,9 @@ pub(super) fn month_start(month: i64) -> i64 {
 /// Returns the year that contains a day.
 pub(super) fn year_from_day(day: i64) -> i64 {
     // 400 years have 146,097 days. The estimate is off by one year at most.
-    let year = (day - FIRST_DAY).div_euclid(146_097) * 400 + (day - FIRST_DAY).rem_euclid(146_097) * 400 / 146_097 + 1;
+    let year = (day - FIRST_DAY).div_euclid(146_097) * 400
+        + (day - FIRST_DAY).rem_euclid(146_097) * 400 / 146_097
+        + 1;
     if year_start(year) > day {
         year - 1
     } else if year_start(year + 1) <= day {
@@ -84,7 +91,8 @@ pub(super) fn easter(year: i64) -> i64 {
     let golden = year % 19;
     let century = year / 100;
     let epact = (century - century / 4 - (8 * century + 13) / 25 + 19 * golden + 15).rem_euclid(30);
-    let correction = epact - (epact / 28) * (1 - (epact / 28) * (29 / (epact + 1)) * ((21 - golden) / 11));
+    let correction =
+        epact - (epact / 28) * (1 - (epact / 28) * (29 / (epact + 1)) * ((21 - golden) / 11));
     let weekday = (year + year / 4 + correction + 2 - century + century / 4).rem_euclid(7);
     let from_march = correction - weekday;
     let starts = month_starts(is_leap(year));
@@ -104,8 +112,9 @@ pub fn from_unix_seconds(seconds: i64) -> Timestamp {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use chrono::Datelike as _;
+
+    use super::*;
 
     #[test]
     fn agrees_with_chrono_on_every_day() {
@@ -114,11 +123,18 @@ mod tests {
             let date = epoch + chrono::Duration::days(day);
             let year = year_from_day(day);
             assert_eq!(year, i64::from(date.year()), "{date}");
-            assert_eq!(u32::from(weekday_from_day(day)), date.weekday().num_days_from_monday(), "{date}");
+            assert_eq!(
+                u32::from(weekday_from_day(day)),
+                date.weekday().num_days_from_monday(),
+                "{date}"
+            );
             let (_, month, dom) = date_from_day(day);
             assert_eq!((u32::from(month), u32::from(dom)), (date.month(), date.day()), "{date}");
             assert_eq!(month_from_day(day), year * 12 + i64::from(month) - 1);
-            assert!(month_start(month_from_day(day)) <= day && day < month_start(month_from_day(day) + 1));
+            assert!(
+                month_start(month_from_day(day)) <= day
+                    && day < month_start(month_from_day(day) + 1)
+            );
         }
         assert_eq!([FIRST_DAY, LAST_DAY, LAST_DAY + 1].map(year_from_day), [1, 9999, 10_000]);
     }

@@ -1,8 +1,10 @@
 //! Time intervals during which a calendar is closed, so that its tasks do not run.
 
-use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::time::Timestamp;
 
 /// A half-open interval of time: `to` is not included.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -48,17 +50,20 @@ impl ClosedTimes {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Calendars {
     named: Vec<(String, Arc<ClosedTimes>)>,
-    /// The highest generation of any calendar in the cluster at the time when these calendars were read.
+    /// The highest generation of any calendar in the cluster at the time when these calendars were
+    /// read.
     generation: u64,
 }
 
 impl Calendars {
-    /// Bundles a task's compiled calendars, in the order in which the task lists them. A calendar that is missing counts as always open.
+    /// Bundles a task's compiled calendars, in the order in which the task lists them. A calendar
+    /// that is missing counts as always open.
     pub fn new(named: Vec<(String, Arc<ClosedTimes>)>, generation: u64) -> Self {
         Self { named, generation }
     }
 
-    /// Returns the highest generation that any calendar in the cluster had when these calendars were read.
+    /// Returns the highest generation that any calendar in the cluster had when these calendars
+    /// were read.
     pub fn generation(&self) -> u64 {
         self.generation
     }
@@ -68,14 +73,18 @@ impl Calendars {
         self.named.iter().all(|(_, closed)| closed.0.is_empty())
     }
 
-    /// Returns each calendar's name and the time at which its last closed interval ends. Calendars without closed intervals are left out.
+    /// Returns each calendar's name and the time at which its last closed interval ends. Calendars
+    /// without closed intervals are left out.
     pub fn last_closed_times(&self) -> impl Iterator<Item = (&str, Timestamp)> {
         self.named.iter().filter_map(|(name, closed)| Some((name.as_str(), closed.0.last()?.to)))
     }
 
-    /// Finds the first calendar that is closed at the time `at`. Returns the calendar's name, and its interval that contains this time.
+    /// Finds the first calendar that is closed at the time `at`. Returns the calendar's name, and
+    /// its interval that contains this time.
     pub fn closed_interval_at(&self, at: Timestamp) -> Option<(&str, Interval)> {
-        self.named.iter().find_map(|(name, closed)| Some((name.as_str(), closed.closed_interval_at(at)?)))
+        self.named
+            .iter()
+            .find_map(|(name, closed)| Some((name.as_str(), closed.closed_interval_at(at)?)))
     }
 
     /// Returns the earliest time after `after` at which one of the calendars closes.

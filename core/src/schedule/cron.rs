@@ -1,4 +1,5 @@
-//! Cron expressions: five to seven fields, names, ranges, steps, lists, `L`, `W`, `#`, `+`, `?`, `H` and the `@` words.
+//! Cron expressions: five to seven fields, names, ranges, steps, lists, `L`, `W`, `#`, `+`, `?`,
+//! `H` and the `@` words.
 
 use super::civil;
 use super::days::{DaySet, SelectedDays, YearKind, Years};
@@ -16,7 +17,8 @@ const EXPRS_MAX: usize = 16;
 const FIRST_YEAR: i64 = 1970;
 const LAST_YEAR: i64 = 2199;
 
-/// Returns the five fields that an `@` word such as `@daily` stands for. Any other string is returned unchanged.
+/// Returns the five fields that an `@` word such as `@daily` stands for. Any other string is
+/// returned unchanged.
 pub fn expand_cron_macro(text: &str) -> &str {
     match text {
         "@yearly" | "@annually" => "0 0 1 1 *",
@@ -31,9 +33,11 @@ pub fn expand_cron_macro(text: &str) -> &str {
 /// A parsed cron expression.
 #[derive(Clone, Debug)]
 pub(super) enum Cron {
-    /// `@every D`: occurs at a fixed interval, counted from the Unix epoch. The value is the interval in milliseconds.
+    /// `@every D`: occurs at a fixed interval, counted from the Unix epoch. The value is the
+    /// interval in milliseconds.
     Every(u64),
-    /// One entry for each expression in a semicolon-separated list. The schedule occurs whenever any of the expressions matches.
+    /// One entry for each expression in a semicolon-separated list. The schedule occurs whenever
+    /// any of the expressions matches.
     Fields(Vec<ExpressionFields>),
 }
 
@@ -44,16 +48,18 @@ pub(super) struct ExpressionFields {
     pub(super) days: SelectedDays,
     /// The times of day that the expression selects.
     pub(super) times: TimesOfDay,
-    /// Whether the hour field names specific hours, as opposed to a wildcard or an interval. If true, the rule follows the wall clock
-    /// across clock changes. If false, it follows elapsed time.
+    /// Whether the hour field names specific hours, as opposed to a wildcard or an interval. If
+    /// true, the rule follows the wall clock across clock changes. If false, it follows elapsed
+    /// time.
     pub(super) fixed_hours: bool,
-    /// The parsed fields that select days. They are kept so that `explain` can describe the expression.
+    /// The parsed fields that select days. They are kept so that `explain` can describe the
+    /// expression.
     pub(super) rule: DayRule,
 }
 
 impl Cron {
-    /// Parses one cron expression, or several expressions separated by semicolons. The value of an `H` field is derived from a hash of
-    /// `key`.
+    /// Parses one cron expression, or several expressions separated by semicolons. The value of an
+    /// `H` field is derived from a hash of `key`.
     ///
     /// # Errors
     /// Fails if an expression is malformed, or if it matches no day in any year.
@@ -63,7 +69,12 @@ impl Cron {
         let lower = text.trim().to_ascii_lowercase();
         if let Some(duration) = lower.strip_prefix("@every") {
             return parse_duration(duration).map(Cron::Every).map_err(|_| {
-                ScheduleError::invalid("cron", "@every", duration.trim(), "a duration, for example \"@every 1h30m\"")
+                ScheduleError::invalid(
+                    "cron",
+                    "@every",
+                    duration.trim(),
+                    "a duration, for example \"@every 1h30m\"",
+                )
             });
         }
         let each = text.split(';').map(|expr| ExpressionFields::parse(expr, key));
@@ -77,7 +88,8 @@ impl ExpressionFields {
         let lower = text.trim().to_ascii_lowercase();
         let expanded = expand_cron_macro(&lower);
         if expanded.starts_with('@') {
-            let expected = "one of @yearly, @annually, @monthly, @weekly, @daily, @midnight, @hourly, @every DURATION";
+            let expected = "one of @yearly, @annually, @monthly, @weekly, @daily, @midnight, \
+                            @hourly, @every DURATION";
             return Err(ScheduleError::invalid("cron", "word", text, expected));
         }
         let mut fields: Vec<&str> = expanded.split_ascii_whitespace().collect();
@@ -92,8 +104,8 @@ impl ExpressionFields {
                 "cron",
                 format!("expression of {} fields", fields.len()),
                 text,
-                "five fields (minute hour day month weekday), six (second first) or seven (year last), for example \
-                 \"30 9 * * MON-FRI\"",
+                "five fields (minute hour day month weekday), six (second first) or seven (year \
+                 last), for example \"30 9 * * MON-FRI\"",
             ));
         };
         let hours = TIME_FIELDS[2].parse(hour, key)?;
@@ -131,7 +143,8 @@ struct Field {
     most: u8,
     /// Highest value that the hash placeholder `H` can choose in this field.
     hash_most: u8,
-    /// Names that can be written instead of numbers, such as `jan`. The first name stands for the number `least`.
+    /// Names that can be written instead of numbers, such as `jan`. The first name stands for the
+    /// number `least`.
     names: &'static [&'static str],
     example: &'static str,
 }
@@ -142,9 +155,30 @@ pub const CRON_MONTH_NAMES: [&str; 12] =
 const WEEKDAYS: [&str; 8] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 
 const TIME_FIELDS: [Field; 3] = [
-    Field { name: "second", least: 0, most: 59, hash_most: 59, names: &[], example: "0 to 59, for example 0 or */10" },
-    Field { name: "minute", least: 0, most: 59, hash_most: 59, names: &[], example: "0 to 59, for example 30 or */5" },
-    Field { name: "hour", least: 0, most: 23, hash_most: 23, names: &[], example: "0 to 23, for example 9 or 8-18" },
+    Field {
+        name: "second",
+        least: 0,
+        most: 59,
+        hash_most: 59,
+        names: &[],
+        example: "0 to 59, for example 0 or */10",
+    },
+    Field {
+        name: "minute",
+        least: 0,
+        most: 59,
+        hash_most: 59,
+        names: &[],
+        example: "0 to 59, for example 30 or */5",
+    },
+    Field {
+        name: "hour",
+        least: 0,
+        most: 23,
+        hash_most: 23,
+        names: &[],
+        example: "0 to 23, for example 9 or 8-18",
+    },
 ];
 const MONTH_DAY: Field = Field {
     name: "day",
@@ -177,7 +211,8 @@ const WEEKDAY: Field = Field {
 struct FieldValues {
     /// Bit n is set if the number n is selected.
     bits: u64,
-    /// Whether the field contains `*`, `?`, or an `H` with a step. Such a field expresses an interval instead of fixed values.
+    /// Whether the field contains `*`, `?`, or an `H` with a step. Such a field expresses an
+    /// interval instead of fixed values.
     stepped: bool,
 }
 
@@ -201,15 +236,17 @@ impl Field {
     fn parse_item(&self, item: &str, key: &str) -> Result<FieldValues, ScheduleError> {
         let bad = || self.invalid(item);
         let (range, step) = match item.split_once('/') {
-            Some((range, step)) => (range, Some(parse_small_number(step).filter(|s| *s > 0).ok_or_else(bad)?)),
+            Some((range, step)) => {
+                (range, Some(parse_small_number(step).filter(|s| *s > 0).ok_or_else(bad)?))
+            }
             None => (item, None),
         };
         if let Some(bounds) = range.strip_prefix('h') {
             return self.parse_hashed_value(bounds, step, key).ok_or_else(bad);
         }
         let wildcard = matches!(range, "*" | "?");
-        // In the weekday field, end open ranges at 6 instead of 7. Both 0 and 7 mean Sunday, so a wildcard with a step would otherwise
-        // count Sunday twice.
+        // In the weekday field, end open ranges at 6 instead of 7. Both 0 and 7 mean Sunday, so a
+        // wildcard with a step would otherwise count Sunday twice.
         let most = if self.most == 7 { 6 } else { self.most };
         let (first, last) = if wildcard {
             (self.least, most)
@@ -243,15 +280,19 @@ impl Field {
         let hash = |among: u8| (stable_hash(key, self.name) % u64::from(among)) as u8;
         Some(match step {
             None => FieldValues { bits: 1 << (first + hash(size)), stepped: false },
-            Some(step) => {
-                FieldValues { bits: range_bits(first + hash(step.min(size)), last, step), stepped: bounds.is_empty() }
-            }
+            Some(step) => FieldValues {
+                bits: range_bits(first + hash(step.min(size)), last, step),
+                stepped: bounds.is_empty(),
+            },
         })
     }
 
     /// Parses a number, or a name that is short or written in full.
     fn parse_number(&self, text: &str) -> Option<u8> {
-        let is_full_name = words::WEEKDAYS.iter().chain(&words::MONTHS).any(|name| name.eq_ignore_ascii_case(text));
+        let is_full_name = words::WEEKDAYS
+            .iter()
+            .chain(&words::MONTHS)
+            .any(|name| name.eq_ignore_ascii_case(text));
         let text = if is_full_name { &text[..3] } else { text };
         if let Some(at) = self.names.iter().position(|name| *name == text) {
             // A field has at most twelve names, so the cast is lossless.
@@ -268,9 +309,17 @@ fn parse_years(text: &str) -> Result<Option<Years>, ScheduleError> {
     }
     let mut years = Years::default();
     for item in text.split(',') {
-        let bad = || ScheduleError::invalid("cron", "year", item, "1970 to 2199, for example 2027 or 2027-2030");
+        let bad = || {
+            ScheduleError::invalid(
+                "cron",
+                "year",
+                item,
+                "1970 to 2199, for example 2027 or 2027-2030",
+            )
+        };
         let (range, step) = item.split_once('/').unwrap_or((item, "1"));
-        let year = |text: &str| text.parse().ok().filter(|year| (FIRST_YEAR..=LAST_YEAR).contains(year));
+        let year =
+            |text: &str| text.parse().ok().filter(|year| (FIRST_YEAR..=LAST_YEAR).contains(year));
         let (first, last) = match range.split_once('-') {
             Some((first, last)) => (year(first), year(last)),
             None if range == "*" => (Some(FIRST_YEAR), Some(LAST_YEAR)),
@@ -287,25 +336,29 @@ fn parse_years(text: &str) -> Result<Option<Years>, ScheduleError> {
     Ok(Some(years))
 }
 
-/// Whether `text`, a day-of-month or weekday field, is a wildcard. If one of these two fields is a wildcard, the other field alone selects
-/// the days. A step such as `*/2` is not a wildcard: it selects every odd day, whatever the weekday field says. Most schedulers treat steps
-/// this way, but Vixie cron does not.
+/// Whether `text`, a day-of-month or weekday field, is a wildcard. If one of these two fields is a
+/// wildcard, the other field alone selects the days. A step such as `*/2` is not a wildcard: it
+/// selects every odd day, whatever the weekday field says. Most schedulers treat steps this way,
+/// but Vixie cron does not.
 fn is_wildcard(text: &str) -> bool {
     matches!(text, "*" | "?" | "*/1" | "?/1")
 }
 
 /// Parses a number of one or two digits.
 fn parse_small_number(text: &str) -> Option<u8> {
-    ((1..=2).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_digit())).then(|| text.parse().ok()).flatten()
+    ((1..=2).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_digit()))
+        .then(|| text.parse().ok())
+        .flatten()
 }
 
-/// Returns a mask in which every `step`th bit from `first` to `last` is set. `last` must be at most 63.
+/// Returns a mask in which every `step`th bit from `first` to `last` is set. `last` must be at
+/// most 63.
 pub fn range_bits(first: u8, last: u8, step: u8) -> u64 {
     (first..=last).step_by(usize::from(step)).fold(0, |bits, n| bits | 1 << n)
 }
 
-/// Hashes a task's name together with a cron field's name, using FNV-1a followed by a bit mixer. Never change this function, because every
-/// task that uses `H` would get different run times.
+/// Hashes a task's name together with a cron field's name, using FNV-1a followed by a bit mixer.
+/// Never change this function, because every task that uses `H` would get different run times.
 fn stable_hash(key: &str, field: &str) -> u64 {
     splitmix64_finalize(crate::hash::stable_hash(format!("{field}\0{key}").as_bytes()))
 }
@@ -321,8 +374,8 @@ pub(super) struct MonthDays {
     pub(super) back: u32,
     /// Bit d selects the working day nearest to day d. For example, `15W` sets bit 15.
     pub(super) nearest: u32,
-    /// Bit n counts n days back from the last day of the month, and selects the working day nearest to that day. `LW` sets bit 0, and
-    /// `L-3W` sets bit 3.
+    /// Bit n counts n days back from the last day of the month, and selects the working day nearest
+    /// to that day. `LW` sets bit 0, and `L-3W` sets bit 3.
     pub(super) nearest_back: u32,
 }
 
@@ -353,8 +406,8 @@ impl MonthDays {
         Ok(field)
     }
 
-    /// Whether the field selects `day` in a month that has `length` days. Days are numbered from 1. `weekday_of` returns a day's weekday
-    /// (Monday is 0).
+    /// Whether the field selects `day` in a month that has `length` days. Days are numbered from 1.
+    /// `weekday_of` returns a day's weekday (Monday is 0).
     fn selects(&self, day: i64, length: i64, weekday_of: impl Fn(i64) -> u8) -> bool {
         let nearest = |wanted: i64| match weekday_of(wanted) {
             5 if wanted > 1 => wanted - 1,
@@ -382,26 +435,31 @@ pub(super) struct Weekdays {
     pub(super) days: u8,
     /// Bit w selects the last occurrence of weekday w in the month, such as the last Friday.
     pub(super) last: u8,
-    /// One mask per weekday. Bit n selects the nth occurrence of that weekday in the month, such as the second Friday.
+    /// One mask per weekday. Bit n selects the nth occurrence of that weekday in the month, such as
+    /// the second Friday.
     pub(super) nth: [u8; 7],
 }
 
 impl Weekdays {
     fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
         let mut field = Self { wildcard: is_wildcard(text), ..Self::default() };
-        // Convert the weekday number, because cron uses 0 for Sunday and this crate uses 0 for Monday.
+        // Convert the weekday number, because cron uses 0 for Sunday and this crate uses 0 for
+        // Monday.
         let ours = |cron: u8| (cron + 6) % 7;
         for item in text.split(',') {
             let bad = || WEEKDAY.invalid(item);
             if let Some((day, nth)) = item.split_once('#') {
                 let day = WEEKDAY.parse_number(day).ok_or_else(bad)?;
-                let nth = parse_small_number(nth).filter(|n| (1..=5).contains(n)).ok_or_else(bad)?;
+                let nth =
+                    parse_small_number(nth).filter(|n| (1..=5).contains(n)).ok_or_else(bad)?;
                 field.nth[usize::from(ours(day))] |= 1 << nth;
             } else if let Some(day) = item.strip_suffix('l') {
                 field.last |= 1 << ours(WEEKDAY.parse_number(day).ok_or_else(bad)?);
             } else {
                 let bits = WEEKDAY.parse_item(item, key)?.bits;
-                (0..=7u8).filter(|day| bits & (1 << day) != 0).for_each(|day| field.days |= 1 << ours(day));
+                (0..=7u8)
+                    .filter(|day| bits & (1 << day) != 0)
+                    .for_each(|day| field.days |= 1 << ours(day));
             }
         }
         Ok(field)
@@ -422,18 +480,19 @@ pub(super) struct DayRule {
     pub(super) months: u16,
     pub(super) month_days: MonthDays,
     pub(super) weekdays: Weekdays,
-    /// Whether a day must match both the day-of-month field and the weekday field. A `+` in front of the weekday field requests this.
+    /// Whether a day must match both the day-of-month field and the weekday field. A `+` in front
+    /// of the weekday field requests this.
     pub(super) both: bool,
     /// The selected years, or `None` if the expression allows all years.
     pub(super) years: Option<Years>,
 }
 
 impl DayRule {
-    /// Computes the selected days for all years. A month's selected days depend only on its length and its first weekday, so each such
-    /// combination is computed once.
+    /// Computes the selected days for all years. A month's selected days depend only on its length
+    /// and its first weekday, so each such combination is computed once.
     fn days(&self) -> SelectedDays {
-        let by_shape =
-            [28, 29, 30, 31].map(|length| [0, 1, 2, 3, 4, 5, 6].map(|first| self.days_in_month(length, first)));
+        let by_shape = [28, 29, 30, 31]
+            .map(|length| [0, 1, 2, 3, 4, 5, 6].map(|first| self.days_in_month(length, first)));
         let of_year = |kind: YearKind| {
             let starts = civil::month_starts(kind.leap);
             let mut days = DaySet::default();
@@ -447,9 +506,9 @@ impl DayRule {
         SelectedDays::new(of_year, Vec::new()).with_years(self.years.clone())
     }
 
-    /// Returns a month's selected days as a mask, where bit 0 is the first day. If both the day-of-month field and the weekday field are
-    /// restricted, a day needs to match only one of them, as in every cron. With a `+` in front of the weekday field, a day must match
-    /// both.
+    /// Returns a month's selected days as a mask, where bit 0 is the first day. If both the
+    /// day-of-month field and the weekday field are restricted, a day needs to match only one of
+    /// them, as in every cron. With a `+` in front of the weekday field, a day must match both.
     fn days_in_month(&self, length: i64, first_weekday: i64) -> u32 {
         let both = self.both || self.month_days.wildcard || self.weekdays.wildcard;
         let weekday_of = |day: i64| (first_weekday + day - 1).rem_euclid(7) as u8;

@@ -1,7 +1,8 @@
 //! The days of a year that a rule selects.
 //!
-//! Apart from Easter, the selected days depend only on the kind of year: its first weekday, its length and, for week numbers, the length of
-//! the year before. The selected days for every kind of year are computed when the rule is compiled, so that a search only reads bits.
+//! Apart from Easter, the selected days depend only on the kind of year: its first weekday, its
+//! length and, for week numbers, the length of the year before. The selected days for every kind of
+//! year are computed when the rule is compiled, so that a search only reads bits.
 
 use super::civil::{self, DAY_S};
 use super::search::{RemainingSearchSteps, SearchError, SearchResult, not_after};
@@ -19,7 +20,8 @@ impl DaySet {
         }
     }
 
-    /// Adds the days of one month. `first` is the day of the year on which the month begins, and bit 0 of `days` stands for that day.
+    /// Adds the days of one month. `first` is the day of the year on which the month begins, and
+    /// bit 0 of `days` stands for that day.
     pub(super) fn insert_month(&mut self, first: i64, days: u32) {
         let (word, shifted) = (first as usize / 64, u128::from(days) << (first % 64));
         self.0[word] |= shifted as u64;
@@ -38,8 +40,8 @@ impl DaySet {
         self.0[day as usize / 64] & (1 << (day % 64)) != 0
     }
 
-    /// Looks at the days in the set that are at or after `from`, and returns the day at index `number` among them. Index 0 is the first
-    /// such day.
+    /// Looks at the days in the set that are at or after `from`, and returns the day at index
+    /// `number` among them. Index 0 is the first such day.
     fn nth_day_from(&self, from: i64, number: u64) -> Option<i64> {
         let mut left = number;
         for (word, bits) in self.0.iter().enumerate() {
@@ -62,7 +64,8 @@ impl DaySet {
         self.0 == [0; 6]
     }
 
-    /// Returns the first day in the set that is at or after `day`. `day` may lie past the end of the year.
+    /// Returns the first day in the set that is at or after `day`. `day` may lie past the end of
+    /// the year.
     fn first_day_from(&self, day: i64) -> Option<i64> {
         if day >= 366 {
             return None;
@@ -95,7 +98,8 @@ impl FromIterator<i64> for DaySet {
     }
 }
 
-/// The properties of a year that matter to a schedule rule. A rule selects the same days in all years of the same kind.
+/// The properties of a year that matter to a schedule rule. A rule selects the same days in all
+/// years of the same kind.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct YearKind {
     /// Weekday of 1 January (Monday is 0).
@@ -107,8 +111,8 @@ pub(super) struct YearKind {
 }
 
 impl YearKind {
-    /// Number of distinct year kinds: 7 weekdays times 3 combinations of `leap` and `after_leap`. The two flags are never both true,
-    /// because a leap year never follows a leap year.
+    /// Number of distinct year kinds: 7 weekdays times 3 combinations of `leap` and `after_leap`.
+    /// The two flags are never both true, because a leap year never follows a leap year.
     const COUNT: usize = 21;
 
     fn from_index(index: usize) -> Self {
@@ -146,11 +150,13 @@ pub(super) struct SelectedDays {
     kinds: Box<[DaySet; YearKind::COUNT]>,
     /// The years to which the rule is restricted, or `None` if it applies in all years.
     years: Option<Years>,
-    /// Selected days, given as offsets in days from Easter Sunday. Empty if the rule does not use Easter.
+    /// Selected days, given as offsets in days from Easter Sunday. Empty if the rule does not use
+    /// Easter.
     easter: Vec<i16>,
 }
 
-/// The selected days of one specific year. A search caches this value until it moves on to another year.
+/// The selected days of one specific year. A search caches this value until it moves on to another
+/// year.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SelectedDaysOfYear {
     number: i64,
@@ -164,13 +170,16 @@ pub(super) struct SelectedDaysOfYear {
 impl SelectedDaysOfYear {
     /// Counts the selected days of the year in `from..to`.
     fn count(&self, from: i64, to: i64) -> u64 {
-        u64::from(self.days.count((from - self.start).clamp(0, 366), (to - self.start).clamp(0, 366)))
+        u64::from(
+            self.days.count((from - self.start).clamp(0, 366), (to - self.start).clamp(0, 366)),
+        )
     }
 }
 
 impl SelectedDays {
-    /// Precomputes the selected days by calling `of_kind` for every kind of year. `easter` lists offsets from Easter Sunday, in days, of at
-    /// most one year. If that list is not empty, a day is selected only if it also lies at one of the offsets.
+    /// Precomputes the selected days by calling `of_kind` for every kind of year. `easter` lists
+    /// offsets from Easter Sunday, in days, of at most one year. If that list is not empty, a day
+    /// is selected only if it also lies at one of the offsets.
     pub(super) fn new(of_kind: impl Fn(YearKind) -> DaySet, easter: Vec<i16>) -> Self {
         let mut kinds = Box::new([DaySet::default(); YearKind::COUNT]);
         for (index, days) in kinds.iter_mut().enumerate() {
@@ -195,17 +204,23 @@ impl SelectedDays {
         Some(civil::year_start(last + 1) - 1)
     }
 
-    /// Whether the selection is empty for every possible year. Days that are selected relative to Easter are not taken into account.
+    /// Whether the selection is empty for every possible year. Days that are selected relative to
+    /// Easter are not taken into account.
     pub(super) fn is_empty(&self) -> bool {
         self.kinds.iter().all(DaySet::is_empty)
     }
 
-    /// Returns the largest number of selected days in any month if `months` is true, or in any year otherwise.
+    /// Returns the largest number of selected days in any month if `months` is true, or in any year
+    /// otherwise.
     pub(super) fn max_days_per_period(&self, months: bool) -> u64 {
         let most_of = |(index, days): (usize, &DaySet)| {
             let starts = civil::month_starts(YearKind::from_index(index).leap);
             if months {
-                starts.windows(2).map(|w| days.count(i64::from(w[0]), i64::from(w[1]))).max().unwrap_or(0)
+                starts
+                    .windows(2)
+                    .map(|w| days.count(i64::from(w[0]), i64::from(w[1])))
+                    .max()
+                    .unwrap_or(0)
             } else {
                 days.count(0, 366)
             }
@@ -249,7 +264,12 @@ impl SelectedDays {
             }
             days = days.intersection(around);
         }
-        SelectedDaysOfYear { number, start, end: start + 365 + i64::from(civil::is_leap(number)), days }
+        SelectedDaysOfYear {
+            number,
+            start,
+            end: start + 365 + i64::from(civil::is_leap(number)),
+            days,
+        }
     }
 
     fn year_after(&self, year: &SelectedDaysOfYear) -> SelectedDaysOfYear {
@@ -263,7 +283,12 @@ impl SelectedDays {
     }
 
     /// Returns the first selected day in `day..=last`.
-    pub(super) fn next_selected_day(&self, day: i64, last: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
+    pub(super) fn next_selected_day(
+        &self,
+        day: i64,
+        last: i64,
+        steps: &mut RemainingSearchSteps,
+    ) -> SearchResult {
         if day > last {
             return Err(SearchError::End);
         }
@@ -271,8 +296,8 @@ impl SelectedDays {
         self.next_from(&mut year, day, last, steps)
     }
 
-    /// Returns the first selected day in `day..=last`. `year` is a cache: the caller may pass any year, and it is updated to the year that
-    /// contains the result.
+    /// Returns the first selected day in `day..=last`. `year` is a cache: the caller may pass any
+    /// year, and it is updated to the year that contains the result.
     pub(super) fn next_from(
         &self,
         year: &mut SelectedDaysOfYear,
@@ -301,7 +326,8 @@ impl SelectedDays {
         }
     }
 
-    /// Counts the selected days in `from..to`. Walks over the years in between, so the range must be short.
+    /// Counts the selected days in `from..to`. Walks over the years in between, so the range must
+    /// be short.
     pub(super) fn count(&self, from: i64, to: i64) -> u64 {
         let mut year = self.year_at(from);
         let mut total = year.count(from, to);
@@ -337,7 +363,9 @@ mod tests {
         let days = SelectedDays::new(
             |kind| {
                 let mut set = DaySet::default();
-                (0..kind.day_count()).filter(|d| kind.weekday(*d) == 2 || d % 61 == 60).for_each(|d| set.insert(d));
+                (0..kind.day_count())
+                    .filter(|d| kind.weekday(*d) == 2 || d % 61 == 60)
+                    .for_each(|d| set.insert(d));
                 set
             },
             Vec::new(),
@@ -348,9 +376,15 @@ mod tests {
         assert_eq!(days.count(from, to), each.len() as u64);
         for (number, day) in each.iter().enumerate() {
             assert_eq!(days.nth_selected_day(from, to, number as u64), Some(*day));
-            assert_eq!(days.next_selected_day(*day, to, &mut RemainingSearchSteps::new(1)), Ok(*day));
+            assert_eq!(
+                days.next_selected_day(*day, to, &mut RemainingSearchSteps::new(1)),
+                Ok(*day)
+            );
             let next = each.get(number + 1).copied().ok_or(SearchError::End);
-            assert_eq!(days.next_selected_day(day + 1, to - 1, &mut RemainingSearchSteps::new(9)), next);
+            assert_eq!(
+                days.next_selected_day(day + 1, to - 1, &mut RemainingSearchSteps::new(9)),
+                next
+            );
         }
         assert_eq!(days.nth_selected_day(from, to, each.len() as u64), None);
         let leap_day = days.contains(civil::year_start(2024) + 365);
@@ -361,7 +395,10 @@ mod tests {
     fn all_days_follow_the_length_of_the_year() {
         let all = SelectedDays::new(|_| (0..366).collect(), Vec::new());
 
-        assert_eq!(all.count(civil::year_start(2023), civil::year_start(2027)), 365 + 366 + 365 + 365);
+        assert_eq!(
+            all.count(civil::year_start(2023), civil::year_start(2027)),
+            365 + 366 + 365 + 365
+        );
         let easter = SelectedDays::new(|_| (0..366).collect(), vec![0, 1]);
         assert!(!easter.is_empty());
         assert_eq!(easter.count(civil::year_start(2023), civil::year_start(2027)), 8);

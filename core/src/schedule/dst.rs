@@ -1,28 +1,35 @@
-//! Policies for how schedules that use local time handle clock changes, such as daylight saving time.
+//! Policies for how schedules that use local time handle clock changes, such as daylight saving
+//! time.
+
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use std::str::FromStr;
 
 /// How a schedule that uses local time handles clock changes, such as daylight saving time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum DstPolicy {
-    /// If the clock skips a scheduled time, the task runs right after the gap. If the clock repeats a scheduled time, the task runs once.
-    /// This policy applies to RRULEs with a daily or longer period, and to cron expressions with fixed hours. Other schedules ignore clock
-    /// changes and count the time that has really passed.
+    /// If the clock skips a scheduled time, the task runs right after the gap. If the clock repeats
+    /// a scheduled time, the task runs once. This policy applies to RRULEs with a daily or longer
+    /// period, and to cron expressions with fixed hours. Other schedules ignore clock changes and
+    /// count the time that has really passed.
     #[default]
     Shift,
-    /// Like [`Shift`](Self::Shift), except that an occurrence does not run if the clock skips its time.
+    /// Like [`Shift`](Self::Shift), except that an occurrence does not run if the clock skips its
+    /// time.
     Skip,
-    /// Explicit policies for skipped and for repeated times. Applies to every cron expression, and to RRULEs with a daily or longer period.
+    /// Explicit policies for skipped and for repeated times. Applies to every cron expression, and
+    /// to RRULEs with a daily or longer period.
     Exactly(SkippedTimePolicy, RepeatedTimePolicy),
 }
 
-/// Decides when an occurrence runs if its local time does not exist, because the clock jumps forward.
+/// Decides when an occurrence runs if its local time does not exist, because the clock jumps
+/// forward.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SkippedTimePolicy {
     /// The occurrence runs right after the clock has jumped forward.
     Shift,
-    /// The occurrence is delayed by as much as the clock jumps forward. With a jump of one hour, 02:30 becomes 03:30.
+    /// The occurrence is delayed by as much as the clock jumps forward. With a jump of one hour,
+    /// 02:30 becomes 03:30.
     Later,
     /// The occurrence does not run.
     Skip,
@@ -41,7 +48,8 @@ pub enum RepeatedTimePolicy {
 
 impl DstPolicy {
     /// Runs whenever the local clock shows a matching time.
-    pub const FOLLOW_WALL_CLOCK: DstPolicy = DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Both);
+    pub const FOLLOW_WALL_CLOCK: DstPolicy =
+        DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Both);
 
     /// All policies, each with its name as used in the API, the command line and the docs.
     pub const ALL: [(DstPolicy, &str); 11] = [

@@ -1,7 +1,8 @@
 //! Parsing and formatting of durations.
 
-use super::error::ScheduleError;
 use std::fmt::Write as _;
+
+use super::error::ScheduleError;
 
 /// Maximum length of a duration string, in bytes.
 const DURATION_BYTES_MAX: usize = 64;
@@ -9,10 +10,17 @@ const DURATION_BYTES_MAX: usize = 64;
 const EXPECTED_FORMAT: &str = "a duration such as 500ms, 1s, 90m, 1h30m, 2d, 1w or PT5M";
 
 /// Each unit's suffix and its length in milliseconds, longest unit first.
-const UNITS: [(&str, u64); 6] =
-    [("w", 604_800_000), ("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+const UNITS: [(&str, u64); 6] = [
+    ("w", 604_800_000),
+    ("d", 86_400_000),
+    ("h", 3_600_000),
+    ("m", 60_000),
+    ("s", 1_000),
+    ("ms", 1),
+];
 
-/// Formats a duration approximately, for example as `16 days`. Uses the largest unit that gives a number of at least 2.
+/// Formats a duration approximately, for example as `16 days`. Uses the largest unit that gives a
+/// number of at least 2.
 pub fn format_approx_duration(ms: u64) -> String {
     let units = [(86_400_000, "days"), (3_600_000, "hours"), (60_000, "minutes"), (1000, "s")];
     match units.into_iter().find(|(unit, _)| ms >= 2 * unit) {
@@ -23,12 +31,14 @@ pub fn format_approx_duration(ms: u64) -> String {
 
 /// Parses a duration into milliseconds.
 ///
-/// Accepts numbers with units from long to short (`1h30m`, `2d`, `500ms`, `1.5s`; units `w d h m s ms`) and ISO 8601 durations without
-/// years and months (`PT5M`, `P1DT12H`, `P2W`), because years and months have no fixed length. A day has 24 hours.
+/// Accepts numbers with units from long to short (`1h30m`, `2d`, `500ms`, `1.5s`; units
+/// `w d h m s ms`) and ISO 8601 durations without years and months (`PT5M`, `P1DT12H`, `P2W`),
+/// because years and months have no fixed length. A day has 24 hours.
 ///
 /// # Errors
 ///
-/// Fails if the text is malformed, has fractions of a millisecond, or exceeds 64 bits of milliseconds.
+/// Fails if the text is malformed, has fractions of a millisecond, or exceeds 64 bits of
+/// milliseconds.
 pub fn parse_duration(text: &str) -> Result<u64, ScheduleError> {
     let trimmed = text.trim();
     let bad = || ScheduleError::invalid("duration", "value", text, EXPECTED_FORMAT);
@@ -74,7 +84,8 @@ fn parse_units(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     Some(total)
 }
 
-/// Parses `number`, which may have a decimal fraction, and multiplies it by `unit_ms`. Returns `None` if the product is not a whole number.
+/// Parses `number`, which may have a decimal fraction, and multiplies it by `unit_ms`. Returns
+/// `None` if the product is not a whole number.
 fn parse_scaled_number(number: &str, unit_ms: u64) -> Option<u64> {
     let (whole, fraction) = match number.split_once('.') {
         Some((_, "")) => return None,
@@ -83,7 +94,8 @@ fn parse_scaled_number(number: &str, unit_ms: u64) -> Option<u64> {
     };
     let mut ms = whole.parse::<u64>().ok()?.checked_mul(unit_ms)?;
     if !fraction.is_empty() {
-        // Allow at most nine digits after the decimal point, so that multiplying them by `unit_ms` cannot overflow 64 bits.
+        // Allow at most nine digits after the decimal point, so that multiplying them by `unit_ms`
+        // cannot overflow 64 bits.
         if fraction.len() > 9 {
             return None;
         }
@@ -97,7 +109,8 @@ fn parse_scaled_number(number: &str, unit_ms: u64) -> Option<u64> {
     Some(ms)
 }
 
-/// Formats milliseconds so that [`parse_duration`] can read them, such as `1h30m`. Days are the longest unit.
+/// Formats milliseconds so that [`parse_duration`] can read them, such as `1h30m`. Days are the
+/// longest unit.
 pub fn format_duration(ms: u64) -> String {
     if ms == 0 {
         return "0s".to_owned();
@@ -181,7 +194,9 @@ mod tests {
 
     #[test]
     fn formatted_durations_parse_back() {
-        for ms in [0, 1, 999, 1_000, 61_000, 3_600_000, 5_400_000, 90_061_001, 172_800_000, u64::MAX] {
+        for ms in
+            [0, 1, 999, 1_000, 61_000, 3_600_000, 5_400_000, 90_061_001, 172_800_000, u64::MAX]
+        {
             assert_eq!(parse_duration(&format_duration(ms)), Ok(ms), "{ms}");
         }
         assert_eq!(format_duration(5_400_000), "1h30m");

@@ -4,7 +4,8 @@ use std::fmt::Display;
 
 /// An invalid schedule.
 ///
-/// Each message says what is wrong, where in the schedule the mistake is, and what would be accepted.
+/// Each message says what is wrong, where in the schedule the mistake is, and what would be
+/// accepted.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ScheduleError {
     /// A part is malformed, missing, unknown or too big, or parts contradict each other.
@@ -40,15 +41,30 @@ pub(crate) fn truncate_for_message(text: &str) -> String {
 
 impl ScheduleError {
     /// Returns an error for a malformed part.
-    pub(crate) fn invalid(form: &str, part: impl Display, value: &str, expected: impl Display) -> Self {
-        Self::Invalid(format!("{form}: {part} {:?} is not valid: expected {expected}", truncate_for_message(value)))
+    pub(crate) fn invalid(
+        form: &str,
+        part: impl Display,
+        value: &str,
+        expected: impl Display,
+    ) -> Self {
+        Self::Invalid(format!(
+            "{form}: {part} {:?} is not valid: expected {expected}",
+            truncate_for_message(value)
+        ))
     }
 }
 
 /// Rejects a size above `most`.
-pub(super) fn check_size(form: &str, what: &str, size: usize, most: usize) -> Result<(), ScheduleError> {
+pub(super) fn check_size(
+    form: &str,
+    what: &str,
+    size: usize,
+    most: usize,
+) -> Result<(), ScheduleError> {
     if size > most {
-        return Err(ScheduleError::Invalid(format!("{form}: {what} is {size}, at most {most} are accepted")));
+        return Err(ScheduleError::Invalid(format!(
+            "{form}: {what} is {size}, at most {most} are accepted"
+        )));
     }
     Ok(())
 }

@@ -1,7 +1,9 @@
 //! Schedules in plain English.
 //!
-//! Each part is described separately, in the order: frequency, times, days, BYSETPOS, end. Long rules therefore read like a list, but the
-//! text is always accurate.
+//! Each part is described separately, in the order: frequency, times, days, BYSETPOS, end. Long
+//! rules therefore read like a list, but the text is always accurate.
+
+use rrule::Frequency;
 
 use super::civil::{self, DAY_S, from_unix_seconds, to_unix_seconds};
 use super::cron::{Cron, DayRule, ExpressionFields};
@@ -12,14 +14,17 @@ use super::recurrence::Recurrence;
 use super::short_months::{EVERY_MONTH, skipped_period_name};
 use super::spec::{RequiredOutcome, Schedule};
 use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS};
-use super::words::{self, format_instant, format_interval, format_list, format_ordinal, format_unit_values};
+use super::words::{
+    self, format_instant, format_interval, format_list, format_ordinal, format_unit_values,
+};
 use super::zone::{Zone, Zones};
 use crate::time::Timestamp;
-use rrule::Frequency;
 
-/// Note that is appended if a rule selects only a day such as the fifth Monday, which some months do not have.
+/// Note that is appended if a rule selects only a day such as the fifth Monday, which some months
+/// do not have.
 const SKIPPED_MONTHS_NOTE: &str = " (months without it are skipped)";
-/// Maximum number of dates that a description lists. If there are more dates, the description gives only their number.
+/// Maximum number of dates that a description lists. If there are more dates, the description gives
+/// only their number.
 const LISTED_DATES_MAX: usize = 3;
 
 /// Describes a schedule in one line.
@@ -29,22 +34,31 @@ const LISTED_DATES_MAX: usize = 3;
 /// # Errors
 ///
 /// Fails if the schedule does not compile.
-pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result<String, ScheduleError> {
+pub fn explain(
+    schedule: &Schedule,
+    hash_key: &str,
+    zones: &dyn Zones,
+) -> Result<String, ScheduleError> {
     Recurrence::compile(schedule, hash_key, zones)?;
     Ok(match schedule {
         Schedule::Now => "once, at once".to_owned(),
         Schedule::At(at) => format!("once, at {}", format_instant(*at)),
-        Schedule::In { delay_ms } => format!("once, {} after it is accepted", format_duration(*delay_ms)),
+        Schedule::In { delay_ms } => {
+            format!("once, {} after it is accepted", format_duration(*delay_ms))
+        }
         Schedule::Manual => "only when triggered".to_owned(),
         Schedule::After { parents, on, each } => {
-            let parents: Vec<String> = parents.iter().map(|parent| format!("task {parent}")).collect();
+            let parents: Vec<String> =
+                parents.iter().map(|parent| format!("task {parent}")).collect();
             let (each_run, all_tasks) = match on {
                 RequiredOutcome::Success => ("that succeeds", "have succeeded"),
                 RequiredOutcome::Failure => ("that fails", "have failed"),
                 RequiredOutcome::Any => ("", "have ended"),
             };
             if *each {
-                format!("after each run of {} {each_run}", format_list(&parents, "or")).trim_end().to_owned()
+                format!("after each run of {} {each_run}", format_list(&parents, "or"))
+                    .trim_end()
+                    .to_owned()
             } else {
                 format!("once, when all of these {all_tasks}: {}", parents.join(", "))
             }
@@ -62,8 +76,10 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
         },
         Schedule::Rrule { rules, dtstart, rdates, exdates, zone: name, .. } => {
             let local = Zone::find(name, zones)?.to_local(to_unix_seconds(*dtstart));
-            let each: Result<Vec<String>, ScheduleError> =
-                rules.iter().map(|rule| Ok(describe_rrule(&RruleParts::parse(rule)?, local, *dtstart))).collect();
+            let each: Result<Vec<String>, ScheduleError> = rules
+                .iter()
+                .map(|rule| Ok(describe_rrule(&RruleParts::parse(rule)?, local, *dtstart)))
+                .collect();
             let mut text = each?.join("; and ");
             text.push_str(&describe_dates("and also", rdates));
             text.push_str(&describe_dates("but not", exdates));
@@ -81,7 +97,9 @@ fn describe_cron(fields: &ExpressionFields) -> String {
     let years = rule.years.as_ref().map_or_else(String::new, |years| {
         let years: Vec<i64> = years.iter().copied().collect();
         match years[..] {
-            [first, .., last] if last - first + 1 == years.len() as i64 => format!(", from {first} to {last}"),
+            [first, .., last] if last - first + 1 == years.len() as i64 => {
+                format!(", from {first} to {last}")
+            }
             _ => {
                 let years: Vec<String> = years.iter().map(i64::to_string).collect();
                 format!(", in {}", format_list(&years, "and"))
@@ -106,13 +124,15 @@ fn describe_dates(how: &str, dates: &[Timestamp]) -> String {
     }
 }
 
-/// Returns a note such as "(months without it are skipped)" if some months or years lack a selected day. Otherwise returns an empty string.
+/// Returns a note such as "(months without it are skipped)" if some months or years lack a selected
+/// day. Otherwise returns an empty string.
 fn short_months_note(days: u32, months: u16) -> String {
-    skipped_period_name(days, months).map_or_else(String::new, |what| format!(" ({what} without it are skipped)"))
+    skipped_period_name(days, months)
+        .map_or_else(String::new, |what| format!(" ({what} without it are skipped)"))
 }
 
-/// Returns two phrases for a cron expression: one for its day fields and one for its month field. A phrase is empty if its fields allow all
-/// values.
+/// Returns two phrases for a cron expression: one for its day fields and one for its month field. A
+/// phrase is empty if its fields allow all values.
 fn describe_cron_days(rule: &DayRule) -> (String, String) {
     let mut by_day = Vec::new();
     let days = &rule.month_days;
@@ -161,12 +181,20 @@ fn describe_cron_days(rule: &DayRule) -> (String, String) {
         (false, true) => by_day,
         (true, false) => by_weekday,
         (false, false) if rule.both => {
-            vec![format!("{}, only on {}", format_list(&by_weekday, "or"), format_list(&by_day, "or"))]
+            vec![format!(
+                "{}, only on {}",
+                format_list(&by_weekday, "or"),
+                format_list(&by_day, "or")
+            )]
         }
         // List both day fields as alternatives, because a day needs to match only one of them.
         (false, false) => [by_day, by_weekday].concat(),
     };
-    let on = if either.is_empty() { String::new() } else { format!(" on {}", format_list(&either, "or")) };
+    let on = if either.is_empty() {
+        String::new()
+    } else {
+        format!(" on {}", format_list(&either, "or"))
+    };
     let months = match rule.months {
         EVERY_MONTH => String::new(),
         some => format!(" in {}", words::format_months(some)),
@@ -177,7 +205,9 @@ fn describe_cron_days(rule: &DayRule) -> (String, String) {
 /// Describes an RRULE. `local` is `dtstart` converted to local time.
 fn describe_rrule(parts: &RruleParts, local: i64, dtstart: Timestamp) -> String {
     let (mut text, implied) = match parts.freq {
-        Frequency::Hourly | Frequency::Minutely | Frequency::Secondly => describe_absolute_frequency(parts),
+        Frequency::Hourly | Frequency::Minutely | Frequency::Secondly => {
+            describe_absolute_frequency(parts)
+        }
         _ => (describe_wall_clock_frequency(parts, local), false),
     };
     for (number, filter) in describe_day_filters(parts, local).into_iter().enumerate() {
@@ -185,9 +215,13 @@ fn describe_rrule(parts: &RruleParts, local: i64, dtstart: Timestamp) -> String 
         text.push_str(&format!(" {only}{filter}"));
     }
     if !parts.positions.is_empty() {
-        let positions: Vec<String> = parts.positions.iter().map(|n| format_ordinal(i64::from(*n))).collect();
+        let positions: Vec<String> =
+            parts.positions.iter().map(|n| format_ordinal(i64::from(*n))).collect();
         let period = unit_name(parts.freq);
-        text.push_str(&format!(", of these the {} in each {period}", format_list(&positions, "and the")));
+        text.push_str(&format!(
+            ", of these the {} in each {period}",
+            format_list(&positions, "and the")
+        ));
     }
     if parts.interval > 1 || implied {
         text.push_str(&format!(", counted from {}", format_instant(dtstart)));
@@ -207,7 +241,11 @@ fn describe_rrule(parts: &RruleParts, local: i64, dtstart: Timestamp) -> String 
             text.push_str(&format!(", until {}", format_instant(from_unix_seconds(at))));
         }
         Some(Until::Local(at)) => {
-            text.push_str(&format!(", until {} {} local time", words::format_date(at), words::format_time(at)));
+            text.push_str(&format!(
+                ", until {} {} local time",
+                words::format_date(at),
+                words::format_time(at)
+            ));
         }
         None => {}
     }
@@ -233,20 +271,21 @@ fn describe_wall_clock_frequency(parts: &RruleParts, local: i64) -> String {
     format!("{}{comma} {times}", format_interval(parts.interval, unit_name(parts.freq)))
 }
 
-/// Describes the frequency of an HOURLY, MINUTELY or SECONDLY rule. The returned flag is true if the rule takes its minutes or seconds from
-/// its start time instead of specifying them.
+/// Describes the frequency of an HOURLY, MINUTELY or SECONDLY rule. The returned flag is true if
+/// the rule takes its minutes or seconds from its start time instead of specifying them.
 fn describe_absolute_frequency(parts: &RruleParts) -> (String, bool) {
     let mut text = format_interval(parts.interval, unit_name(parts.freq));
     let (minutes, seconds) = (parts.minutes != 0, parts.seconds != 0);
     let at = |unit: &str, mask: u64| format_unit_values(unit, mask);
-    // Collect the rule parts whose unit is smaller than the frequency, such as BYMINUTE in an HOURLY rule. These parts select the times
-    // within each period.
+    // Collect the rule parts whose unit is smaller than the frequency, such as BYMINUTE in an
+    // HOURLY rule. These parts select the times within each period.
     let finer: &[_] = match parts.freq {
         Frequency::Hourly => &[("minute", parts.minutes), ("second", parts.seconds)],
         Frequency::Minutely => &[("second", parts.seconds)],
         _ => &[],
     };
-    let given: Vec<String> = finer.iter().filter(|(_, mask)| *mask != 0).map(|(unit, mask)| at(unit, *mask)).collect();
+    let given: Vec<String> =
+        finer.iter().filter(|(_, mask)| *mask != 0).map(|(unit, mask)| at(unit, *mask)).collect();
     if !given.is_empty() {
         text.push_str(&format!(" at {}", given.join(", ")));
     }
@@ -266,7 +305,9 @@ fn describe_absolute_frequency(parts: &RruleParts) -> (String, bool) {
 /// Describes the conditions for a day. Each entry is one condition, and all must hold.
 fn describe_day_filters(parts: &RruleParts, local: i64) -> Vec<String> {
     let mut filters = Vec::new();
-    let signed = |numbers: &[i16]| -> Vec<String> { numbers.iter().map(|n| format_ordinal(i64::from(*n))).collect() };
+    let signed = |numbers: &[i16]| -> Vec<String> {
+        numbers.iter().map(|n| format_ordinal(i64::from(*n))).collect()
+    };
     if parts.weekdays != 0 || !parts.nth_weekdays.is_empty() {
         filters.push(describe_weekday_filter(parts));
     }
@@ -284,7 +325,10 @@ fn describe_day_filters(parts: &RruleParts, local: i64) -> Vec<String> {
         ));
     }
     if !parts.year_days.is_empty() {
-        filters.push(format!("on the {} day of the year", format_list(&signed(&parts.year_days), "and")));
+        filters.push(format!(
+            "on the {} day of the year",
+            format_list(&signed(&parts.year_days), "and")
+        ));
     }
     if !parts.week_numbers.is_empty() {
         let first = words::WEEKDAYS[usize::from(parts.week_start)];
@@ -292,7 +336,8 @@ fn describe_day_filters(parts: &RruleParts, local: i64) -> Vec<String> {
         filters.push(format!("in the {weeks} week of the year, weeks beginning on {first}"));
     }
     if !parts.easter.is_empty() {
-        let days: Vec<String> = parts.easter.iter().map(|offset| describe_easter_offset(*offset)).collect();
+        let days: Vec<String> =
+            parts.easter.iter().map(|offset| describe_easter_offset(*offset)).collect();
         filters.push(format!("on {}", format_list(&days, "and")));
     }
     if filters.is_empty()
@@ -334,7 +379,8 @@ fn describe_easter_offset(offset: i16) -> String {
     }
 }
 
-/// Describes the day on which a rule occurs if the rule specifies no days. The day is then derived from the rule's start date.
+/// Describes the day on which a rule occurs if the rule specifies no days. The day is then derived
+/// from the rule's start date.
 fn describe_implied_day(parts: &RruleParts, local: i64) -> Option<String> {
     let day = local.div_euclid(DAY_S);
     let (_, month, month_day) = civil::date_from_day(day);

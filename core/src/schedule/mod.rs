@@ -1,9 +1,10 @@
 //! Schedules, and the search for their next occurrence.
 //!
-//! [`Schedule`] is the stored form, and [`Recurrence`] is the compiled form. A search jumps directly to the requested time instead of
-//! iterating from the start, so its cost does not depend on how long ago the schedule began. Zone data comes from the caller through
-//! [`Zones`]; nothing here reads a clock, a file or the environment. `apply` must not use this module, because zone data differs between
-//! hosts.
+//! [`Schedule`] is the stored form, and [`Recurrence`] is the compiled form. A search jumps
+//! directly to the requested time instead of iterating from the start, so its cost does not depend
+//! on how long ago the schedule began. Zone data comes from the caller through [`Zones`]; nothing
+//! here reads a clock, a file or the environment. `apply` must not use this module, because zone
+//! data differs between hosts.
 
 mod calendar;
 mod changes;

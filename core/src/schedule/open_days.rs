@@ -1,8 +1,10 @@
 //! Moves an occurrence to an open day if a calendar is closed on its original day.
 //!
-//! For example, a report that is due on the last working day of a month must not fall on a holiday. The occurrence moves to the same time
-//! on the nearest open day before or after it. Such a schedule has at most one occurrence per day, so moving never changes the order of the
-//! occurrences. A search can therefore stop at the first occurrence whose moved time is late enough.
+//! For example, a report that is due on the last working day of a month must not fall on a holiday.
+//! The occurrence moves to the same time on the nearest open day before or after it. Such a
+//! schedule has at most one occurrence per day, so moving never changes the order of the
+//! occurrences. A search can therefore stop at the first occurrence whose moved time is late
+//! enough.
 
 use super::civil::{DAY_S, from_unix_seconds, to_unix_seconds};
 use super::closed::Calendars;
@@ -10,8 +12,8 @@ use super::dst::DstPolicy;
 use super::zone::Zone;
 use crate::time::Timestamp;
 
-/// Maximum number of days by which an occurrence is moved. If there is no open day within this distance, the occurrence keeps its time and
-/// is skipped.
+/// Maximum number of days by which an occurrence is moved. If there is no open day within this
+/// distance, the occurrence keeps its time and is skipped.
 const MOVE_DAYS_MAX: i64 = 366;
 
 /// The open and closed days of a schedule, in local time.
@@ -22,8 +24,8 @@ pub(super) struct OpenDayFinder<'a> {
 }
 
 impl OpenDayFinder<'_> {
-    /// Returns `at` if all calendars are open then. Otherwise returns the same local time on the nearest open day. `direction` is 1 to
-    /// search forwards and -1 to search backwards.
+    /// Returns `at` if all calendars are open then. Otherwise returns the same local time on the
+    /// nearest open day. `direction` is 1 to search forwards and -1 to search backwards.
     pub(super) fn nearest_open(&self, at: Timestamp, direction: i64) -> Timestamp {
         if self.calendars.closed_interval_at(at).is_none() {
             return at;
@@ -37,10 +39,12 @@ impl OpenDayFinder<'_> {
         open.next().unwrap_or(at)
     }
 
-    /// Returns where to start searching for the occurrences after `at`. The result is earlier than `at`, because a calendar can postpone an
-    /// earlier occurrence until after `at`. It is early enough for the search to find all such occurrences.
+    /// Returns where to start searching for the occurrences after `at`. The result is earlier than
+    /// `at`, because a calendar can postpone an earlier occurrence until after `at`. It is early
+    /// enough for the search to find all such occurrences.
     pub(super) fn search_start(&self, at: Timestamp) -> Timestamp {
-        // Start two days earlier as a margin, because a calendar can be closed for only part of a day.
+        // Start two days earlier as a margin, because a calendar can be closed for only part of a
+        // day.
         self.nearest_open(at, -1).plus_millis(-2 * DAY_S * 1000)
     }
 }

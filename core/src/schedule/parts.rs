@@ -1,15 +1,18 @@
 //! Parses RRULEs into their parts.
 //!
-//! The crate `rrule` parses only the frequencies and weekdays. Its parser for whole rules (version 0.14) is not used, because it rejects
-//! rules that RFC 5545 and python-dateutil allow: an INTERVAL above 65535, or more than one BYEASTER value.
+//! The crate `rrule` parses only the frequencies and weekdays. Its parser for whole rules (version
+//! 0.14) is not used, because it rejects rules that RFC 5545 and python-dateutil allow: an INTERVAL
+//! above 65535, or more than one BYEASTER value.
+
+use jiff::civil::DateTime;
+use rrule::{Frequency, NWeekday};
 
 use super::civil::{self, DAY_S};
 use super::error::{ScheduleError, check_size};
 use super::times::TimesOfDay;
-use jiff::civil::DateTime;
-use rrule::{Frequency, NWeekday};
 
-/// Maximum length of a rule, in bytes. This is enough to list all possible values in most parts of the rule.
+/// Maximum length of a rule, in bytes. This is enough to list all possible values in most parts of
+/// the rule.
 pub(super) const RULE_BYTES_MAX: usize = 4096;
 /// Largest INTERVAL. In a SECONDLY rule, this is 68 years.
 const INTERVAL_MAX: u64 = i32::MAX as u64;
@@ -25,8 +28,8 @@ const FREQUENCIES: &str = "one of YEARLY, MONTHLY, WEEKLY, DAILY, HOURLY, MINUTE
 pub(super) enum Until {
     /// A value that ends in `Z`: a UTC time, in Unix seconds.
     Instant(i64),
-    /// A value without `Z`: a local time in the rule's zone, in seconds since 1970. A date without a time means midnight, as in
-    /// python-dateutil.
+    /// A value without `Z`: a local time in the rule's zone, in seconds since 1970. A date without
+    /// a time means midnight, as in python-dateutil.
     Local(i64),
 }
 
@@ -43,7 +46,8 @@ pub(super) struct RruleParts {
     pub(super) months: u16,
     /// Positive BYMONTHDAY values as a mask. Bit d selects day d of the month.
     pub(super) month_days: u32,
-    /// Negative BYMONTHDAY values as a mask. Bit 1 selects the last day of the month, bit 2 the day before, and so on.
+    /// Negative BYMONTHDAY values as a mask. Bit 1 selects the last day of the month, bit 2 the day
+    /// before, and so on.
     pub(super) month_days_back: u32,
     pub(super) year_days: Vec<i16>,
     pub(super) week_numbers: Vec<i16>,
@@ -59,32 +63,40 @@ pub(super) struct RruleParts {
 }
 
 impl RruleParts {
-    /// Parses a rule such as `FREQ=DAILY;BYHOUR=9`. The prefix `RRULE:` is optional, and case is ignored.
+    /// Parses a rule such as `FREQ=DAILY;BYHOUR=9`. The prefix `RRULE:` is optional, and case is
+    /// ignored.
     ///
     /// # Errors
     ///
-    /// Fails if a part is unknown, duplicate, malformed or out of range, or if parts exclude each other.
+    /// Fails if a part is unknown, duplicate, malformed or out of range, or if parts exclude each
+    /// other.
     pub(super) fn parse(text: &str) -> Result<Self, ScheduleError> {
         check_size("rrule", "the length of a rule in bytes", text.len(), RULE_BYTES_MAX)?;
         let upper = text.trim().to_ascii_uppercase();
         let body = upper.strip_prefix("RRULE:").unwrap_or(&upper).trim_end_matches(';');
         let mut pairs: Vec<(&str, &str)> = Vec::new();
         for part in body.split(';') {
-            let (name, value) =
-                part.split_once('=').ok_or_else(|| invalid("part", part, "NAME=VALUE, for example FREQ=DAILY"))?;
+            let (name, value) = part
+                .split_once('=')
+                .ok_or_else(|| invalid("part", part, "NAME=VALUE, for example FREQ=DAILY"))?;
             let name = match name.trim() {
                 "BYWEEKDAY" => "BYDAY",
                 name => name,
             };
             if pairs.iter().any(|(seen, _)| *seen == name) {
-                return Err(rule_error(&format!("{name} is given twice: give all its values in one list")));
+                return Err(rule_error(&format!(
+                    "{name} is given twice: give all its values in one list"
+                )));
             }
             pairs.push((name, value.trim()));
         }
         let Some((_, freq)) = pairs.iter().find(|(name, _)| *name == "FREQ") else {
-            return Err(rule_error(&format!("FREQ is missing: expected {FREQUENCIES}, for example FREQ=DAILY")));
+            return Err(rule_error(&format!(
+                "FREQ is missing: expected {FREQUENCIES}, for example FREQ=DAILY"
+            )));
         };
-        let mut parts = Self::with_freq(freq.parse().map_err(|_| invalid("FREQ", freq, FREQUENCIES))?);
+        let mut parts =
+            Self::with_freq(freq.parse().map_err(|_| invalid("FREQ", freq, FREQUENCIES))?);
         for (name, value) in pairs {
             parts.set(name, value)?;
         }
@@ -127,7 +139,8 @@ impl RruleParts {
             "BYMONTH" => self.months = parse_mask(name, value, 1, 12)? as u16,
             "BYMONTHDAY" => {
                 for day in parse_list(name, value, 31, false)? {
-                    let mask = if day > 0 { &mut self.month_days } else { &mut self.month_days_back };
+                    let mask =
+                        if day > 0 { &mut self.month_days } else { &mut self.month_days_back };
                     *mask |= 1 << day.unsigned_abs();
                 }
             }
@@ -143,8 +156,8 @@ impl RruleParts {
                 return Err(invalid(
                     "part",
                     name,
-                    "one of FREQ, INTERVAL, COUNT, UNTIL, WKST, BYMONTH, BYMONTHDAY, BYYEARDAY, BYWEEKNO, BYDAY, \
-                     BYHOUR, BYMINUTE, BYSECOND, BYSETPOS, BYEASTER",
+                    "one of FREQ, INTERVAL, COUNT, UNTIL, WKST, BYMONTH, BYMONTHDAY, BYYEARDAY, \
+                     BYWEEKNO, BYDAY, BYHOUR, BYMINUTE, BYSECOND, BYSETPOS, BYEASTER",
                 ));
             }
         }
@@ -155,17 +168,25 @@ impl RruleParts {
         for item in value.split(',').map(str::trim) {
             let split = item.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(item.len());
             let (ordinal, day) = item.split_at(split);
-            let weekday = parse_weekday("BYDAY", day)
-                .map_err(|_| invalid("BYDAY", item, "weekdays such as MO or, monthly and yearly, 2MO or -1FR"))?;
+            let weekday = parse_weekday("BYDAY", day).map_err(|_| {
+                invalid("BYDAY", item, "weekdays such as MO or, monthly and yearly, 2MO or -1FR")
+            })?;
             if ordinal.is_empty() {
                 self.weekdays |= 1 << weekday;
                 continue;
             }
-            let nth = (parse_signed(ordinal).filter(|n| *n != 0 && n.abs() <= 53))
-                .ok_or_else(|| invalid("BYDAY", item, "an ordinal of -53 to 53 without 0, for example 2MO or -1FR"))?;
+            let nth =
+                (parse_signed(ordinal).filter(|n| *n != 0 && n.abs() <= 53)).ok_or_else(|| {
+                    invalid(
+                        "BYDAY",
+                        item,
+                        "an ordinal of -53 to 53 without 0, for example 2MO or -1FR",
+                    )
+                })?;
             if self.freq > Frequency::Monthly {
                 return Err(rule_error(&format!(
-                    "BYDAY={item} has an ordinal, which only MONTHLY and YEARLY rules count: write BYDAY={day}, or FREQ=MONTHLY"
+                    "BYDAY={item} has an ordinal, which only MONTHLY and YEARLY rules count: \
+                     write BYDAY={day}, or FREQ=MONTHLY"
                 )));
             }
             // The ordinal is within ±53, so the cast is lossless.
@@ -187,8 +208,8 @@ impl RruleParts {
             || !self.easter.is_empty()
     }
 
-    /// If the rule specifies no days, derives the day from the rule's start date, as python-dateutil does. `local` is the rule's start in
-    /// local time, in seconds since 1970.
+    /// If the rule specifies no days, derives the day from the rule's start date, as
+    /// python-dateutil does. `local` is the rule's start in local time, in seconds since 1970.
     pub(super) fn fill_in_days(&mut self, local: i64) {
         if self.month_days != 0 || self.has_other_day_parts() {
             return;
@@ -205,8 +226,8 @@ impl RruleParts {
         }
     }
 
-    /// Returns the times of day of the rule. A missing hour, minute or second is taken from `local`, which is the rule's start in local
-    /// time.
+    /// Returns the times of day of the rule. A missing hour, minute or second is taken from
+    /// `local`, which is the rule's start in local time.
     pub(super) fn times_of_day(&self, local: i64) -> TimesOfDay {
         let second = local.rem_euclid(DAY_S);
         let or_start = |mask: u64, value: i64| if mask != 0 { mask } else { 1 << value };
@@ -238,27 +259,36 @@ fn parse_weekday(part: &str, value: &str) -> Result<u8, ScheduleError> {
 
 /// Parses a number from 1 to `most`.
 fn parse_number(part: &str, value: &str, most: u64) -> Result<u64, ScheduleError> {
-    let number = value.bytes().all(|b| b.is_ascii_digit()).then(|| value.parse::<u64>().ok()).flatten();
-    number
-        .filter(|n| (1..=most).contains(n))
-        .ok_or_else(|| invalid(part, value, format!("a whole number of 1 to {most}, for example {part}=2")))
+    let number =
+        value.bytes().all(|b| b.is_ascii_digit()).then(|| value.parse::<u64>().ok()).flatten();
+    number.filter(|n| (1..=most).contains(n)).ok_or_else(|| {
+        invalid(part, value, format!("a whole number of 1 to {most}, for example {part}=2"))
+    })
 }
 
 /// Parses a whole number with an optional sign.
 fn parse_signed(text: &str) -> Option<i64> {
     let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
-    let plain = !digits.is_empty() && digits.len() <= 6 && digits.bytes().all(|b| b.is_ascii_digit());
+    let plain =
+        !digits.is_empty() && digits.len() <= 6 && digits.bytes().all(|b| b.is_ascii_digit());
     plain.then(|| text.parse().ok()).flatten()
 }
 
-/// Parses a list of numbers from `-most` to `most`, sorts it, and removes duplicates. `zero` says whether 0 is allowed.
+/// Parses a list of numbers from `-most` to `most`, sorts it, and removes duplicates. `zero` says
+/// whether 0 is allowed.
 fn parse_list(part: &str, value: &str, most: i64, zero: bool) -> Result<Vec<i16>, ScheduleError> {
     let mut list = Vec::new();
     for item in value.split(',').map(str::trim) {
-        let number = parse_signed(item).filter(|n| n.abs() <= most && (zero || *n != 0)).ok_or_else(|| {
-            let without = if zero { "" } else { " without 0" };
-            invalid(part, item, format!("numbers of -{most} to {most}{without}, for example {part}=1,-1"))
-        })?;
+        let number = parse_signed(item)
+            .filter(|n| n.abs() <= most && (zero || *n != 0))
+            .ok_or_else(|| {
+                let without = if zero { "" } else { " without 0" };
+                invalid(
+                    part,
+                    item,
+                    format!("numbers of -{most} to {most}{without}, for example {part}=1,-1"),
+                )
+            })?;
         // The number is within ±366, so the cast is lossless.
         list.push(number as i16);
     }
@@ -271,24 +301,37 @@ fn parse_list(part: &str, value: &str, most: i64, zero: bool) -> Result<Vec<i16>
 fn parse_mask(part: &str, value: &str, least: i64, most: i64) -> Result<u64, ScheduleError> {
     let mut mask = 0u64;
     for item in value.split(',').map(str::trim) {
-        let number = parse_signed(item).filter(|n| (least..=most).contains(n)).ok_or_else(|| {
-            invalid(part, item, format!("numbers of {least} to {most}, for example {part}={least},{most}"))
-        })?;
+        let number =
+            parse_signed(item).filter(|n| (least..=most).contains(n)).ok_or_else(|| {
+                invalid(
+                    part,
+                    item,
+                    format!("numbers of {least} to {most}, for example {part}={least},{most}"),
+                )
+            })?;
         mask |= 1 << number;
     }
     Ok(mask)
 }
 
 fn parse_until(value: &str) -> Result<Until, ScheduleError> {
-    let bad = || invalid("UNTIL", value, "20261231T235959Z, 20261231T235959 (local time) or 20261231 (its midnight)");
+    let bad = || {
+        invalid(
+            "UNTIL",
+            value,
+            "20261231T235959Z, 20261231T235959 (local time) or 20261231 (its midnight)",
+        )
+    };
     let (text, utc) = match value.strip_suffix('Z') {
         Some(text) => (text, true),
         None => (value, false),
     };
     // jiff also accepts other forms of ISO 8601, leap seconds, and the year 0.
     let shape = text.replace(|c: char| c.is_ascii_digit(), "0");
-    let is_plain = (shape == "00000000" && !utc) || (shape == "00000000T000000" && !text.ends_with("60"));
-    let time = text.parse::<DateTime>().ok().filter(|time| is_plain && time.year() > 0).ok_or_else(bad)?;
+    let is_plain =
+        (shape == "00000000" && !utc) || (shape == "00000000T000000" && !text.ends_with("60"));
+    let time =
+        text.parse::<DateTime>().ok().filter(|time| is_plain && time.year() > 0).ok_or_else(bad)?;
     let local = time.duration_since(DateTime::constant(1970, 1, 1, 0, 0, 0, 0)).as_secs();
     Ok(if utc { Until::Instant(local) } else { Until::Local(local) })
 }
@@ -299,7 +342,15 @@ mod tests {
 
     #[test]
     fn nonexistent_dates_are_rejected() {
-        for text in ["20260229", "20260431", "20261301", "20260001", "20260100", "00000101", "20260101T000060"] {
+        for text in [
+            "20260229",
+            "20260431",
+            "20261301",
+            "20260001",
+            "20260100",
+            "00000101",
+            "20260101T000060",
+        ] {
             assert!(parse_until(text).is_err(), "{text}");
         }
         assert_eq!(parse_until("19700102"), Ok(Until::Local(DAY_S)));

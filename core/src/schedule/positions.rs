@@ -1,8 +1,8 @@
-//! The RRULE part BYSETPOS, which selects times by their position within a period. For example, in a monthly rule, `BYSETPOS=-1` keeps only
-//! the last matching time of each month.
+//! The RRULE part BYSETPOS, which selects times by their position within a period. For example, in
+//! a monthly rule, `BYSETPOS=-1` keeps only the last matching time of each month.
 
-/// The BYSETPOS values: positions in a period's sorted list of candidate times. 1 is the first candidate, -1 is the last, and 0 is not
-/// allowed. An empty list keeps all candidates.
+/// The BYSETPOS values: positions in a period's sorted list of candidate times. 1 is the first
+/// candidate, -1 is the last, and 0 is not allowed. An empty list keeps all candidates.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BySetPositions(pub(super) Vec<i16>);
 
@@ -12,14 +12,16 @@ impl BySetPositions {
         self.0.is_empty()
     }
 
-    /// Returns the cost of evaluating one period of the rule, measured in steps of the search budget.
+    /// Returns the cost of evaluating one period of the rule, measured in steps of the search
+    /// budget.
     pub(super) fn cost(&self) -> u32 {
-        // Charge 4 steps as a base, because evaluating a period takes as long as evaluating several days. The cast is lossless, because
-        // there are at most 732 positions.
+        // Charge 4 steps as a base, because evaluating a period takes as long as evaluating several
+        // days. The cast is lossless, because there are at most 732 positions.
         4 + self.0.len() as u32 / 8
     }
 
-    /// Returns the first zero-based index at or after `from` that BYSETPOS keeps in a period with `len` candidate times.
+    /// Returns the first zero-based index at or after `from` that BYSETPOS keeps in a period with
+    /// `len` candidate times.
     pub(super) fn next_kept_index(&self, len: u64, from: u64) -> Option<u64> {
         if self.keeps_all() {
             return (from < len).then_some(from);
@@ -44,6 +46,9 @@ mod tests {
             (Some(0), Some(2), None)
         );
         let some = BySetPositions(vec![-1, 2, -4, 9]);
-        assert_eq!([0, 1, 2, 4].map(|from| some.next_kept_index(4, from)), [Some(0), Some(1), Some(3), None]);
+        assert_eq!(
+            [0, 1, 2, 4].map(|from| some.next_kept_index(4, from)),
+            [Some(0), Some(1), Some(3), None]
+        );
     }
 }

@@ -1,4 +1,7 @@
-//! Compiles a schedule and searches for its occurrences. The search takes bounds, jitter and calendars into account.
+//! Compiles a schedule and searches for its occurrences. The search takes bounds, jitter and
+//! calendars into account.
+
+use std::sync::Arc;
 
 use super::civil::{DAY_S, from_unix_seconds, to_unix_seconds};
 use super::closed::Calendars;
@@ -13,9 +16,9 @@ use super::spec::{Bounds, ClosedTimePolicy, Jitter, Schedule};
 use super::zone::{Zone, Zones};
 use crate::hash::splitmix64_finalize;
 use crate::time::Timestamp;
-use std::sync::Arc;
 
-/// Shortest allowed interval for `every`. With a shorter interval, starting a run would take longer than the interval itself.
+/// Shortest allowed interval for `every`. With a shorter interval, starting a run would take longer
+/// than the interval itself.
 const INTERVAL_MS_MIN: i64 = 10;
 /// Maximum number of RRULEs in a schedule, because each search evaluates all of them.
 const RULES_MAX: usize = 16;
@@ -31,8 +34,8 @@ pub enum NextOccurrence {
     At(Timestamp),
     /// There are no more occurrences.
     Exhausted,
-    /// The search reached its step limit without finding an occurrence. This does not mean that the schedule has ended: the caller must
-    /// search again later and raise an alarm.
+    /// The search reached its step limit without finding an occurrence. This does not mean that the
+    /// schedule has ended: the caller must search again later and raise an alarm.
     GaveUp {
         /// No occurrence lies before this instant.
         searched_until: Timestamp,
@@ -57,7 +60,8 @@ pub struct Recurrence {
     pub(super) until: Timestamp,
     pub(super) jitter: Option<Jitter>,
     pub(super) on_closed: ClosedTimePolicy,
-    /// Calendars that move occurrences: an occurrence on a closed day moves to an open day. `None` if occurrences are never moved.
+    /// Calendars that move occurrences: an occurrence on a closed day moves to an open day. `None`
+    /// if occurrences are never moved.
     calendars: Option<Arc<Calendars>>,
 }
 
@@ -78,13 +82,17 @@ pub(super) enum RecurrenceKind {
 impl Recurrence {
     /// Compiles and validates a schedule.
     ///
-    /// `hash_key` is the task's name, or its id if it has no name. The value of `H` in a cron expression is derived from a hash of
-    /// `hash_key`.
+    /// `hash_key` is the task's name, or its id if it has no name. The value of `H` in a cron
+    /// expression is derived from a hash of `hash_key`.
     ///
     /// # Errors
     ///
     /// Fails if the schedule is malformed, exceeds a limit, names an unknown zone, or never occurs.
-    pub fn compile(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result<Self, ScheduleError> {
+    pub fn compile(
+        schedule: &Schedule,
+        hash_key: &str,
+        zones: &dyn Zones,
+    ) -> Result<Self, ScheduleError> {
         let kind = match schedule {
             Schedule::Now => RecurrenceKind::AfterAcceptance { delay_ms: 0 },
             Schedule::In { delay_ms } => RecurrenceKind::AfterAcceptance { delay_ms: *delay_ms },
@@ -98,11 +106,13 @@ impl Recurrence {
             Schedule::Cron { expr, zone, dst } => {
                 let zone = Zone::find(zone, zones)?;
                 match Cron::parse(expr, hash_key)? {
-                    Cron::Every(every_ms) => {
-                        RecurrenceKind::Every { every_ms: checked_interval(every_ms)?, anchor: Timestamp::EPOCH }
-                    }
+                    Cron::Every(every_ms) => RecurrenceKind::Every {
+                        every_ms: checked_interval(every_ms)?,
+                        anchor: Timestamp::EPOCH,
+                    },
                     Cron::Fields(fields) => {
-                        let rules = fields.into_iter().map(|fields| Rule::from_cron(fields, &zone, *dst));
+                        let rules =
+                            fields.into_iter().map(|fields| Rule::from_cron(fields, &zone, *dst));
                         let rules = rules.collect();
                         RecurrenceKind::Rules(Arc::new(RuleSet {
                             rules,
@@ -117,7 +127,8 @@ impl Recurrence {
             Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } => {
                 let zone = Zone::find(zone, zones)?;
                 let rules = compile_rules(rules, *dtstart, &zone, *dst)?;
-                let (rdates, exdates) = (dates_to_seconds("RDATE", rdates)?, dates_to_seconds("EXDATE", exdates)?);
+                let (rdates, exdates) =
+                    (dates_to_seconds("RDATE", rdates)?, dates_to_seconds("EXDATE", exdates)?);
                 RecurrenceKind::Rules(Arc::new(RuleSet { rules, rdates, exdates, zone, dst: *dst }))
             }
         };
@@ -131,8 +142,8 @@ impl Recurrence {
         })
     }
 
-    /// Applies a task's bounds, such as its start, end and jitter. The bounds affect only recurring schedules, because a one-shot schedule
-    /// already specifies its exact time.
+    /// Applies a task's bounds, such as its start, end and jitter. The bounds affect only recurring
+    /// schedules, because a one-shot schedule already specifies its exact time.
     #[must_use]
     pub fn with_bounds(mut self, bounds: &Bounds) -> Self {
         if self.is_periodic() {
@@ -158,17 +169,26 @@ impl Recurrence {
         };
         match next {
             NextOccurrence::At(at) if at > self.until => NextOccurrence::Exhausted,
-            NextOccurrence::GaveUp { searched_until } if searched_until >= self.until => NextOccurrence::Exhausted,
+            NextOccurrence::GaveUp { searched_until } if searched_until >= self.until => {
+                NextOccurrence::Exhausted
+            }
             next => next,
         }
     }
 
-    /// Returns the first run time that is later than `after` once jitter has been added. This includes an occurrence that is scheduled
-    /// before `after` but delayed past it by jitter.
-    fn next_jittered_after(&self, jitter: Jitter, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
+    /// Returns the first run time that is later than `after` once jitter has been added. This
+    /// includes an occurrence that is scheduled before `after` but delayed past it by jitter.
+    fn next_jittered_after(
+        &self,
+        jitter: Jitter,
+        after: Timestamp,
+        budget: &SearchStepBudget,
+    ) -> NextOccurrence {
         let reach = i64::try_from(jitter.ms).unwrap_or(i64::MAX);
         let nominal = |after| self.next_on_open_day_after(after, budget);
-        if let Some(before) = find_last_occurrence(nominal, after.plus_millis(1 - reach), after.plus_millis(1)) {
+        if let Some(before) =
+            find_last_occurrence(nominal, after.plus_millis(1 - reach), after.plus_millis(1))
+        {
             let at = self.apply_jitter(jitter, before, budget);
             if at > after {
                 return NextOccurrence::At(at);
@@ -180,26 +200,38 @@ impl Recurrence {
         }
     }
 
-    fn apply_jitter(&self, jitter: Jitter, nominal: Timestamp, budget: &SearchStepBudget) -> Timestamp {
+    fn apply_jitter(
+        &self,
+        jitter: Jitter,
+        nominal: Timestamp,
+        budget: &SearchStepBudget,
+    ) -> Timestamp {
         let most = match self.next_on_open_day_after(nominal, budget) {
             NextOccurrence::At(next) => jitter.ms.min(next.millis_since(nominal).unsigned_abs()),
             NextOccurrence::Exhausted | NextOccurrence::GaveUp { .. } => jitter.ms,
         };
-        // Add the SplitMix64 increment constant before mixing, because the mixer maps an input of 0 to 0.
-        let bits = (jitter.seed ^ nominal.as_millis().unsigned_abs()).wrapping_add(0x9e37_79b9_7f4a_7c15);
+        // Add the SplitMix64 increment constant before mixing, because the mixer maps an input of 0
+        // to 0.
+        let bits =
+            (jitter.seed ^ nominal.as_millis().unsigned_abs()).wrapping_add(0x9e37_79b9_7f4a_7c15);
         let delay = splitmix64_finalize(bits) % most.max(1);
         nominal.later_by(delay)
     }
 
     /// Returns the first occurrence strictly after `after`, moved to an open day if necessary.
-    pub(super) fn next_on_open_day_after(&self, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
+    pub(super) fn next_on_open_day_after(
+        &self,
+        after: Timestamp,
+        budget: &SearchStepBudget,
+    ) -> NextOccurrence {
         let (Some(calendars), RecurrenceKind::Rules(set)) = (&self.calendars, &self.kind) else {
             return self.next_unadjusted_after(after, budget);
         };
         let days = OpenDayFinder { zone: &set.zone, dst: set.dst, calendars };
         let is_before = self.on_closed == ClosedTimePolicy::Before;
-        // The policy may postpone occurrences to the next open day. An occurrence that was scheduled earlier than the time `after` can then
-        // end up later than that time. To find it, move the start of the search back past any adjacent closed days.
+        // The policy may postpone occurrences to the next open day. An occurrence that was
+        // scheduled earlier than the time `after` can then end up later than that time. To find it,
+        // move the start of the search back past any adjacent closed days.
         let mut from = if is_before { after } else { days.search_start(after) };
         loop {
             let next = self.next_unadjusted_after(from, budget);
@@ -221,8 +253,8 @@ impl Recurrence {
         let day = |at: Timestamp| set.zone.to_local(to_unix_seconds(at)).div_euclid(DAY_S);
         let mut next = self.next_unadjusted_after(from, &budget);
         let mut last = None;
-        // Checking one day is not enough, because a rule can have different times on different weekdays. So check 14 occurrences, which
-        // covers two weeks of a daily schedule.
+        // Checking one day is not enough, because a rule can have different times on different
+        // weekdays. So check 14 occurrences, which covers two weeks of a daily schedule.
         for _ in 0..14 {
             let NextOccurrence::At(at) = next else { break };
             if last == Some(day(at)) {
@@ -241,7 +273,9 @@ impl Recurrence {
         };
         let granted = steps.remaining();
         match &self.kind {
-            RecurrenceKind::AfterAcceptance { .. } | RecurrenceKind::Manual => NextOccurrence::Exhausted,
+            RecurrenceKind::AfterAcceptance { .. } | RecurrenceKind::Manual => {
+                NextOccurrence::Exhausted
+            }
             RecurrenceKind::Once(at) if *at > after => NextOccurrence::At(*at),
             RecurrenceKind::Once(_) => NextOccurrence::Exhausted,
             RecurrenceKind::Every { every_ms, anchor } => {
@@ -254,21 +288,25 @@ impl Recurrence {
                 match next {
                     Ok(second) => NextOccurrence::At(from_unix_seconds(second)),
                     Err(SearchError::End) => NextOccurrence::Exhausted,
-                    Err(SearchError::Budget { until }) => {
-                        NextOccurrence::GaveUp { searched_until: from_unix_seconds(until).max(after) }
-                    }
+                    Err(SearchError::Budget { until }) => NextOccurrence::GaveUp {
+                        searched_until: from_unix_seconds(until).max(after),
+                    },
                 }
             }
         }
     }
 
-    /// Returns the first occurrence at or after `from`, which is the time at which the task was accepted.
+    /// Returns the first occurrence at or after `from`, which is the time at which the task was
+    /// accepted.
     ///
-    /// For [`Schedule::Now`], the result is `from`. For [`Schedule::In`], it is `from` plus the delay. For [`Schedule::At`], it is the
-    /// scheduled time, even if that time has passed. The caller decides whether to accept such a late one-shot task.
+    /// For [`Schedule::Now`], the result is `from`. For [`Schedule::In`], it is `from` plus the
+    /// delay. For [`Schedule::At`], it is the scheduled time, even if that time has passed. The
+    /// caller decides whether to accept such a late one-shot task.
     pub fn first_from(&self, from: Timestamp) -> NextOccurrence {
         match &self.kind {
-            RecurrenceKind::AfterAcceptance { delay_ms } => NextOccurrence::At(from.later_by(*delay_ms)),
+            RecurrenceKind::AfterAcceptance { delay_ms } => {
+                NextOccurrence::At(from.later_by(*delay_ms))
+            }
             RecurrenceKind::Once(at) => NextOccurrence::At(*at),
             RecurrenceKind::Every { .. } | RecurrenceKind::Rules(_) | RecurrenceKind::Manual => {
                 self.next_after(from.plus_millis(-1))
@@ -276,12 +314,12 @@ impl Recurrence {
         }
     }
 
-    /// Attaches the task's calendars, so that searches move occurrences from closed days to open days. Has no effect unless the task's
-    /// `on_closed` policy says to move occurrences.
+    /// Attaches the task's calendars, so that searches move occurrences from closed days to open
+    /// days. Has no effect unless the task's `on_closed` policy says to move occurrences.
     #[must_use]
     pub(crate) fn with_calendars(mut self, calendars: &Calendars) -> Self {
-        self.calendars =
-            (self.on_closed != ClosedTimePolicy::Skip && !calendars.is_empty()).then(|| Arc::new(calendars.clone()));
+        self.calendars = (self.on_closed != ClosedTimePolicy::Skip && !calendars.is_empty())
+            .then(|| Arc::new(calendars.clone()));
         self
     }
 
@@ -290,7 +328,8 @@ impl Recurrence {
         matches!(self.kind, RecurrenceKind::Every { .. } | RecurrenceKind::Rules(_))
     }
 
-    /// Returns the last occurrence at or after `from` and before `to`. The search uses bisection, and calls `next_after` about forty times.
+    /// Returns the last occurrence at or after `from` and before `to`. The search uses bisection,
+    /// and calls `next_after` about forty times.
     pub fn latest_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
         find_last_occurrence(|after| self.next_after(after), from, to)
     }
@@ -306,7 +345,8 @@ pub(super) fn find_last_occurrence(
     let mut low = from.plus_millis(-1);
     let mut latest = within(low)?;
     let mut high = to;
-    // Invariant: there is an occurrence after `low`, and there is no occurrence between `high` and `to`.
+    // Invariant: there is an occurrence after `low`, and there is no occurrence between `high` and
+    // `to`.
     while high.millis_since(low) > 1 {
         let middle = low.plus_millis(high.millis_since(low) / 2);
         match within(middle) {
@@ -326,7 +366,9 @@ fn compile_rules(
 ) -> Result<Vec<Rule>, ScheduleError> {
     if rules.is_empty() {
         let expected = "at least one, for example FREQ=DAILY;BYHOUR=9;BYMINUTE=0;BYSECOND=0";
-        return Err(ScheduleError::Invalid(format!("rrule: the rule is missing: expected {expected}")));
+        return Err(ScheduleError::Invalid(format!(
+            "rrule: the rule is missing: expected {expected}"
+        )));
     }
     check_size("rrule", "the number of rules", rules.len(), RULES_MAX)?;
     rules.iter().map(|rule| Rule::from_rrule(rule, to_unix_seconds(dtstart), zone, dst)).collect()
@@ -365,7 +407,9 @@ fn next_multiple(every_ms: i64, anchor: Timestamp, after: Timestamp) -> NextOccu
     }
     let steps = after.millis_since(anchor) / every_ms + 1;
     match steps.checked_mul(every_ms).and_then(|ms| ms.checked_add(anchor.as_millis())) {
-        Some(ms) if ms <= Timestamp::MAX.as_millis() => NextOccurrence::At(Timestamp::from_millis(ms)),
+        Some(ms) if ms <= Timestamp::MAX.as_millis() => {
+            NextOccurrence::At(Timestamp::from_millis(ms))
+        }
         _ => NextOccurrence::Exhausted,
     }
 }

@@ -1,5 +1,9 @@
-//! Compiled recurrence rules (`Rule`), and their combination with extra and excluded dates (`RuleSet`). Both types return occurrences in
-//! absolute time instead of local time.
+//! Compiled recurrence rules (`Rule`), and their combination with extra and excluded dates
+//! (`RuleSet`). Both types return occurrences in absolute time instead of local time.
+
+use std::ops::RangeInclusive;
+
+use rrule::Frequency;
 
 use super::calendar::{Period, WallClockRule};
 use super::civil::{DAY_S, from_unix_seconds};
@@ -14,8 +18,6 @@ use super::slots::{AbsoluteRule, SlotLength};
 use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS, TimesOfDay};
 use super::yearly;
 use super::zone::Zone;
-use rrule::Frequency;
-use std::ops::RangeInclusive;
 
 /// Cost of converting a local time to an instant, in steps of the search budget.
 const ZONE_LOOKUP_STEPS: u32 = 8;
@@ -42,7 +44,12 @@ impl Rule {
     /// # Errors
     ///
     /// Fails if the rule is malformed, never occurs, or takes too many search steps to evaluate.
-    pub(super) fn from_rrule(text: &str, begin: i64, zone: &Zone, dst: DstPolicy) -> Result<Self, ScheduleError> {
+    pub(super) fn from_rrule(
+        text: &str,
+        begin: i64,
+        zone: &Zone,
+        dst: DstPolicy,
+    ) -> Result<Self, ScheduleError> {
         let mut parts = RruleParts::parse(text)?;
         let local = zone.to_local(begin);
         parts.fill_in_days(local);
@@ -51,12 +58,14 @@ impl Rule {
             Some(Until::Instant(until)) => until,
             Some(Until::Local(until)) => {
                 let policy = match dst {
-                    // Around a clock change, the local UNTIL time can map to more than one instant. Use the latest one. It does no harm if
-                    // this bound is too late, because the wall-clock rule also checks the exact local end time.
+                    // Around a clock change, the local UNTIL time can map to more than one instant.
+                    // Use the latest one. It does no harm if this bound is too late, because the
+                    // wall-clock rule also checks the exact local end time.
                     DstPolicy::Exactly(..) if on_wall_clock => {
                         DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Second)
                     }
-                    // If a clock change skips or repeats the local UNTIL time, use the earliest instant that it can mean.
+                    // If a clock change skips or repeats the local UNTIL time, use the earliest
+                    // instant that it can mean.
                     _ => DstPolicy::Shift,
                 };
                 zone.local_to_instant(until, policy).unwrap_or(until)
@@ -84,7 +93,8 @@ impl Rule {
             DstPolicy::Shift | DstPolicy::Skip => fields.fixed_hours,
             DstPolicy::Exactly(..) => dst != DstPolicy::FOLLOW_WALL_CLOCK,
         };
-        // End one day after the last selected year. This margin covers every time zone, because no UTC offset exceeds a day.
+        // End one day after the last selected year. This margin covers every time zone, because no
+        // UTC offset exceeds a day.
         let end = days.end_of_last_selected_year().map_or(i64::MAX, |last| (last + 2) * DAY_S);
         let begin = super::civil::FIRST_DAY * DAY_S;
         let engine = if on_wall_clock {
@@ -129,8 +139,9 @@ impl Rule {
         }
     }
 
-    /// Returns the first occurrence of a wall-clock rule at or after `from`. The search handles the time between two clock changes as one
-    /// stretch. Within a stretch, the UTC offset is constant, so local time is as simple as UTC.
+    /// Returns the first occurrence of a wall-clock rule at or after `from`. The search handles the
+    /// time between two clock changes as one stretch. Within a stretch, the UTC offset is constant,
+    /// so local time is as simple as UTC.
     fn next_by_wall_clock(
         &self,
         calendar: &WallClockRule,
@@ -144,8 +155,9 @@ impl Rule {
             let mut next = |local: i64| match calendar.next_occurrence(local, steps) {
                 Ok(found) => Ok(Some(found)),
                 Err(SearchError::End) => Ok(None),
-                // `until` is a local time, but a later search needs a UTC instant to resume from. No UTC offset exceeds a day, so
-                // subtracting one day ensures that the later search misses nothing.
+                // `until` is a local time, but a later search needs a UTC instant to resume from.
+                // No UTC offset exceeds a day, so subtracting one day ensures that the later search
+                // misses nothing.
                 Err(SearchError::Budget { until }) if !zone.is_utc() => {
                     Err(SearchError::Budget { until: (until - DAY_S).max(from - 1) })
                 }
@@ -154,11 +166,17 @@ impl Rule {
             let (first, end) = stretch.local_range(from, dst.repeated_time_policy());
             let regular = next(first)?.filter(|local| *local < end);
             let skipped = match (stretch.start, dst.skipped_time_policy()) {
-                (Some((change, before)), SkippedTimePolicy::Shift) if before < stretch.offset && from == change => {
-                    next(change + before)?.filter(|local| *local < change + stretch.offset).map(|_| change)
+                (Some((change, before)), SkippedTimePolicy::Shift)
+                    if before < stretch.offset && from == change =>
+                {
+                    next(change + before)?
+                        .filter(|local| *local < change + stretch.offset)
+                        .map(|_| change)
                 }
                 (Some((change, before)), SkippedTimePolicy::Later) if before < stretch.offset => {
-                    next(from + before)?.filter(|local| *local < change + stretch.offset).map(|local| local - before)
+                    next(from + before)?
+                        .filter(|local| *local < change + stretch.offset)
+                        .map(|local| local - before)
                 }
                 _ => None,
             };
@@ -167,22 +185,24 @@ impl Rule {
                 return not_after(found, self.end);
             }
             let (change, offset) = stretch.end.ok_or(SearchError::End)?;
-            // Jump ahead to one day before the next matching local time, and continue the search from there. This skips all clock changes
-            // in between.
+            // Jump ahead to one day before the next matching local time, and continue the search
+            // from there. This skips all clock changes in between.
             let local = next(change + stretch.offset.min(offset))?.ok_or(SearchError::End)?;
             from = change.max(local - DAY_S);
             steps.consume(ZONE_LOOKUP_STEPS, from - 1)?;
         }
     }
 
-    /// Rejects a rule that never occurs. It first checks for known mistakes, such as 30 February, to give a precise error message. Only
-    /// then does it search for an occurrence.
+    /// Rejects a rule that never occurs. It first checks for known mistakes, such as 30 February,
+    /// to give a precise error message. Only then does it search for an occurrence.
     fn reject_impossible_rule(&self, text: &str, zone: &Zone) -> Result<(), ScheduleError> {
         let (days, keeps_none, misses) = match &self.engine {
             RuleKind::Wall(calendar) => (&calendar.days, calendar.bysetpos_excludes_all(), false),
-            RuleKind::Absolute(slots) => {
-                (&slots.days, slots.bysetpos_excludes_all(), zone.is_utc() && slots.never_reaches_selected_weekdays())
-            }
+            RuleKind::Absolute(slots) => (
+                &slots.days,
+                slots.bysetpos_excludes_all(),
+                zone.is_utc() && slots.never_reaches_selected_weekdays(),
+            ),
         };
         let why = if days.is_empty() {
             "no year has a day that satisfies all its parts, like 30 February"
@@ -191,9 +211,14 @@ impl Rule {
         } else if misses {
             "its interval never reaches the given times on the given weekdays"
         } else {
-            // A clock change can skip local times. Search with `Shift`, so that such times still count as occurrences. A rule that matches
-            // only skipped times is therefore accepted.
-            match self.next(self.begin, zone, DstPolicy::Shift, &mut RemainingSearchSteps::default()) {
+            // A clock change can skip local times. Search with `Shift`, so that such times still
+            // count as occurrences. A rule that matches only skipped times is therefore accepted.
+            match self.next(
+                self.begin,
+                zone,
+                DstPolicy::Shift,
+                &mut RemainingSearchSteps::default(),
+            ) {
                 Ok(_) => return Ok(()),
                 Err(SearchError::End) => &format!(
                     "no time from its start to {} satisfies all its parts and its interval",
@@ -201,19 +226,27 @@ impl Rule {
                 ),
                 Err(SearchError::Budget { until }) => {
                     let until = from_unix_seconds(until);
-                    let why =
-                        format!("no occurrence found until {until}; check whether its parts contradict each other");
+                    let why = format!(
+                        "no occurrence found until {until}; check whether its parts contradict \
+                         each other"
+                    );
                     return Err(ScheduleError::TooCostly { rule: truncate_for_message(text), why });
                 }
             }
         };
-        Err(ScheduleError::Impossible { form: "rrule", rule: truncate_for_message(text), why: why.to_owned() })
+        Err(ScheduleError::Impossible {
+            form: "rrule",
+            rule: truncate_for_message(text),
+            why: why.to_owned(),
+        })
     }
 
-    /// Converts COUNT into an end time when the rule is compiled, so that searches need not count occurrences.
+    /// Converts COUNT into an end time when the rule is compiled, so that searches need not count
+    /// occurrences.
     ///
-    /// Clock changes affect the count. An occurrence that is moved out of a skipped hour counts, even if it then coincides with another
-    /// occurrence. A dropped occurrence does not count, as in RFC 5545. An occurrence that runs twice counts twice.
+    /// Clock changes affect the count. An occurrence that is moved out of a skipped hour counts,
+    /// even if it then coincides with another occurrence. A dropped occurrence does not count, as
+    /// in RFC 5545. An occurrence that runs twice counts twice.
     fn convert_count_to_end_time(
         &mut self,
         count: u64,
@@ -225,7 +258,8 @@ impl Rule {
         let counts_instants = (dst.skipped_time_policy() == SkippedTimePolicy::Skip
             || dst.repeated_time_policy() == RepeatedTimePolicy::Both)
             && !zone.is_utc();
-        // Unless clock changes add or drop occurrences, a rule on the wall clock is counted in local time.
+        // Unless clock changes add or drop occurrences, a rule on the wall clock is counted in
+        // local time.
         let local = match &self.engine {
             RuleKind::Wall(calendar) if !counts_instants => Some(calendar),
             _ => None,
@@ -241,7 +275,8 @@ impl Rule {
         match (last, &mut self.engine) {
             (Ok(last), RuleKind::Wall(calendar)) if !counts_instants => calendar.end = last,
             (Ok(last), _) => self.end = last,
-            // Keep the existing end, because the rule has fewer than COUNT occurrences in the supported range of dates.
+            // Keep the existing end, because the rule has fewer than COUNT occurrences in the
+            // supported range of dates.
             (Err(SearchError::End), _) => {}
             (Err(SearchError::Budget { .. }), _) => {
                 return Err(ScheduleError::TooCostly {
@@ -258,13 +293,18 @@ fn compile_days(parts: &RruleParts) -> SelectedDays {
     SelectedDays::new(|kind| yearly::matching_days(parts, kind), parts.easter.clone())
 }
 
-/// Returns the rule's selected days, restricted to the weekday on which the rule starts. This function is for rules whose interval is a
-/// whole number of weeks, because such rules never reach another weekday. The restriction reveals contradictory rules and shortens
-/// searches.
+/// Returns the rule's selected days, restricted to the weekday on which the rule starts. This
+/// function is for rules whose interval is a whole number of weeks, because such rules never reach
+/// another weekday. The restriction reveals contradictory rules and shortens searches.
 fn days_on_weekday(parts: &RruleParts, local: i64) -> SelectedDays {
     let weekday = super::civil::weekday_from_day(local.div_euclid(DAY_S));
-    let on_it = |kind: super::days::YearKind| (0..366).filter(|day| kind.weekday(*day) == weekday).collect();
-    SelectedDays::new(|kind| yearly::matching_days(parts, kind).intersection(on_it(kind)), parts.easter.clone())
+    let on_it = |kind: super::days::YearKind| {
+        (0..366).filter(|day| kind.weekday(*day) == weekday).collect()
+    };
+    SelectedDays::new(
+        |kind| yearly::matching_days(parts, kind).intersection(on_it(kind)),
+        parts.easter.clone(),
+    )
 }
 
 fn compile_wall_clock_rule(parts: &RruleParts, local: i64) -> WallClockRule {
@@ -290,9 +330,10 @@ fn compile_wall_clock_rule(parts: &RruleParts, local: i64) -> WallClockRule {
     }
 }
 
-/// Compiles an HOURLY, MINUTELY or SECONDLY rule. If the rule omits minutes or seconds, it repeats after a fixed amount of elapsed time,
-/// measured from the rule's start. For example, an hourly rule without BYMINUTE and BYSECOND occurs every 3600 seconds, even if the zone's
-/// offset changes by part of an hour.
+/// Compiles an HOURLY, MINUTELY or SECONDLY rule. If the rule omits minutes or seconds, it repeats
+/// after a fixed amount of elapsed time, measured from the rule's start. For example, an hourly
+/// rule without BYMINUTE and BYSECOND occurs every 3600 seconds, even if the zone's offset changes
+/// by part of an hour.
 fn compile_absolute_rule(parts: &RruleParts, begin: i64, local: i64, zone: &Zone) -> AbsoluteRule {
     let hours = if parts.hours != 0 { parts.hours } else { ALL_HOURS };
     let all = |mask: u64| if mask != 0 { mask } else { ALL_MINUTES_OR_SECONDS };
@@ -310,14 +351,15 @@ fn compile_absolute_rule(parts: &RruleParts, begin: i64, local: i64, zone: &Zone
     };
     let times = TimesOfDay { hours, minutes: all(parts.minutes), seconds };
     let positions = BySetPositions(parts.positions.clone());
-    // In UTC, an interval of whole weeks always lands on the same weekday. In other zones, a change of the UTC offset can move it to
-    // another weekday.
+    // In UTC, an interval of whole weeks always lands on the same weekday. In other zones, a change
+    // of the UTC offset can move it to another weekday.
     let weekly = zone.is_utc() && interval * unit.seconds() % (7 * DAY_S) == 0;
     let days = if weekly { days_on_weekday(parts, local) } else { compile_days(parts) };
     AbsoluteRule::new(unit, interval, days, times, positions, begin, local)
 }
 
-/// All rules of one schedule: either RRULEs with their RDATEs and EXDATEs, or compiled cron expressions.
+/// All rules of one schedule: either RRULEs with their RDATEs and EXDATEs, or compiled cron
+/// expressions.
 #[derive(Clone, Debug)]
 pub(super) struct RuleSet {
     pub(super) rules: Vec<Rule>,
@@ -336,7 +378,9 @@ impl RuleSet {
     }
 
     /// Returns each wall-clock rule together with the time range in which the rule applies.
-    pub(super) fn wall_clock_rules(&self) -> impl Iterator<Item = (&WallClockRule, RangeInclusive<i64>)> {
+    pub(super) fn wall_clock_rules(
+        &self,
+    ) -> impl Iterator<Item = (&WallClockRule, RangeInclusive<i64>)> {
         self.rules.iter().filter_map(|rule| match &rule.engine {
             RuleKind::Wall(calendar) => Some((calendar, rule.begin..=rule.end)),
             RuleKind::Absolute(_) => None,
@@ -357,7 +401,8 @@ impl RuleSet {
 
     /// Returns the first occurrence at or after `from`, before EXDATEs are applied.
     fn next_ignoring_exdates(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
-        let mut earliest = self.rdates.get(self.rdates.partition_point(|date| *date < from)).copied();
+        let mut earliest =
+            self.rdates.get(self.rdates.partition_point(|date| *date < from)).copied();
         let mut unsearched = None;
         for rule in &self.rules {
             match rule.next(from, &self.zone, self.dst, steps) {
@@ -369,7 +414,9 @@ impl RuleSet {
             }
         }
         match (earliest, unsearched) {
-            (_, Some(until)) if earliest.is_none_or(|found| found > until) => Err(SearchError::Budget { until }),
+            (_, Some(until)) if earliest.is_none_or(|found| found > until) => {
+                Err(SearchError::Budget { until })
+            }
             _ => earliest.ok_or(SearchError::End),
         }
     }

@@ -10,8 +10,8 @@ pub(super) type SearchResult = Result<i64, SearchError>;
 pub(super) enum SearchError {
     /// There are no more occurrences.
     End,
-    /// The search ran out of steps. There is no occurrence before `until`. That value is in local seconds if the search works in local
-    /// time, and in Unix seconds otherwise.
+    /// The search ran out of steps. There is no occurrence before `until`. That value is in local
+    /// seconds if the search works in local time, and in Unix seconds otherwise.
     Budget {
         /// The time up to which the search got.
         until: i64,
@@ -20,13 +20,15 @@ pub(super) enum SearchError {
 
 /// The number of steps that a search may still take.
 ///
-/// One step evaluates one year, one day or one time slot, and takes about ten to fifty nanoseconds. Evaluating the period between two
-/// offset changes of a time zone takes longer, and counts as several steps.
+/// One step evaluates one year, one day or one time slot, and takes about ten to fifty nanoseconds.
+/// Evaluating the period between two offset changes of a time zone takes longer, and counts as
+/// several steps.
 #[derive(Clone, Debug)]
 pub(super) struct RemainingSearchSteps(u32);
 
 impl RemainingSearchSteps {
-    /// Maximum number of steps in one search. It keeps a search well below ten milliseconds, even for the slowest rule.
+    /// Maximum number of steps in one search. It keeps a search well below ten milliseconds, even
+    /// for the slowest rule.
     pub(super) const PER_SEARCH_MAX: u32 = 100_000;
 
     /// Creates a counter that allows a search to take `steps` steps.
@@ -76,11 +78,13 @@ impl SearchStepBudget {
 
     /// Returns the step budget for a single query, such as finding the next occurrence.
     pub(super) fn for_single_query() -> Self {
-        // Allow 64 full searches, because a single query takes about forty searches if the schedule has jitter.
+        // Allow 64 full searches, because a single query takes about forty searches if the schedule
+        // has jitter.
         Self::new(64 * RemainingSearchSteps::PER_SEARCH_MAX)
     }
 
-    /// Returns the number of steps that the next search may take, or `None` if the budget is used up.
+    /// Returns the number of steps that the next search may take, or `None` if the budget is used
+    /// up.
     pub(super) fn steps_for_next_search(&self) -> Option<RemainingSearchSteps> {
         match self.left.get() {
             0 => None,

@@ -1,4 +1,5 @@
-//! Detects schedules that select a date that some months or years lack, such as day 31 or 29 February.
+//! Detects schedules that select a date that some months or years lack, such as day 31 or 29
+//! February.
 
 use super::civil::to_unix_seconds;
 use super::cron::{Cron, ExpressionFields};
@@ -11,21 +12,24 @@ pub(super) const EVERY_MONTH: u16 = 0b1_1111_1111_1110;
 const FEBRUARY: u16 = 1 << 2;
 /// April, June, September and November.
 const MONTHS_WITH_30_DAYS: u16 = 1 << 4 | 1 << 6 | 1 << 9 | 1 << 11;
-/// The warning about skipped months applies only to rules that select at most this many days per month. A rule with more days typically
-/// uses a step like `*/2`, and nobody expects such a rule to run on day 31 of every month.
+/// The warning about skipped months applies only to rules that select at most this many days per
+/// month. A rule with more days typically uses a step like `*/2`, and nobody expects such a rule to
+/// run on day 31 of every month.
 const SELECTED_DAYS_MAX: u32 = 4;
 
-/// Checks whether a rule selects a day that some months lack, and returns the word for what is skipped: `"years"` for a rule on 29
-/// February, and otherwise `"months"`. `days` and `months` are bit masks, and a `months` of 0 means all months.
+/// Checks whether a rule selects a day that some months lack, and returns the word for what is
+/// skipped: `"years"` for a rule on 29 February, and otherwise `"months"`. `days` and `months` are
+/// bit masks, and a `months` of 0 means all months.
 ///
-/// Returns `None` if nothing is skipped. Also returns `None` if day 28 is selected too, because users select days 28 to 31 to mean the end
-/// of each month.
+/// Returns `None` if nothing is skipped. Also returns `None` if day 28 is selected too, because
+/// users select days 28 to 31 to mean the end of each month.
 pub(super) fn skipped_period_name(days: u32, months: u16) -> Option<&'static str> {
     let months = if months == 0 { EVERY_MONTH } else { months };
     let selects = |day: u32| (days >> day) & 1 == 1;
     let is_missing = |day: u32, lacking: u16| selects(day) && months & lacking != 0;
-    let misses_some =
-        is_missing(29, FEBRUARY) || is_missing(30, FEBRUARY) || is_missing(31, FEBRUARY | MONTHS_WITH_30_DAYS);
+    let misses_some = is_missing(29, FEBRUARY)
+        || is_missing(30, FEBRUARY)
+        || is_missing(31, FEBRUARY | MONTHS_WITH_30_DAYS);
     match misses_some && !selects(28) {
         false => None,
         true if months == FEBRUARY => Some("years"),
@@ -33,10 +37,15 @@ pub(super) fn skipped_period_name(days: u32, months: u16) -> Option<&'static str
     }
 }
 
-/// Returns a warning if the schedule selects a day that some months or years lack, for example `months without day 31 are skipped`.
+/// Returns a warning if the schedule selects a day that some months or years lack, for example
+/// `months without day 31 are skipped`.
 ///
 /// Returns `None` if the schedule skips nothing, consists of several rules, or does not compile.
-pub fn describe_skipped_months(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Option<String> {
+pub fn describe_skipped_months(
+    schedule: &Schedule,
+    hash_key: &str,
+    zones: &dyn Zones,
+) -> Option<String> {
     let (days, months) = selected_days_and_months(schedule, hash_key, zones)?;
     if days.count_ones() > SELECTED_DAYS_MAX {
         return None;
@@ -47,9 +56,13 @@ pub fn describe_skipped_months(schedule: &Schedule, hash_key: &str, zones: &dyn 
     })
 }
 
-/// Returns two bit masks: one for the schedule's days of the month, and one for its months. Returns `None` if the schedule also selects
-/// days in another way, such as by weekday.
-fn selected_days_and_months(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Option<(u32, u16)> {
+/// Returns two bit masks: one for the schedule's days of the month, and one for its months. Returns
+/// `None` if the schedule also selects days in another way, such as by weekday.
+fn selected_days_and_months(
+    schedule: &Schedule,
+    hash_key: &str,
+    zones: &dyn Zones,
+) -> Option<(u32, u16)> {
     match schedule {
         Schedule::Cron { expr, .. } => {
             let Cron::Fields(fields) = Cron::parse(expr, hash_key).ok()? else {
@@ -69,9 +82,12 @@ fn selected_days_and_months(schedule: &Schedule, hash_key: &str, zones: &dyn Zon
             };
             let mut parts = RruleParts::parse(rule).ok()?;
             if parts.month_days == 0 {
-                parts.fill_in_days(Zone::find(zone, zones).ok()?.to_local(to_unix_seconds(*dtstart)));
+                parts.fill_in_days(
+                    Zone::find(zone, zones).ok()?.to_local(to_unix_seconds(*dtstart)),
+                );
             }
-            (parts.month_days != 0 && !parts.has_other_day_parts()).then_some((parts.month_days, parts.months))
+            (parts.month_days != 0 && !parts.has_other_day_parts())
+                .then_some((parts.month_days, parts.months))
         }
         _ => None,
     }

@@ -1,9 +1,11 @@
-//! Rules that follow elapsed (absolute) time instead of the wall clock: HOURLY, MINUTELY, SECONDLY, and cron with a wildcard or a step in
-//! the hour field.
+//! Rules that follow elapsed (absolute) time instead of the wall clock: HOURLY, MINUTELY, SECONDLY,
+//! and cron with a wildcard or a step in the hour field.
 //!
-//! Time is divided into slots of an hour, a minute or a second. Every nth slot from the start, in absolute time, belongs to the rule. Rule
-//! parts such as BYHOUR filter these slots by local time. Parts with a unit smaller than a slot instead give the times within each slot.
-//! Between two offset changes of a zone, local time is absolute time plus a constant, so the search treats each such *stretch* like UTC.
+//! Time is divided into slots of an hour, a minute or a second. Every nth slot from the start, in
+//! absolute time, belongs to the rule. Rule parts such as BYHOUR filter these slots by local time.
+//! Parts with a unit smaller than a slot instead give the times within each slot. Between two
+//! offset changes of a zone, local time is absolute time plus a constant, so the search treats each
+//! such *stretch* like UTC.
 
 use super::civil::{self, DAY_S};
 use super::days::SelectedDays;
@@ -12,13 +14,16 @@ use super::search::{RemainingSearchSteps, SearchError, SearchResult};
 use super::times::TimesOfDay;
 use super::zone::Zone;
 
-/// Cost of finding the zone's next offset change, in steps of the search budget. For comparison, evaluating one day costs one step.
+/// Cost of finding the zone's next offset change, in steps of the search budget. For comparison,
+/// evaluating one day costs one step.
 const OFFSET_PERIOD_STEP_COST: u32 = 40;
 
-/// Maximum number of time slots that `never_reaches_selected_weekdays` examines when a rule is compiled.
+/// Maximum number of time slots that `never_reaches_selected_weekdays` examines when a rule is
+/// compiled.
 const WEEK_SLOTS_CHECKED_MAX: i64 = 20_000;
 
-/// The length in seconds of the time slots that a rule steps through: an hour, a minute or a second.
+/// The length in seconds of the time slots that a rule steps through: an hour, a minute or a
+/// second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SlotLength {
     Hour = 3600,
@@ -43,7 +48,8 @@ pub(super) struct AbsoluteRule {
     pub(super) days: SelectedDays,
     /// The time slots of a day that the rule allows. Each slot is identified by its start time.
     filter: TimesOfDay,
-    /// Times at which the rule occurs within each selected slot (an hour, minute or second), in seconds from the start of the slot.
+    /// Times at which the rule occurs within each selected slot (an hour, minute or second), in
+    /// seconds from the start of the slot.
     expand: TimesOfDay,
     positions: BySetPositions,
     /// Start of the rule's first time slot (an hour, minute or second), in absolute time.
@@ -52,7 +58,8 @@ pub(super) struct AbsoluteRule {
     start: i64,
 }
 
-/// A range of local time, `from..to` in seconds, during which the zone's UTC offset does not change.
+/// A range of local time, `from..to` in seconds, during which the zone's UTC offset does not
+/// change.
 #[derive(Clone, Copy)]
 struct LocalTimeRange {
     from: i64,
@@ -61,7 +68,8 @@ struct LocalTimeRange {
 }
 
 impl AbsoluteRule {
-    /// Creates a rule that starts at the instant `start`. `local_start` is the local time at that instant.
+    /// Creates a rule that starts at the instant `start`. `local_start` is the local time at that
+    /// instant.
     pub(super) fn new(
         unit: SlotLength,
         interval: i64,
@@ -72,12 +80,25 @@ impl AbsoluteRule {
         local_start: i64,
     ) -> Self {
         let (filter, expand) = match unit {
-            SlotLength::Hour => (TimesOfDay { minutes: 1, seconds: 1, ..times }, TimesOfDay { hours: 1, ..times }),
-            SlotLength::Minute => (TimesOfDay { seconds: 1, ..times }, TimesOfDay { hours: 1, minutes: 1, ..times }),
+            SlotLength::Hour => {
+                (TimesOfDay { minutes: 1, seconds: 1, ..times }, TimesOfDay { hours: 1, ..times })
+            }
+            SlotLength::Minute => {
+                (TimesOfDay { seconds: 1, ..times }, TimesOfDay { hours: 1, minutes: 1, ..times })
+            }
             SlotLength::Second => (times, TimesOfDay { hours: 1, minutes: 1, seconds: 1 }),
         };
         let origin = start - local_start.rem_euclid(unit.seconds());
-        Self { unit, grid: SlotGrid::new(interval, unit, filter), days, filter, expand, positions, origin, start }
+        Self {
+            unit,
+            grid: SlotGrid::new(interval, unit, filter),
+            days,
+            filter,
+            expand,
+            positions,
+            origin,
+            start,
+        }
     }
 
     /// Returns the first occurrence in `from..=end`.
@@ -98,7 +119,9 @@ impl AbsoluteRule {
             let to = change.unwrap_or(i64::MAX).min(end.saturating_add(1)).saturating_add(offset);
             match self.next_in_range(LocalTimeRange { from: from + offset, to, offset }, steps) {
                 Ok(found) => return Ok(found - offset),
-                Err(SearchError::Budget { until }) => return Err(SearchError::Budget { until: until - offset }),
+                Err(SearchError::Budget { until }) => {
+                    return Err(SearchError::Budget { until: until - offset });
+                }
                 Err(SearchError::End) => from = change.ok_or(SearchError::End)?,
             }
             steps.consume(OFFSET_PERIOD_STEP_COST, from)?;
@@ -106,7 +129,11 @@ impl AbsoluteRule {
     }
 
     /// Returns the first occurrence within `stretch`, as a local time in seconds.
-    fn next_in_range(&self, stretch: LocalTimeRange, steps: &mut RemainingSearchSteps) -> SearchResult {
+    fn next_in_range(
+        &self,
+        stretch: LocalTimeRange,
+        steps: &mut RemainingSearchSteps,
+    ) -> SearchResult {
         let size = self.unit.seconds();
         let phase = (self.origin + stretch.offset).div_euclid(size).rem_euclid(self.grid.interval);
         if !self.grid.can_pass_filter(phase) || self.bysetpos_excludes_all() {
@@ -124,20 +151,24 @@ impl AbsoluteRule {
         }
     }
 
-    /// Whether BYSETPOS filters out all candidate times within a slot, so that the rule never occurs.
+    /// Whether BYSETPOS filters out all candidate times within a slot, so that the rule never
+    /// occurs.
     pub(super) fn bysetpos_excludes_all(&self) -> bool {
         self.positions.next_kept_index(self.expand.len(), 0).is_none()
     }
 
-    /// Whether the rule can never occur in UTC, because its INTERVAL always steps over the times of day and weekdays that the rule allows.
+    /// Whether the rule can never occur in UTC, because its INTERVAL always steps over the times of
+    /// day and weekdays that the rule allows.
     ///
-    /// Checking one week is enough, because the INTERVAL lands on times of the week in a repeating pattern. If the check would take too
-    /// many steps, this function returns false, and the caller uses a normal search to find out whether the rule occurs.
+    /// Checking one week is enough, because the INTERVAL lands on times of the week in a repeating
+    /// pattern. If the check would take too many steps, this function returns false, and the caller
+    /// uses a normal search to find out whether the rule occurs.
     pub(super) fn never_reaches_selected_weekdays(&self) -> bool {
         let per_day = self.grid.slots;
         let divisor = gcd(self.grid.interval, 7 * per_day);
         let weekdays = self.days.weekdays();
-        if divisor == 1 || weekdays == 0b111_1111 || 7 * per_day / divisor > WEEK_SLOTS_CHECKED_MAX {
+        if divisor == 1 || weekdays == 0b111_1111 || 7 * per_day / divisor > WEEK_SLOTS_CHECKED_MAX
+        {
             return false;
         }
         let size = self.unit.seconds();
@@ -161,8 +192,15 @@ impl AbsoluteRule {
         Some(slot + self.expand.nth_second(index))
     }
 
-    /// Returns the first time slot at or after `slot` that the rule selects. The slot must start before the local time `to`.
-    fn next_slot(&self, mut slot: i64, to: i64, phase: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
+    /// Returns the first time slot at or after `slot` that the rule selects. The slot must start
+    /// before the local time `to`.
+    fn next_slot(
+        &self,
+        mut slot: i64,
+        to: i64,
+        phase: i64,
+        steps: &mut RemainingSearchSteps,
+    ) -> SearchResult {
         let size = self.unit.seconds();
         let per_day = DAY_S / size;
         let last = (to - 1).div_euclid(DAY_S).min(civil::LAST_DAY);
@@ -183,8 +221,9 @@ impl AbsoluteRule {
         }
     }
 
-    /// Skips ahead from `slot` to the next slot that could match both the time-of-day filter and the rule's INTERVAL. The returned flag
-    /// says whether that slot is known to match. None of the skipped slots matches, regardless of which days are selected.
+    /// Skips ahead from `slot` to the next slot that could match both the time-of-day filter and
+    /// the rule's INTERVAL. The returned flag says whether that slot is known to match. None of the
+    /// skipped slots matches, regardless of which days are selected.
     fn next_candidate(&self, slot: i64, phase: i64) -> (i64, bool) {
         let size = self.unit.seconds();
         let per_day = DAY_S / size;
@@ -205,17 +244,19 @@ impl AbsoluteRule {
     }
 }
 
-/// Threshold between two ways to find a rule's next time slot (an hour, minute or second of the day). If the rule allows at most this many
-/// slots per day, the search computes the distance to each slot. With more slots, the search simply advances in steps of the rule's
-/// INTERVAL, which finds a match quickly.
+/// Threshold between two ways to find a rule's next time slot (an hour, minute or second of the
+/// day). If the rule allows at most this many slots per day, the search computes the distance to
+/// each slot. With more slots, the search simply advances in steps of the rule's INTERVAL, which
+/// finds a match quickly.
 const ENUMERATED_FILTER_SLOTS_MAX: u64 = 32;
 
-/// Finds which time slots (hours, minutes or seconds) of a day a rule reaches when it advances in steps of its INTERVAL. Slot numbers wrap
-/// around at midnight, so this is modular arithmetic.
+/// Finds which time slots (hours, minutes or seconds) of a day a rule reaches when it advances in
+/// steps of its INTERVAL. Slot numbers wrap around at midnight, so this is modular arithmetic.
 ///
-/// Stepping by the interval until a slot passes the time-of-day filter could take as many steps as a day has seconds. Instead, the search
-/// uses `divisor` and `members` to compute the next allowed slot that the rule reaches. There may be no such slot. For example, two-second
-/// steps from an even second never reach an odd second.
+/// Stepping by the interval until a slot passes the time-of-day filter could take as many steps as
+/// a day has seconds. Instead, the search uses `divisor` and `members` to compute the next allowed
+/// slot that the rule reaches. There may be no such slot. For example, two-second steps from an
+/// even second never reach an odd second.
 #[derive(Clone, Debug)]
 struct SlotGrid {
     /// The rule's INTERVAL, as a number of slots (hours, minutes or seconds). It is at least 1.
@@ -224,10 +265,12 @@ struct SlotGrid {
     slots: i64,
     /// Greatest common divisor of `interval` and `slots`.
     divisor: i64,
-    /// Bit r is set if the filter allows some slot with `slot % divisor == r`. An empty vector means that all remainders are allowed.
+    /// Bit r is set if the filter allows some slot with `slot % divisor == r`. An empty vector
+    /// means that all remainders are allowed.
     remainders: Vec<u64>,
-    /// The time slots (hours, minutes or seconds of a day) that the rule's time-of-day filter allows. The list is filled only if there are
-    /// few such slots and `interval` is greater than 1.
+    /// The time slots (hours, minutes or seconds of a day) that the rule's time-of-day filter
+    /// allows. The list is filled only if there are few such slots and `interval` is greater
+    /// than 1.
     members: Vec<i64>,
     /// Modular inverse of `interval / divisor`, modulo `slots / divisor`.
     inverse: i64,
@@ -240,7 +283,8 @@ impl SlotGrid {
         let mut remainders = Vec::new();
         let mut members = Vec::new();
         if interval > 1 && filter.len() < slots.unsigned_abs() {
-            // This bit set takes at most 11 KB, because `divisor` is at most the number of slots in a day.
+            // This bit set takes at most 11 KB, because `divisor` is at most the number of slots in
+            // a day.
             remainders = vec![0u64; divisor as usize / 64 + 1];
             let mut second = filter.next(0);
             while let Some(found) = second {
@@ -259,12 +303,14 @@ impl SlotGrid {
 
     /// Returns the cost of one iteration of the slot search, in steps of the search budget.
     fn cost(&self) -> u32 {
-        // Charge one extra step for every four entries in `members`, because examining four entries takes about as long as the rest of the
-        // iteration. The cast is lossless, because there are at most 32 members.
+        // Charge one extra step for every four entries in `members`, because examining four entries
+        // takes about as long as the rest of the iteration. The cast is lossless, because there are
+        // at most 32 members.
         1 + self.members.len() as u32 / 4
     }
 
-    /// Whether the rule's filter allows any slot (hour, minute or second) with `slot % interval == phase`.
+    /// Whether the rule's filter allows any slot (hour, minute or second) with
+    /// `slot % interval == phase`.
     fn can_pass_filter(&self, phase: i64) -> bool {
         if self.remainders.is_empty() {
             return true;
@@ -273,16 +319,16 @@ impl SlotGrid {
         self.remainders[remainder / 64] & (1 << (remainder % 64)) != 0
     }
 
-    /// Returns the distance from `slot` to the first time slot in `members` that can be reached in steps of `interval`. The distance is
-    /// measured in slots and may exceed a day.
+    /// Returns the distance from `slot` to the first time slot in `members` that can be reached in
+    /// steps of `interval`. The distance is measured in slots and may exceed a day.
     fn slots_to_next_match(&self, slot: i64) -> i64 {
         let circle = self.slots / self.divisor;
         let rounds = |member: &i64| {
             let distance = (member - slot).rem_euclid(self.slots);
             (distance % self.divisor == 0).then(|| distance / self.divisor * self.inverse % circle)
         };
-        // The `unwrap_or` fallback is never used. The caller has checked `can_pass_filter`, so stepping from `slot` by `self.interval`
-        // eventually reaches a slot in `members`.
+        // The `unwrap_or` fallback is never used. The caller has checked `can_pass_filter`, so
+        // stepping from `slot` by `self.interval` eventually reaches a slot in `members`.
         self.members.iter().filter_map(rounds).min().unwrap_or(circle) * self.interval
     }
 }

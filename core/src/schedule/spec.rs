@@ -1,11 +1,13 @@
 //! A schedule and its bounds, as a task stores them.
 
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
 use super::dst::DstPolicy;
 use super::duration::format_duration;
 use crate::ids::TaskRef;
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
-use std::fmt;
 
 /// A schedule, as stored in the task and in the log.
 ///
@@ -16,8 +18,8 @@ pub enum Schedule {
     Now,
     /// Once, at an instant.
     At(Timestamp),
-    /// Runs once, after a delay. The leader converts this schedule to [`At`](Self::At) before the task is stored; see
-    /// [`Schedule::resolve_delay`].
+    /// Runs once, after a delay. The leader converts this schedule to [`At`](Self::At) before the
+    /// task is stored; see [`Schedule::resolve_delay`].
     In {
         /// The delay in milliseconds, counted from when the cluster accepts the task.
         delay_ms: u64,
@@ -31,7 +33,8 @@ pub enum Schedule {
     },
     /// A cron expression.
     Cron {
-        /// A cron expression with five to seven fields, or a shorthand such as `@daily`. Separate several expressions with semicolons.
+        /// A cron expression with five to seven fields, or a shorthand such as `@daily`. Separate
+        /// several expressions with semicolons.
         expr: String,
         /// An IANA zone name, usually `UTC`.
         zone: String,
@@ -61,10 +64,12 @@ pub enum Schedule {
         parents: Vec<TaskRef>,
         /// The outcome that the upstream tasks must have for this task to run.
         on: RequiredOutcome,
-        /// If true, the task runs after each run of any upstream task. If false, it runs once, when all upstream tasks have ended.
+        /// If true, the task runs after each run of any upstream task. If false, it runs once, when
+        /// all upstream tasks have ended.
         each: bool,
     },
-    /// Runs once, a fixed time before an event, for example to send a reminder. If the event is moved, the run moves too.
+    /// Runs once, a fixed time before an event, for example to send a reminder. If the event is
+    /// moved, the run moves too.
     Before {
         /// Time of the event.
         event: Timestamp,
@@ -74,8 +79,9 @@ pub enum Schedule {
 }
 
 impl Schedule {
-    /// Converts the relative schedule `In` to [`Schedule::At`], counting the delay from `accepted_at`. `Now` needs no conversion, because
-    /// its run is created in the same step that accepts the task.
+    /// Converts the relative schedule `In` to [`Schedule::At`], counting the delay from
+    /// `accepted_at`. `Now` needs no conversion, because its run is created in the same step that
+    /// accepts the task.
     pub fn resolve_delay(self, accepted_at: Timestamp) -> Self {
         match self {
             Schedule::In { delay_ms } => Schedule::At(accepted_at.later_by(delay_ms)),
@@ -83,7 +89,8 @@ impl Schedule {
         }
     }
 
-    /// Returns the run time of a schedule that occurs once at a fixed time, or `None` for other schedules.
+    /// Returns the run time of a schedule that occurs once at a fixed time, or `None` for other
+    /// schedules.
     pub fn instant(&self) -> Option<Timestamp> {
         match self {
             Schedule::At(at) => Some(*at),
@@ -100,8 +107,8 @@ impl Schedule {
     }
 }
 
-/// Formats the schedule on one line, in command line syntax. Examples: `every 5m`, `cron 0 9 * * 1-5 Europe/Zurich`,
-/// `rrule FREQ=DAILY;BYHOUR=9`.
+/// Formats the schedule on one line, in command line syntax. Examples: `every 5m`,
+/// `cron 0 9 * * 1-5 Europe/Zurich`, `rrule FREQ=DAILY;BYHOUR=9`.
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -117,7 +124,8 @@ impl fmt::Display for Schedule {
                 write_zone(f, zone, *dst)
             }
             Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } => {
-                let rules: Vec<_> = rules.iter().map(|rule| rule.trim().trim_start_matches("RRULE:")).collect();
+                let rules: Vec<_> =
+                    rules.iter().map(|rule| rule.trim().trim_start_matches("RRULE:")).collect();
                 write!(f, "rrule {} from {dtstart}", rules.join(" + "))?;
                 if !rdates.is_empty() {
                     write!(f, " +{} dates", rdates.len())?;
@@ -133,7 +141,9 @@ impl fmt::Display for Schedule {
                 let parents: Vec<_> = parents.iter().map(TaskRef::to_string).collect();
                 write!(f, "{} on {}", parents.join(","), on.as_str())
             }
-            Schedule::Before { event, before_ms } => write!(f, "{} before {event}", format_duration(*before_ms)),
+            Schedule::Before { event, before_ms } => {
+                write!(f, "{} before {event}", format_duration(*before_ms))
+            }
         }
     }
 }
@@ -156,20 +166,25 @@ pub struct Bounds {
     pub not_before: Option<Timestamp>,
     /// Latest time of an occurrence.
     pub until: Option<Timestamp>,
-    /// Latest time at which a one-shot task may start. After this time, its occurrence counts as missed.
+    /// Latest time at which a one-shot task may start. After this time, its occurrence counts as
+    /// missed.
     pub expires: Option<Timestamp>,
     /// Maximum number of occurrences, whether they run or not.
     pub count: Option<u64>,
-    /// A delay that is added to each occurrence, so that tasks with the same schedule do not all start at the same instant.
+    /// A delay that is added to each occurrence, so that tasks with the same schedule do not all
+    /// start at the same instant.
     pub jitter: Option<Jitter>,
-    /// Names of calendars in the task's namespace. No run is scheduled while one of these calendars is closed.
+    /// Names of calendars in the task's namespace. No run is scheduled while one of these calendars
+    /// is closed.
     pub calendars: Vec<String>,
     /// Decides what happens to an occurrence if one of the task's calendars is closed at that time.
     pub on_closed: ClosedTimePolicy,
 }
 
 /// Decides what happens to an occurrence if one of the task's calendars is closed at that time.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, strum::IntoStaticStr)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, strum::IntoStaticStr,
+)]
 #[strum(serialize_all = "snake_case")]
 pub enum ClosedTimePolicy {
     /// The occurrence is skipped.
@@ -188,18 +203,21 @@ impl ClosedTimePolicy {
     }
 }
 
-/// A pseudo-random delay for each occurrence. The delay is derived from a hash of the occurrence's time, so it is reproducible. An
-/// occurrence is never delayed past the next occurrence.
+/// A pseudo-random delay for each occurrence. The delay is derived from a hash of the occurrence's
+/// time, so it is reproducible. An occurrence is never delayed past the next occurrence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Jitter {
     /// Exclusive upper limit for the delay of an occurrence, in milliseconds.
     pub ms: u64,
-    /// Seed that gives different tasks different delays. It is a hash of the task's name, or of the request that submitted the task.
+    /// Seed that gives different tasks different delays. It is a hash of the task's name, or of the
+    /// request that submitted the task.
     pub seed: u64,
 }
 
 /// How an upstream task must end for its downstream task to run.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, strum::IntoStaticStr)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, strum::IntoStaticStr,
+)]
 #[strum(serialize_all = "snake_case")]
 pub enum RequiredOutcome {
     /// The upstream task must finish successfully.
@@ -217,7 +235,8 @@ impl RequiredOutcome {
         self.into()
     }
 
-    /// Whether an upstream task's outcome meets this requirement. `success` says whether the upstream task succeeded.
+    /// Whether an upstream task's outcome meets this requirement. `success` says whether the
+    /// upstream task succeeded.
     pub fn is_met_by(self, success: bool) -> bool {
         match self {
             RequiredOutcome::Success => success,

@@ -3,7 +3,8 @@
 /// A set of times of day. It contains every combination of the selected hours, minutes and seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct TimesOfDay {
-    /// Bit h is set if hour h is selected. Like `minutes` and `seconds`, this mask always has at least one bit set.
+    /// Bit h is set if hour h is selected. Like `minutes` and `seconds`, this mask always has at
+    /// least one bit set.
     pub(super) hours: u32,
     /// Bit m is set if minute m is selected.
     pub(super) minutes: u64,
@@ -24,11 +25,15 @@ impl TimesOfDay {
 
     /// Returns the first second in the set.
     pub(super) fn first(&self) -> i64 {
-        from_hms(self.hours.trailing_zeros(), self.minutes.trailing_zeros(), self.seconds.trailing_zeros())
+        from_hms(
+            self.hours.trailing_zeros(),
+            self.minutes.trailing_zeros(),
+            self.seconds.trailing_zeros(),
+        )
     }
 
-    /// Returns the first selected time at or after `second`, in seconds since midnight. Returns `None` if there is no such time, or if
-    /// `second` is past the end of the day.
+    /// Returns the first selected time at or after `second`, in seconds since midnight. Returns
+    /// `None` if there is no such time, or if `second` is past the end of the day.
     pub(super) fn next(&self, second: i64) -> Option<i64> {
         if second >= 86_400 {
             return None;
@@ -48,7 +53,8 @@ impl TimesOfDay {
         Some(from_hms(found, self.minutes.trailing_zeros(), self.seconds.trailing_zeros()))
     }
 
-    /// Counts the selected times before `second`. `second` is counted from midnight, and may be 86,400 for the end of the day.
+    /// Counts the selected times before `second`. `second` is counted from midnight, and may be
+    /// 86,400 for the end of the day.
     pub(super) fn count_before(&self, second: i64) -> u64 {
         if second >= 86_400 {
             return self.len();
@@ -65,7 +71,8 @@ impl TimesOfDay {
         u64::from(before)
     }
 
-    /// Returns the nth selected time, in seconds since midnight. `number` is zero-based and must be less than [`len`](Self::len).
+    /// Returns the nth selected time, in seconds since midnight. `number` is zero-based and must be
+    /// less than [`len`](Self::len).
     pub(super) fn nth_second(&self, number: u64) -> i64 {
         let per_minute = u64::from(self.seconds.count_ones());
         let per_hour = u64::from(self.minutes.count_ones()) * per_minute;
@@ -112,7 +119,11 @@ mod tests {
     fn time_set_queries_match_a_second_by_second_loop() {
         let times = |hours, minutes, seconds| TimesOfDay { hours, minutes, seconds };
         for times in [
-            TimesOfDay { hours: ALL_HOURS, minutes: ALL_MINUTES_OR_SECONDS, seconds: ALL_MINUTES_OR_SECONDS },
+            TimesOfDay {
+                hours: ALL_HOURS,
+                minutes: ALL_MINUTES_OR_SECONDS,
+                seconds: ALL_MINUTES_OR_SECONDS,
+            },
             times(1 << 23, 1 << 59, 1 << 59),
             times(0b1000_0001, 1 | 1 << 30, 0b11),
             times(ALL_HOURS, 1 << 7, 1 << 40 | 1),
@@ -120,7 +131,9 @@ mod tests {
             let each: Vec<i64> = (0..86_400)
                 .filter(|s| {
                     let (h, m, s) = to_hms(*s);
-                    times.hours >> h & 1 == 1 && times.minutes >> m & 1 == 1 && times.seconds >> s & 1 == 1
+                    times.hours >> h & 1 == 1
+                        && times.minutes >> m & 1 == 1
+                        && times.seconds >> s & 1 == 1
                 })
                 .collect();
             assert_eq!(times.len(), each.len() as u64);

@@ -1,7 +1,8 @@
 //! A step budget that is shared by all schedule searches that the leader makes to plan one task.
 //!
-//! Each search has its own step limit, but that is not enough. Catching up after a period without a leader takes hundreds of searches, and
-//! counting missed runs takes thousands. With an expensive rule, these searches could take minutes, during which no other task would fire.
+//! Each search has its own step limit, but that is not enough. Catching up after a period without a
+//! leader takes hundreds of searches, and counting missed runs takes thousands. With an expensive
+//! rule, these searches could take minutes, during which no other task would fire.
 
 use super::closed::Calendars;
 use super::recurrence::{NextOccurrence, Recurrence, find_last_occurrence};
@@ -9,14 +10,16 @@ use super::search::{RemainingSearchSteps, SearchStepBudget};
 use super::spec::ClosedTimePolicy;
 use crate::time::Timestamp;
 
-/// Total number of search steps that the leader may spend each time it plans a task. Even with the slowest rule, this takes less than a
-/// tenth of a second.
+/// Total number of search steps that the leader may spend each time it plans a task. Even with the
+/// slowest rule, this takes less than a tenth of a second.
 pub const DECISION_STEPS_MAX: u32 = 10 * RemainingSearchSteps::PER_SEARCH_MAX;
 
-/// How far to look back for an earlier occurrence. The search tries these windows in order: a minute, two days, and a century.
+/// How far to look back for an earlier occurrence. The search tries these windows in order: a
+/// minute, two days, and a century.
 const LOOK_BACK_MS: [i64; 3] = [60_000, 2 * 86_400_000, 36_600 * 86_400_000];
 
-/// Searches a task's occurrences, taking its calendars into account. All searches on one `Occurrences` value share a step budget.
+/// Searches a task's occurrences, taking its calendars into account. All searches on one
+/// `Occurrences` value share a step budget.
 #[derive(Debug)]
 pub struct Occurrences<'a> {
     recurrence: Recurrence,
@@ -34,7 +37,8 @@ impl<'a> Occurrences<'a> {
         }
     }
 
-    /// If the task asks for occurrences to be moved to open days, but its schedule does not support that, returns the reason.
+    /// If the task asks for occurrences to be moved to open days, but its schedule does not support
+    /// that, returns the reason.
     pub fn reason_cannot_move_to_open_day(&self, from: Timestamp) -> Option<&'static str> {
         (self.recurrence.on_closed != ClosedTimePolicy::Skip)
             .then(|| self.recurrence.reason_cannot_move_to_open_day(from))?
@@ -50,7 +54,8 @@ impl<'a> Occurrences<'a> {
         self.recurrence.until = self.recurrence.until.min(until);
     }
 
-    /// Whether any search so far gave an incomplete result because the budget of search steps ran out.
+    /// Whether any search so far gave an incomplete result because the budget of search steps ran
+    /// out.
     pub fn hit_step_limit(&self) -> bool {
         self.budget.incomplete.get()
     }
@@ -65,14 +70,14 @@ impl<'a> Occurrences<'a> {
         self.recurrence.search(after, &self.budget)
     }
 
-    /// Returns the first occurrence at or after `from`, even if a calendar is closed at that time. `from` is the time at which the task is
-    /// accepted.
+    /// Returns the first occurrence at or after `from`, even if a calendar is closed at that time.
+    /// `from` is the time at which the task is accepted.
     pub fn first_from(&self, from: Timestamp) -> NextOccurrence {
         self.recurrence.first_from(from)
     }
 
-    /// Like [`next_after`](Self::next_after), but also makes `hit_step_limit` return true if the search runs out of steps before it reaches
-    /// `to`.
+    /// Like [`next_after`](Self::next_after), but also makes `hit_step_limit` return true if the
+    /// search runs out of steps before it reaches `to`.
     pub fn next_after_or_mark_incomplete(&self, after: Timestamp, to: Timestamp) -> NextOccurrence {
         self.flag_if_incomplete(self.next_after(after), to)
     }
@@ -83,7 +88,8 @@ impl<'a> Occurrences<'a> {
             let next = self.next_after(after);
             let NextOccurrence::At(at) = next else { return next };
             match self.calendars.closed_interval_at(at) {
-                // Continue from the end of the closed interval, to skip all occurrences in it with one search.
+                // Continue from the end of the closed interval, to skip all occurrences in it with
+                // one search.
                 Some((_, closed)) => after = closed.to.plus_millis(-1).max(at),
                 None => return next,
             }
@@ -96,34 +102,48 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Returns the last occurrence in `from..to` at which all calendars are open.
-    pub fn latest_allowed_by_calendars_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
-        find_last_occurrence(|after| self.flag_if_incomplete(self.next_allowed_by_calendars(after), to), from, to)
+    pub fn latest_allowed_by_calendars_in(
+        &self,
+        from: Timestamp,
+        to: Timestamp,
+    ) -> Option<Timestamp> {
+        find_last_occurrence(
+            |after| self.flag_if_incomplete(self.next_allowed_by_calendars(after), to),
+            from,
+            to,
+        )
     }
 
     /// Returns the time that the occurrence `at` had before jitter was added.
     pub fn time_before_jitter(&self, at: Timestamp) -> Timestamp {
         let (from, to) = (at.plus_millis(1 - self.jitter_ms()), at.plus_millis(1));
-        let next = |after| self.flag_if_incomplete(self.recurrence.next_on_open_day_after(after, &self.budget), to);
+        let next = |after| {
+            self.flag_if_incomplete(self.recurrence.next_on_open_day_after(after, &self.budget), to)
+        };
         find_last_occurrence(next, from, to).unwrap_or(at)
     }
 
-    /// Returns the last occurrence that was scheduled at or before `at`, judged by its time before jitter was added. Occurrences that a
-    /// calendar excludes are ignored.
+    /// Returns the last occurrence that was scheduled at or before `at`, judged by its time before
+    /// jitter was added. Occurrences that a calendar excludes are ignored.
     pub(crate) fn latest_by_time_before_jitter(&self, at: Timestamp) -> Option<Timestamp> {
-        // Jitter may have delayed the wanted occurrence past `at`, so extend the search by the maximum jitter. There is no need to search
-        // beyond the next occurrence, because jitter never delays an occurrence that far.
+        // Jitter may have delayed the wanted occurrence past `at`, so extend the search by the
+        // maximum jitter. There is no need to search beyond the next occurrence, because jitter
+        // never delays an occurrence that far.
         let reach = at.plus_millis(self.jitter_ms().max(1));
         let next = self.recurrence.next_on_open_day_after(at, &self.budget).at();
         let to = next.map_or(reach, |next| next.min(reach));
-        LOOK_BACK_MS.into_iter().find_map(|ms| self.latest_allowed_by_calendars_in(at.plus_millis(-ms), to))
+        LOOK_BACK_MS
+            .into_iter()
+            .find_map(|ms| self.latest_allowed_by_calendars_in(at.plus_millis(-ms), to))
     }
 
     fn jitter_ms(&self) -> i64 {
         self.recurrence.jitter.map_or(0, |jitter| i64::try_from(jitter.ms).unwrap_or(i64::MAX))
     }
 
-    /// Counts the occurrences in `from..to`, including occurrences at which a calendar is closed. Also returns whether the count is
-    /// complete. It is incomplete if there are more than `most` occurrences, or if the search ran out of steps.
+    /// Counts the occurrences in `from..to`, including occurrences at which a calendar is closed.
+    /// Also returns whether the count is complete. It is incomplete if there are more than `most`
+    /// occurrences, or if the search ran out of steps.
     pub fn count_in(&self, from: Timestamp, to: Timestamp, most: u64) -> (u64, bool) {
         let mut found = 0;
         let mut next = self.next_after(from.plus_millis(-1));
@@ -140,7 +160,8 @@ impl<'a> Occurrences<'a> {
         }
     }
 
-    /// Returns `next` unchanged, and sets the `incomplete` flag if the search ran out of steps before it reached `to`.
+    /// Returns `next` unchanged, and sets the `incomplete` flag if the search ran out of steps
+    /// before it reached `to`.
     fn flag_if_incomplete(&self, next: NextOccurrence, to: Timestamp) -> NextOccurrence {
         if matches!(next, NextOccurrence::GaveUp { searched_until } if searched_until < to) {
             self.budget.incomplete.set(true);

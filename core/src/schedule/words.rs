@@ -6,7 +6,8 @@ use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS, TimesOfDay};
 use crate::time::Timestamp;
 
 /// Names of the weekdays, from Monday.
-pub(super) const WEEKDAYS: [&str; 7] = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
+pub(super) const WEEKDAYS: [&str; 7] =
+    ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
 /// Names of the months, from January.
 pub(super) const MONTHS: [&str; 12] = [
     "January",
@@ -39,7 +40,8 @@ pub(super) fn format_list(items: &[String], last: &str) -> String {
     }
 }
 
-/// Formats a number as an ordinal, such as `1st`, `2nd` or `11th`. Negative numbers count from the end: `last`, `2nd last`.
+/// Formats a number as an ordinal, such as `1st`, `2nd` or `11th`. Negative numbers count from the
+/// end: `last`, `2nd last`.
 pub(super) fn format_ordinal(n: i64) -> String {
     if n == -1 {
         return "last".to_owned();
@@ -55,8 +57,8 @@ pub(super) fn format_ordinal(n: i64) -> String {
     format!("{size}{ending}{}", if n < 0 { " last" } else { "" })
 }
 
-/// Returns the `name` of each set bit. Three or more consecutive bits are written as one range: the first name, `separator`, and the last
-/// name.
+/// Returns the `name` of each set bit. Three or more consecutive bits are written as one range: the
+/// first name, `separator`, and the last name.
 pub fn bit_ranges(bits: u64, separator: &str, name: impl Fn(u32) -> String) -> Vec<String> {
     let mut items = Vec::new();
     let mut rest = bits;
@@ -107,8 +109,8 @@ pub(super) fn format_interval(interval: i64, unit: &str) -> String {
     }
 }
 
-/// Returns n if `mask` contains exactly the multiples of n from 0 to 59, and n divides 60. For example, a mask with 0, 15, 30 and 45
-/// gives 15.
+/// Returns n if `mask` contains exactly the multiples of n from 0 to 59, and n divides 60. For
+/// example, a mask with 0, 15, 30 and 45 gives 15.
 fn uniform_step(mask: u64) -> Option<u8> {
     (1..=30).find(|n| 60 % n == 0 && range_bits(0, 59, *n) == mask)
 }
@@ -132,12 +134,18 @@ pub(super) fn format_times(TimesOfDay { hours, minutes, seconds }: TimesOfDay) -
         }
         return format!("at {}", format_list(&times, "and"));
     }
-    format!("{} in {}", format_minutes_and_seconds(minutes, seconds), format_unit_values("hour", u64::from(hours)))
+    format!(
+        "{} in {}",
+        format_minutes_and_seconds(minutes, seconds),
+        format_unit_values("hour", u64::from(hours))
+    )
 }
 
-/// Describes the minutes and seconds at which a schedule runs within an hour. Both arguments are bit masks.
+/// Describes the minutes and seconds at which a schedule runs within an hour. Both arguments are
+/// bit masks.
 fn format_minutes_and_seconds(minutes: u64, seconds: u64) -> String {
-    let often = |mask: u64, unit: &str| uniform_step(mask).map(|n| format_interval(i64::from(n), unit));
+    let often =
+        |mask: u64, unit: &str| uniform_step(mask).map(|n| format_interval(i64::from(n), unit));
     let minute = || format_unit_values("minute", minutes);
     match (often(minutes, "minute"), often(seconds, "second")) {
         (_, Some(second)) if minutes == ALL_MINUTES_OR_SECONDS => second,
@@ -155,7 +163,8 @@ pub(super) fn format_date(local: i64) -> String {
     format!("{year:04}-{month:02}-{day:02}")
 }
 
-/// Formats the time of day in `local`, a local time in seconds since 1970. The seconds are omitted if they are 0.
+/// Formats the time of day in `local`, a local time in seconds since 1970. The seconds are omitted
+/// if they are 0.
 pub(super) fn format_time(local: i64) -> String {
     let second = local.rem_euclid(DAY_S);
     let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);

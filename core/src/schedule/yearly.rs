@@ -2,24 +2,30 @@
 //!
 //! They are the same days as in python-dateutil, with two exceptions that follow RFC 5545:
 //!
-//! - BYDAY with and without ordinals (`MO,2TU`) selects days that match either. python-dateutil requires both and finds nothing.
-//! - BYWEEKNO counts 1 January 2022 as week 52 of 2021. python-dateutil counts it as week 53, which 2021 does not have.
+//! - BYDAY with and without ordinals (`MO,2TU`) selects days that match either. python-dateutil
+//!   requires both and finds nothing.
+//! - BYWEEKNO counts 1 January 2022 as week 52 of 2021. python-dateutil counts it as week 53, which
+//!   2021 does not have.
+
+use std::collections::BTreeSet;
+
+use rrule::Frequency;
 
 use super::civil;
 use super::days::{DaySet, YearKind};
 use super::parts::RruleParts;
-use rrule::Frequency;
-use std::collections::BTreeSet;
 
-/// Returns the days in a year of the given kind that match all of the rule's day filters (BYMONTH, BYDAY and so on). BYEASTER is not
-/// applied here.
+/// Returns the days in a year of the given kind that match all of the rule's day filters (BYMONTH,
+/// BYDAY and so on). BYEASTER is not applied here.
 pub(super) fn matching_days(parts: &RruleParts, kind: YearKind) -> DaySet {
     let nth_weekdays: BTreeSet<_> = parts.nth_weekdays.iter().copied().collect();
-    // The ordinal of a BYDAY value, such as `2MO`, counts within the month, or within the year for a YEARLY rule without BYMONTH.
+    // The ordinal of a BYDAY value, such as `2MO`, counts within the month, or within the year for
+    // a YEARLY rule without BYMONTH.
     let counts_in_year = parts.freq == Frequency::Yearly && parts.months == 0;
     let (starts, year_end) = (civil::month_starts(kind.leap), kind.day_count());
     let mut days = DaySet::default();
-    for month in (1..=12usize).filter(|month| parts.months == 0 || parts.months & (1 << month) != 0) {
+    for month in (1..=12usize).filter(|month| parts.months == 0 || parts.months & (1 << month) != 0)
+    {
         let (first, end) = (i64::from(starts[month - 1]), i64::from(starts[month]));
         let (from, to) = if counts_in_year { (0, year_end) } else { (first, end) };
         for day in first..end {
@@ -45,14 +51,17 @@ pub(super) fn matching_days(parts: &RruleParts, kind: YearKind) -> DaySet {
     days
 }
 
-/// Whether a sorted list is empty, or has one of the two numbers of a day or week: that from the start, or that from the end.
+/// Whether a sorted list is empty, or has one of the two numbers of a day or week: that from the
+/// start, or that from the end.
 fn allows(list: &[i16], numbers: impl FnOnce() -> [i64; 2]) -> bool {
     list.is_empty() || numbers().iter().any(|number| list.binary_search(&(*number as i16)).is_ok())
 }
 
-/// Returns the number of a day's week from the start of the year, and its negative number from the end.
+/// Returns the number of a day's week from the start of the year, and its negative number from the
+/// end.
 fn week_numbers(day: i64, kind: YearKind, week_start: u8) -> [i64; 2] {
-    // The days on which week 1 begins in the previous, this and the next year. Week 1 contains 4 January.
+    // The days on which week 1 begins in the previous, this and the next year. Week 1 contains 4
+    // January.
     let [previous, first, next] = [-365 - i64::from(kind.after_leap), 0, kind.day_count()]
         .map(|jan1| jan1 + 3 - i64::from((kind.weekday(jan1 + 3) + 7 - week_start) % 7));
     if day < first {

@@ -1,12 +1,14 @@
 //! Conversion between instants and the local time of a zone.
 
+use jiff::tz::TimeZone;
+
 use super::civil::{DAY_S, FIRST_DAY, LAST_DAY, from_unix_seconds};
 use super::dst::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
 use super::error::{ScheduleError, truncate_for_message};
 use crate::time::Timestamp;
-use jiff::tz::TimeZone;
 
-/// Upper bound for any UTC offset, in seconds. This is the limit in the `jiff` crate, and is far above any real offset.
+/// Upper bound for any UTC offset, in seconds. This is the limit in the `jiff` crate, and is far
+/// above any real offset.
 const OFFSET_MAX: i64 = 26 * 3600;
 
 /// Time zone data, supplied by the node.
@@ -24,7 +26,8 @@ pub(super) enum Zone {
     Named(TimeZone),
 }
 
-/// Upper bound for how far one clock change can move the local time forwards or backwards, in seconds.
+/// Upper bound for how far one clock change can move the local time forwards or backwards, in
+/// seconds.
 const OFFSET_CHANGE_MAX: i64 = 2 * OFFSET_MAX;
 
 /// A period without clock changes.
@@ -32,26 +35,26 @@ const OFFSET_CHANGE_MAX: i64 = 2 * OFFSET_MAX;
 pub(super) struct OffsetPeriod {
     /// The offset from UTC, in seconds.
     pub(super) offset: i64,
-    /// The clock change that began this period, as (instant, previous offset). `None` unless that change happened shortly before the
-    /// instant that was looked up.
+    /// The clock change that began this period, as (instant, previous offset). `None` unless that
+    /// change happened shortly before the instant that was looked up.
     pub(super) start: Option<(i64, i64)>,
     /// The clock change that ends this period, as (instant, new offset).
     pub(super) end: Option<(i64, i64)>,
 }
 
 impl OffsetPeriod {
-    /// Returns the half-open range of local times, in seconds, in which occurrences can run. The range extends from the instant `from` to
-    /// the end of this period.
+    /// Returns the half-open range of local times, in seconds, in which occurrences can run. The
+    /// range extends from the instant `from` to the end of this period.
     pub(super) fn local_range(&self, from: i64, fold: RepeatedTimePolicy) -> (i64, i64) {
         let first = match (self.start, fold) {
-            // If the clock was set back when this period began, skip the repeated local times, because the occurrences at these times
-            // already ran in the previous period.
+            // If the clock was set back when this period began, skip the repeated local times,
+            // because the occurrences at these times already ran in the previous period.
             (Some((change, before)), RepeatedTimePolicy::First) => change + before,
             _ => i64::MIN,
         };
         let end = match (self.end, fold) {
-            // If the clock is set back when this period ends, stop before the local times that will repeat, because the occurrences at
-            // these times run in the next period.
+            // If the clock is set back when this period ends, stop before the local times that will
+            // repeat, because the occurrences at these times run in the next period.
             (Some((change, after)), RepeatedTimePolicy::Second) => change + self.offset.min(after),
             (Some((change, _)), _) => change + self.offset,
             (None, _) => i64::MAX,
@@ -71,10 +74,13 @@ impl Zone {
             return Ok(Self::Utc);
         }
         match zones.zone(name) {
-            Some(zone) if zone.to_fixed_offset().is_ok_and(|offset| offset.seconds() == 0) => Ok(Self::Utc),
+            Some(zone) if zone.to_fixed_offset().is_ok_and(|offset| offset.seconds() == 0) => {
+                Ok(Self::Utc)
+            }
             Some(zone) => Ok(Self::Named(zone)),
             None => Err(ScheduleError::Invalid(format!(
-                "time zone {:?} is not known: expected an IANA name such as \"UTC\" or \"Europe/Zurich\"",
+                "time zone {:?} is not known: expected an IANA name such as \"UTC\" or \
+                 \"Europe/Zurich\"",
                 truncate_for_message(name)
             ))),
         }
@@ -87,7 +93,8 @@ impl Zone {
 
     /// Returns the last instant to search.
     pub(super) fn last_instant(&self) -> i64 {
-        // In zones other than UTC, stop two days before `LAST_DAY`, so that adding any offset stays within the range of the zone data.
+        // In zones other than UTC, stop two days before `LAST_DAY`, so that adding any offset stays
+        // within the range of the zone data.
         (LAST_DAY - if self.is_utc() { 0 } else { 2 }) * DAY_S + DAY_S - 1
     }
 
@@ -108,7 +115,9 @@ impl Zone {
     pub(super) fn next_change(&self, instant: i64) -> Option<i64> {
         match self {
             Zone::Utc => None,
-            Zone::Named(zone) => zone.following(to_jiff_timestamp(instant)).next().map(|t| t.timestamp().as_second()),
+            Zone::Named(zone) => {
+                zone.following(to_jiff_timestamp(instant)).next().map(|t| t.timestamp().as_second())
+            }
         }
     }
 
@@ -120,7 +129,8 @@ impl Zone {
             return stretch;
         };
         for change in zone.following(to_jiff_timestamp(from)) {
-            let (at, offset) = (change.timestamp().as_second(), i64::from(change.offset().seconds()));
+            let (at, offset) =
+                (change.timestamp().as_second(), i64::from(change.offset().seconds()));
             if at > instant {
                 stretch.end = Some((at, offset));
                 break;
@@ -131,22 +141,24 @@ impl Zone {
         stretch
     }
 
-    /// Converts a scheduled local time to the first instant at which it runs. Returns `None` if a clock change skips that local time and
-    /// `dst` drops such times.
+    /// Converts a scheduled local time to the first instant at which it runs. Returns `None` if a
+    /// clock change skips that local time and `dst` drops such times.
     ///
-    /// This function computes the result from the zone's offsets and transitions. It does not use `jiff`'s own conversion of local times,
-    /// which is inconsistent in one place. Zone data lists individual transitions up to some year, and gives a general rule for later
-    /// years. Near the last listed transition, `jiff`'s conversion disagrees with the zone's offsets.
+    /// This function computes the result from the zone's offsets and transitions. It does not use
+    /// `jiff`'s own conversion of local times, which is inconsistent in one place. Zone data lists
+    /// individual transitions up to some year, and gives a general rule for later years. Near the
+    /// last listed transition, `jiff`'s conversion disagrees with the zone's offsets.
     pub(super) fn local_to_instant(&self, local: i64, dst: DstPolicy) -> Option<i64> {
         let Zone::Named(zone) = self else {
             return Some(local);
         };
         let mut offset = self.offset_at(local - OFFSET_MAX);
         for change in zone.following(to_jiff_timestamp(local - OFFSET_MAX)) {
-            let (instant, next) = (change.timestamp().as_second(), i64::from(change.offset().seconds()));
+            let (instant, next) =
+                (change.timestamp().as_second(), i64::from(change.offset().seconds()));
             if local < instant + offset {
-                let is_second_pass =
-                    local >= instant + next && dst.repeated_time_policy() == RepeatedTimePolicy::Second;
+                let is_second_pass = local >= instant + next
+                    && dst.repeated_time_policy() == RepeatedTimePolicy::Second;
                 return Some(local - if is_second_pass { next } else { offset });
             }
             if local < instant + next {
@@ -162,16 +174,21 @@ impl Zone {
     }
 }
 
-/// Returns the start and the exclusive end of each local day in `zone`. The days are given as days since 1970-01-01. If a clock change
-/// skips a whole day, that day's start equals its end.
+/// Returns the start and the exclusive end of each local day in `zone`. The days are given as days
+/// since 1970-01-01. If a clock change skips a whole day, that day's start equals its end.
 ///
 /// # Errors
 /// Fails if the zone is unknown.
-pub fn day_bounds(days: &[i32], zone: &str, zones: &dyn Zones) -> Result<Vec<(Timestamp, Timestamp)>, ScheduleError> {
+pub fn day_bounds(
+    days: &[i32],
+    zone: &str,
+    zones: &dyn Zones,
+) -> Result<Vec<(Timestamp, Timestamp)>, ScheduleError> {
     let zone = Zone::find(zone, zones)?;
     let begins = |day: i64| {
         let local = day * DAY_S;
-        // The `unwrap_or` fallback is never used, because `Shift` maps every local time to an instant.
+        // The `unwrap_or` fallback is never used, because `Shift` maps every local time to an
+        // instant.
         from_unix_seconds(zone.local_to_instant(local, DstPolicy::Shift).unwrap_or(local))
     };
     let bounds = |day: &i32| (begins(i64::from(*day)), begins(i64::from(*day) + 1));

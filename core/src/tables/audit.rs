@@ -2,12 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The two parts of the audit log. Each part has its own size limit, so that a flood of task events cannot push out important lines, such
-/// as the creation of a token. The variants' numbers are part of the disk format.
+/// The two parts of the audit log. Each part has its own size limit, so that a flood of task events
+/// cannot push out important lines, such as the creation of a token. The variants' numbers are part
+/// of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum AuditLogPart {
-    /// The part of the audit log that records uses of one-time tokens, and changes that need the role `operator` or `admin`.
+    /// The part of the audit log that records uses of one-time tokens, and changes that need the
+    /// role `operator` or `admin`.
     Cluster = 0,
     /// Everything else: tasks, runs, calendars, workers that connect, and refused calls.
     Tasks = 1,

@@ -4,15 +4,17 @@
 //! kind u8 | version u8 | body (bincode 2, standard config, limited) | crc32c u32 little-endian over all before it
 //! ```
 //!
-//! The body identifies fields only by their position. So never change a struct once it has been released under a given kind and version.
-//! Add a new version instead.
+//! The body identifies fields only by their position. So never change a struct once it has been
+//! released under a given kind and version. Add a new version instead.
+
+use std::borrow::Cow;
+use std::cell::Cell;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserializer, Serialize};
 
 use crate::limits::RECORD_BYTES_MAX;
 use crate::time::Timestamp;
-use serde::de::DeserializeOwned;
-use serde::{Deserializer, Serialize};
-use std::borrow::Cow;
-use std::cell::Cell;
 
 /// Record kinds. The numbers are on disk and on the wire and never change meaning.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,8 +42,8 @@ pub enum Kind {
     NameEntry = 10,
     /// An entry in the index that maps a worker's name to its session id.
     WorkerEntry = 11,
-    /// An entry in the expiry index of request keys. A caller-supplied key counts against a namespace's limit, so the entry names that
-    /// namespace.
+    /// An entry in the expiry index of request keys. A caller-supplied key counts against a
+    /// namespace's limit, so the entry names that namespace.
     RequestExpiry = 12,
     /// [`crate::tables::GroupCapacity`].
     GroupCapacity = 13,
@@ -170,7 +172,8 @@ pub enum DecodeError {
 }
 
 impl Kind {
-    /// Returns the format version for this record kind. This release reads and writes no other version.
+    /// Returns the format version for this record kind. This release reads and writes no other
+    /// version.
     fn version(self) -> u8 {
         if self == Kind::JournalBlock { JOURNAL_VERSION } else { VERSION }
     }
@@ -178,20 +181,22 @@ impl Kind {
 
 /// Format version of the records that nodes store.
 pub const VERSION: u8 = 14;
-/// Format version of a worker's journal. It is separate from `VERSION`, so that workers can still read their journals after the nodes'
-/// format changes.
+/// Format version of a worker's journal. It is separate from `VERSION`, so that workers can still
+/// read their journals after the nodes' format changes.
 const JOURNAL_VERSION: u8 = 3;
 const ENVELOPE_BYTES: usize = 2 + 4;
-/// Maximum size of a record after which a thread keeps its encoding buffer. A larger record takes the buffer with it.
+/// Maximum size of a record after which a thread keeps its encoding buffer. A larger record takes
+/// the buffer with it.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
 thread_local! {
-    /// Reusable buffer for encoding. A record's size is not known in advance, so a fresh buffer would be reallocated several times as it
-    /// grows.
+    /// Reusable buffer for encoding. A record's size is not known in advance, so a fresh buffer
+    /// would be reallocated several times as it grows.
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Calls `write` to fill the thread's reusable buffer, and returns the bytes without spare capacity.
+/// Calls `write` to fill the thread's reusable buffer, and returns the bytes without spare
+/// capacity.
 fn encode_with_buffer(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut buffer = BUFFER.take();
     buffer.clear();
@@ -234,8 +239,10 @@ impl bincode::enc::write::Writer for Appender<'_> {
 }
 
 fn append_value<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) {
-    // Encoding cannot fail. bincode fails only on I/O errors and on sequences of unknown length, and neither occurs here.
-    let written = bincode::serde::encode_into_writer(value, Appender(bytes), bincode::config::standard());
+    // Encoding cannot fail. bincode fails only on I/O errors and on sequences of unknown length,
+    // and neither occurs here.
+    let written =
+        bincode::serde::encode_into_writer(value, Appender(bytes), bincode::config::standard());
     debug_assert!(written.is_ok(), "plain data encodes");
 }
 
@@ -246,7 +253,8 @@ fn append_checksum(bytes: &mut Vec<u8>) {
 
 /// Returns a checksum (CRC-32 of IEEE 802.3) for bytes that contain whole records.
 ///
-/// CRC-32C cannot tell two records of the same length apart: each record ends with its own CRC-32C, which cancels out its contents.
+/// CRC-32C cannot tell two records of the same length apart: each record ends with its own CRC-32C,
+/// which cancels out its contents.
 pub fn checksum_of_records(bytes: &[u8]) -> u32 {
     crc32fast::hash(bytes)
 }
@@ -268,10 +276,11 @@ impl EncodedItem {
     }
 }
 
-/// Builds an encoded [`Entry`](crate::command::Entry) from commands that are already encoded. The result is the same as calling [`encode`]
-/// on the whole entry.
+/// Builds an encoded [`Entry`](crate::command::Entry) from commands that are already encoded. The
+/// result is the same as calling [`encode`] on the whole entry.
 pub fn encode_entry(term: u64, now: Timestamp, items: &[EncodedItem]) -> Vec<u8> {
-    /// Maximum header size: two bytes for kind and version, and up to nine bytes each for the term, the time and the number of items.
+    /// Maximum header size: two bytes for kind and version, and up to nine bytes each for the term,
+    /// the time and the number of items.
     const HEADER_BYTES_MAX: usize = 2 + 3 * 9;
     let len: usize = items.iter().map(EncodedItem::len).sum();
     let mut bytes = Vec::with_capacity(HEADER_BYTES_MAX + len + 4);
@@ -284,8 +293,9 @@ pub fn encode_entry(term: u64, now: Timestamp, items: &[EncodedItem]) -> Vec<u8>
     bytes
 }
 
-/// Deserializes bytes that may be large, by copying them from the input. For owned bytes, bincode 2.0 would first allocate zeroed
-/// memory. jemalloc zeroes a large block by giving its pages back to the kernel, so each page would then cost a page fault.
+/// Deserializes bytes that may be large, by copying them from the input. For owned bytes, bincode
+/// 2.0 would first allocate zeroed memory. jemalloc zeroes a large block by giving its pages back
+/// to the kernel, so each page would then cost a page fault.
 pub(crate) fn copy_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
     serde_bytes::deserialize(deserializer).map(Cow::<[u8]>::into_owned)
 }
@@ -314,10 +324,11 @@ pub fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8]) -> Result<T, Decode
         return Err(DecodeError::Version(content[1]));
     }
     let body = &content[2..];
-    // Set a size limit, so that a malicious length field cannot make the decoder allocate a huge amount of memory.
+    // Set a size limit, so that a malicious length field cannot make the decoder allocate a huge
+    // amount of memory.
     let config = bincode::config::standard().with_limit::<RECORD_BYTES_MAX>();
-    let (value, used) =
-        bincode::serde::decode_from_slice(body, config).map_err(|e| DecodeError::Body(e.to_string()))?;
+    let (value, used) = bincode::serde::decode_from_slice(body, config)
+        .map_err(|e| DecodeError::Body(e.to_string()))?;
     if used != body.len() {
         return Err(DecodeError::Trailing(body.len() - used));
     }
@@ -358,13 +369,17 @@ mod tests {
     fn bodies_of_the_wrong_length_are_rejected() {
         let bytes = encode(Kind::NameEntry, &(7u64, 8u64));
         assert!(matches!(decode::<u64>(Kind::NameEntry, &bytes), Err(DecodeError::Trailing(1))));
-        assert!(matches!(decode::<(u64, u64, u64)>(Kind::NameEntry, &bytes), Err(DecodeError::Body(_))));
+        assert!(matches!(
+            decode::<(u64, u64, u64)>(Kind::NameEntry, &bytes),
+            Err(DecodeError::Body(_))
+        ));
         assert!(matches!(decode::<(u64, u64)>(Kind::Task, &bytes), Err(DecodeError::Kind { .. })));
     }
 
     #[test]
     fn huge_length_prefix_is_rejected_without_allocating() {
-        let mut bytes = vec![Kind::NameEntry as u8, VERSION, 253, 255, 255, 255, 255, 255, 255, 255, 127];
+        let mut bytes =
+            vec![Kind::NameEntry as u8, VERSION, 253, 255, 255, 255, 255, 255, 255, 255, 127];
         let crc = crc32c::crc32c(&bytes);
         bytes.extend_from_slice(&crc.to_le_bytes());
         assert!(decode::<Vec<u8>>(Kind::NameEntry, &bytes).is_err());

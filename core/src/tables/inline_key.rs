@@ -1,19 +1,20 @@
-//! A key type that is fast to compare and copy. It is used for table changes that are held in memory, whose keys are compared and copied
-//! many times.
+//! A key type that is fast to compare and copy. It is used for table changes that are held in
+//! memory, whose keys are compared and copied many times.
 
 use std::cmp::Ordering;
 
 const INLINE_WORDS: usize = 5;
-/// Number of key bytes that are stored inline, without a heap allocation. This is enough for every key that contains no string. One byte is
-/// subtracted, because the last inline byte stores the length.
+/// Number of key bytes that are stored inline, without a heap allocation. This is enough for every
+/// key that contains no string. One byte is subtracted, because the last inline byte stores the
+/// length.
 const INLINE_BYTES: usize = 8 * INLINE_WORDS - 1;
 
-/// A table key whose leading bytes are stored inline as `u64` words, for fast comparison. These keys sort in the same order as their raw
-/// bytes.
+/// A table key whose leading bytes are stored inline as `u64` words, for fast comparison. These
+/// keys sort in the same order as their raw bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InlineKey {
-    /// The key's leading bytes as big-endian words, padded with zeros. The last byte stores how many bytes are used, to distinguish the
-    /// padding from zeros that belong to the key.
+    /// The key's leading bytes as big-endian words, padded with zeros. The last byte stores how
+    /// many bytes are used, to distinguish the padding from zeros that belong to the key.
     head: [u64; INLINE_WORDS],
     tail: Box<[u8]>,
 }
@@ -27,7 +28,10 @@ impl InlineKey {
         let bytes = words.as_flattened_mut();
         bytes[..head.len()].copy_from_slice(head);
         bytes[INLINE_BYTES] = head.len() as u8;
-        Self { head: words.map(u64::from_be_bytes), tail: if tail.is_empty() { Box::default() } else { tail.into() } }
+        Self {
+            head: words.map(u64::from_be_bytes),
+            tail: if tail.is_empty() { Box::default() } else { tail.into() },
+        }
     }
 
     /// Replaces the contents of `bytes` with the key.
@@ -49,7 +53,8 @@ impl InlineKey {
     }
 }
 
-/// Implemented by hand for speed: the derived `Ord` calls `memcmp` even if both `tail` fields are empty.
+/// Implemented by hand for speed: the derived `Ord` calls `memcmp` even if both `tail` fields are
+/// empty.
 impl Ord for InlineKey {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {

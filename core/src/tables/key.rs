@@ -1,14 +1,17 @@
 //! Keys of the tables. Only this module knows how keys are encoded.
 //!
-//! Each kind of key is declared once, with its typed parts and its table. If several kinds share a table, each kind also has a tag, which
-//! becomes the key's first byte. A declaration generates a variant of [`Key`], which identifies one entry. It also generates a type in
-//! [`keys`], which builds scan ranges and decodes scanned keys. The tags and the order of the parts belong to the disk format.
+//! Each kind of key is declared once, with its typed parts and its table. If several kinds share a
+//! table, each kind also has a tag, which becomes the key's first byte. A declaration generates a
+//! variant of [`Key`], which identifies one entry. It also generates a type in [`keys`], which
+//! builds scan ranges and decodes scanned keys. The tags and the order of the parts belong to the
+//! disk format.
 //!
-//! The declaration of a record's key also gives the [`Kind`] of its value, so readers and writers need not specify the kind. An index entry
-//! has no value.
+//! The declaration of a record's key also gives the [`Kind`] of its value, so readers and writers
+//! need not specify the kind. An index entry has no value.
 
 mod part;
 
+use part::{KEY_CAPACITY, end_of_prefix};
 pub use part::{KeyPart, KeyPrefix, KeyRange, ReadyPosition, TaskList, WaitingEntry};
 
 use super::{AuditLogPart, Pair, Table, View};
@@ -18,7 +21,6 @@ use crate::jobs::CallStage;
 use crate::run::RunOutcome;
 use crate::tables::codec::Kind;
 use crate::time::Timestamp;
-use part::{KEY_CAPACITY, end_of_prefix};
 
 /// Turns `A, B` into `(A, (B, ()))`, the form in which [`KeyPrefix`] lists types.
 macro_rules! nested {
@@ -26,7 +28,8 @@ macro_rules! nested {
     ($first:ty $(, $rest:ty)*) => { ($first, nested!($($rest),*)) };
 }
 
-/// Defines the type in [`keys`] for one kind of key. No type is defined for a key that has no parts.
+/// Defines the type in [`keys`] for one kind of key. No type is defined for a key that has no
+/// parts.
 macro_rules! key_kind {
     ($kind:ident $table:ident $tag:tt) => {};
     ($kind:ident $table:ident $tag:tt $first:ty $(, $rest:ty)*) => {
@@ -60,7 +63,8 @@ macro_rules! key_kind {
                 Self::prefix().starting_at(first)
             }
 
-            /// Returns the range of keys whose first part is less than or equal to `last`. See [`KeyPrefix::until`].
+            /// Returns the range of keys whose first part is less than or equal to `last`. See
+            /// [`KeyPrefix::until`].
             pub fn until(last: $first) -> KeyRange {
                 Self::prefix().until(last)
             }
@@ -102,7 +106,8 @@ macro_rules! define_keys {
                 }
             }
 
-            /// Returns the encoded key. Encoded keys of one kind sort by their first part, then by their second part, and so on.
+            /// Returns the encoded key. Encoded keys of one kind sort by their first part, then by
+            /// their second part, and so on.
             pub fn encode(&self) -> Vec<u8> {
                 let mut bytes = Vec::with_capacity(KEY_CAPACITY);
                 match *self {
@@ -123,8 +128,9 @@ macro_rules! define_keys {
             }
         }
 
-        /// Ranges and decoding for each kind of [`Key`]. For example, `keys::Blocked::with(namespace).with(group).all()` is the range of
-        /// a group's blocked runs.
+        /// Ranges and decoding for each kind of [`Key`]. For example,
+        /// `keys::Blocked::with(namespace).with(group).all()` is the range of a group's blocked
+        /// runs.
         pub mod keys {
             use super::*;
 
@@ -147,8 +153,8 @@ define_keys! {
     Run(run: RunId) in Runs => Run;
     /// An operation in the spool.
     Spool(number: u64) in Spool => SpoolOp;
-    /// An entry of the waiting queue, by priority (highest first) and due time. [`scan_waiting_queue`] merges the entries of all priorities
-    /// into one list by due time.
+    /// An entry of the waiting queue, by priority (highest first) and due time.
+    /// [`scan_waiting_queue`] merges the entries of all priorities into one list by due time.
     Waiting(priority: i8, due: Timestamp, entry: WaitingEntry) in Waiting;
     /// A ready run.
     Ready(position: ReadyPosition) in Ready;
@@ -170,33 +176,40 @@ define_keys! {
     /// A task of which workers need a [local copy](crate::task::TaskStatus::is_local).
     LocalTask(task: TaskId, generation: u64) in Running = 28;
 
-    /// An ended run in the index of finished runs or of failed runs, sorted by due time. The key's last part is the run's end time.
+    /// An ended run in the index of finished runs or of failed runs, sorted by due time. The key's
+    /// last part is the run's end time.
     Ended(outcome: RunOutcome, due: Timestamp, run: RunId, ended: Timestamp) in Ended = 1;
-    /// An ended run, indexed by task, outcome and run number. Used to delete the oldest runs if a task has too many.
+    /// An ended run, indexed by task, outcome and run number. Used to delete the oldest runs if a
+    /// task has too many.
     EndedOfTask(task: TaskId, outcome: RunOutcome, number: u64) in Ended = 2;
-    /// An ended task, indexed by end time. Used to delete the oldest ended tasks if the cluster has too many.
+    /// An ended task, indexed by end time. Used to delete the oldest ended tasks if the cluster has
+    /// too many.
     EndedTask(ended: Timestamp, task: TaskId) in Ended = 3;
-    /// A task, indexed by [`TaskStatus::next_expiry`](crate::task::TaskStatus::next_expiry). Used to find records that are old enough to be
-    /// deleted.
+    /// A task, indexed by [`TaskStatus::next_expiry`](crate::task::TaskStatus::next_expiry). Used
+    /// to find records that are old enough to be deleted.
     Expiry(at: Timestamp, task: TaskId) in Ended = 4;
-    /// An ended task that is exempt from automatic deletion because it has a name, indexed by end time.
+    /// An ended task that is exempt from automatic deletion because it has a name, indexed by end
+    /// time.
     NamedEndedTask(ended: Timestamp, task: TaskId) in Ended = 5;
     /// A failed one-shot task, by namespace, queue and end time.
     FailedInQueue(namespace: &'a str, queue: &'a str, ended: Timestamp, task: TaskId) in Ended = 6;
 
     /// A ledger line.
     Ledger(task: TaskId, line: u64) in Ledger => LedgerLine;
-    /// A record with the outcomes of a task's occurrences up to the time `until`. If `is_range` is true, it holds one range of missed or
-    /// skipped occurrences. Otherwise it holds spans of evenly spaced occurrences.
+    /// A record with the outcomes of a task's occurrences up to the time `until`. If `is_range` is
+    /// true, it holds one range of missed or skipped occurrences. Otherwise it holds spans of
+    /// evenly spaced occurrences.
     Outcomes(task: TaskId, is_range: bool, until: Timestamp) in Outcomes => Outcomes;
     /// A task name, by namespace.
     Name(namespace: &'a str, name: &'a str) in Names => NameEntry;
     /// A task with a label, by namespace, label and value.
     Label(namespace: &'a str, label: &'a str, value: &'a str, task: TaskId) in Labels;
 
-    /// The counters that track how much of a group's capacity is in use, by namespace and group name.
+    /// The counters that track how much of a group's capacity is in use, by namespace and group
+    /// name.
     Group(namespace: &'a str, name: &'a str) in Groups = 1 => GroupCapacity;
-    /// A run that waits for capacity in its group. As in the ready list, these runs are sorted by priority and due time.
+    /// A run that waits for capacity in its group. As in the ready list, these runs are sorted by
+    /// priority and due time.
     Blocked(namespace: &'a str, group: &'a str, priority: i8, due: Timestamp, run: RunId) in Groups = 2;
     /// A downstream task that waits for an upstream task to end.
     Dependent(upstream: TaskId, downstream: TaskId) in Groups = 3;
@@ -206,13 +219,13 @@ define_keys! {
     StartLogExpiry(at: Timestamp, namespace: &'a str, group: &'a str) in Groups = 5;
     /// Counters of a queue, by namespace and name.
     Queue(namespace: &'a str, name: &'a str) in Groups = 7 => QueueCounts;
-    /// An ended upstream run for which the downstream `task` has yet to create its own run. `number` is the entry's position in that task's
-    /// `to_follow` range.
+    /// An ended upstream run for which the downstream `task` has yet to create its own run.
+    /// `number` is the entry's position in that task's `to_follow` range.
     Followed(task: TaskId, number: u64) in Groups = 12 => FollowedRun;
     /// Records that `task` lists the upstream task `name` in its `needs` policy.
     NeededBy(namespace: &'a str, name: &'a str, task: TaskId) in Groups = 16;
-    /// Records that `run` waits for the occurrence `at` of the upstream `task`. `at` is [`Timestamp::MIN`] until the leader has computed
-    /// the occurrence.
+    /// Records that `run` waits for the occurrence `at` of the upstream `task`. `at` is
+    /// [`Timestamp::MIN`] until the leader has computed the occurrence.
     Need(task: TaskId, at: Timestamp, run: RunId) in Groups = 17;
 
     /// A session.
@@ -225,14 +238,16 @@ define_keys! {
     Journal(id: u128) in Sessions = 4 => JournalEntry;
     /// A worker whose session has ended, but which the cluster still remembers.
     Absent(worker: &'a str) in Sessions = 5 => Absent;
-    /// An absent worker, indexed by the access token that it used and by the time of its last contact.
+    /// An absent worker, indexed by the access token that it used and by the time of its last
+    /// contact.
     AbsentOfToken(token: u64, since: Timestamp, worker: &'a str) in Sessions = 6;
 
     /// The stored reply to a request whose key was generated by the client library.
     ClientRequest(expires: Timestamp, nonce: u128, owner: u64) in Requests = 1 => Reply;
     /// A stored reply whose request key the caller chose.
     CallerRequest(namespace: &'a str, key: &'a str, owner: u64) in Requests = 2 => Reply;
-    /// The time at which a `CallerRequest` reply expires. The key's other parts identify that reply.
+    /// The time at which a `CallerRequest` reply expires. The key's other parts identify that
+    /// reply.
     CallerKeyExpiry(at: Timestamp, namespace: &'a str, key: &'a str, owner: u64) in Requests = 3 => RequestExpiry;
     /// Number of caller-supplied request keys in a namespace.
     KeyCount(namespace: &'a str) in Requests = 4 => KeyCount;
@@ -267,13 +282,14 @@ define_keys! {
     Trust in Access = 6 => Trust;
     /// An identity provider, by name.
     Provider(name: &'a str) in Access = 11 => Provider;
-    /// The access token of a person who has signed on. The key consists of the identity provider, the person's id at that provider
-    /// (`subject`), and the token's id.
+    /// The access token of a person who has signed on. The key consists of the identity provider,
+    /// the person's id at that provider (`subject`), and the token's id.
     PersonToken(provider: &'a str, subject: &'a str, id: u64) in Access = 12;
 
     /// A line of the audit log.
     Audit(part: AuditLogPart, line: u64) in Audit => AuditLine;
-    /// A task in a `TaskList`, such as the list of failing tasks. `namespace` is `None` for the list that covers all namespaces.
+    /// A task in a `TaskList`, such as the list of failing tasks. `namespace` is `None` for the
+    /// list that covers all namespaces.
     Listed(list: TaskList, namespace: Option<&'a str>, at: Timestamp, task: TaskId) in Lists;
 
     /// A notification that waits to be sent.
@@ -297,7 +313,8 @@ define_keys! {
     JobMinute(task: TaskId, slot: u32) in Jobs = 6 => JobMinute;
     /// Total size of the calls that count against a namespace's quota.
     BacklogBytes(namespace: &'a str) in Jobs = 7 => BacklogBytes;
-    /// The unfinished calls of a job that have this key, or else the last call that has used the key.
+    /// The unfinished calls of a job that have this key, or else the last call that has used the
+    /// key.
     CallKey(task: TaskId, key: &'a str) in Jobs = 8 => CallKey;
 
     /// A call, by job, stage and [position](crate::jobs::CallPosition).
@@ -323,20 +340,24 @@ fn encode_part<'a>(part: impl KeyPart<'a>) -> Vec<u8> {
     bytes
 }
 
-/// Keys and ranges that `define_keys!` cannot generate. Most of them need only a piece of a key part, such as the task id within a `RunId`.
+/// Keys and ranges that `define_keys!` cannot generate. Most of them need only a piece of a key
+/// part, such as the task id within a `RunId`.
 impl<'a> Key<'a> {
     /// Returns the table key under which the reply to a request is stored. For `owner`, see
     /// [`crate::access::Principal::request_key_owner_id`].
     pub fn request(key: &'a RequestKey, owner: u64) -> Self {
         match key {
-            RequestKey::Client { expires_at, nonce } => Key::ClientRequest(*expires_at, *nonce, owner),
+            RequestKey::Client { expires_at, nonce } => {
+                Key::ClientRequest(*expires_at, *nonce, owner)
+            }
             RequestKey::Caller { namespace, key } => Key::CallerRequest(namespace, key, owner),
         }
     }
 
-    /// Takes an encoded [`Key::CallerKeyExpiry`], and returns the table key of the stored reply that it refers to. This function skips the
-    /// tag and the time, and copies the remaining bytes without decoding them. Decoding could go wrong, because a caller's request key may
-    /// contain a zero byte, which the decoder would take as the end of the string.
+    /// Takes an encoded [`Key::CallerKeyExpiry`], and returns the table key of the stored reply
+    /// that it refers to. This function skips the tag and the time, and copies the remaining bytes
+    /// without decoding them. Decoding could go wrong, because a caller's request key may contain a
+    /// zero byte, which the decoder would take as the end of the string.
     pub fn request_key_from_expiry(expiry: &[u8]) -> Option<Vec<u8>> {
         let (tag, _) = keys::CallerRequest::all();
         Some([&tag, expiry.get(9..)?].concat())
@@ -353,35 +374,46 @@ impl<'a> Key<'a> {
         (key(numbers.start), key(numbers.end))
     }
 
-    /// Returns the key range for the child runs that are bound to `worker`. If `task` is given, the range covers only that task's child
-    /// runs.
+    /// Returns the key range for the child runs that are bound to `worker`. If `task` is given, the
+    /// range covers only that task's child runs.
     pub fn worker_children_range(worker: &str, task: Option<TaskId>) -> KeyRange {
-        let key = |other, number| Key::WorkerChild(worker, RunId::new(task.unwrap_or(TaskId(other)), number)).encode();
+        let key = |other, number| {
+            Key::WorkerChild(worker, RunId::new(task.unwrap_or(TaskId(other)), number)).encode()
+        };
         (key(0, 0), key(u64::MAX, u64::MAX))
     }
 
-    /// Returns the key range for a task's outcome records that end between `from` and `to`, both inclusive.
-    pub fn outcomes_range(task: TaskId, is_range: bool, from: Timestamp, to: Timestamp) -> KeyRange {
+    /// Returns the key range for a task's outcome records that end between `from` and `to`, both
+    /// inclusive.
+    pub fn outcomes_range(
+        task: TaskId,
+        is_range: bool,
+        from: Timestamp,
+        to: Timestamp,
+    ) -> KeyRange {
         let key = |until| Key::Outcomes(task, is_range, until).encode();
         (key(from), [key(to), vec![0]].concat())
     }
 
-    /// Takes the key of a ready or blocked run, and returns a bound that sorts after the keys of all similar runs. Runs are similar if
-    /// their keys differ only in due time and run id.
+    /// Takes the key of a ready or blocked run, and returns a bound that sorts after the keys of
+    /// all similar runs. Runs are similar if their keys differ only in due time and run id.
     pub fn end_of_similar_runs(key: &[u8]) -> Vec<u8> {
         [&key[..key.len().saturating_sub(24)], &[0xff; 25]].concat()
     }
 
-    /// Returns three pairs of key bounds for finding a task's runs that are scheduled for the time `at`. The first pair is for the index of
-    /// unfinished runs, the second for finished runs, and the third for failed runs.
+    /// Returns three pairs of key bounds for finding a task's runs that are scheduled for the time
+    /// `at`. The first pair is for the index of unfinished runs, the second for finished runs, and
+    /// the third for failed runs.
     pub fn runs_at_bounds(task: TaskId, at: Timestamp) -> [(Key<'static>, Key<'static>); 3] {
         let (first, last) = (RunId::new(task, 0), RunId::new(task, u64::MAX));
-        let ended = |outcome| (Key::Ended(outcome, at, first, at), Key::Ended(outcome, at, last, at));
+        let ended =
+            |outcome| (Key::Ended(outcome, at, first, at), Key::Ended(outcome, at, last, at));
         let unfinished = (Key::Unfinished(at, first), Key::Unfinished(at, last));
         [unfinished, ended(RunOutcome::Finished), ended(RunOutcome::Failed)]
     }
 
-    /// Returns the range to pass to [`scan_waiting_queue`] to get all entries that are due at or before `until`.
+    /// Returns the range to pass to [`scan_waiting_queue`] to get all entries that are due at or
+    /// before `until`.
     pub fn waiting_range_until(until: Timestamp) -> KeyRange {
         (Vec::new(), encode_part(until.plus_millis(1)))
     }
@@ -392,18 +424,20 @@ impl<'a> Key<'a> {
         (from.clone(), end_of_prefix(from))
     }
 
-    /// Returns the key range for the ready runs in one `class`, that is, the runs with the same worker requirements.
+    /// Returns the key range for the ready runs in one `class`, that is, the runs with the same
+    /// worker requirements.
     pub fn ready_runs_range_for_requirements(class: u64) -> KeyRange {
         (encode_part(class), end_of_prefix(encode_part(class)))
     }
 
-    /// Returns a bound that sorts directly after all ready runs that have the same class and priority as `place`.
+    /// Returns a bound that sorts directly after all ready runs that have the same class and
+    /// priority as `place`.
     pub fn end_of_ready_runs_with_priority(place: ReadyPosition) -> Vec<u8> {
         Key::end_of_similar_runs(&Key::Ready(place).encode())
     }
 
-    /// Returns a key range for the runs that wait for upstream occurrences. `task` narrows the range to one upstream task, and `at` narrows
-    /// it further to one occurrence of that task.
+    /// Returns a key range for the runs that wait for upstream occurrences. `task` narrows the
+    /// range to one upstream task, and `at` narrows it further to one occurrence of that task.
     pub fn needs_range(task: Option<TaskId>, at: Option<Timestamp>) -> KeyRange {
         task.map_or_else(keys::Need::all, |task| keys::Need::with(task).matching(at))
     }
@@ -424,20 +458,28 @@ pub fn decode_run(key: &[u8]) -> Option<RunId> {
     RunId::read(&mut key.last_chunk::<16>()?.as_slice())
 }
 
-/// Scans the waiting queue in order of due time, across all priorities. `from`, `to` and the returned keys omit the leading priority byte.
+/// Scans the waiting queue in order of due time, across all priorities. `from`, `to` and the
+/// returned keys omit the leading priority byte.
 ///
 /// # Errors
 /// Fails if the table cannot be read.
-pub fn scan_waiting_queue(view: &impl View, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+pub fn scan_waiting_queue(
+    view: &impl View,
+    from: &[u8],
+    to: &[u8],
+    limit: usize,
+) -> Result<Vec<Pair>, StorageFault> {
     let mut found: Vec<Pair> = Vec::new();
     let mut next = Some(0);
     while let Some(lowest) = next
         && let Some((first, _)) = view.scan(Table::Waiting, &[lowest], &[0xff; 2], 1)?.pop()
     {
         let rank = first.first().copied().unwrap_or(lowest);
-        // Once `limit` entries are found, scan only up to the last of them, because later entries would be truncated anyway.
+        // Once `limit` entries are found, scan only up to the last of them, because later entries
+        // would be truncated anyway.
         let to = found.get(limit.wrapping_sub(1)).map_or(to, |(last, _)| last);
-        let part = view.scan(Table::Waiting, &[&[rank], from].concat(), &[&[rank], to].concat(), limit)?;
+        let part =
+            view.scan(Table::Waiting, &[&[rank], from].concat(), &[&[rank], to].concat(), limit)?;
         found.extend(part.into_iter().map(|(key, value)| (key[1..].to_vec(), value)));
         found.sort();
         found.truncate(limit);

@@ -1,16 +1,19 @@
-//! An in-memory implementation of the tables. The simulation uses it as its store, and tests compare the RocksDB store against it.
+//! An in-memory implementation of the tables. The simulation uses it as its store, and tests
+//! compare the RocksDB store against it.
 
-use super::{Change, Changes, Pair, Table, View};
-use crate::error::StorageFault;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Range;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use super::{Change, Changes, Pair, Table, View};
+use crate::error::StorageFault;
+
 /// All tables in memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemTables {
-    /// The contents of each table. Cloning is cheap, because clones share a table until one of them changes it (copy-on-write).
+    /// The contents of each table. Cloning is cheap, because clones share a table until one of them
+    /// changes it (copy-on-write).
     tables: BTreeMap<Table, Arc<Pairs>>,
 }
 
@@ -49,7 +52,12 @@ impl MemTables {
         pairs.map(to_owned_pair).collect()
     }
 
-    fn range<'a>(&'a self, table: Table, from: &'a [u8], to: &'a [u8]) -> Option<Range<'a, Vec<u8>, Vec<u8>>> {
+    fn range<'a>(
+        &'a self,
+        table: Table,
+        from: &'a [u8],
+        to: &'a [u8],
+    ) -> Option<Range<'a, Vec<u8>, Vec<u8>>> {
         if from >= to {
             return None;
         }
@@ -67,12 +75,24 @@ impl View for MemTables {
         Ok(self.tables.get(&table).and_then(|t| t.get(key)).cloned())
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+    fn scan(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
         let pairs = self.range(table, from, to).unwrap_or_default();
         Ok(pairs.take(limit).map(to_owned_pair).collect())
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+    fn scan_back(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
         let pairs = self.range(table, from, to).unwrap_or_default();
         Ok(pairs.rev().take(limit).map(to_owned_pair).collect())
     }

@@ -1,9 +1,11 @@
 //! The state as ordered key-value tables: their names, their keys, and staged changes.
 //!
-//! `core` defines what the tables contain. [`View`] hides where they are stored: tests use memory, and a node uses RocksDB.
+//! `core` defines what the tables contain. [`View`] hides where they are stored: tests use memory,
+//! and a node uses RocksDB.
 //!
-//! The tables hold both records and indexes. Index keys sort in the order in which the leader needs them, so the leader finds work with a
-//! short range scan. Nothing here writes to a disk: `apply` stages its changes, and the store writes them as one batch.
+//! The tables hold both records and indexes. Index keys sort in the order in which the leader needs
+//! them, so the leader finds work with a short range scan. Nothing here writes to a disk: `apply`
+//! stages its changes, and the store writes them as one batch.
 
 mod audit;
 pub mod codec;
@@ -14,28 +16,33 @@ mod memory;
 mod record;
 mod staged;
 
+use std::ops::Deref;
+
 pub use audit::{AuditLogPart, AuditLogPosition};
 pub use inline_key::InlineKey;
 pub(crate) use key::record_kind;
 pub use key::{
-    Key, KeyPart, KeyPrefix, KeyRange, ReadyPosition, TaskList, WaitingEntry, decode_run, decode_trailing_number,
-    decode_trailing_task_id, decode_waiting_queue_key, keys, scan_waiting_queue,
+    Key, KeyPart, KeyPrefix, KeyRange, ReadyPosition, TaskList, WaitingEntry, decode_run,
+    decode_trailing_number, decode_trailing_task_id, decode_waiting_queue_key, keys,
+    scan_waiting_queue,
 };
 pub use memory::MemTables;
 pub use record::{LastRead, decode_record, read_record};
+use serde::{Deserialize, Serialize};
 pub use staged::{Change, Changes, StagedView};
+use strum::{IntoStaticStr, VariantArray};
 
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
 use crate::history::minute::MinuteTotals;
-use crate::limits::{BACKLOG_WAIT_MS_MAX, COMPARE_INTERVAL_ENTRIES, HASH_CHECKPOINTS_KEPT, MISSED_THRESHOLD_MS};
+use crate::limits::{
+    BACKLOG_WAIT_MS_MAX, COMPARE_INTERVAL_ENTRIES, HASH_CHECKPOINTS_KEPT, MISSED_THRESHOLD_MS,
+};
 use crate::tables::codec::{Kind, encode};
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
-use std::ops::Deref;
-use strum::{IntoStaticStr, VariantArray};
 
-/// An ordered table: a column family in RocksDB. The names and their order are part of the disk format.
+/// An ordered table: a column family in RocksDB. The names and their order are part of the disk
+/// format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "lowercase")]
 pub enum Table {
@@ -51,10 +58,12 @@ pub enum Table {
     Waiting,
     /// Due runs, by priority and due time.
     Ready,
-    /// Several indexes of unfinished runs: assigned and running runs by session, lost runs, and all unfinished runs by due time.
+    /// Several indexes of unfinished runs: assigned and running runs by session, lost runs, and all
+    /// unfinished runs by due time.
     Running,
-    /// Several indexes of ended work. Ended runs are indexed by outcome and due time, and also by task. Ended tasks are indexed by end
-    /// time. The table also holds an index of failed tasks, and an index of tasks by their next expiry time.
+    /// Several indexes of ended work. Ended runs are indexed by outcome and due time, and also by
+    /// task. Ended tasks are indexed by end time. The table also holds an index of failed tasks,
+    /// and an index of tasks by their next expiry time.
     Ended,
     /// Ledger lines, by task.
     Ledger,
@@ -66,16 +75,20 @@ pub enum Table {
     Labels,
     /// Sessions by id, and the current session of each worker.
     Sessions,
-    /// Group capacity in use, recent starts, blocked runs, counters of queues, and tasks that wait for other tasks.
+    /// Group capacity in use, recent starts, blocked runs, counters of queues, and tasks that wait
+    /// for other tasks.
     Groups,
-    /// Replies that are stored in case a request is repeated. They are keyed by expiry time, or by a request key that the caller supplied.
-    /// The table also holds the number of caller-supplied keys in each namespace.
+    /// Replies that are stored in case a request is repeated. They are keyed by expiry time, or by
+    /// a request key that the caller supplied. The table also holds the number of caller-supplied
+    /// keys in each namespace.
     Requests,
     /// Counters, switches and cluster settings; totals per minute.
     Meta,
-    /// Calendars by namespace and name, their number per namespace, the tasks that use them, and the status of their sources.
+    /// Calendars by namespace and name, their number per namespace, the tasks that use them, and
+    /// the status of their sources.
     Calendars,
-    /// Holds access tokens, secrets, the record of cluster keys, and each namespace's rules and task count.
+    /// Holds access tokens, secrets, the record of cluster keys, and each namespace's rules and
+    /// task count.
     Access,
     /// The audit log.
     Audit,
@@ -128,13 +141,25 @@ pub trait View {
     ///
     /// # Errors
     /// Fails if the table cannot be read. Such a fault stops the node.
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault>;
+    fn scan(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault>;
 
     /// Returns up to `limit` pairs with `from <= key < to`, descending.
     ///
     /// # Errors
     /// Fails if the table cannot be read. Such a fault stops the node.
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault>;
+    fn scan_back(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault>;
 }
 
 /// Lets a reference or smart pointer to a view be used wherever a `View` is expected.
@@ -142,10 +167,22 @@ impl<P: Deref<Target: View>> View for P {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
         (**self).get(table, key)
     }
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+    fn scan(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
         (**self).scan(table, from, to, limit)
     }
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+    fn scan_back(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
         (**self).scan_back(table, from, to, limit)
     }
 }
@@ -157,14 +194,16 @@ pub struct GroupCapacity {
     pub taken: u64,
     /// Blocked runs.
     pub blocked: u64,
-    /// Number of ready runs that have a rate limit. Each of these runs has reserved one of the starts that the limit allows.
+    /// Number of ready runs that have a rate limit. Each of these runs has reserved one of the
+    /// starts that the limit allows.
     pub reserved: u64,
 }
 
 /// Counters and switches of the whole scheduler: one record, written at most once per batch.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SchedulerMetadata {
-    /// Timestamp of the newest log entry, according to the leader's clock. It never decreases, unless an operator resets the clock.
+    /// Timestamp of the newest log entry, according to the leader's clock. It never decreases,
+    /// unless an operator resets the clock.
     pub now: Timestamp,
     /// Id of the newest task.
     pub last_task: u64,
@@ -206,8 +245,9 @@ pub struct SchedulerMetadata {
     pub calendars: u64,
     /// Newest generation of any calendar.
     pub calendar_generation: u64,
-    /// Version of the time zone data with which all tasks' run times were computed. An empty string means that the run times must be
-    /// recomputed. The string is empty before the first leader is elected, and after the clock was set back.
+    /// Version of the time zone data with which all tasks' run times were computed. An empty string
+    /// means that the run times must be recomputed. The string is empty before the first leader is
+    /// elected, and after the clock was set back.
     pub zone_data: String,
     /// Id of the newest access token.
     pub last_access_token: u64,
@@ -237,22 +277,25 @@ pub struct SchedulerMetadata {
     pub notice_tail: u64,
     /// Open problems of each kind.
     pub problems: [u64; 8],
-    /// Feature level that the cluster uses, see [`crate::tables::level`]. 0 before the first leader has set it.
+    /// Feature level that the cluster uses, see [`crate::tables::level`]. 0 before the first leader
+    /// has set it.
     pub level: u32,
-    /// A higher feature level that the cluster does not use yet, and the time since which all members have supported that level.
+    /// A higher feature level that the cluster does not use yet, and the time since which all
+    /// members have supported that level.
     pub next_level: Option<(u32, Timestamp)>,
-    /// Time of the backup from which the cluster was restored. It is cleared when the scheduler is started. While it is set, the cluster
-    /// sends no notifications, because the original cluster may still be running.
+    /// Time of the backup from which the cluster was restored. It is cleared when the scheduler is
+    /// started. While it is set, the cluster sends no notifications, because the original cluster
+    /// may still be running.
     pub restored_from: Option<Timestamp>,
-    /// Number of task ids that were skipped when restoring from backups, because the original cluster may have used those ids after the
-    /// backup.
+    /// Number of task ids that were skipped when restoring from backups, because the original
+    /// cluster may have used those ids after the backup.
     pub skipped_task_ids: u64,
     /// Set while more tasks are due than the leader can fire in one round.
     pub burst: Option<BacklogPeriod>,
     /// Running hash over all changes made to the tables since the cluster was created.
     pub history: u64,
-    /// The latest checkpoints at which replicas compare their [`history`](Self::history) hash, oldest first. An unused element has the log
-    /// index 0.
+    /// The latest checkpoints at which replicas compare their [`history`](Self::history) hash,
+    /// oldest first. An unused element has the log index 0.
     pub compare: [HashCheckpoint; HASH_CHECKPOINTS_KEPT],
 }
 
@@ -265,8 +308,9 @@ pub struct HashCheckpoint {
     pub hash: u64,
 }
 
-/// A period in which more tasks were due than the leader could fire in one round, so the leader ran rounds back to back. An occurrence that
-/// is only waiting for its turn in this backlog does not count as missed.
+/// A period in which more tasks were due than the leader could fire in one round, so the leader ran
+/// rounds back to back. An occurrence that is only waiting for its turn in this backlog does not
+/// count as missed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BacklogPeriod {
     /// Time at which the leader ran the first round of this backlog period.
@@ -276,13 +320,15 @@ pub struct BacklogPeriod {
 }
 
 impl SchedulerMetadata {
-    /// Returns the time at which the leader began to work through the current backlog of due tasks, or `now` if there is no backlog. The
-    /// result is at most [`BACKLOG_WAIT_MS_MAX`] in the past.
+    /// Returns the time at which the leader began to work through the current backlog of due tasks,
+    /// or `now` if there is no backlog. The result is at most [`BACKLOG_WAIT_MS_MAX`] in the past.
     ///
-    /// The leader fires due tasks in rounds. If [`MISSED_THRESHOLD_MS`] passes without a new round, the backlog counts as ended. A leader
-    /// change that is faster than this does not end the backlog.
+    /// The leader fires due tasks in rounds. If [`MISSED_THRESHOLD_MS`] passes without a new round,
+    /// the backlog counts as ended. A leader change that is faster than this does not end the
+    /// backlog.
     pub fn backlog_start_or_now(&self, now: Timestamp) -> Timestamp {
-        let is_unbroken = |burst: &BacklogPeriod| now.millis_since(burst.last).abs() < MISSED_THRESHOLD_MS;
+        let is_unbroken =
+            |burst: &BacklogPeriod| now.millis_since(burst.last).abs() < MISSED_THRESHOLD_MS;
         self.burst
             .filter(is_unbroken)
             .map_or(now, |burst| burst.since.max(now.plus_millis(-BACKLOG_WAIT_MS_MAX)).min(now))
@@ -295,13 +341,15 @@ impl SchedulerMetadata {
         self.spool_tail - self.spool_head
     }
 
-    /// Mixes `written`, the hash of one log entry's changes, into the `history` hash. Also stores a checkpoint in `compare` once every
-    /// `COMPARE_INTERVAL_ENTRIES` entries.
+    /// Mixes `written`, the hash of one log entry's changes, into the `history` hash. Also stores a
+    /// checkpoint in `compare` once every `COMPARE_INTERVAL_ENTRIES` entries.
     pub(crate) fn update_history_hash(&mut self, index: u64, written: u64) {
-        // Also hash this metadata record's checksum, which is the last four bytes of the encoded record. The record contains the previous
-        // `history` hash, so each hash depends on the one before it.
+        // Also hash this metadata record's checksum, which is the last four bytes of the encoded
+        // record. The record contains the previous `history` hash, so each hash depends on the one
+        // before it.
         let counters = encode(Kind::Meta, &*self);
-        self.history = stable_hash(&[&written.to_be_bytes()[..], &counters[counters.len() - 4..]].concat());
+        self.history =
+            stable_hash(&[&written.to_be_bytes()[..], &counters[counters.len() - 4..]].concat());
         let newest = self.compare[HASH_CHECKPOINTS_KEPT - 1].index;
         if index / COMPARE_INTERVAL_ENTRIES > newest / COMPARE_INTERVAL_ENTRIES {
             self.compare.rotate_left(1);

@@ -1,18 +1,24 @@
 //! Reads records from the tables: a single one by its key, or all whose keys share a prefix.
 
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use serde::de::DeserializeOwned;
+
 use super::{Key, KeyPart, KeyPrefix, Pair, SchedulerMetadata, Table, View, record_kind};
 use crate::error::StorageFault;
 use crate::tables::codec::decode;
 use crate::text::hex;
-use serde::de::DeserializeOwned;
-use std::cell::RefCell;
-use std::rc::Rc;
 
 /// Reads and decodes a record.
 ///
 /// # Errors
-/// Fails if the table cannot be read or the record cannot be decoded. The fault names table and key.
-pub fn read_record<T: DeserializeOwned>(view: &impl View, key: &Key<'_>) -> Result<Option<T>, StorageFault> {
+/// Fails if the table cannot be read or the record cannot be decoded. The fault names table and
+/// key.
+pub fn read_record<T: DeserializeOwned>(
+    view: &impl View,
+    key: &Key<'_>,
+) -> Result<Option<T>, StorageFault> {
     let (table, bytes) = (key.table(), key.encode());
     view.get(table, &bytes)?.map(|value| decode_record(table, &bytes, &value)).transpose()
 }
@@ -21,7 +27,11 @@ pub fn read_record<T: DeserializeOwned>(view: &impl View, key: &Key<'_>) -> Resu
 ///
 /// # Errors
 /// Fails if the value cannot be decoded. The fault names table and key.
-pub fn decode_record<T: DeserializeOwned>(table: Table, key: &[u8], value: &[u8]) -> Result<T, StorageFault> {
+pub fn decode_record<T: DeserializeOwned>(
+    table: Table,
+    key: &[u8],
+    value: &[u8],
+) -> Result<T, StorageFault> {
     let kind = record_kind(table, key).ok_or_else(|| table.invalid_key())?;
     decode(kind, value).map_err(|e| StorageFault::Damaged {
         table: table.name(),
@@ -61,7 +71,8 @@ impl<Rest> KeyPrefix<Rest> {
         limit: usize,
     ) -> Result<Vec<(Vec<u8>, T)>, StorageFault> {
         let table = self.table;
-        let decode = |(key, value): Pair| decode_record(table, &key, &value).map(|record| (key, record));
+        let decode =
+            |(key, value): Pair| decode_record(table, &key, &value).map(|record| (key, record));
         self.scan(view, limit)?.into_iter().map(decode).collect()
     }
 
@@ -69,25 +80,32 @@ impl<Rest> KeyPrefix<Rest> {
     ///
     /// # Errors
     /// Fails if the table cannot be read, or is damaged.
-    pub fn values<T: DeserializeOwned>(self, view: &impl View, limit: usize) -> Result<Vec<T>, StorageFault> {
+    pub fn values<T: DeserializeOwned>(
+        self,
+        view: &impl View,
+        limit: usize,
+    ) -> Result<Vec<T>, StorageFault> {
         Ok(self.records(view, limit)?.into_iter().map(|(_, record)| record).collect())
     }
 }
 
 impl<Last: for<'a> KeyPart<'a>> KeyPrefix<(Last, ())> {
-    /// Reads the first `limit` index keys that have this prefix, and returns the id at the end of each key.
+    /// Reads the first `limit` index keys that have this prefix, and returns the id at the end of
+    /// each key.
     ///
     /// # Errors
     /// Fails if the table cannot be read, or is damaged.
     pub fn ids(self, view: &impl View, limit: usize) -> Result<Vec<Last>, StorageFault> {
         let (table, start) = (self.table, self.bytes.len());
-        let decode = |(key, _): Pair| Last::read(&mut &key[start..]).ok_or_else(|| table.invalid_key());
+        let decode =
+            |(key, _): Pair| Last::read(&mut &key[start..]).ok_or_else(|| table.invalid_key());
         self.scan(view, limit)?.into_iter().map(decode).collect()
     }
 }
 
-/// Remembers the record that was read last. The calls of a backlog share their job and their worker, whose records are costly to decode.
-/// The owner must replace this value when the record may have changed.
+/// Remembers the record that was read last. The calls of a backlog share their job and their
+/// worker, whose records are costly to decode. The owner must replace this value when the record
+/// may have changed.
 pub struct LastRead<T>(RefCell<Option<(Key<'static>, Rc<T>)>>);
 
 impl<T> Default for LastRead<T> {

@@ -1,14 +1,16 @@
-//! Buffers changes in memory on top of a view. Reads see the staged changes immediately. The changes are later written in one batch, or
-//! rolled back if their command is rejected.
+//! Buffers changes in memory on top of a view. Reads see the staged changes immediately. The
+//! changes are later written in one batch, or rolled back if their command is rejected.
 
 mod writes;
+
+use std::collections::BTreeMap;
+
+use writes::Writes;
 
 use super::{Pair, Table, View};
 use crate::error::StorageFault;
 use crate::hash::splitmix64_finalize;
 use crate::limits::BYTES_PER_CHANGE;
-use std::collections::BTreeMap;
-use writes::Writes;
 
 /// A change to a table.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -43,7 +45,9 @@ pub enum Change {
 impl Change {
     /// Returns the table that is changed.
     pub fn table(&self) -> Table {
-        let (Self::Put { table, .. } | Self::Delete { table, .. } | Self::DeleteRange { table, .. }) = self;
+        let (Self::Put { table, .. }
+        | Self::Delete { table, .. }
+        | Self::DeleteRange { table, .. }) = self;
         *table
     }
 }
@@ -53,49 +57,54 @@ pub type Changes = Vec<Change>;
 
 /// A view with staged changes on top.
 ///
-/// Deleting a range also deletes the staged keys inside it, so that all range deletions can be written before all other changes.
+/// Deleting a range also deletes the staged keys inside it, so that all range deletions can be
+/// written before all other changes.
 pub struct StagedView<V: ?Sized> {
     writes: [Writes; Table::ALL.len()],
     ranges: Vec<(Table, Vec<u8>, Vec<u8>)>,
-    /// Hash of the changes that the current log entry has made, in order. Changes are hashed per entry instead of per write batch, so that
-    /// the hash does not depend on which entries share a batch.
+    /// Hash of the changes that the current log entry has made, in order. Changes are hashed per
+    /// entry instead of per write batch, so that the hash does not depend on which entries share a
+    /// batch.
     written: u64,
     /// The values of `written` and `ranges.len()` at the last [`savepoint`](Self::savepoint).
     kept: (u64, usize),
-    /// Number of changes that the current log entry has made, including changes that were rolled back. Writing a large record counts as
-    /// several changes.
+    /// Number of changes that the current log entry has made, including changes that were rolled
+    /// back. Writing a large record counts as several changes.
     changes: usize,
-    /// The underlying view. It must be the last field, so that `apply` can borrow any staged view as `StagedView<dyn View>`.
+    /// The underlying view. It must be the last field, so that `apply` can borrow any staged view
+    /// as `StagedView<dyn View>`.
     base: V,
 }
 
 impl<V: View + ?Sized> StagedView<V> {
-    /// Starts a new log entry. This resets [`changes_hash`](Self::changes_hash) and [`change_count`](Self::change_count), so that they
-    /// cover only the new entry.
+    /// Starts a new log entry. This resets [`changes_hash`](Self::changes_hash) and
+    /// [`change_count`](Self::change_count), so that they cover only the new entry.
     pub(crate) fn begin_entry(&mut self) {
         self.written = 0;
         self.changes = 0;
         self.savepoint();
     }
 
-    /// Returns how many changes the current log entry has made. The number is the same on every replica.
+    /// Returns how many changes the current log entry has made. The number is the same on every
+    /// replica.
     pub(crate) fn change_count(&self) -> usize {
         self.changes
     }
 
-    /// Returns a hash of the changes that the current log entry has made, or 0 if it has made no changes. Replicas with the same tables
-    /// compute the same hash.
+    /// Returns a hash of the changes that the current log entry has made, or 0 if it has made no
+    /// changes. Replicas with the same tables compute the same hash.
     pub(crate) fn changes_hash(&self) -> u64 {
         self.written
     }
 
-    /// Counts a change and adds it to the hash. Instead of the whole value, only its length and its trailing checksum are hashed, because
-    /// the checksum already covers the contents.
+    /// Counts a change and adds it to the hash. Instead of the whole value, only its length and its
+    /// trailing checksum are hashed, because the checksum already covers the contents.
     fn record_change(&mut self, table: Table, key: &[u8], value: &[u8]) {
         let checksum = value.last_chunk().map_or(0, |end| u32::from_le_bytes(*end));
         let key = u64::from(crc32c::crc32c(key)) << 32 | u64::from(checksum);
         self.written = splitmix64_finalize(
-            splitmix64_finalize(self.written ^ key) ^ ((value.len() as u64 + 1) << 8 | table as u64),
+            splitmix64_finalize(self.written ^ key)
+                ^ ((value.len() as u64 + 1) << 8 | table as u64),
         );
         self.changes += 1 + value.len() / BYTES_PER_CHANGE;
     }
@@ -108,16 +117,16 @@ impl<V: View + ?Sized> StagedView<V> {
 
     /// Removes a key.
     pub fn delete(&mut self, table: Table, key: Vec<u8>) {
-        // Hash the deletion as a three-byte placeholder. No real value is three bytes long, so a deletion hashes differently from every
-        // write.
+        // Hash the deletion as a three-byte placeholder. No real value is three bytes long, so a
+        // deletion hashes differently from every write.
         self.record_change(table, &key, &[0; 3]);
         self.writes[table as usize].push(key, None);
     }
 
     /// Removes every key with `from <= key < to`.
     ///
-    /// Call this sparingly, because it is slow: after each range deletion, the next read makes RocksDB sort all range
-    /// deletions in the table's write buffer.
+    /// Call this sparingly, because it is slow: after each range deletion, the next read makes
+    /// RocksDB sort all range deletions in the table's write buffer.
     pub fn delete_range(&mut self, table: Table, from: Vec<u8>, to: Vec<u8>) {
         if from >= to {
             return;
@@ -131,13 +140,15 @@ impl<V: View + ?Sized> StagedView<V> {
         self.ranges.push((table, from, to));
     }
 
-    /// Marks the changes staged so far as final, so that `rollback` does not undo them. Called after a command was applied.
+    /// Marks the changes staged so far as final, so that `rollback` does not undo them. Called
+    /// after a command was applied.
     pub fn savepoint(&mut self) {
         self.writes.iter_mut().for_each(Writes::savepoint);
         self.kept = (self.written, self.ranges.len());
     }
 
-    /// Undoes all changes since the last [`savepoint`](Self::savepoint). This is used when a command is rejected.
+    /// Undoes all changes since the last [`savepoint`](Self::savepoint). This is used when a
+    /// command is rejected.
     pub fn rollback(&mut self) {
         self.writes.iter_mut().for_each(Writes::rollback);
         self.written = self.kept.0;
@@ -145,7 +156,9 @@ impl<V: View + ?Sized> StagedView<V> {
     }
 
     fn in_deleted_range(&self, table: Table, key: &[u8]) -> bool {
-        self.ranges.iter().any(|(t, from, to)| *t == table && key >= from.as_slice() && key < to.as_slice())
+        self.ranges
+            .iter()
+            .any(|(t, from, to)| *t == table && key >= from.as_slice() && key < to.as_slice())
     }
 
     fn scan_merged(
@@ -165,11 +178,14 @@ impl<V: View + ?Sized> StagedView<V> {
         if over.is_empty() && self.ranges.iter().all(|(t, ..)| *t != table) {
             return scan_base(&self.base, table, from, to, limit);
         }
-        // Read the underlying view page by page. Leave out the keys that staged writes have deleted or replaced, and add the staged values.
+        // Read the underlying view page by page. Leave out the keys that staged writes have deleted
+        // or replaced, and add the staged values.
         let mut merged: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
         let (mut low, mut high) = (from.to_vec(), to.to_vec());
         // The first page is short, because the staged writes often lie behind it.
-        for want in std::iter::once(limit).chain(std::iter::repeat(limit.saturating_add(over.len()))) {
+        for want in
+            std::iter::once(limit).chain(std::iter::repeat(limit.saturating_add(over.len())))
+        {
             let page = scan_base(&self.base, table, &low, &high, want)?;
             let full = page.len() == want;
             if let (true, Some((last, _))) = (full, page.last()) {
@@ -190,27 +206,44 @@ impl<V: View + ?Sized> StagedView<V> {
                 break;
             }
         }
-        // Add the staged values, even if their keys lie beyond the last page that was read from the base view. Such keys do no harm: if the
-        // base view has unread pairs, `merged` already holds `limit` entries, and `take(limit)` below drops the extra keys.
-        let written = over.into_iter().filter_map(|(key, value)| value.clone().map(|value| (key.clone(), value)));
+        // Add the staged values, even if their keys lie beyond the last page that was read from the
+        // base view. Such keys do no harm: if the base view has unread pairs, `merged` already
+        // holds `limit` entries, and `take(limit)` below drops the extra keys.
+        let written = over
+            .into_iter()
+            .filter_map(|(key, value)| value.clone().map(|value| (key.clone(), value)));
         if back {
             merged.extend(written.rev().take(limit));
         } else {
             merged.extend(written.take(limit));
         }
-        Ok(if back { merged.into_iter().rev().take(limit).collect() } else { merged.into_iter().take(limit).collect() })
+        Ok(if back {
+            merged.into_iter().rev().take(limit).collect()
+        } else {
+            merged.into_iter().take(limit).collect()
+        })
     }
 }
 
 impl<V> StagedView<V> {
     /// Returns a view without staged changes.
     pub fn new(base: V) -> Self {
-        Self { base, writes: Default::default(), ranges: Vec::new(), written: 0, kept: (0, 0), changes: 0 }
+        Self {
+            base,
+            writes: Default::default(),
+            ranges: Vec::new(),
+            written: 0,
+            kept: (0, 0),
+            changes: 0,
+        }
     }
 
-    /// Returns the staged changes, range deletions first. If a key appears several times, its last change wins.
+    /// Returns the staged changes, range deletions first. If a key appears several times, its last
+    /// change wins.
     pub fn into_changes(self) -> Changes {
-        let mut changes = Vec::with_capacity(self.ranges.len() + self.writes.iter().map(Writes::len).sum::<usize>());
+        let mut changes = Vec::with_capacity(
+            self.ranges.len() + self.writes.iter().map(Writes::len).sum::<usize>(),
+        );
         for (table, from, to) in self.ranges {
             changes.push(Change::DeleteRange { table, from, to });
         }
@@ -235,11 +268,23 @@ impl<V: View + ?Sized> View for StagedView<V> {
         self.base.get(table, key)
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+    fn scan(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
         self.scan_merged(table, from, to, limit, false)
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+    fn scan_back(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
         self.scan_merged(table, from, to, limit, true)
     }
 }

@@ -1,16 +1,20 @@
 //! The parts of a task's action that the state machine needs to know.
 
-use super::DeliveryGuarantee;
 use serde::{Deserialize, Serialize};
 
-/// A task's action in encoded form. Only workers decode `bytes`. The state machine uses only the other fields.
+use super::DeliveryGuarantee;
+
+/// A task's action in encoded form. Only workers decode `bytes`. The state machine uses only the
+/// other fields.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EncodedAction {
-    /// Queue whose workers execute the action. If this is `None`, the action runs on a stand-alone worker or on a node's built-in worker.
-    /// Some kinds of action are not supported by all stand-alone and built-in workers. Each such kind has its own queue
+    /// Queue whose workers execute the action. If this is `None`, the action runs on a stand-alone
+    /// worker or on a node's built-in worker. Some kinds of action are not supported by all
+    /// stand-alone and built-in workers. Each such kind has its own queue
     /// ([`ACTION_KIND_QUEUE_PREFIX`](crate::run::queue::ACTION_KIND_QUEUE_PREFIX)).
     pub queue: Option<String>,
-    /// Default delivery guarantee. It applies if the task specifies no guarantee and allows only one try.
+    /// Default delivery guarantee. It applies if the task specifies no guarantee and allows only
+    /// one try.
     pub delivery: DeliveryGuarantee,
     /// Where the action runs.
     pub site: ExecutionLocation,
@@ -21,7 +25,8 @@ pub struct EncodedAction {
     pub is_job: bool,
 }
 
-/// Where an action runs. This determines whether the action keeps running after its worker has stopped.
+/// Where an action runs. This determines whether the action keeps running after its worker has
+/// stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum ExecutionLocation {
     /// The action runs in the worker's process, and ends when that process ends.
@@ -29,7 +34,8 @@ pub enum ExecutionLocation {
     Worker,
     /// The action runs on the worker's machine, and keeps running if the worker's process ends.
     Machine,
-    /// The action runs on other machines, as a Kubernetes Job does. Its name there identifies the run and the try. If the worker is lost,
-    /// the action keeps running, and any other worker can reattach to it.
+    /// The action runs on other machines, as a Kubernetes Job does. Its name there identifies the
+    /// run and the try. If the worker is lost, the action keeps running, and any other worker can
+    /// reattach to it.
     Remote,
 }

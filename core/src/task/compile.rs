@@ -4,8 +4,9 @@ use super::TaskSpec;
 use crate::error::Rejection;
 use crate::schedule::{Recurrence, Schedule, Zones};
 
-/// Compiles a task's schedule. `H` in a cron expression is a hash of the task's name. If the task has no name, `H` is a hash of the
-/// schedule's text, because the task has no id yet when its first run time is computed.
+/// Compiles a task's schedule. `H` in a cron expression is a hash of the task's name. If the task
+/// has no name, `H` is a hash of the schedule's text, because the task has no id yet when its first
+/// run time is computed.
 ///
 /// # Errors
 /// Fails if the schedule is invalid. The error names the invalid part and says what is accepted.
@@ -21,17 +22,18 @@ pub fn compile_schedule(spec: &TaskSpec, zones: &dyn Zones) -> Result<Recurrence
     };
     let invalid = |problem: String| Rejection::invalid("schedule", problem);
     match catch_panic(|| Recurrence::compile(&spec.schedule, hash_key, zones)) {
-        Some(compiled) => {
-            compiled.map(|recurrence| recurrence.with_bounds(&spec.bounds)).map_err(|e| invalid(e.to_string()))
-        }
+        Some(compiled) => compiled
+            .map(|recurrence| recurrence.with_bounds(&spec.bounds))
+            .map_err(|e| invalid(e.to_string())),
         None => Err(invalid("cannot be compiled because of an internal error".to_owned())),
     }
 }
 
-/// Runs a schedule computation and catches panics, so that a bug there does not stop all other tasks. Returns `None` after a panic, which
-/// the panic hook has printed.
+/// Runs a schedule computation and catches panics, so that a bug there does not stop all other
+/// tasks. Returns `None` after a panic, which the panic hook has printed.
 pub fn catch_panic<T>(compute: impl FnOnce() -> T) -> Option<T> {
-    // `AssertUnwindSafe` is correct here, because the closure only reads what it borrows, so a panic leaves nothing half-changed.
+    // `AssertUnwindSafe` is correct here, because the closure only reads what it borrows, so a
+    // panic leaves nothing half-changed.
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(compute)).ok()
 }
 

@@ -1,7 +1,9 @@
-//! *Local* tasks: the tasks that a worker starts by its own clock while it has no contact with the cluster.
+//! *Local* tasks: the tasks that a worker starts by its own clock while it has no contact with the
+//! cluster.
 //!
-//! If only one worker can run an occurrence, that worker's journal is enough to keep it from starting twice. Such a task gains nothing from
-//! a majority, so it must not depend on one. `docs/contributing/protocol.md` describes how these *offline* starts reach the history.
+//! If only one worker can run an occurrence, that worker's journal is enough to keep it from
+//! starting twice. Such a task gains nothing from a majority, so it must not depend on one.
+//! `docs/contributing/protocol.md` describes how these *offline* starts reach the history.
 
 use super::{ExecutionLocation, ScheduleKind, TaskState, TaskStatus};
 
@@ -9,25 +11,36 @@ use super::{ExecutionLocation, ScheduleKind, TaskState, TaskStatus};
 pub const HOST_LABEL: &str = "host";
 
 impl TaskStatus {
-    /// Whether the task is a recurring command that is tied to a machine, or that runs on each worker.
+    /// Whether the task is a recurring command that is tied to a machine, or that runs on each
+    /// worker.
     pub fn is_tied_to_machine(&self) -> bool {
         self.is_recurring_command()
-            && (self.policy.run.each_worker || self.policy.run.placement.require.contains_key(HOST_LABEL))
+            && (self.policy.run.each_worker
+                || self.policy.run.placement.require.contains_key(HOST_LABEL))
     }
 
     /// Whether the task runs a command on a recurring schedule.
     pub fn is_recurring_command(&self) -> bool {
-        self.kind == ScheduleKind::Periodic && self.policy.site == ExecutionLocation::Machine && self.queue.is_none()
+        self.kind == ScheduleKind::Periodic
+            && self.policy.site == ExecutionLocation::Machine
+            && self.queue.is_none()
     }
 
-    /// Whether the policies of the task let a worker start it alone. The leader also checks the action, which is opaque here.
+    /// Whether the policies of the task let a worker start it alone. The leader also checks the
+    /// action, which is opaque here.
     pub fn is_local(&self) -> bool {
         let policy = &self.policy;
-        self.is_tied_to_machine() && policy.needs.is_empty() && policy.run.group.is_none() && policy.parallel.is_none()
+        self.is_tied_to_machine()
+            && policy.needs.is_empty()
+            && policy.run.group.is_none()
+            && policy.parallel.is_none()
     }
 
-    /// Whether the task is local and its schedule is in effect, so that its workers need a copy of it.
+    /// Whether the task is local and its schedule is in effect, so that its workers need a copy of
+    /// it.
     pub(crate) fn needs_local_copy(&self) -> bool {
-        self.is_local() && self.pause.is_none() && matches!(self.state, TaskState::Queued | TaskState::Running)
+        self.is_local()
+            && self.pause.is_none()
+            && matches!(self.state, TaskState::Queued | TaskState::Running)
     }
 }

@@ -1,8 +1,9 @@
 //! Tasks: their definition, and their run-time state.
 //!
-//! A task has two records. [`Task`] holds the definition, which can be large and rarely changes. [`TaskStatus`] changes with every run, and
-//! holds a copy of the fields that are needed to create and complete runs. The action is opaque bytes here, so a new kind of action does
-//! not change the state machine.
+//! A task has two records. [`Task`] holds the definition, which can be large and rarely changes.
+//! [`TaskStatus`] changes with every run, and holds a copy of the fields that are needed to create
+//! and complete runs. The action is opaque bytes here, so a new kind of action does not change the
+//! state machine.
 
 mod action;
 mod compile;
@@ -17,6 +18,9 @@ pub mod trace;
 pub mod validate;
 mod value;
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+
 pub use action::{EncodedAction, ExecutionLocation};
 pub use compile::{catch_panic, compile_schedule};
 pub use local::HOST_LABEL;
@@ -26,6 +30,7 @@ pub use placement::{ConcurrencyGroup, Placement};
 pub use policy::{POLICIES, Policy, PolicyField, PolicySpec, PolicyValueKind, RunPolicy};
 pub(crate) use recent::FLAPPING_GAP_MS_MAX;
 pub use recent::{OccurrenceOutcome, OutcomeHistory, RecentActivity};
+use serde::{Deserialize, Serialize};
 pub use status::{CurrentRun, Pause, RetentionCursor};
 
 use crate::hash::splitmix64_finalize;
@@ -35,9 +40,6 @@ use crate::run::reason::NoRunReason;
 use crate::schedule::{Bounds, RequiredOutcome, Schedule};
 use crate::task::trace::TraceContext;
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::ops::Range;
 
 /// A task's definition: the part of a task that only `update` and `move` change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -60,7 +62,8 @@ pub struct TaskSpec {
     pub policy: PolicySpec,
     /// Limits of the schedule.
     pub bounds: Bounds,
-    /// Time zone for entering and displaying the task's times. It applies only if the schedule has no time zone.
+    /// Time zone for entering and displaying the task's times. It applies only if the schedule has
+    /// no time zone.
     pub zone: Option<String>,
     /// Parameters of its runs.
     pub params: ParamSpecs,
@@ -84,15 +87,16 @@ impl TaskSpec {
         }
     }
 
-    /// Whether the policies `grace` and `missed` apply. For a task that runs once, they apply only if the task sets either policy
-    /// explicitly. If the task sets neither policy, it runs no matter how late it is, because no later occurrence would make up for the
-    /// miss.
+    /// Whether the policies `grace` and `missed` apply. For a task that runs once, they apply only
+    /// if the task sets either policy explicitly. If the task sets neither policy, it runs no
+    /// matter how late it is, because no later occurrence would make up for the miss.
     pub fn has_grace_period(&self) -> bool {
         ScheduleKind::from_schedule(&self.schedule) != ScheduleKind::OneShot
             || ["grace", "missed"].iter().any(|name| self.policy.get(name).is_some())
     }
 
-    /// Returns the IANA name of the time zone for entering and displaying the task's times. `None` means UTC.
+    /// Returns the IANA name of the time zone for entering and displaying the task's times. `None`
+    /// means UTC.
     pub fn time_zone(&self) -> Option<&str> {
         match &self.schedule {
             Schedule::Cron { zone, .. } | Schedule::Rrule { zone, .. } => Some(zone),
@@ -112,7 +116,8 @@ pub struct Task {
     pub by: String,
     /// Trace context of the call that submitted the task.
     pub trace: Option<TraceContext>,
-    /// The change that produced this definition. It is `None` if the task still has its original definition.
+    /// The change that produced this definition. It is `None` if the task still has its original
+    /// definition.
     pub change: Option<DefinitionChange>,
 }
 
@@ -130,7 +135,8 @@ pub struct DefinitionChange {
 }
 
 impl Task {
-    /// Returns the last change of the definition. If the task was never changed, its submission is returned as revision 1.
+    /// Returns the last change of the definition. If the task was never changed, its submission is
+    /// returned as revision 1.
     pub fn last_change(&self) -> DefinitionChange {
         self.change.clone().unwrap_or_else(|| DefinitionChange {
             revision: 1,
@@ -149,7 +155,8 @@ pub enum MissedRunPolicy {
     /// Only the latest missed occurrence runs.
     #[default]
     Latest,
-    /// The most recent missed occurrences are run, up to a limit of `max`. They start in chronological order.
+    /// The most recent missed occurrences are run, up to a limit of `max`. They start in
+    /// chronological order.
     All {
         /// Maximum number of missed occurrences to run.
         max: u32,
@@ -179,12 +186,13 @@ pub struct RetryPolicy {
     pub max: u32,
     /// Delay before the second try, in milliseconds.
     pub delay_ms: u64,
-    /// Each delay after the first is this percentage of the previous delay. For example, 200 doubles the delay each time.
+    /// Each delay after the first is this percentage of the previous delay. For example, 200
+    /// doubles the delay each time.
     pub factor_percent: u32,
     /// Maximum delay between tries, in milliseconds.
     pub delay_ms_max: u64,
-    /// Maximum time for which a run may postpone itself (snooze), in milliseconds. It counts from the start of the first snooze to the end
-    /// of the last snooze.
+    /// Maximum time for which a run may postpone itself (snooze), in milliseconds. It counts from
+    /// the start of the first snooze to the end of the last snooze.
     pub snooze_ms_max: u64,
 }
 
@@ -203,12 +211,14 @@ impl Default for RetryPolicy {
 impl RetryPolicy {
     /// Returns how long to wait after `tries_done` tries have failed, in milliseconds.
     ///
-    /// Jitter adds up to a quarter of the delay, so that runs which fail together are not retried together. If that would exceed
-    /// `delay_ms_max`, the jitter range is moved down to end at `delay_ms_max`.
+    /// Jitter adds up to a quarter of the delay, so that runs which fail together are not retried
+    /// together. If that would exceed `delay_ms_max`, the jitter range is moved down to end at
+    /// `delay_ms_max`.
     pub fn delay_after(&self, run: RunId, tries_done: u32) -> u64 {
         let mut delay = u128::from(self.delay_ms);
         for _ in 1..tries_done.min(64) {
-            delay = (delay * u128::from(self.factor_percent) / 100).min(u128::from(self.delay_ms_max));
+            delay =
+                (delay * u128::from(self.factor_percent) / 100).min(u128::from(self.delay_ms_max));
         }
         let longest = u64::try_from(delay + delay / 4).unwrap_or(u64::MAX).min(self.delay_ms_max);
         let parts = [run.task.0, run.number, tries_done.into()];
@@ -242,8 +252,8 @@ impl Default for Retention {
 }
 
 impl Retention {
-    /// Returns the age at which a finished or failed run is deleted, in milliseconds. A task that can have no more runs is deleted together
-    /// with its last run.
+    /// Returns the age at which a finished or failed run is deleted, in milliseconds. A task that
+    /// can have no more runs is deleted together with its last run.
     pub fn age_ms_max(&self, finished: bool) -> i64 {
         let age = if finished { self.finished_age_ms_max } else { self.failed_age_ms_max };
         i64::try_from(age).unwrap_or(i64::MAX)
@@ -261,11 +271,23 @@ pub enum DeliveryGuarantee {
 }
 
 /// State of a task.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, strum::IntoStaticStr, Default)]
+#[derive(
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Debug,
+    Serialize,
+    Deserialize,
+    strum::IntoStaticStr,
+    Default,
+)]
 #[strum(serialize_all = "UPPERCASE")]
 pub enum TaskState {
-    /// The task was accepted while the scheduler was shut down, or while earlier operations were still in the spool. `Drain` moves the task
-    /// to the waiting queue.
+    /// The task was accepted while the scheduler was shut down, or while earlier operations were
+    /// still in the spool. `Drain` moves the task to the waiting queue.
     #[default]
     Spooled,
     /// The task is in the waiting queue, or is idle until it is triggered.
@@ -292,7 +314,8 @@ impl TaskState {
     }
 }
 
-/// Classifies a schedule by how many occurrences it produces on its own. Manually triggered runs do not count.
+/// Classifies a schedule by how many occurrences it produces on its own. Manually triggered runs do
+/// not count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Default)]
 pub enum ScheduleKind {
     /// At most one occurrence.
@@ -316,7 +339,9 @@ impl ScheduleKind {
             | Schedule::In { .. }
             | Schedule::After { .. }
             | Schedule::Before { .. } => ScheduleKind::OneShot,
-            Schedule::Every { .. } | Schedule::Cron { .. } | Schedule::Rrule { .. } => ScheduleKind::Periodic,
+            Schedule::Every { .. } | Schedule::Cron { .. } | Schedule::Rrule { .. } => {
+                ScheduleKind::Periodic
+            }
             Schedule::Manual => ScheduleKind::Manual,
         }
     }
@@ -330,8 +355,9 @@ pub enum NextRun {
     /// The schedule has no further occurrence, or the schedule is `manual`.
     #[default]
     Never,
-    /// The search for the next occurrence reached its limit without a result. The schedule may still have further occurrences. This state
-    /// raises an alarm, and the search is repeated at `retry_at`.
+    /// The search for the next occurrence reached its limit without a result. The schedule may
+    /// still have further occurrences. This state raises an alarm, and the search is repeated at
+    /// `retry_at`.
     GaveUp {
         /// When to search again.
         retry_at: Timestamp,
@@ -351,8 +377,9 @@ pub struct TaskStatus {
     pub kind: ScheduleKind,
     /// All policies, with the defaults that were filled in when the definition was accepted.
     pub policy: Policy,
-    /// Limits of the schedule. The fields `bounds`, `namespace` and `queue` are copied from the task's definition, so that runs can be
-    /// created and completed without reading the definition and its action.
+    /// Limits of the schedule. The fields `bounds`, `namespace` and `queue` are copied from the
+    /// task's definition, so that runs can be created and completed without reading the definition
+    /// and its action.
     pub bounds: Bounds,
     /// See [`TaskSpec::namespace`].
     pub namespace: String,
@@ -362,12 +389,15 @@ pub struct TaskStatus {
     pub waits_for: Vec<TaskId>,
     /// The outcome that the tasks in `waits_for` must have.
     pub waits_on: RequiredOutcome,
-    /// Set if an upstream task ended without the required outcome. When this task is due, it fails for this reason and gets no run.
+    /// Set if an upstream task ended without the required outcome. When this task is due, it fails
+    /// for this reason and gets no run.
     pub fail_reason: Option<NoRunReason>,
-    /// Numbers of the pending [`crate::dependencies::follow::FollowedRun`] entries, oldest first. Each entry records that an upstream run
-    /// has ended, and that this task still has to run in response.
+    /// Numbers of the pending [`crate::dependencies::follow::FollowedRun`] entries, oldest first.
+    /// Each entry records that an upstream run has ended, and that this task still has to run in
+    /// response.
     pub to_follow: Range<u64>,
-    /// Whether the task ends because its upstream tasks were removed, and not because their schedules are over.
+    /// Whether the task ends because its upstream tasks were removed, and not because their
+    /// schedules are over.
     pub is_orphan: bool,
     /// Number of downstream tasks that wait for this task or its runs to end.
     pub dependents: u32,
@@ -397,8 +427,8 @@ pub struct TaskStatus {
     pub finished_kept: u32,
     /// Number of failed runs that are currently stored.
     pub failed_kept: u32,
-    /// Where the deletion of old runs starts, with one position for finished runs and one for failed runs; see
-    /// [`retention_cursor_mut`](Self::retention_cursor_mut).
+    /// Where the deletion of old runs starts, with one position for finished runs and one for
+    /// failed runs; see [`retention_cursor_mut`](Self::retention_cursor_mut).
     pub oldest: [Option<RetentionCursor>; 2],
     /// The newest ended runs, which retention must not delete; see [`CurrentRun`].
     pub current: [Option<CurrentRun>; 4],
@@ -406,30 +436,34 @@ pub struct TaskStatus {
     pub outcome_records: u32,
     /// Whether the definition has a name.
     pub is_named: bool,
-    /// Whether the definition declares parameters. If so, the definition is read for each new run to get the default values.
+    /// Whether the definition declares parameters. If so, the definition is read for each new run
+    /// to get the default values.
     pub has_params: bool,
-    /// Total number of lines ever written to the task's ledger. Only the newest [`crate::limits::LEDGER_LINES_MAX`] lines are kept.
+    /// Total number of lines ever written to the task's ledger. Only the newest
+    /// [`crate::limits::LEDGER_LINES_MAX`] lines are kept.
     pub ledger_lines: u64,
     /// Time at which the task ended. Retention counts from this time.
     pub ended_at: Option<Timestamp>,
-    /// Run number of the backfill or catch-up run that is currently live. Deferred runs wait for this run even if the overlap policy is
-    /// `allow`.
+    /// Run number of the backfill or catch-up run that is currently live. Deferred runs wait for
+    /// this run even if the overlap policy is `allow`.
     pub turn: Option<u64>,
-    /// Run numbers of the unfinished runs that give way to regular runs, in ascending order. See [`crate::run::RunOrigin::yields`].
+    /// Run numbers of the unfinished runs that give way to regular runs, in ascending order. See
+    /// [`crate::run::RunOrigin::yields`].
     pub yielding: Vec<u64>,
-    /// Set only while the task's regular runs are late because of a backfill. The value is the time at which the late run was allowed to
-    /// start, or the time at which it was deferred if it is still waiting.
+    /// Set only while the task's regular runs are late because of a backfill. The value is the time
+    /// at which the late run was allowed to start, or the time at which it was deferred if it is
+    /// still waiting.
     pub held_up_at: Option<Timestamp>,
     /// Start time of the newest catch-up run.
     pub caught_up_at: Option<Timestamp>,
     /// See [`EncodedAction::queue`].
     pub queue: Option<String>,
-    /// Whether any run has ever depended on this task through the policy `needs`. If not, there is no need to look this task up in the
-    /// index of `needs` dependencies.
+    /// Whether any run has ever depended on this task through the policy `needs`. If not, there is
+    /// no need to look this task up in the index of `needs` dependencies.
     pub is_needed: bool,
     /// Releases and calls, if the task is a job.
     pub job: Option<Box<JobStatus>>,
-    /// For each worker's journal, the latest occurrence that it has reported as started without the cluster. A worker reports in order, so
-    /// a report up to this time is a repeated one.
+    /// For each worker's journal, the latest occurrence that it has reported as started without the
+    /// cluster. A worker reports in order, so a report up to this time is a repeated one.
     pub reported_offline: BTreeMap<u128, Timestamp>,
 }

@@ -1,12 +1,15 @@
 //! The receivers of a task's notifications.
 
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
 use crate::alerts::channel::{NO_CHANNEL, check_name};
 use crate::limits::NOTIFY_URL_BYTES_MAX;
 use crate::text::{is_http_url, is_mail_address, truncate_for_message};
-use serde::{Deserialize, Serialize};
-use std::str::FromStr;
 
-/// Maximum number of secrets that sign one webhook. During a rotation, both the new and the old secret are used.
+/// Maximum number of secrets that sign one webhook. During a rotation, both the new and the old
+/// secret are used.
 const SIGNING_SECRETS_MAX: usize = 2;
 
 /// Receiver of a notification.
@@ -33,21 +36,23 @@ impl NotifyTarget {
 /// Checks the form of an address.
 ///
 /// # Errors
-/// Fails if the address is not a valid `http`, `https` or `mailto` URL. The error says what is accepted.
+/// Fails if the address is not a valid `http`, `https` or `mailto` URL. The error says what is
+/// accepted.
 pub fn check_address(address: &str) -> Result<(), String> {
     match address.strip_prefix("mailto:") {
         Some(to) if is_mail_address(to) => Ok(()),
         Some(to) => Err(format!("{:?} is not a mail address", truncate_for_message(to))),
         None if is_http_url(address) && address.len() <= NOTIFY_URL_BYTES_MAX => Ok(()),
         None => Err(format!(
-            "{:?} is not an http or https address of at most {NOTIFY_URL_BYTES_MAX} bytes, or mailto:",
+            "{:?} is not an http or https address of at most {NOTIFY_URL_BYTES_MAX} bytes, or \
+             mailto:",
             truncate_for_message(address)
         )),
     }
 }
 
-/// Returns the names of the secrets that sign a webhook. The names are in the fragment of its URL, which is never sent:
-/// `https://example.org/hook#secret=new,old`.
+/// Returns the names of the secrets that sign a webhook. The names are in the fragment of its URL,
+/// which is never sent: `https://example.org/hook#secret=new,old`.
 ///
 /// # Errors
 /// Fails if the fragment has any other form.
@@ -57,7 +62,9 @@ pub fn signing_secrets(address: &str) -> Result<Vec<&str>, String> {
     };
     let names: Vec<&str> = part.strip_prefix("secret=").unwrap_or_default().split(',').collect();
     if names.len() > SIGNING_SECRETS_MAX || names.contains(&"") {
-        return Err(format!("{part:?} after # is not secret=NAME, the secret that signs the notification"));
+        return Err(format!(
+            "{part:?} after # is not secret=NAME, the secret that signs the notification"
+        ));
     }
     Ok(names)
 }
@@ -65,8 +72,8 @@ pub fn signing_secrets(address: &str) -> Result<Vec<&str>, String> {
 /// An item of the policy `notify`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, strum::Display)]
 pub enum NotifyRule {
-    /// A rule that is just a receiver, without a prefix such as `end=`. The receiver is notified of the task's
-    /// [problems](crate::alerts::problem).
+    /// A rule that is just a receiver, without a prefix such as `end=`. The receiver is notified of
+    /// the task's [problems](crate::alerts::problem).
     #[strum(transparent)]
     Problems(NotifyTarget),
     /// `end=TO`: the receiver is notified whenever a run ends.
@@ -106,7 +113,8 @@ impl FromStr for NotifyRule {
         match text.split_once('=').filter(|(event, _)| !event.contains(':')) {
             Some(("end", to)) => to.trim().parse().map(Self::End),
             Some((event, _)) => Err(format!(
-                "{:?} is not an event: TO alone gets failures, recoveries and other problems, and end=TO gets every run",
+                "{:?} is not an event: TO alone gets failures, recoveries and other problems, \
+                 and end=TO gets every run",
                 truncate_for_message(event)
             )),
             None if text == NO_CHANNEL => Ok(Self::NoDefault),

@@ -1,15 +1,17 @@
-//! A task's declared parameters: the values that a person may choose for one run. The checks for parameters are in `sched-proto`, because
-//! they need regular expressions.
+//! A task's declared parameters: the values that a person may choose for one run. The checks for
+//! parameters are in `sched-proto`, because they need regular expressions.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 /// The declaration of a parameter. Its value is a string.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ParamSpec {
     /// Explanation for the person who chooses the value.
     pub help: String,
-    /// Default value, used if a run is started without this parameter. If there is no default, the parameter is required.
+    /// Default value, used if a run is started without this parameter. If there is no default, the
+    /// parameter is required.
     pub default: Option<String>,
     /// Allowed values. An empty list does not restrict the value.
     pub choices: Vec<String>,
@@ -20,8 +22,12 @@ pub struct ParamSpec {
 /// The parameters of a task, by name.
 pub type ParamSpecs = BTreeMap<String, ParamSpec>;
 
-/// Returns a value for each declared parameter: the value in `given`, or else the parameter's default.
-pub fn with_param_defaults(declared: &ParamSpecs, given: &[(String, String)]) -> Vec<(String, String)> {
+/// Returns a value for each declared parameter: the value in `given`, or else the parameter's
+/// default.
+pub fn with_param_defaults(
+    declared: &ParamSpecs,
+    given: &[(String, String)],
+) -> Vec<(String, String)> {
     let pair = |(name, spec): (&String, &ParamSpec)| {
         let value = given.iter().find(|(key, _)| key == name).map(|(_, value)| value);
         Some((name.clone(), value.or(spec.default.as_ref())?.clone()))

@@ -1,15 +1,16 @@
 //! Groups and placement: how many runs may start at once, and on which workers.
 
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
 
 /// Tasks that share a limit of concurrent runs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ConcurrencyGroup {
     /// Name of the group within the task's namespace.
     pub name: String,
-    /// Maximum number of the group's runs that are ready or in progress. A run of this task starts only while the group is below this
-    /// limit.
+    /// Maximum number of the group's runs that are ready or in progress. A run of this task starts
+    /// only while the group is below this limit.
     pub limit: u32,
 }
 
@@ -23,13 +24,14 @@ impl ConcurrencyGroup {
 pub struct Placement {
     /// Labels a worker must have.
     pub require: BTreeMap<String, String>,
-    /// Preferred labels. The worker that has the most of these labels is chosen. In a tie, the least loaded worker is chosen.
+    /// Preferred labels. The worker that has the most of these labels is chosen. In a tie, the
+    /// least loaded worker is chosen.
     pub prefer: BTreeMap<String, String>,
 }
 
 impl Placement {
-    /// Whether a worker with these labels may take the run. A dedicated worker takes a run only if the run requires at least one of the
-    /// worker's labels.
+    /// Whether a worker with these labels may take the run. A dedicated worker takes a run only if
+    /// the run requires at least one of the worker's labels.
     pub fn allows(&self, labels: &BTreeMap<String, String>, is_dedicated: bool) -> bool {
         let has = |(label, value)| labels.get(label) == Some(value);
         self.require.iter().all(has) && !(is_dedicated && self.require.is_empty())

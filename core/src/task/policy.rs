@@ -1,27 +1,32 @@
 //! Policies: how the runs of a task are treated.
 //!
-//! To declare a new policy, add a field to [`Policy`] and a row to [`POLICIES`]. No other declaration is needed, because flags, task
-//! documents, cluster settings, the wire format, validation and the tables in the docs are all based on that row.
+//! To declare a new policy, add a field to [`Policy`] and a row to [`POLICIES`]. No other
+//! declaration is needed, because flags, task documents, cluster settings, the wire format,
+//! validation and the tables in the docs are all based on that row.
 //!
-//! A task's definition keeps the policies that its owner asked for, as text ([`PolicySpec`]). When the task is accepted, the leader fills
-//! in the remaining policies from the cluster's settings. From then on these values are fixed, or *settled* ([`TaskSpec::resolve_policy`]).
+//! A task's definition keeps the policies that its owner asked for, as text ([`PolicySpec`]). When
+//! the task is accepted, the leader fills in the remaining policies from the cluster's settings.
+//! From then on these values are fixed, or *settled* ([`TaskSpec::resolve_policy`]).
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
 
 use super::value::PolicyValue;
 use super::{
-    ConcurrencyGroup, DeliveryGuarantee, ExecutionLocation, MissedRunPolicy, NotifyRule, OverlapPolicy, Placement,
-    Retention, RetryPolicy, ScheduleKind, TaskSpec,
+    ConcurrencyGroup, DeliveryGuarantee, ExecutionLocation, MissedRunPolicy, NotifyRule,
+    OverlapPolicy, Placement, Retention, RetryPolicy, ScheduleKind, TaskSpec,
 };
 use crate::error::Rejection;
 use crate::limits::{KEPT_RUNS_MAX, TRIES_MAX};
 use crate::run::rate::Rate;
 use crate::text::{closest_match, truncate_for_message};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 /// All policies of a task, with the defaults filled in. `Default` gives the built-in values.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Policy {
-    /// Maximum delay with which an occurrence may start, in milliseconds. After that, the occurrence counts as missed.
+    /// Maximum delay with which an occurrence may start, in milliseconds. After that, the
+    /// occurrence counts as missed.
     pub grace_ms: u64,
     /// Selects the missed occurrences that still get a run.
     pub missed: MissedRunPolicy,
@@ -31,9 +36,11 @@ pub struct Policy {
     pub overlap: OverlapPolicy,
     /// How failed runs are tried again.
     pub tries: RetryPolicy,
-    /// Decides whether a run with an unknown outcome starts again. It is always `Some` after the task's policies have been resolved.
+    /// Decides whether a run with an unknown outcome starts again. It is always `Some` after the
+    /// task's policies have been resolved.
     pub delivery: Option<DeliveryGuarantee>,
-    /// How long the cluster waits for a silent worker, in milliseconds. The default depends on `site` and on the schedule.
+    /// How long the cluster waits for a silent worker, in milliseconds. The default depends on
+    /// `site` and on the schedule.
     pub lease_ms: Option<u64>,
     /// Where the task's action is executed. The value is copied from the action.
     pub site: ExecutionLocation,
@@ -45,14 +52,15 @@ pub struct Policy {
     pub notify: Vec<NotifyRule>,
     /// Number of consecutive failed or lost runs after which a problem (an alert) is opened.
     pub alert_after: u32,
-    /// URL of a monitoring service that is notified when each run starts and ends. The service raises an alarm when a notification is
-    /// missing.
+    /// URL of a monitoring service that is notified when each run starts and ends. The service
+    /// raises an alarm when a notification is missing.
     pub heartbeat_url: Option<String>,
     /// Maximum number of children that run at once.
     pub parallel: Option<u32>,
     /// A run starts no more child runs after this many of its children have failed or are LOST.
     pub stop_after: Option<u32>,
-    /// Names of the upstream tasks. Each run of this task waits for their runs ([`crate::dependencies::needs`]).
+    /// Names of the upstream tasks. Each run of this task waits for their runs
+    /// ([`crate::dependencies::needs`]).
     pub needs: Vec<String>,
     /// Whether a run needs all upstream occurrences since its task's previous occurrence.
     pub needs_all: bool,
@@ -60,7 +68,8 @@ pub struct Policy {
     pub run: RunPolicy,
 }
 
-/// Policies that are copied from the task into each run, so that the run's index entries can be derived from the run record alone.
+/// Policies that are copied from the task into each run, so that the run's index entries can be
+/// derived from the run record alone.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RunPolicy {
     /// Runs with a higher priority start first. At equal priority, older runs start first.
@@ -103,14 +112,14 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// Returns the overlap policy for the task's top-level runs. With `each_worker` this is always `Allow`, because `overlap` then applies
-    /// to the child runs on each worker.
+    /// Returns the overlap policy for the task's top-level runs. With `each_worker` this is always
+    /// `Allow`, because `overlap` then applies to the child runs on each worker.
     pub fn task_overlap(&self) -> OverlapPolicy {
         if self.run.each_worker { OverlapPolicy::Allow } else { self.overlap }
     }
 
-    /// Returns the maximum delay, in milliseconds, with which an occurrence still gets a run. After a longer delay, the occurrence counts
-    /// as missed.
+    /// Returns the maximum delay, in milliseconds, with which an occurrence still gets a run. After
+    /// a longer delay, the occurrence counts as missed.
     pub fn late_ms_max(&self) -> u64 {
         // A run that could no longer finish in time is not started.
         self.grace_ms.min(self.run.finish_within_ms.unwrap_or(u64::MAX))
@@ -119,8 +128,8 @@ impl Policy {
 
 /// A row of [`POLICIES`].
 pub struct PolicyField {
-    /// The policy's name in task documents, in settings and on the wire. Its command-line flag has the same name, with dashes instead of
-    /// underscores.
+    /// The policy's name in task documents, in settings and on the wire. Its command-line flag has
+    /// the same name, with dashes instead of underscores.
     pub name: &'static str,
     /// Placeholder for the value in help texts.
     pub value: &'static str,
@@ -128,15 +137,23 @@ pub struct PolicyField {
     pub help: &'static str,
     /// A valid value, for error messages and tests.
     pub example: &'static str,
-    /// Returns a reference to the `Policy` field that this `PolicyField` describes, together with the field's type and valid range.
+    /// Returns a reference to the `Policy` field that this `PolicyField` describes, together with
+    /// the field's type and valid range.
     value_in: fn(&mut Policy) -> PolicyValue<'_>,
 }
 
-/// Builds a `PolicyField` from a name, a placeholder, an example, an accessor for the value, and a help text. The first arguments are not
-/// separated by commas, so that rustfmt leaves each call on two lines.
+/// Builds a `PolicyField` from a name, a placeholder, an example, an accessor for the value, and a
+/// help text. The first arguments are not separated by commas, so that rustfmt leaves each call on
+/// two lines.
 macro_rules! policy {
     ($name:tt $value:literal $example:literal $value_in:expr, $help:literal) => {
-        PolicyField { name: $name, value: $value, help: $help, example: $example, value_in: $value_in }
+        PolicyField {
+            name: $name,
+            value: $value,
+            help: $help,
+            example: $example,
+            value_in: $value_in,
+        }
     };
 }
 
@@ -204,8 +221,8 @@ pub static POLICIES: &[PolicyField] = &[
         "Notify a monitoring service (Healthchecks.io's convention) when runs start and end, so that it notices missing ones"),
 ];
 
-/// Name of the policy for how long failed runs are kept. If a task sets `keep_for` but not this policy, the value of `keep_for` is used for
-/// both.
+/// Name of the policy for how long failed runs are kept. If a task sets `keep_for` but not this
+/// policy, the value of `keep_for` is used for both.
 const KEEP_FAILED_FOR: &str = "keep_failed_for";
 
 /// How a policy is written in a task document.
@@ -229,7 +246,8 @@ impl PolicyField {
     /// Looks up a policy by its name.
     ///
     /// # Errors
-    /// Fails if this release does not know the policy. The error suggests the name that was probably meant.
+    /// Fails if this release does not know the policy. The error suggests the name that was
+    /// probably meant.
     pub fn from_name(name: &str) -> Result<&'static Self, Rejection> {
         if let Some(found) = POLICIES.iter().find(|policy| policy.name == name) {
             return Ok(found);
@@ -243,7 +261,8 @@ impl PolicyField {
         Err(Rejection::invalid(format!("policy.{}", truncate_for_message(name)), problem))
     }
 
-    /// Returns the built-in default as text. If a policy has a built-in default, the cluster's settings can override it.
+    /// Returns the built-in default as text. If a policy has a built-in default, the cluster's
+    /// settings can override it.
     pub fn built_in_default(&self) -> Option<String> {
         self.format_values(&Policy::default()).pop()
     }
@@ -253,7 +272,8 @@ impl PolicyField {
         (self.value_in)(&mut Policy::default()).value_kind()
     }
 
-    /// Parses `text` and stores the value in `policy`. If the policy is a list, the value is appended.
+    /// Parses `text` and stores the value in `policy`. If the policy is a list, the value is
+    /// appended.
     fn parse_into(&self, policy: &mut Policy, text: &str) -> Result<(), Rejection> {
         let read = (self.value_in)(policy).parse(text.trim());
         read.map_err(|problem| {
@@ -262,13 +282,15 @@ impl PolicyField {
         })
     }
 
-    /// Formats the policy's value. A list gives one string per item. The result is empty if the policy does not apply.
+    /// Formats the policy's value. A list gives one string per item. The result is empty if the
+    /// policy does not apply.
     pub fn format_values(&self, policy: &Policy) -> Vec<String> {
         (self.value_in)(&mut policy.clone()).format()
     }
 }
 
-/// The policies that a task sets explicitly. It maps each policy name to the value as canonical text. A list value has one string per item.
+/// The policies that a task sets explicitly. It maps each policy name to the value as canonical
+/// text. A list value has one string per item.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PolicySpec(BTreeMap<String, Vec<String>>);
 
@@ -276,14 +298,19 @@ impl PolicySpec {
     /// Parses pairs of policy name and value. A list policy takes one pair per item.
     ///
     /// # Errors
-    /// Fails if a pair is invalid. The error names the policy and the value, and says what is accepted.
-    pub fn parse<N: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (N, V)>) -> Result<Self, Rejection> {
+    /// Fails if a pair is invalid. The error names the policy and the value, and says what is
+    /// accepted.
+    pub fn parse<N: AsRef<str>, V: AsRef<str>>(
+        pairs: impl IntoIterator<Item = (N, V)>,
+    ) -> Result<Self, Rejection> {
         let mut policy = Policy::default();
         let mut fields: Vec<&PolicyField> = Vec::new();
         for (name, text) in pairs {
             let field = PolicyField::from_name(name.as_ref())?;
             let is_new = !fields.iter().any(|known| known.name == field.name);
-            if !is_new && !matches!(field.value_kind(), PolicyValueKind::List | PolicyValueKind::Map) {
+            if !is_new
+                && !matches!(field.value_kind(), PolicyValueKind::List | PolicyValueKind::Map)
+            {
                 return Err(Rejection::invalid(format!("policy.{}", field.name), "is given twice"));
             }
             field.parse_into(&mut policy, text.as_ref())?;
@@ -318,7 +345,8 @@ impl PolicySpec {
         self.0.extend(other.0.clone());
     }
 
-    /// Returns the policies whose values differ from those in `base`. For a job, these are the values that an operator has set.
+    /// Returns the policies whose values differ from those in `base`. For a job, these are the
+    /// values that an operator has set.
     #[must_use]
     pub fn overrides_of(&self, base: &Self) -> Self {
         let mut own = self.0.clone();
@@ -338,7 +366,9 @@ impl PolicySpec {
 
     /// Returns all pairs of names and values.
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().flat_map(|(name, texts)| texts.iter().map(move |text| (name.as_str(), text.as_str())))
+        self.0
+            .iter()
+            .flat_map(|(name, texts)| texts.iter().map(move |text| (name.as_str(), text.as_str())))
     }
 
     /// Returns a copy of `defaults` in which the policies in `self` override the default values.
@@ -356,30 +386,35 @@ impl PolicySpec {
         Ok(policy)
     }
 
-    /// Returns the policies for which the task uses the default from the cluster's settings, because it sets no value itself. Policies that
-    /// have no default are left out.
+    /// Returns the policies for which the task uses the default from the cluster's settings,
+    /// because it sets no value itself. Policies that have no default are left out.
     pub fn fields_using_defaults(&self) -> impl Iterator<Item = &'static PolicyField> {
         let follows = self.get("keep_for").is_some();
         POLICIES.iter().filter(move |field| {
-            let is_stated = self.get(field.name).is_some() || follows && field.name == KEEP_FAILED_FOR;
+            let is_stated =
+                self.get(field.name).is_some() || follows && field.name == KEEP_FAILED_FOR;
             !is_stated && field.built_in_default().is_some()
         })
     }
 }
 
 impl TaskSpec {
-    /// Returns all policies of the task. Policies that the task does not set are taken from `defaults`.
+    /// Returns all policies of the task. Policies that the task does not set are taken from
+    /// `defaults`.
     ///
     /// # Errors
     /// Fails if policies contradict each other.
     pub fn resolve_policy(&self, defaults: &Policy) -> Result<Policy, Rejection> {
         let asks_for = |name: &str| self.policy.get(name).is_some();
-        let invalid = |name: &str, problem: &str| Rejection::invalid(format!("policy.{name}"), problem);
+        let invalid =
+            |name: &str, problem: &str| Rejection::invalid(format!("policy.{name}"), problem);
         let mut policy = self.policy.apply_to_defaults(defaults)?;
-        // If a task explicitly asks for several tries, assume that its action is safe to start again.
+        // If a task explicitly asks for several tries, assume that its action is safe to start
+        // again.
         let asks_for_tries = asks_for("tries") && policy.tries.max > 1;
-        // Ignore the cluster's default for `tries` if the action executes inside the worker. That default is meant for commands, and must
-        // not cause a mail or a POST request to be sent twice.
+        // Ignore the cluster's default for `tries` if the action executes inside the worker. That
+        // default is meant for commands, and must not cause a mail or a POST request to be sent
+        // twice.
         let gets_tries = self.action.site != ExecutionLocation::Worker && policy.tries.max > 1;
         policy.site = self.action.site;
         let delivery = *policy.delivery.get_or_insert(if asks_for_tries || gets_tries {
@@ -391,20 +426,34 @@ impl TaskSpec {
             let problem = "is more than 1 with at-most-once delivery, which starts once";
             return Err(invalid("tries", problem));
         }
-        if asks_for("catch_up_every") && asks_for("missed") && !matches!(policy.missed, MissedRunPolicy::All { .. }) {
-            return Err(invalid("catch_up_every", "needs several missed runs: `policy.missed` all:N"));
+        if asks_for("catch_up_every")
+            && asks_for("missed")
+            && !matches!(policy.missed, MissedRunPolicy::All { .. })
+        {
+            return Err(invalid(
+                "catch_up_every",
+                "needs several missed runs: `policy.missed` all:N",
+            ));
         }
-        if let Some(name) =
-            ["parallel", "stop_after"].into_iter().find(|name| asks_for(name) && !policy.run.each_worker)
+        if let Some(name) = ["parallel", "stop_after"]
+            .into_iter()
+            .find(|name| asks_for(name) && !policy.run.each_worker)
         {
             return Err(invalid(name, "needs `policy.each_worker`"));
         }
-        if let Some(name) = self.name.clone().filter(|_| self.action.is_job && policy.run.rate.is_some()) {
+        if let Some(name) =
+            self.name.clone().filter(|_| self.action.is_job && policy.run.rate.is_some())
+        {
             // A job has its rate to itself unless it names a group.
-            policy.run.group.get_or_insert(ConcurrencyGroup { name, limit: ConcurrencyGroup::UNLIMITED });
+            policy
+                .run
+                .group
+                .get_or_insert(ConcurrencyGroup { name, limit: ConcurrencyGroup::UNLIMITED });
         }
         match (&policy.run.group, policy.run.rate) {
-            (None, Some(_)) => return Err(invalid("rate", "needs `policy.group`, whose tasks share it")),
+            (None, Some(_)) => {
+                return Err(invalid("rate", "needs `policy.group`, whose tasks share it"));
+            }
             (_, Some(_)) if policy.run.each_worker => {
                 return Err(invalid("rate", "does not go with `policy.each_worker`"));
             }
@@ -416,8 +465,8 @@ impl TaskSpec {
             }
             _ => {}
         }
-        // By default a downstream task queues all overlapping runs. Each run has its own inputs, so no later run would make up for a
-        // skipped run.
+        // By default a downstream task queues all overlapping runs. Each run has its own inputs, so
+        // no later run would make up for a skipped run.
         if self.is_chained() && !asks_for("overlap") {
             policy.overlap = OverlapPolicy::QueueAll;
         }
@@ -437,8 +486,9 @@ impl TaskSpec {
         Ok(policy)
     }
 
-    /// Returns the default policies to use when this task definition is updated. A policy that the definition does not set keeps its
-    /// current value, even if the cluster's default has changed since. `settled` holds those current values.
+    /// Returns the default policies to use when this task definition is updated. A policy that the
+    /// definition does not set keeps its current value, even if the cluster's default has changed
+    /// since. `settled` holds those current values.
     pub fn defaults_for_update(&self, settled: &Policy, defaults: &Policy) -> Policy {
         let mut kept = defaults.clone();
         for field in self.policy.fields_using_defaults() {
@@ -449,8 +499,8 @@ impl TaskSpec {
             }
         }
         if self.is_chained() {
-            // Reset `overlap` to the cluster's default. The old default was specific to the task's `after_each` schedule, and the update
-            // may replace that schedule.
+            // Reset `overlap` to the cluster's default. The old default was specific to the task's
+            // `after_each` schedule, and the update may replace that schedule.
             kept.overlap = defaults.overlap;
         }
         kept
@@ -478,11 +528,21 @@ mod tests {
     fn every_policy_round_trips_and_rejects_invalid_text() {
         for field in POLICIES {
             let spec = PolicySpec::parse([(field.name, field.example)]).unwrap();
-            assert_eq!(spec.get(field.name), Some(field.example), "the example is in canonical form");
+            assert_eq!(
+                spec.get(field.name),
+                Some(field.example),
+                "the example is in canonical form"
+            );
             let settled = spec.apply_to_defaults(&Policy::default()).unwrap();
             assert_eq!(field.format_values(&settled), [field.example]);
-            assert_ne!(settled, Policy::default(), "{}: the example is not the default", field.name);
-            let problem = PolicySpec::parse([(field.name, "no such value,")]).unwrap_err().to_string();
+            assert_ne!(
+                settled,
+                Policy::default(),
+                "{}: the example is not the default",
+                field.name
+            );
+            let problem =
+                PolicySpec::parse([(field.name, "no such value,")]).unwrap_err().to_string();
             let named = format!("policy.{}: \"no such value,\"", field.name);
             assert!(problem.starts_with(&named) && problem.contains(field.example), "{problem}");
         }
@@ -536,10 +596,12 @@ mod tests {
         let settled = first.resolve_policy(&cluster).unwrap();
         assert_eq!((settled.tries.max, settled.run.priority), (5, 1));
         assert_eq!(settled.retention.failed_age_ms_max, 24 * 60 * 60 * 1000);
-        // The defaults change. Policies that were left to the cluster stay; those that are no longer stated are settled again.
+        // The defaults change. Policies that were left to the cluster stay; those that are no
+        // longer stated are settled again.
         let later = PolicySpec::parse([("tries", "7"), ("priority", "9")]).unwrap();
         let later = later.apply_to_defaults(&Policy::default()).unwrap();
-        let second = task(&[]).resolve_policy(&first.defaults_for_update(&settled, &later)).unwrap();
+        let second =
+            task(&[]).resolve_policy(&first.defaults_for_update(&settled, &later)).unwrap();
         assert_eq!((second.tries.max, second.run.priority), (5, 9));
         assert_eq!(second.retention, Retention::default());
     }
@@ -547,7 +609,8 @@ mod tests {
     #[test]
     fn follower_queues_all_runs_only_while_it_is_one() {
         let (mut follower, defaults) = (task(&[("each_worker", "true")]), Policy::default());
-        follower.schedule = Schedule::After { parents: Vec::new(), on: Default::default(), each: true };
+        follower.schedule =
+            Schedule::After { parents: Vec::new(), on: Default::default(), each: true };
         let settled = follower.resolve_policy(&defaults).unwrap();
         assert_eq!(settled.overlap, OverlapPolicy::QueueAll);
         let updated = task(&[]).resolve_policy(&follower.defaults_for_update(&settled, &defaults));
@@ -565,8 +628,11 @@ mod tests {
             task.resolve_policy(&cluster).map(|policy| policy.delivery.unwrap())
         };
         let (once, again) = (DeliveryGuarantee::AtMostOnce, DeliveryGuarantee::AtLeastOnce);
-        let (command, mail, get) =
-            ((once, ExecutionLocation::Machine), (once, ExecutionLocation::Worker), (again, ExecutionLocation::Worker));
+        let (command, mail, get) = (
+            (once, ExecutionLocation::Machine),
+            (once, ExecutionLocation::Worker),
+            (again, ExecutionLocation::Worker),
+        );
         assert_eq!(settled(command, &[], 1), Ok(once));
         assert_eq!(settled(command, &[("tries", "2")], 1), Ok(again));
         assert_eq!(settled(command, &[], 3), Ok(again));

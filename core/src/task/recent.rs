@@ -1,9 +1,10 @@
 //! A summary of a task's past, so that lists and charts need not read its runs.
 
+use serde::{Deserialize, Serialize};
+
 use super::{TaskState, TaskStatus};
 use crate::run::RunState;
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
 /// Outcome of an occurrence. The numbers are part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
@@ -58,7 +59,8 @@ impl OutcomeHistory {
     }
 }
 
-/// Summary of a task's recent runs. Before the first run, each field takes only one byte when serialized.
+/// Summary of a task's recent runs. Before the first run, each field takes only one byte when
+/// serialized.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RecentActivity {
     /// Outcomes of the newest occurrences.
@@ -69,32 +71,36 @@ pub struct RecentActivity {
     pub failed_at: Option<Timestamp>,
     /// Time at which the newest missed occurrence was recorded.
     pub missed_at: Option<Timestamp>,
-    /// Time at which the current streak of failures began. A run with an unknown outcome counts as a failure. Cancelled runs are ignored.
+    /// Time at which the current streak of failures began. A run with an unknown outcome counts as
+    /// a failure. Cancelled runs are ignored.
     pub failing_since: Option<Timestamp>,
     /// Number of consecutive runs that failed or have an unknown outcome.
     pub failures: u32,
-    /// Number of the last run whose outcome (finished, failed or lost) counted towards the task's health. It is 0 if there is no such run
-    /// yet.
+    /// Number of the last run whose outcome (finished, failed or lost) counted towards the task's
+    /// health. It is 0 if there is no such run yet.
     pub health_run: u64,
     /// Usual duration of successful runs, as a moving average in milliseconds.
     pub usual_ms: Option<u64>,
-    /// Whether the task's problem has stayed open after a success, because the task fails again and again.
+    /// Whether the task's problem has stayed open after a success, because the task fails again and
+    /// again.
     pub is_flapping: bool,
 }
 
-/// Failures that are further apart than this are separate problems, so a daily task never counts as flapping.
+/// Failures that are further apart than this are separate problems, so a daily task never counts as
+/// flapping.
 pub(crate) const FLAPPING_GAP_MS_MAX: i64 = 6 * 3_600_000;
 
 impl RecentActivity {
-    /// Whether a task that has just succeeded is likely to fail again. That holds from its second recovery within the kept outcomes, until
-    /// none of them is a failure.
+    /// Whether a task that has just succeeded is likely to fail again. That holds from its second
+    /// recovery within the kept outcomes, until none of them is a failure.
     pub(crate) fn is_likely_to_fail_again(&self, now: Timestamp) -> bool {
         use OccurrenceOutcome::{Failed, Finished};
         let mut outcomes: Vec<_> =
             self.strip.outcomes().filter(|outcome| matches!(outcome, Failed | Finished)).collect();
         outcomes.dedup();
         let streaks = outcomes.into_iter().filter(|outcome| *outcome == Failed).count();
-        streaks + usize::from(self.is_flapping) > 1 && self.failed_at > Some(now.plus_millis(-FLAPPING_GAP_MS_MAX))
+        streaks + usize::from(self.is_flapping) > 1
+            && self.failed_at > Some(now.plus_millis(-FLAPPING_GAP_MS_MAX))
     }
 
     /// Records the end of a run.
@@ -133,13 +139,16 @@ fn moving_average(before: u64, value: u64) -> u64 {
 }
 
 impl TaskStatus {
-    /// Returns the time since which the task has been failing. A task is failing if its runs fail, or if its only occurrence was missed.
-    /// A job is also failing while it has failed calls. Returns `None` for a dequeued task.
+    /// Returns the time since which the task has been failing. A task is failing if its runs fail,
+    /// or if its only occurrence was missed. A job is also failing while it has failed calls.
+    /// Returns `None` for a dequeued task.
     pub fn failing_since(&self) -> Option<Timestamp> {
-        let is_missed =
-            self.state == TaskState::Failed && self.recent.strip.outcomes().next() == Some(OccurrenceOutcome::Missed);
+        let is_missed = self.state == TaskState::Failed
+            && self.recent.strip.outcomes().next() == Some(OccurrenceOutcome::Missed);
         let since = self.recent.failing_since.or(self.ended_at.filter(|_| is_missed));
-        since.or_else(|| self.job.as_ref()?.failing_since()).filter(|_| self.state != TaskState::Terminated)
+        since
+            .or_else(|| self.job.as_ref()?.failing_since())
+            .filter(|_| self.state != TaskState::Terminated)
     }
 }
 
@@ -156,7 +165,8 @@ mod tests {
     #[test]
     fn history_keeps_newest_outcomes_in_order() {
         assert_eq!(OutcomeHistory::default().outcomes().count(), 0);
-        let mut marks: Vec<OccurrenceOutcome> = OccurrenceOutcome::ALL.into_iter().cycle().take(40).collect();
+        let mut marks: Vec<OccurrenceOutcome> =
+            OccurrenceOutcome::ALL.into_iter().cycle().take(40).collect();
         let strip = strip(&marks);
         marks.reverse();
         marks.truncate(16);

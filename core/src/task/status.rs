@@ -1,13 +1,18 @@
 //! A task's status: its initial value, and queries about its runs.
 
-use super::{ExecutionLocation, NextRun, OverlapPolicy, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    ExecutionLocation, NextRun, OverlapPolicy, Policy, ScheduleKind, TaskSpec, TaskState,
+    TaskStatus,
+};
 use crate::jobs::CallStage;
 use crate::run::{Run, RunOrigin, RunOutcome, RunState};
 use crate::time::Timestamp;
 use crate::workers::lease;
-use serde::{Deserialize, Serialize};
 
-/// Details of a task's pause. A paused task stays in the tables, but its schedule creates no runs, and its pending runs wait.
+/// Details of a task's pause. A paused task stays in the tables, but its schedule creates no runs,
+/// and its pending runs wait.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Pause {
     /// Note for operators.
@@ -18,14 +23,15 @@ pub struct Pause {
     pub since: Timestamp,
 }
 
-/// The position at which retention starts deleting a task's runs. Storing this position saves a search. One cursor covers either the task's
-/// finished runs or its failed runs. It holds lower bounds for the numbers and end times of these runs.
+/// The position at which retention starts deleting a task's runs. Storing this position saves a
+/// search. One cursor covers either the task's finished runs or its failed runs. It holds lower
+/// bounds for the numbers and end times of these runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RetentionCursor {
     /// Lower bound for the run numbers of the stored runs.
     pub number: u64,
-    /// Lower bound for the end times of the stored runs. The earliest time at which a run can expire is this time plus the retention
-    /// period.
+    /// Lower bound for the end times of the stored runs. The earliest time at which a run can
+    /// expire is this time plus the retention period.
     pub ended_at: Timestamp,
 }
 
@@ -38,21 +44,22 @@ impl RetentionCursor {
     }
 }
 
-/// An ended run that retention keeps, because it is the newest of its kind. If a task can run again or has a name, the following four runs
-/// are kept. Usually they are all the same run:
+/// An ended run that retention keeps, because it is the newest of its kind. If a task can run again
+/// or has a name, the following four runs are kept. Usually they are all the same run:
 ///
 /// 1. the run with the highest number, which `logs` and `wait` read;
 /// 2. the run with the latest scheduled time;
 /// 3. the latest run that finished;
-/// 4. the latest finished run that belongs to an occurrence, because downstream tasks may depend on it.
+/// 4. the latest finished run that belongs to an occurrence, because downstream tasks may depend on
+///    it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CurrentRun {
     /// Run number.
     pub number: u64,
     /// Due time.
     pub scheduled_at: Timestamp,
-    /// Whether retention has kept this run although the run is old enough to be deleted. If so, retention must check the run again once a
-    /// newer run replaces it.
+    /// Whether retention has kept this run although the run is old enough to be deleted. If so,
+    /// retention must check the run again once a newer run replaces it.
     pub is_overdue: bool,
 }
 
@@ -75,26 +82,31 @@ impl TaskStatus {
         }
     }
 
-    /// Returns the retention cursor for the stored runs that have this outcome. The cursor is always `Some` while such runs exist.
+    /// Returns the retention cursor for the stored runs that have this outcome. The cursor is
+    /// always `Some` while such runs exist.
     pub fn retention_cursor_mut(&mut self, outcome: RunOutcome) -> &mut Option<RetentionCursor> {
         &mut self.oldest[usize::from(outcome == RunOutcome::Failed)]
     }
 
     /// Records the ended `run` in the field `current`, where it replaces older runs.
     pub(crate) fn update_current_runs(&mut self, run: &Run, now: Timestamp) {
-        // Runs in `current` are protected from automatic deletion. An unnamed task's only run does not need this protection, because the
-        // task is deleted together with that run.
-        let is_only = self.newest_run == 1 && self.next == NextRun::Never && self.waits_for.is_empty();
+        // Runs in `current` are protected from automatic deletion. An unnamed task's only run does
+        // not need this protection, because the task is deleted together with that run.
+        let is_only =
+            self.newest_run == 1 && self.next == NextRun::Never && self.waits_for.is_empty();
         if self.kind == ScheduleKind::OneShot && is_only && !self.is_named {
             return;
         }
-        let new = CurrentRun { number: run.id.number, scheduled_at: run.scheduled_at, is_overdue: false };
-        // The scheduled time of a backfill run is comparable with the times of other runs only if the task has a recurring schedule.
+        let new =
+            CurrentRun { number: run.id.number, scheduled_at: run.scheduled_at, is_overdue: false };
+        // The scheduled time of a backfill run is comparable with the times of other runs only if
+        // the task has a recurring schedule.
         let is_dated = run.origin.is_current() || self.kind == ScheduleKind::Periodic;
-        // Also replace the `old` run if its scheduled time is in the future. Such a time means that the clock was set back after that run
-        // was created.
+        // Also replace the `old` run if its scheduled time is in the future. Such a time means that
+        // the clock was set back after that run was created.
         let is_later = |old: CurrentRun| {
-            is_dated && (new.scheduled_at, new.number) >= (old.scheduled_at, old.number) || old.scheduled_at > now
+            is_dated && (new.scheduled_at, new.number) >= (old.scheduled_at, old.number)
+                || old.scheduled_at > now
         };
         let has_finished = run.state == RunState::Finished;
         let replaces = [
@@ -105,13 +117,17 @@ impl TaskStatus {
         ];
         for (current, replaces) in self.current.iter_mut().zip(replaces) {
             if replaces && current.replace(new).is_some_and(|old| old.is_overdue) {
-                self.oldest.iter_mut().flatten().for_each(|oldest| oldest.ended_at = Timestamp::MIN);
+                self.oldest
+                    .iter_mut()
+                    .flatten()
+                    .for_each(|oldest| oldest.ended_at = Timestamp::MIN);
             }
         }
     }
 
-    /// Whether the task has ended but is kept to reserve its name. Such a task stays until it is dequeued. If the name were free,
-    /// reapplying the file that defines the task would run it a second time.
+    /// Whether the task has ended but is kept to reserve its name. Such a task stays until it is
+    /// dequeued. If the name were free, reapplying the file that defines the task would run it a
+    /// second time.
     pub fn is_kept_for_name(&self) -> bool {
         self.is_named && matches!(self.state, TaskState::Finished | TaskState::Failed)
     }
@@ -121,76 +137,94 @@ impl TaskStatus {
         !self.state.is_ended() || self.is_kept_for_name()
     }
 
-    /// Returns the time at which an ended task expires. At that time its LOST runs fail, and the task is deleted unless it is kept to
-    /// reserve its name. A task that was dequeued during a run does not expire before the run ends, nor a job before its last
-    /// call is deleted.
+    /// Returns the time at which an ended task expires. At that time its LOST runs fail, and the
+    /// task is deleted unless it is kept to reserve its name. A task that was dequeued during a run
+    /// does not expire before the run ends, nor a job before its last call is deleted.
     pub fn expires_at(&self) -> Option<Timestamp> {
         let has_calls = self.job.as_ref().is_some_and(|job| job.count(&CallStage::ALL) > 0);
         if has_calls || self.is_kept_for_name() && self.lost.is_empty() {
             return None;
         }
         let ended_at = self.ended_at.filter(|_| self.state.is_ended() && !self.is_busy())?;
-        Some(ended_at.plus_millis(self.policy.retention.age_ms_max(self.state != TaskState::Failed)))
+        Some(
+            ended_at.plus_millis(self.policy.retention.age_ms_max(self.state != TaskState::Failed)),
+        )
     }
 
-    /// Returns the earliest time at which the task or one of its runs may be old enough for retention to delete it.
+    /// Returns the earliest time at which the task or one of its runs may be old enough for
+    /// retention to delete it.
     pub fn next_expiry(&self) -> Option<Timestamp> {
         let of_runs = self.oldest.iter().zip([true, false]).filter_map(|(oldest, finished)| {
             Some((*oldest)?.ended_at.plus_millis(self.policy.retention.age_ms_max(finished)))
         });
-        let of_calls =
-            self.job.iter().flat_map(|job| job.oldest).zip(CallStage::ENDED).filter_map(|(oldest, stage)| {
-                Some(oldest?.plus_millis(self.policy.retention.age_ms_max(stage != CallStage::Failed)))
-            });
+        let of_calls = self.job.iter().flat_map(|job| job.oldest).zip(CallStage::ENDED).filter_map(
+            |(oldest, stage)| {
+                Some(
+                    oldest?
+                        .plus_millis(self.policy.retention.age_ms_max(stage != CallStage::Failed)),
+                )
+            },
+        );
         of_runs.chain(of_calls).chain(self.expires_at()).min()
     }
 
-    /// Whether the next run of a backfill or catch-up may start. If the overlap policy is `allow`, that run waits only for other backfill
-    /// or catch-up runs.
+    /// Whether the next run of a backfill or catch-up may start. If the overlap policy is `allow`,
+    /// that run waits only for other backfill or catch-up runs.
     pub fn can_start_sequential_run(&self) -> bool {
-        self.turn.is_none() && (self.policy.task_overlap() == OverlapPolicy::Allow || !self.has_regular_live_run())
+        self.turn.is_none()
+            && (self.policy.task_overlap() == OverlapPolicy::Allow || !self.has_regular_live_run())
     }
 
-    /// Returns the regular runs among `numbers`. A run is regular unless it is in `yielding`, the list of runs that let other runs go
-    /// first.
-    pub fn regular_runs<'a>(&'a self, numbers: &'a [u64]) -> impl DoubleEndedIterator<Item = u64> + 'a {
+    /// Returns the regular runs among `numbers`. A run is regular unless it is in `yielding`, the
+    /// list of runs that let other runs go first.
+    pub fn regular_runs<'a>(
+        &'a self,
+        numbers: &'a [u64],
+    ) -> impl DoubleEndedIterator<Item = u64> + 'a {
         let numbers = numbers.iter().copied();
         numbers.filter(|number| self.yielding.binary_search(number).is_err())
     }
 
-    /// Whether any live run is regular. A run is regular unless it is in `yielding`, the list of runs that let other runs go first.
+    /// Whether any live run is regular. A run is regular unless it is in `yielding`, the list of
+    /// runs that let other runs go first.
     pub fn has_regular_live_run(&self) -> bool {
         self.regular_runs(&self.live).next().is_some()
     }
 
-    /// Counts the live and deferred runs that share a limit with a run from `origin`. There are two separate limits: one for the runs in
-    /// `self.yielding`, and one for regular runs. `origin.yields()` decides which runs are counted.
+    /// Counts the live and deferred runs that share a limit with a run from `origin`. There are two
+    /// separate limits: one for the runs in `self.yielding`, and one for regular runs.
+    /// `origin.yields()` decides which runs are counted.
     pub fn count_unfinished_runs(&self, origin: &RunOrigin) -> usize {
-        let regular = self.regular_runs(&self.live).count() + self.regular_runs(&self.deferred).count();
+        let regular =
+            self.regular_runs(&self.live).count() + self.regular_runs(&self.deferred).count();
         if origin.yields() { self.live.len() + self.deferred.len() - regular } else { regular }
     }
 
-    /// Whether a backfill is the only reason why the previous run has not ended when the occurrence `at` becomes due. This happens if that
-    /// run had to wait for the backfill. Returns false once that run has itself been going for a whole interval of the schedule, because it
-    /// would then overlap anyway.
+    /// Whether a backfill is the only reason why the previous run has not ended when the occurrence
+    /// `at` becomes due. This happens if that run had to wait for the backfill. Returns false once
+    /// that run has itself been going for a whole interval of the schedule, because it would then
+    /// overlap anyway.
     pub fn is_held_up_by_backfill(&self, at: Timestamp) -> bool {
         let interval_ms = at.millis_since(self.last_scheduled.unwrap_or(at));
         let is_late = |since| !self.has_regular_live_run() || at.millis_since(since) < interval_ms;
         self.held_up_at.is_some_and(is_late)
     }
 
-    /// Whether the outcome of this run reflects the task's current health. If the run is LOST or an operator has retried it, it counts only
-    /// until a newer run of the task has an outcome.
+    /// Whether the outcome of this run reflects the task's current health. If the run is LOST or an
+    /// operator has retried it, it counts only until a newer run of the task has an outcome.
     pub fn shows_health(&self, run: &Run) -> bool {
         let has_had_outcome = run.tries_before.is_some() || run.state.is_lost();
         run.origin.is_current() && !(has_had_outcome && run.id.number < self.recent.health_run)
     }
 
-    /// Returns the time from the task's last occurrence to its next one, which is unknown until the first. The time from now to the next
-    /// occurrence is no substitute: a user may start a daily task by hand one second before it is due.
+    /// Returns the time from the task's last occurrence to its next one, which is unknown until the
+    /// first. The time from now to the next occurrence is no substitute: a user may start a daily
+    /// task by hand one second before it is due.
     pub(crate) fn period_ms(&self) -> Option<u64> {
         match (self.kind, self.last_scheduled, self.next) {
-            (ScheduleKind::Periodic, Some(last), NextRun::At(next)) => u64::try_from(next.millis_since(last)).ok(),
+            (ScheduleKind::Periodic, Some(last), NextRun::At(next)) => {
+                u64::try_from(next.millis_since(last)).ok()
+            }
             _ => None,
         }
     }
@@ -203,8 +237,8 @@ impl TaskStatus {
         })
     }
 
-    /// Adds a run to the live runs. A backfill or catch-up run also takes the turn (`self.turn`) if no other run holds it. Deferred runs
-    /// wait for the run that holds the turn.
+    /// Adds a run to the live runs. A backfill or catch-up run also takes the turn (`self.turn`) if
+    /// no other run holds it. Deferred runs wait for the run that holds the turn.
     pub(crate) fn add_live_run(&mut self, run: &Run) {
         if let Err(at) = self.live.binary_search(&run.id.number) {
             self.live.insert(at, run.id.number);
@@ -220,8 +254,9 @@ impl TaskStatus {
         }
     }
 
-    /// Whether the task's outcome is final for its downstream tasks. This is the case if the task was dequeued, or has ended without a LOST
-    /// run. A LOST run may still turn out to have finished.
+    /// Whether the task's outcome is final for its downstream tasks. This is the case if the task
+    /// was dequeued, or has ended without a LOST run. A LOST run may still turn out to have
+    /// finished.
     pub fn has_final_outcome(&self) -> bool {
         self.state == TaskState::Terminated || self.state.is_ended() && self.lost.is_empty()
     }

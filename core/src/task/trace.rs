@@ -1,14 +1,17 @@
 //! Trace context: the trace that a task or run belongs to, as in W3C's *Trace Context*.
 //!
-//! A caller sends its context with a task. The cluster stores it, and passes it on to the worker and to the command, whose own spans then
-//! appear in the caller's trace. Nothing else depends on it.
+//! A caller sends its context with a task. The cluster stores it, and passes it on to the worker
+//! and to the command, whose own spans then appear in the caller's trace. Nothing else depends on
+//! it.
 
-use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use std::fmt;
 use std::str::FromStr;
 
-/// Identifies a span and the trace that contains it. The string form is the value of the HTTP header `traceparent`.
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+/// Identifies a span and the trace that contains it. The string form is the value of the HTTP
+/// header `traceparent`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct TraceContext {
     /// Trace id, never 0.
@@ -20,13 +23,18 @@ pub struct TraceContext {
 }
 
 impl TraceContext {
-    /// Returns the first span of a new trace. Both ids depend only on `seed`, so that each leader computes the same ids.
+    /// Returns the first span of a new trace. Both ids depend only on `seed`, so that each leader
+    /// computes the same ids.
     pub fn new(seed: &[u8], sampled: bool) -> Self {
         let hash: [u8; 32] = Sha256::digest(seed).into();
         let (mut trace, mut span) = ([0; 16], [0; 8]);
         trace.copy_from_slice(&hash[..16]);
         span.copy_from_slice(&hash[16..24]);
-        Self { trace: u128::from_be_bytes(trace).max(1), span: u64::from_be_bytes(span).max(1), sampled }
+        Self {
+            trace: u128::from_be_bytes(trace).max(1),
+            span: u64::from_be_bytes(span).max(1),
+            sampled,
+        }
     }
 
     /// Returns a child span in the same trace. Its id depends only on this span and `seed`.
@@ -44,9 +52,13 @@ impl fmt::Display for TraceContext {
     }
 }
 
-/// Error for text that is not a trace context. Callers ignore such text, as the W3C standard requires.
+/// Error for text that is not a trace context. Callers ignore such text, as the W3C standard
+/// requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("not a trace context; expected for example 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01")]
+#[error(
+    "not a trace context; expected for example \
+     00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+)]
 pub struct ParseTraceContextError;
 
 impl FromStr for TraceContext {
@@ -62,7 +74,8 @@ impl FromStr for TraceContext {
         };
         let mut parts = text.split('-');
         let version = hex(parts.next(), 2)?;
-        let (trace, span, flags) = (hex(parts.next(), 32)?, hex(parts.next(), 16)?, hex(parts.next(), 2)?);
+        let (trace, span, flags) =
+            (hex(parts.next(), 32)?, hex(parts.next(), 16)?, hex(parts.next(), 2)?);
         // Versions after 0 may have more fields at the end. Version 255 is invalid.
         let is_known = version != 0xff && (version != 0 || parts.next().is_none());
         let span = u64::try_from(span).map_err(|_| ParseTraceContextError)?;
@@ -86,7 +99,10 @@ mod tests {
         assert_eq!(context.to_string(), TEXT);
         // Unknown flags are dropped, and fields of a later version ignored.
         let unsampled = TEXT.replace("-01", "-fe");
-        assert_eq!(unsampled.parse::<TraceContext>().unwrap().to_string(), TEXT.replace("-01", "-00"));
+        assert_eq!(
+            unsampled.parse::<TraceContext>().unwrap().to_string(),
+            TEXT.replace("-01", "-00")
+        );
         let later = format!("{}-more", TEXT.replacen("00", "01", 1));
         assert_eq!(later.parse(), Ok(context));
     }

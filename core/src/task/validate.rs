@@ -1,6 +1,7 @@
 //! Validates requests before they are proposed, so that invalid requests never reach the log.
 //!
-//! Errors refer to a task's fields by their names in a task document. Each client can translate these names into its own terms.
+//! Errors refer to a task's fields by their names in a task document. Each client can translate
+//! these names into its own terms.
 
 use crate::calendar::{CalendarSource, CalendarSpec, SUPPORTED_DAYS};
 use crate::error::{Rejection, reject_if};
@@ -10,8 +11,9 @@ use crate::task::{Policy, ScheduleKind, TaskSpec};
 use crate::text::{is_http_url, truncate_for_message};
 use crate::time::Timestamp;
 
-/// Validates a task that a client submitted, and returns its policies with the defaults filled in. The syntax of the schedule is checked
-/// separately when the schedule is compiled. The action is checked when it is encoded.
+/// Validates a task that a client submitted, and returns its policies with the defaults filled in.
+/// The syntax of the schedule is checked separately when the schedule is compiled. The action is
+/// checked when it is encoded.
 ///
 /// # Errors
 /// The error names the invalid field, and says what is wrong and what would be accepted.
@@ -22,7 +24,9 @@ pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, 
         if let Some(number) = id_digits(text) {
             return Err(Rejection::invalid(
                 "name",
-                format!("{text:?} would be taken for a task id; add a letter, for example t{number}"),
+                format!(
+                    "{text:?} would be taken for a task id; add a letter, for example t{number}"
+                ),
             ));
         }
         if let Some((front, number)) = text.rsplit_once(':')
@@ -31,14 +35,18 @@ pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, 
             return Err(Rejection::invalid(
                 "name",
                 format!(
-                    "{text:?} would be taken for run {number} of task {front:?}; expected for example {front}-{number}"
+                    "{text:?} would be taken for run {number} of task {front:?}; expected for \
+                     example {front}-{number}"
                 ),
             ));
         }
         reject_if(
             text.contains(','),
             "name",
-            format_args!("{text:?} has a comma, which separates names in a list; expected for example \"load-north\""),
+            format_args!(
+                "{text:?} has a comma, which separates names in a list; expected for example \
+                 \"load-north\""
+            ),
         )?;
     }
     let can_be_job = spec.name.is_some()
@@ -68,8 +76,8 @@ pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, 
     spec.resolve_policy(defaults)
 }
 
-/// Returns the digits of `text` if `text` could be parsed as a numeric id. An id may have a leading plus sign, so both `42` and `+42` give
-/// `42`.
+/// Returns the digits of `text` if `text` could be parsed as a numeric id. An id may have a leading
+/// plus sign, so both `42` and `+42` give `42`.
 fn id_digits(text: &str) -> Option<&str> {
     let digits = text.strip_prefix('+').unwrap_or(text);
     (!digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())).then_some(digits)
@@ -77,10 +85,15 @@ fn id_digits(text: &str) -> Option<&str> {
 
 fn validate_bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection> {
     let kind = ScheduleKind::from_schedule(schedule);
-    let has_its_own_times = !matches!(schedule, Schedule::Now | Schedule::After { .. } | Schedule::Manual);
+    let has_its_own_times =
+        !matches!(schedule, Schedule::Now | Schedule::After { .. } | Schedule::Manual);
     let Bounds { not_before, until, expires, count, jitter, calendars, on_closed } = bounds;
     let only_periodic = "goes with a schedule that recurs: every, cron or rrule";
-    for (field, at) in [("schedule.not_before", not_before), ("schedule.until", until), ("schedule.expires", expires)] {
+    for (field, at) in [
+        ("schedule.not_before", not_before),
+        ("schedule.until", until),
+        ("schedule.expires", expires),
+    ] {
         at.map_or(Ok(()), |at| validate_instant(field, at))?;
     }
     if kind != ScheduleKind::Periodic {
@@ -99,10 +112,15 @@ fn validate_bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection
         "schedule.calendars",
         "goes with a schedule that has times of its own: at, in, every, cron or rrule",
     )?;
-    if *on_closed != ClosedTimePolicy::Skip && (calendars.is_empty() || kind != ScheduleKind::Periodic) {
+    if *on_closed != ClosedTimePolicy::Skip
+        && (calendars.is_empty() || kind != ScheduleKind::Periodic)
+    {
         return Err(Rejection::invalid(
             "schedule.on_closed",
-            format!("{} goes with a calendar, and a schedule that recurs: cron or rrule", on_closed.as_str()),
+            format!(
+                "{} goes with a calendar, and a schedule that recurs: cron or rrule",
+                on_closed.as_str()
+            ),
         ));
     }
     reject_if(
@@ -113,7 +131,10 @@ fn validate_bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection
     if let (Some(from), Some(to)) = (not_before, until)
         && from > to
     {
-        return Err(Rejection::invalid("schedule.until", format!("{to} is before not_before, {from}")));
+        return Err(Rejection::invalid(
+            "schedule.until",
+            format!("{to} is before not_before, {from}"),
+        ));
     }
     reject_if(*count == Some(0), "schedule.count", "is 0; expected at least 1, for example 10")?;
     if let Some(jitter) = jitter {
@@ -147,13 +168,23 @@ pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
     reject_if(
         given > most,
         "entries",
-        format_args!("{given} days and intervals, at most {most} in one calendar; split it, a task may name several"),
+        format_args!(
+            "{given} days and intervals, at most {most} in one calendar; split it, a task may \
+             name several"
+        ),
     )?;
     if let Some(day) = calendar.days.iter().find(|day| !SUPPORTED_DAYS.contains(*day)) {
-        return Err(Rejection::invalid("days", format!("{day} days from 1970-01-01 is outside the years 1 to 9999")));
+        return Err(Rejection::invalid(
+            "days",
+            format!("{day} days from 1970-01-01 is outside the years 1 to 9999"),
+        ));
     }
     for Interval { from, to } in &calendar.intervals {
-        reject_if(from >= to, "intervals", format_args!("{from} to {to} has no length; expected FROM before TO"))?;
+        reject_if(
+            from >= to,
+            "intervals",
+            format_args!("{from} to {to} has no length; expected FROM before TO"),
+        )?;
         reject_if(
             *from <= Timestamp::MIN || *to >= Timestamp::MAX,
             "intervals",
@@ -166,12 +197,14 @@ pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
 /// Checks the source of a calendar.
 ///
 /// # Errors
-/// Fails if a field is invalid. The error names the invalid field, and says what is wrong and what would be accepted.
+/// Fails if a field is invalid. The error names the invalid field, and says what is wrong and what
+/// would be accepted.
 pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection> {
     let (url, most) = (&source.url, limits::NOTIFY_URL_BYTES_MAX);
     if url.len() > most || url.chars().any(char::is_control) || !is_http_url(url) {
         let problem = format!(
-            "{:?} is not the address of a calendar; expected https:// or http://, and at most {most} bytes",
+            "{:?} is not the address of a calendar; expected https:// or http://, and at most \
+             {most} bytes",
             truncate_for_message(url)
         );
         return Err(Rejection::invalid("url", problem));
@@ -179,7 +212,9 @@ pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection
     if !source.zone.is_empty() {
         validate_name("tz", &source.zone)?;
     }
-    for (field, texts) in [("only", &source.only), ("except", &source.except), ("open", &source.open)] {
+    for (field, texts) in
+        [("only", &source.only), ("except", &source.except), ("open", &source.open)]
+    {
         validate_count(field, texts.len(), limits::CALENDAR_SOURCE_FILTERS_MAX)?;
         texts.iter().try_for_each(|text| validate_name(field, text))?;
     }
@@ -189,7 +224,8 @@ pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection
 /// Validates the name of a task, namespace, label, worker or owner.
 ///
 /// # Errors
-/// Fails if the name is empty, is too long, contains control characters, or begins or ends with a space.
+/// Fails if the name is empty, is too long, contains control characters, or begins or ends with a
+/// space.
 pub fn validate_name(field: &str, text: &str) -> Result<(), Rejection> {
     let most = limits::NAME_BYTES_MAX;
     reject_if(
@@ -226,11 +262,15 @@ pub(crate) fn validate_count(field: &str, given: usize, most: usize) -> Result<(
 /// Validates the parameters with which a run is triggered.
 ///
 /// # Errors
-/// Fails if there are too many parameters, if they are too long, or if a name is not valid for an environment variable.
+/// Fails if there are too many parameters, if they are too long, or if a name is not valid for an
+/// environment variable.
 pub fn validate_trigger_params(params: &[(String, String)]) -> Result<(), Rejection> {
     validate_count("params", params.len(), limits::TRIGGER_PARAMS_MAX)?;
     for (key, value) in params {
-        if key.is_empty() || key.len() > 64 || !key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_') {
+        if key.is_empty()
+            || key.len() > 64
+            || !key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
+        {
             return Err(Rejection::invalid(
                 "params",
                 format!("{key:?} is not a name of 1 to 64 letters, digits and underscores"),
@@ -257,7 +297,9 @@ fn validate_schedule(schedule: &Schedule) -> Result<(), Rejection> {
         Schedule::In { delay_ms } => validate_duration("schedule.in", *delay_ms),
         Schedule::Every { anchor, .. } => validate_instant("schedule.anchor", *anchor),
         Schedule::Rrule { dtstart, .. } => validate_instant("schedule.dtstart", *dtstart),
-        Schedule::After { parents, .. } if parents.is_empty() || parents.len() > limits::UPSTREAMS_MAX => {
+        Schedule::After { parents, .. }
+            if parents.is_empty() || parents.len() > limits::UPSTREAMS_MAX =>
+        {
             Err(Rejection::invalid(
                 "schedule.after",
                 format!("names {} tasks, expected 1 to {}", parents.len(), limits::UPSTREAMS_MAX),
@@ -284,7 +326,11 @@ pub fn validate_duration(field: &str, ms: u64) -> Result<(), Rejection> {
     if ms > limits::DURATION_MS_MAX {
         return Err(Rejection::invalid(
             field,
-            format!("{} is more than {}", format_duration(ms), format_duration(limits::DURATION_MS_MAX)),
+            format!(
+                "{} is more than {}",
+                format_duration(ms),
+                format_duration(limits::DURATION_MS_MAX)
+            ),
         ));
     }
     Ok(())
@@ -312,12 +358,14 @@ mod tests {
 
     #[test]
     fn calendar_source_accepts_only_http_urls() {
-        let source = |url: &str| CalendarSource { url: url.to_owned(), ..CalendarSource::default() };
+        let source =
+            |url: &str| CalendarSource { url: url.to_owned(), ..CalendarSource::default() };
         for good in ["https://ann:secret@example.org/a.ics?key=x", "http://10.0.0.1:8080"] {
             assert_eq!(validate_calendar_source(&source(good)), Ok(()), "{good}");
         }
         let long = format!("https://example.org/{}", "x".repeat(limits::NOTIFY_URL_BYTES_MAX));
-        for bad in ["", "webcal://example.org", "file:///etc/passwd", "http://a\nb", long.as_str()] {
+        for bad in ["", "webcal://example.org", "file:///etc/passwd", "http://a\nb", long.as_str()]
+        {
             let refusal = validate_calendar_source(&source(bad)).expect_err(bad).to_string();
             assert!(refusal.starts_with("url: ") && refusal.len() < 300, "{refusal}");
         }

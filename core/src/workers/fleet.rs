@@ -1,7 +1,10 @@
-//! Selects the workers for a task with the policy `each_worker`, which gets one child run per worker ([`crate::run::children`]). Also finds
-//! out why a worker cannot take its child run.
+//! Selects the workers for a task with the policy `each_worker`, which gets one child run per
+//! worker ([`crate::run::children`]). Also finds out why a worker cannot take its child run.
 //!
-//! Absent workers are selected too, so that a machine that is down causes a failure instead of being left out unnoticed.
+//! Absent workers are selected too, so that a machine that is down causes a failure instead of
+//! being left out unnoticed.
+
+use std::collections::BTreeSet;
 
 use crate::error::StorageFault;
 use crate::ids::SessionId;
@@ -12,17 +15,19 @@ use crate::run::reason::{AbsenceKind, WorkerAbsence};
 use crate::tables::{Key, View, keys, read_record};
 use crate::time::Timestamp;
 use crate::workers::session::{AbsentWorker, DrainedWorker, Session};
-use std::collections::BTreeSet;
 
 /// Maximum number of records to read when listing sessions or absent workers.
 const WORKERS_READ_MAX: usize = 100_000;
 
-/// Returns the reason why a child run cannot start on the worker that it is bound to. Returns `None` if the worker can take the run, or if
-/// the run is not a child run.
+/// Returns the reason why a child run cannot start on the worker that it is bound to. Returns
+/// `None` if the worker can take the run, or if the run is not a child run.
 ///
 /// # Errors
 /// Fails if the tables cannot be read.
-pub fn find_worker_absence(view: &impl View, run: &Run) -> Result<Option<WorkerAbsence>, StorageFault> {
+pub fn find_worker_absence(
+    view: &impl View,
+    run: &Run,
+) -> Result<Option<WorkerAbsence>, StorageFault> {
     let Some(worker) = run.required_worker() else {
         return Ok(None);
     };
@@ -31,8 +36,11 @@ pub fn find_worker_absence(view: &impl View, run: &Run) -> Result<Option<WorkerA
         Ok(Some(WorkerAbsence {
             worker: worker.to_owned(),
             kind,
-            // Skip the child run only if it has no steps and no failed or lost attempt, because skipping would hide them.
-            skips_child: is_intended && run.steps.is_none() && run.tries + run.losses == run.tries_before.unwrap_or(0),
+            // Skip the child run only if it has no steps and no failed or lost attempt, because
+            // skipping would hide them.
+            skips_child: is_intended
+                && run.steps.is_none()
+                && run.tries + run.losses == run.tries_before.unwrap_or(0),
         }))
     };
     let absent_since = |since: Timestamp| absence(AbsenceKind::Disconnected(since));
@@ -65,14 +73,16 @@ pub fn absent_workers(view: &impl View) -> Result<Vec<AbsentWorker>, StorageFaul
     keys::Absent::prefix().values(view, WORKERS_READ_MAX)
 }
 
-/// Returns the names of the workers that each get a child run of `parent`. If too many workers match, this function returns
-/// `CHILDREN_MAX + 1` names. The parent run then fails because it exceeds that limit.
+/// Returns the names of the workers that each get a child run of `parent`. If too many workers
+/// match, this function returns `CHILDREN_MAX + 1` names. The parent run then fails because it
+/// exceeds that limit.
 ///
 /// # Errors
 /// Fails if the tables cannot be read.
 pub fn select_workers(view: &impl View, parent: &Run) -> Result<BTreeSet<String>, StorageFault> {
     let demands = WorkerRequirements::from_run(parent);
-    let suitable = known_workers(view)?.into_iter().filter(|session| demands.allows_session(session));
+    let suitable =
+        known_workers(view)?.into_iter().filter(|session| demands.allows_session(session));
     Ok(suitable.map(|session| session.worker).take(limits::CHILDREN_MAX + 1).collect())
 }
 
@@ -81,7 +91,8 @@ pub fn select_workers(view: &impl View, parent: &Run) -> Result<BTreeSet<String>
 /// # Errors
 /// Fails if the tables cannot be read.
 pub fn known_workers(view: &impl View) -> Result<Vec<Session>, StorageFault> {
-    let mut known: Vec<Session> = absent_workers(view)?.into_iter().map(|absent| absent.session).collect();
+    let mut known: Vec<Session> =
+        absent_workers(view)?.into_iter().map(|absent| absent.session).collect();
     for (key, session) in keys::Session::prefix().records::<Session>(view, WORKERS_READ_MAX)? {
         let newest: Option<SessionId> = read_record(view, &Key::Worker(&session.worker))?;
         if newest == keys::Session::decode(&key) && (!session.closing || session.is_remembered()) {

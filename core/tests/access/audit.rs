@@ -1,7 +1,5 @@
 //! The audit log as evidence.
 
-use super::commands::submit;
-use super::{CLUSTER_KEY, State};
 use sched_core::access::{AuditLine, AuditOutcome, Principal, first_line_since};
 use sched_core::call::Call;
 use sched_core::check::check_audit;
@@ -11,6 +9,9 @@ use sched_core::tables::{
     AuditLogPart, AuditLogPosition, Change, Key, SchedulerMetadata, Table, View, keys, read_record,
 };
 use sched_core::{Command, CommandWithOrigin, Timestamp};
+
+use super::commands::submit;
+use super::{CLUSTER_KEY, State};
 
 fn read_meta(state: &State) -> SchedulerMetadata {
     let meta = read_record(&state.tables, &Key::Meta);
@@ -39,7 +40,8 @@ fn state_with_ten_audit_lines() -> State {
     state
 }
 
-/// Returns the hash of the last line, or the position of the first line that does not follow its predecessor.
+/// Returns the hash of the last line, or the position of the first line that does not follow its
+/// predecessor.
 fn verify_hash_chain(previous: [u8; 32], lines: &[AuditLine]) -> Result<[u8; 32], usize> {
     let mut hash = previous;
     for (position, line) in lines.iter().enumerate() {
@@ -78,7 +80,11 @@ fn removed_and_changed_lines_are_detected() {
         for (number, edit) in edits.iter().enumerate() {
             let mut changed = lines.clone();
             edit(&mut changed[position]);
-            assert_ne!(verify_from_start(&changed), Ok(head.hash), "line {position}, edit {number}");
+            assert_ne!(
+                verify_from_start(&changed),
+                Ok(head.hash),
+                "line {position}, edit {number}"
+            );
         }
     }
 }
@@ -103,7 +109,11 @@ fn the_oldest_line_is_deleted_when_there_are_too_many() {
 
 #[test]
 fn audit_lines_without_timestamp_expire_with_first_timestamped_line() {
-    let retain = Command::Retain { expired: Vec::new(), oldest: Vec::new(), requests_until: Timestamp::EPOCH };
+    let retain = Command::Retain {
+        expired: Vec::new(),
+        oldest: Vec::new(),
+        requests_until: Timestamp::EPOCH,
+    };
     let mut state = State::default();
     assert!(state.apply_one(CLUSTER_KEY, submit("shop")).is_ok());
     // A majority confirms the time.
@@ -122,8 +132,10 @@ fn check_audit_detects_a_deleted_line() {
     assert_eq!(check_audit(&state.tables), Ok(Vec::new()));
     for number in 0..10 {
         let mut damaged = state.tables.clone();
-        damaged
-            .write(vec![Change::Delete { table: Table::Audit, key: Key::Audit(AuditLogPart::Tasks, number).encode() }]);
+        damaged.write(vec![Change::Delete {
+            table: Table::Audit,
+            key: Key::Audit(AuditLogPart::Tasks, number).encode(),
+        }]);
         assert_ne!(check_audit(&damaged), Ok(Vec::new()), "without line {number}");
     }
 }
@@ -133,7 +145,8 @@ fn the_first_line_since_a_time_is_found() {
     let state = state_with_ten_audit_lines();
     let (_, head) = read_audit_log(&state);
     for (at, expected) in [(0, 0), (1000, 0), (1001, 1), (5000, 4), (10_000, 9), (10_001, 10)] {
-        let found = first_line_since(&state.tables, AuditLogPart::Tasks, &head, Timestamp::from_millis(at));
+        let found =
+            first_line_since(&state.tables, AuditLogPart::Tasks, &head, Timestamp::from_millis(at));
         assert_eq!(found, Ok(expected), "{at}");
     }
 }

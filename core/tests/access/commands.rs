@@ -1,6 +1,10 @@
 //! An example of the command behind each call.
 
-use sched_core::access::{AllowList, EncryptedValue, NamespaceRules, NewToken, Rights, Role, TokenExchangeTerms};
+use std::collections::{BTreeMap, BTreeSet};
+
+use sched_core::access::{
+    AllowList, EncryptedValue, NamespaceRules, NewToken, Rights, Role, TokenExchangeTerms,
+};
 use sched_core::alerts::channel::Format;
 use sched_core::alerts::problem::{ProblemId, ProblemKind};
 use sched_core::calendar::CalendarSpec;
@@ -13,14 +17,17 @@ use sched_core::run::LostRunOutcome;
 use sched_core::schedule::Schedule;
 use sched_core::task::{EncodedAction, NextRun, TaskSpec};
 use sched_core::{Command, NodeId, RunId, TaskId, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn submit(namespace: &str) -> Command {
-    let spec = TaskSpec { namespace: namespace.into(), ..TaskSpec::new(Schedule::Manual, EncodedAction::default()) };
+    let spec = TaskSpec {
+        namespace: namespace.into(),
+        ..TaskSpec::new(Schedule::Manual, EncodedAction::default())
+    };
     Command::Submit { spec: Box::new(spec), policy: Box::default(), first: NextRun::Never }
 }
 
-/// Returns a command for a call, about a namespace or about this task and its first run; `None` for calls that change nothing.
+/// Returns a command for a call, about a namespace or about this task and its first run; `None` for
+/// calls that change nothing.
 pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
     let task = TaskRef::Id(TaskId(id));
     let run = RunId::new(TaskId(id), 1);
@@ -30,16 +37,28 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
     Some(match call {
         Call::Submit | Call::SubmitMany => submit(&namespace),
         Call::Update => {
-            let Command::Submit { spec, policy, .. } = submit(&namespace) else { unreachable!("a submit") };
+            let Command::Submit { spec, policy, .. } = submit(&namespace) else {
+                unreachable!("a submit")
+            };
             Command::Update { task, generation: 1, spec, policy, next: None, due: None }
         }
         Call::Dequeue => Command::Dequeue { task, kill: false },
-        Call::Move => Command::Move { task, generation: 1, schedule: Schedule::Manual, next, due: None },
+        Call::Move => {
+            Command::Move { task, generation: 1, schedule: Schedule::Manual, next, due: None }
+        }
         Call::Pause => Command::Pause { task, until: None, note: String::new() },
         Call::Resume => Command::Resume { task, generation: 1, next, paused: None },
         Call::Trigger => Command::Trigger { task, params: Vec::new() },
-        Call::Backfill => Command::Backfill { task, generation: 1, times: Vec::new(), at_once: false, repeat: false },
-        Call::DeleteHistory => Command::DeleteHistory { task, runs: Vec::new(), lines_before: None },
+        Call::Backfill => Command::Backfill {
+            task,
+            generation: 1,
+            times: Vec::new(),
+            at_once: false,
+            repeat: false,
+        },
+        Call::DeleteHistory => {
+            Command::DeleteHistory { task, runs: Vec::new(), lines_before: None }
+        }
         Call::Retry => Command::Retry { run, from: None },
         Call::Answer => Command::Answer { run, name, value: "1".into() },
         Call::WriteStep => Command::Step {
@@ -54,12 +73,21 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             let calls = vec![NewCall { job: name, ..NewCall::default() }];
             Command::Enqueue { namespace, calls, new_jobs: Vec::new(), default_quota: u64::MAX }
         }
-        Call::ChangeCalls => Command::ChangeCalls { task, action: SweepAction::Cancel, filter: CallFilter::default() },
-        Call::ApplyApp => Command::Publish { task, add: None, remove: Vec::new(), policy: None, retires: false },
-        Call::Resolve => Command::Resolve { run, resolution: LostRunOutcome::Failed },
-        Call::SetCalendar => {
-            Command::SetCalendar { namespace, name, calendar: Box::new(CalendarSpec::default()), generation: None }
+        Call::ChangeCalls => Command::ChangeCalls {
+            task,
+            action: SweepAction::Cancel,
+            filter: CallFilter::default(),
+        },
+        Call::ApplyApp => {
+            Command::Publish { task, add: None, remove: Vec::new(), policy: None, retires: false }
         }
+        Call::Resolve => Command::Resolve { run, resolution: LostRunOutcome::Failed },
+        Call::SetCalendar => Command::SetCalendar {
+            namespace,
+            name,
+            calendar: Box::new(CalendarSpec::default()),
+            generation: None,
+        },
         Call::DeleteCalendar => Command::DeleteCalendar { namespace, name, generation: None },
         Call::SetSecret => access(AccessChange::SetSecret {
             namespace,
@@ -77,14 +105,21 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             address: EncryptedValue { epoch: 0, salt: [0; 16], ciphertext: Vec::new() },
         }),
         Call::DeleteChannel => access(AccessChange::DeleteChannel { name }),
-        Call::DismissProblem => Command::DismissProblem(ProblemId::new(ProblemKind::Failing, &namespace, 1)),
-        Call::SettleQueue => {
-            Command::SettleQueue { namespace, queue: name, retry: true, until: sched_core::Timestamp::MAX }
+        Call::DismissProblem => {
+            Command::DismissProblem(ProblemId::new(ProblemKind::Failing, &namespace, 1))
         }
+        Call::SettleQueue => Command::SettleQueue {
+            namespace,
+            queue: name,
+            retry: true,
+            until: sched_core::Timestamp::MAX,
+        },
         Call::ClearSpool => Command::ClearSpool { upto: 0 },
         Call::Shutdown => Command::Shutdown { message: String::new() },
         Call::Start => Command::Start,
-        Call::SetConfig => Command::Configure { set: Box::new(Config::default()), unset: Vec::new() },
+        Call::SetConfig => {
+            Command::Configure { set: Box::new(Config::default()), unset: Vec::new() }
+        }
         Call::DrainWorker => Command::DrainWorker { worker: name, note: String::new() },
         Call::UndrainWorker => Command::UndrainWorker { worker: name },
         Call::ForgetWorker => Command::ForgetWorker { worker: name },
@@ -109,7 +144,11 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             generation: None,
         }),
         Call::DeleteNamespace => access(AccessChange::DeleteNamespace { namespace }),
-        Call::RotateKey => access(AccessChange::AddKey { fingerprint: [1; 16], alone: false, revoke_tokens: false }),
+        Call::RotateKey => access(AccessChange::AddKey {
+            fingerprint: [1; 16],
+            alone: false,
+            revoke_tokens: false,
+        }),
         Call::Connect => Command::SessionOpen {
             worker: name,
             journal: 1,

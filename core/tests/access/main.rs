@@ -1,4 +1,5 @@
-//! Who may do what: the table of permissions against the `.proto` files and the documentation, and each call by each role.
+//! Who may do what: the table of permissions against the `.proto` files and the documentation, and
+//! each call by each role.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -40,7 +41,12 @@ impl State {
     }
 
     /// Creates a token and returns its principal.
-    fn create_token(&mut self, role: Role, namespaces: AllowList, lifetime_ms: Option<u64>) -> Principal {
+    fn create_token(
+        &mut self,
+        role: Role,
+        namespaces: AllowList,
+        lifetime_ms: Option<u64>,
+    ) -> Principal {
         let mut rights = Rights::from_role(role);
         rights.namespaces = namespaces;
         let token = NewToken {
@@ -51,7 +57,9 @@ impl State {
             lifetime_ms,
             calls_per_second_max: None,
         };
-        match self.apply_one(CLUSTER_KEY, Command::Access(Box::new(AccessChange::CreateToken(token)))) {
+        match self
+            .apply_one(CLUSTER_KEY, Command::Access(Box::new(AccessChange::CreateToken(token))))
+        {
             Ok(Reply::AccessToken { id }) => Principal::Token(id),
             other => panic!("no token: {other:?}"),
         }

@@ -1,14 +1,16 @@
 //! The table of permissions, and what `apply` makes of it.
 
-use super::commands::{command, submit};
-use super::{CLUSTER_KEY, State};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
 use sched_core::access::{Access, AllowList, Principal, Role};
 use sched_core::call::Call;
 use sched_core::command::AccessChange;
 use sched_core::ids::TaskRef;
 use sched_core::{Command, Rejection, Reply, TaskId};
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+
+use super::commands::{command, submit};
+use super::{CLUSTER_KEY, State};
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -28,7 +30,8 @@ fn services() -> BTreeMap<String, BTreeSet<String>> {
             if let Some(rest) = line.strip_prefix("service ") {
                 service = rest.trim_end_matches('{').trim().to_owned();
             }
-            if let Some((name, _)) = line.strip_prefix("rpc ").and_then(|rest| rest.split_once('(')) {
+            if let Some((name, _)) = line.strip_prefix("rpc ").and_then(|rest| rest.split_once('('))
+            {
                 services.entry(service.clone()).or_default().insert(name.trim().to_owned());
             }
         }
@@ -45,19 +48,28 @@ const CALLS_WITHOUT_SERVICE: [Call; 2] = [Call::Metrics, Call::Internal];
 fn each_call_of_the_proto_files_has_a_permission() {
     let mut services = services();
     services.remove(PEER_SERVICE).expect("the service of peers");
-    assert!(services.len() >= 2 && services.values().map(BTreeSet::len).sum::<usize>() > 35, "{services:?}");
+    assert!(
+        services.len() >= 2 && services.values().map(BTreeSet::len).sum::<usize>() > 35,
+        "{services:?}"
+    );
     let mut served = BTreeSet::new();
     for name in services.into_values().flatten() {
-        let call = Call::from_name(&name).unwrap_or_else(|| panic!("{name} is missing in core/src/call.rs"));
+        let call = Call::from_name(&name)
+            .unwrap_or_else(|| panic!("{name} is missing in core/src/call.rs"));
         assert!(call.permission().is_some(), "{name} has no permission");
         served.insert(call);
     }
     let others = Call::ALL.iter().copied().filter(|call| !served.contains(call));
-    assert_eq!(BTreeSet::from_iter(others), BTreeSet::from(CALLS_WITHOUT_SERVICE), "calls without a service");
+    assert_eq!(
+        BTreeSet::from_iter(others),
+        BTreeSet::from(CALLS_WITHOUT_SERVICE),
+        "calls without a service"
+    );
     assert_eq!(Call::from_name("Internal"), None);
 }
 
-/// The documentation has the same table: a role, its calls, and those that also need access to all namespaces.
+/// The documentation has the same table: a role, its calls, and those that also need access to all
+/// namespaces.
 #[test]
 fn the_documentation_names_the_calls_of_each_role() {
     let text = read(&repository().join("docs/reference/security.md"));
@@ -70,8 +82,12 @@ fn the_documentation_names_the_calls_of_each_role() {
     for (role, calls) in rows {
         for (column, names) in calls.into_iter().enumerate() {
             for name in names.split([' ', ',']).filter(|name| !name.is_empty()) {
-                let call = Call::from_name(name).unwrap_or_else(|| panic!("{name:?} is not a call"));
-                assert!(documented.insert((call, role.as_str(), column == 1)), "{name} is named twice");
+                let call =
+                    Call::from_name(name).unwrap_or_else(|| panic!("{name:?} is not a call"));
+                assert!(
+                    documented.insert((call, role.as_str(), column == 1)),
+                    "{name} is named twice"
+                );
             }
         }
     }
@@ -92,7 +108,9 @@ fn calls_without_a_valid_token_are_unauthenticated() {
     assert_eq!(state.apply_one(CLUSTER_KEY, revoke), Ok(Reply::Done));
     state.now = 1000;
     assert!(state.apply_one(CLUSTER_KEY, submit("shop")).is_ok());
-    for principal in [revoked, expired, Principal::Token(0), Principal::Token(77), Principal::Key { epoch: 1 }] {
+    for principal in
+        [revoked, expired, Principal::Token(0), Principal::Token(77), Principal::Key { epoch: 1 }]
+    {
         let read = Access::read(&state.tables, principal).expect("readable");
         assert!(matches!(read, Err(Rejection::Unauthenticated { .. })), "{principal:?}: {read:?}");
         for call in Call::ALL {
@@ -100,12 +118,16 @@ fn calls_without_a_valid_token_are_unauthenticated() {
                 continue;
             };
             let reply = state.clone().apply_one(principal, command);
-            assert!(matches!(reply, Err(Rejection::Unauthenticated { .. })), "{principal:?} {call:?}: {reply:?}");
+            assert!(
+                matches!(reply, Err(Rejection::Unauthenticated { .. })),
+                "{principal:?} {call:?}: {reply:?}"
+            );
         }
     }
 }
 
-/// Each role, with access to all namespaces, to the one of a task, or to another one, asks for each change.
+/// Each role, with access to all namespaces, to the one of a task, or to another one, asks for each
+/// change.
 #[test]
 fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
     let mut state = State::default();
@@ -113,8 +135,12 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
     let trigger = Command::Trigger { task: TaskRef::Id(TaskId(1)), params: Vec::new() };
     assert!(state.apply_one(CLUSTER_KEY, trigger).is_ok());
     let mut counts = BTreeMap::new();
-    for role in [Role::Viewer, Role::Runner, Role::Submitter, Role::Operator, Role::Admin, Role::Worker] {
-        for namespaces in [AllowList::ANY, AllowList::from_names(["shop"]), AllowList::from_names(["office"])] {
+    for role in
+        [Role::Viewer, Role::Runner, Role::Submitter, Role::Operator, Role::Admin, Role::Worker]
+    {
+        for namespaces in
+            [AllowList::ANY, AllowList::from_names(["shop"]), AllowList::from_names(["office"])]
+        {
             if role == Role::Admin && !namespaces.is_any() {
                 continue;
             }
@@ -123,7 +149,8 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
             for call in Call::ALL.iter().copied() {
                 let needed = call.permission();
                 let has_role = needed.is_some_and(|needed| role.includes(needed.role));
-                let is_allowed = has_role && (namespaces.is_any() || needed.is_some_and(|needed| !needed.everywhere));
+                let is_allowed = has_role
+                    && (namespaces.is_any() || needed.is_some_and(|needed| !needed.everywhere));
                 let context = format!("{call:?} by {role} in {namespaces}");
                 assert_eq!(access.check_call(call, None).is_ok(), is_allowed, "{context}");
                 let in_shop = access.check_call(call, Some("shop")).is_ok();
@@ -136,20 +163,30 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
                     assert!(matches!(reply, Err(Rejection::Denied { .. })), "{context}: {reply:?}");
                     "denied"
                 } else if namespaces.allows("shop") {
-                    let is_refused = matches!(reply, Err(Rejection::Denied { .. } | Rejection::Unauthenticated { .. }));
+                    let is_refused = matches!(
+                        reply,
+                        Err(Rejection::Denied { .. } | Rejection::Unauthenticated { .. })
+                    );
                     assert!(!is_refused, "{context}: {reply:?}");
                     "allowed"
                 } else {
                     // About an id, the answer is the one for an id that does not exist.
-                    let missing = command(call, "shop", 88).map(|asked| state.clone().apply_one(caller, asked));
-                    let worded = reply.as_ref().map_err(|reject| reject.to_string().replacen('1', "88", 1));
+                    let missing = command(call, "shop", 88)
+                        .map(|asked| state.clone().apply_one(caller, asked));
+                    let worded =
+                        reply.as_ref().map_err(|reject| reject.to_string().replacen('1', "88", 1));
                     let missing = missing.expect("the same call");
                     assert_eq!(worded, missing.as_ref().map_err(ToString::to_string), "{context}");
                     let is_hidden = matches!(
                         reply,
-                        Err(Rejection::NotFound { .. } | Rejection::UnknownName { .. } | Rejection::Denied { .. })
+                        Err(Rejection::NotFound { .. }
+                            | Rejection::UnknownName { .. }
+                            | Rejection::Denied { .. })
                     );
-                    assert!(is_hidden || matches!(call, Call::Login | Call::Connect), "{context}: {reply:?}");
+                    assert!(
+                        is_hidden || matches!(call, Call::Login | Call::Connect),
+                        "{context}: {reply:?}"
+                    );
                     "hidden"
                 };
                 *counts.entry(outcome).or_insert(0) += 1;

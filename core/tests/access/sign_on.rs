@@ -1,11 +1,12 @@
 //! The tokens that the rules of an identity provider give, and their end.
 
-use super::commands::{command, submit};
-use super::{CLUSTER_KEY, State};
 use sched_core::access::{Access, AllowList, Grant, Person, Principal, Provider, Role, SignOnRule};
 use sched_core::call::Call;
 use sched_core::command::{AccessChange, LeaderHint};
 use sched_core::{Command, CommandWithOrigin, Rejection, Reply, limits};
+
+use super::commands::{command, submit};
+use super::{CLUSTER_KEY, State};
 
 /// A group, its role, and its only namespace.
 type Rule = (&'static str, Role, Option<&'static str>);
@@ -28,7 +29,11 @@ pub(super) fn set_provider(generation: u64, rules: &[Rule]) -> Command {
         generation,
         ..Provider::default()
     };
-    Command::Access(Box::new(AccessChange::SetProvider { name: "id".into(), provider, secret: None }))
+    Command::Access(Box::new(AccessChange::SetProvider {
+        name: "id".into(),
+        provider,
+        secret: None,
+    }))
 }
 
 pub(super) fn sign_on(generation: u64, subject: &str, groups: &[&str]) -> Command {
@@ -69,13 +74,17 @@ fn a_role_does_not_spread_to_the_namespaces_of_another_rule() {
         for command in [Some(submit(namespace)), command(Call::Trigger, namespace, 1)] {
             assert!(state.apply_one(CLUSTER_KEY, command.expect("a change")).is_ok());
         }
-        let (both, only_shop) = (state.sign_on("ann", &["staff", "shop"]), state.sign_on("bob", &["shop"]));
+        let (both, only_shop) =
+            (state.sign_on("ann", &["staff", "shop"]), state.sign_on("bob", &["shop"]));
         for call in Call::ALL {
             let Some(command) = command(*call, namespace, 1) else {
                 continue;
             };
             let outcome = |caller| {
-                state.clone().apply_one(caller, command.clone()).map_err(|refusal| std::mem::discriminant(&refusal))
+                state
+                    .clone()
+                    .apply_one(caller, command.clone())
+                    .map_err(|refusal| std::mem::discriminant(&refusal))
             };
             assert_eq!(outcome(both), outcome(only_shop), "{call:?} in {namespace}");
         }
@@ -103,8 +112,12 @@ fn a_sign_on_that_revokes_a_token_announces_it() {
     let mut state = State::with_provider();
     for held in 0..=limits::PERSON_TOKENS_MAX {
         let item = CommandWithOrigin::from_leader(sign_on(1, "ann", &["staff"]));
-        let outcome = state.apply(vec![CommandWithOrigin { principal: CLUSTER_KEY, ..item }]).remove(0);
-        assert_eq!(outcome.effects.contains(&LeaderHint::AccessChanged), held == limits::PERSON_TOKENS_MAX);
+        let outcome =
+            state.apply(vec![CommandWithOrigin { principal: CLUSTER_KEY, ..item }]).remove(0);
+        assert_eq!(
+            outcome.effects.contains(&LeaderHint::AccessChanged),
+            held == limits::PERSON_TOKENS_MAX
+        );
     }
 }
 
@@ -112,7 +125,8 @@ fn a_sign_on_that_revokes_a_token_announces_it() {
 fn tokens_end_with_their_rule_their_time_or_too_many_newer_ones() {
     let mut state = State::with_provider();
     let (ann, bob) = (state.sign_on("ann", &["staff", "shop"]), state.sign_on("bob", &["staff"]));
-    let many: Vec<_> = (0..=limits::PERSON_TOKENS_MAX).map(|_| state.sign_on("an", &["staff"])).collect();
+    let many: Vec<_> =
+        (0..=limits::PERSON_TOKENS_MAX).map(|_| state.sign_on("an", &["staff"])).collect();
     assert_eq!([ann, many[0], many[1]].map(|token| state.is_valid(token)), [true, false, true]);
     assert!(state.apply_one(CLUSTER_KEY, set_provider(2, &RULES[1..])).is_ok());
     assert_eq!([ann, bob].map(|token| state.is_valid(token)), [false, true]);

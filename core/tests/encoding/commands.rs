@@ -23,8 +23,13 @@ pub(super) fn commands() -> Vec<Command> {
         result: vec![2],
         usage: Some(ResourceUsage { cpu_ms: 7, memory_peak_bytes: 4096 }),
     };
-    let missed =
-        MissedRange { first: t(1), last: t(2), count: 2, is_count_exact: true, reason: NoRunReason::BeyondGrace };
+    let missed = MissedRange {
+        first: t(1),
+        last: t(2),
+        count: 2,
+        is_count_exact: true,
+        reason: NoRunReason::BeyondGrace,
+    };
     let fire = FireItem {
         task: TaskId(1),
         generation: 2,
@@ -32,11 +37,20 @@ pub(super) fn commands() -> Vec<Command> {
         runs: vec![t(3)],
         missed: Some(missed),
         next,
-        closed: Some(CalendarSkippedRange { first: t(3), last: t(4), count: 2, calendar: "holidays".into() }),
+        closed: Some(CalendarSkippedRange {
+            first: t(3),
+            last: t(4),
+            count: 2,
+            calendar: "holidays".into(),
+        }),
         calendars: 7,
     };
     vec![
-        Command::Submit { spec: Box::new(spec()), policy: Box::new(policy()), first: NextRun::At(t(5)) },
+        Command::Submit {
+            spec: Box::new(spec()),
+            policy: Box::new(policy()),
+            first: NextRun::At(t(5)),
+        },
         Command::Dequeue { task: TaskRef::Id(TaskId(1)), kill: true },
         Command::Move { task: task.clone(), generation: 1, schedule: rrule, next, due: None },
         Command::Move {
@@ -64,7 +78,11 @@ pub(super) fn commands() -> Vec<Command> {
             calendar: Box::new(calendar()),
             generation: Some(0),
         },
-        Command::DeleteCalendar { namespace: "default".into(), name: "holidays".into(), generation: None },
+        Command::DeleteCalendar {
+            namespace: "default".into(),
+            name: "holidays".into(),
+            generation: None,
+        },
         Command::Resume {
             task,
             generation: 2,
@@ -93,7 +111,13 @@ pub(super) fn commands() -> Vec<Command> {
             result: Box::new(result),
         },
         Command::Nack { run: RUN, token: TOKEN, session: SESSION, reason: "full".into() },
-        Command::NotStarted { run: RUN, token: TOKEN, session: SESSION, position: None, reason: "no contact".into() },
+        Command::NotStarted {
+            run: RUN,
+            token: TOKEN,
+            session: SESSION,
+            position: None,
+            reason: "no contact".into(),
+        },
         Command::Resolve { run: RUN, resolution: LostRunOutcome::Finished },
         Command::ResetClock { to: t(5) },
         Command::SetZoneData { version: "2026f".into() },
@@ -121,7 +145,12 @@ pub(super) fn commands() -> Vec<Command> {
             run: RUN,
             generation: 2,
             time_before_jitter: Some(t(950)),
-            needed: vec![NeededOccurrence { task: TaskId(3), generation: 4, at: Some(t(900)), is_partial: true }],
+            needed: vec![NeededOccurrence {
+                task: TaskId(3),
+                generation: 4,
+                at: Some(t(900)),
+                is_partial: true,
+            }],
         },
         Command::Retain { expired: vec![TaskId(1)], oldest: vec![TaskId(2)], requests_until: t(9) },
         Command::Update {
@@ -141,8 +170,15 @@ pub(super) fn commands() -> Vec<Command> {
                 handled: 4,
             }),
         },
-        Command::Configure { set: Box::new(config()), unset: vec!["keep_ended_tasks".into(), "grace".into()] },
-        Command::DeleteHistory { task: TaskRef::Id(TaskId(7)), runs: vec![1, 2], lines_before: Some(t(4)) },
+        Command::Configure {
+            set: Box::new(config()),
+            unset: vec!["keep_ended_tasks".into(), "grace".into()],
+        },
+        Command::DeleteHistory {
+            task: TaskRef::Id(TaskId(7)),
+            runs: vec![1, 2],
+            lines_before: Some(t(4)),
+        },
         Command::Beat,
         Command::NoticesDone { numbers: vec![1, 2] },
         Command::DismissProblem(problem().id),
@@ -185,7 +221,11 @@ fn changes() -> Vec<AccessChange> {
         AccessChange::RevokeToken { id: 7 },
         AccessChange::Login { hash: [2; 32], lifetime_ms: Some(43_200_000) },
         AccessChange::Enter { node: NodeId(7) },
-        AccessChange::SetNamespace { namespace: namespace.clone(), rules: Box::new(rules()), generation: Some(0) },
+        AccessChange::SetNamespace {
+            namespace: namespace.clone(),
+            rules: Box::new(rules()),
+            generation: Some(0),
+        },
         AccessChange::DeleteNamespace { namespace: namespace.clone() },
         AccessChange::SetSecret {
             namespace: namespace.clone(),
@@ -205,9 +245,19 @@ fn changes() -> Vec<AccessChange> {
         AccessChange::DeleteSecret { namespace: namespace.clone(), name: name.clone() },
         AccessChange::AddKey { fingerprint: [3; 16], alone: true, revoke_tokens: true },
         AccessChange::KeyStored { node: NodeId(7), epoch: 1 },
-        AccessChange::SetProvider { name: "id".into(), provider: provider(), secret: Some(sealed_value()) },
+        AccessChange::SetProvider {
+            name: "id".into(),
+            provider: provider(),
+            secret: Some(sealed_value()),
+        },
         AccessChange::DeleteProvider { name: "id".into() },
-        AccessChange::SignOn { person: person(), name: "ann".into(), generation: 2, hash: [1; 32], is_one_time: true },
+        AccessChange::SignOn {
+            person: person(),
+            name: "ann".into(),
+            generation: 2,
+            hash: [1; 32],
+            is_one_time: true,
+        },
         AccessChange::SealAgain { namespace, name, version: 1, value: sealed_value() },
         AccessChange::TokensUsed { ids: vec![7] },
         AccessChange::CallsRefused(vec![Refusal {

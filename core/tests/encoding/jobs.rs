@@ -1,17 +1,18 @@
 //! Examples of the commands and records of jobs.
 
-use super::{RUN, assert_golden, policy, run, spec, t};
 use sched_core::Command;
 use sched_core::ids::TaskRef;
 use sched_core::jobs::calls::FailureCause;
 use sched_core::jobs::{
-    CallDetails, CallFilter, CallOptions, CallStage, JobMinute, JobStatus, Lane, NewCall, Refresh, Release, ReleaseId,
-    Sweep, SweepAction,
+    CallDetails, CallFilter, CallOptions, CallStage, JobMinute, JobStatus, Lane, NewCall, Refresh,
+    Release, ReleaseId, Sweep, SweepAction,
 };
 use sched_core::run::steps::{
     Gather, NewSubtask, RunSteps, Step, StepAction, StepKind, StepState, Subtask, SubtaskOutcome,
 };
 use sched_core::tables::codec::Kind;
+
+use super::{RUN, assert_golden, policy, run, spec, t};
 
 pub(super) const RELEASE: ReleaseId = ReleaseId(77);
 
@@ -20,7 +21,12 @@ fn release() -> Release {
 }
 
 fn filter() -> CallFilter {
-    CallFilter { stages: CallStage::ALL.into(), key: Some("k".into()), error: Some("e".into()), cause: Some(3) }
+    CallFilter {
+        stages: CallStage::ALL.into(),
+        key: Some("k".into()),
+        error: Some("e".into()),
+        cause: Some(3),
+    }
 }
 
 pub(super) fn status() -> JobStatus {
@@ -71,7 +77,12 @@ pub(super) fn commands() -> [Command; 5] {
         options,
     }];
     [
-        Command::Enqueue { namespace: "n".into(), calls, new_jobs: vec![(spec(), policy())], default_quota: 9 },
+        Command::Enqueue {
+            namespace: "n".into(),
+            calls,
+            new_jobs: vec![(spec(), policy())],
+            default_quota: 9,
+        },
         Command::ChangeCalls { task: task.clone(), action: SweepAction::Retry, filter: filter() },
         Command::Publish {
             task,
@@ -91,7 +102,8 @@ pub(super) fn steps() -> RunSteps {
 }
 
 pub(super) fn step_commands() -> impl Iterator<Item = Command> {
-    let subtasks = vec![NewSubtask { call: NewCall::default(), params: Some(vec![("p".into(), "v".into())]) }];
+    let subtasks =
+        vec![NewSubtask { call: NewCall::default(), params: Some(vec![("p".into(), "v".into())]) }];
     let actions = [
         StepAction::Start,
         StepAction::Finish { value: "1".into(), ran_ms: 2 },
@@ -100,8 +112,12 @@ pub(super) fn step_commands() -> impl Iterator<Item = Command> {
         StepAction::Wait { timeout_ms: 5, prompt: "p".into(), is_boolean: true },
         StepAction::Gather(Gather { subtasks, new_jobs: Vec::new(), default_quota: 6 }),
     ];
-    let steps =
-        actions.map(|action| Command::Step { run: RUN, token: run().attempts[0].token, name: "s".into(), action });
+    let steps = actions.map(|action| Command::Step {
+        run: RUN,
+        token: run().attempts[0].token,
+        name: "s".into(),
+        action,
+    });
     steps.into_iter().chain([Command::Answer { run: RUN, name: "s".into(), value: "1".into() }])
 }
 
@@ -126,7 +142,10 @@ fn encodings_of_steps_match_the_golden_files() {
         result_bytes: 9,
     };
     assert_golden(Kind::Step, &step);
-    assert_golden(Kind::Subtask, &Subtask { run: RUN, outcome: SubtaskOutcome::Failed("e".into()) });
+    assert_golden(
+        Kind::Subtask,
+        &Subtask { run: RUN, outcome: SubtaskOutcome::Failed("e".into()) },
+    );
 }
 
 #[test]
@@ -134,8 +153,14 @@ fn encodings_of_job_records_match_the_golden_files() {
     assert_golden(Kind::Lane, &Lane { backlog: 1, admitted: 2, front: (t(3), 4) });
     // The id of a lane is part of keys, so its hash belongs to the format too.
     assert_golden(Kind::Refresh, &Refresh::Lanes(call().lane()));
-    assert_golden(Kind::FailureCause, &FailureCause { id: 1, count: 2, newest: 3, reason: run().reason, at: t(4) });
-    assert_golden(Kind::JobMinute, &JobMinute { begins: t(60_000), arrived: 1, finished: 2, failed: 3, ran_ms: 4 });
+    assert_golden(
+        Kind::FailureCause,
+        &FailureCause { id: 1, count: 2, newest: 3, reason: run().reason, at: t(4) },
+    );
+    assert_golden(
+        Kind::JobMinute,
+        &JobMinute { begins: t(60_000), arrived: 1, finished: 2, failed: 3, ran_ms: 4 },
+    );
     assert_golden(Kind::Published, &spec().policy);
     assert_golden(Kind::CallKey, &vec![7u64, 9]);
     assert_golden(Kind::BacklogBytes, &500u64);

@@ -1,5 +1,6 @@
-//! Record encodings on disk and in the log: one golden file per kind. A difference breaks every existing data folder: never edit a released
-//! struct, supersede it. `make golden` rewrites the files, until the first published release.
+//! Record encodings on disk and in the log: one golden file per kind. A difference breaks every
+//! existing data folder: never edit a released struct, supersede it. `make golden` rewrites the
+//! files, until the first published release.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -12,11 +13,15 @@ use sched_core::schedule::Interval;
 mod commands;
 mod jobs;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::path::PathBuf;
+
 use commands::commands;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, EncryptedValue, Grant, Namespace,
-    NamespaceRules, NewToken, Person, Principal, Provider, Refusal, Rights, Role, Secret, SignOnRule,
-    TokenExchangeTerms,
+    AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, EncryptedValue, Grant,
+    Namespace, NamespaceRules, NewToken, Person, Principal, Provider, Refusal, Rights, Role,
+    Secret, SignOnRule, TokenExchangeTerms,
 };
 use sched_core::alerts::channel::{Channel, Format};
 use sched_core::alerts::notice::{Event, Notification};
@@ -24,33 +29,38 @@ use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::alerts::report::{Incident, Report};
 use sched_core::call::Call;
 use sched_core::command::{
-    AccessChange, AssignItem, FireItem, NeededOccurrence, Reply, SpoolAction, SpoolOp, SpoolReleaseItem, StoredReply,
+    AccessChange, AssignItem, FireItem, NeededOccurrence, Reply, SpoolAction, SpoolOp,
+    SpoolReleaseItem, StoredReply,
 };
 use sched_core::config::Config;
-use sched_core::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
+use sched_core::history::ledger::{
+    CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange,
+};
 use sched_core::history::minute::MinuteTotals;
 use sched_core::ids::TaskRef;
 use sched_core::run::children::{Child, Children};
 use sched_core::run::{
-    Attempt, AttemptEnd, LostRunOutcome, Need, ResourceUsage, Run, RunOrigin, RunResult, RunState, Verdict,
+    Attempt, AttemptEnd, LostRunOutcome, Need, ResourceUsage, Run, RunOrigin, RunResult, RunState,
+    Verdict,
 };
-use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Jitter, RequiredOutcome, Schedule};
+use sched_core::schedule::{
+    Bounds, ClosedTimePolicy, DstPolicy, Jitter, RequiredOutcome, Schedule,
+};
 use sched_core::tables::codec::{EncodedItem, Kind, VERSION, decode, encode, encode_entry};
 use sched_core::tables::{AuditLogPosition, BacklogPeriod, GroupCapacity, SchedulerMetadata};
 use sched_core::task::trace::TraceContext;
 use sched_core::task::{
-    DeliveryGuarantee, EncodedAction, ExecutionLocation, NextRun, NotifyTarget, OccurrenceOutcome, OutcomeHistory,
-    Pause, Policy, PolicySpec, RecentActivity, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
+    DeliveryGuarantee, EncodedAction, ExecutionLocation, NextRun, NotifyTarget, OccurrenceOutcome,
+    OutcomeHistory, Pause, Policy, PolicySpec, RecentActivity, ScheduleKind, Task, TaskSpec,
+    TaskState, TaskStatus,
 };
 use sched_core::workers::session::{DrainedWorker, HeldAttemptAction, JournalPosition, Session};
 use sched_core::{
-    AttemptToken, Command, CommandWithOrigin, Entry, NodeId, RequestKey, RunId, SessionId, TaskId, Timestamp,
+    AttemptToken, Command, CommandWithOrigin, Entry, NodeId, RequestKey, RunId, SessionId, TaskId,
+    Timestamp,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Debug;
-use std::path::PathBuf;
 
 fn t(ms: i64) -> Timestamp {
     Timestamp::from_millis(ms)
@@ -60,8 +70,11 @@ const RUN: RunId = RunId::new(TaskId(42), 3);
 const TOKEN: AttemptToken = AttemptToken { index: 1000, position: 7 };
 const SESSION: SessionId = SessionId(AttemptToken { index: 900, position: 1 });
 
-const TRACE: TraceContext =
-    TraceContext { trace: 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c, span: 0xb7ad_6b71_6920_3331, sampled: true };
+const TRACE: TraceContext = TraceContext {
+    trace: 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c,
+    span: 0xb7ad_6b71_6920_3331,
+    sampled: true,
+};
 
 const POSITION: JournalPosition = JournalPosition { length: 12, head: [0xab; 16] };
 
@@ -87,7 +100,11 @@ fn spec() -> TaskSpec {
         bytes: vec![1, 2],
         is_job: true,
     };
-    let schedule = Schedule::Cron { expr: "0 3 * * *".into(), zone: "Europe/Zurich".into(), dst: DstPolicy::Skip };
+    let schedule = Schedule::Cron {
+        expr: "0 3 * * *".into(),
+        zone: "Europe/Zurich".into(),
+        dst: DstPolicy::Skip,
+    };
     TaskSpec {
         name: Some("backup".into()),
         labels: BTreeMap::from([("app".into(), "db".into())]),
@@ -196,7 +213,10 @@ fn run() -> Run {
     Run {
         id: RUN,
         generation: 9,
-        origin: RunOrigin::Manual(Some(RequestKey::Caller { namespace: "default".into(), key: "k".into() })),
+        origin: RunOrigin::Manual(Some(RequestKey::Caller {
+            namespace: "default".into(),
+            key: "k".into(),
+        })),
         scheduled_at: t(1000),
         policy: policy().run,
         namespace: "default".into(),
@@ -247,7 +267,12 @@ fn run() -> Run {
         result: b"done".to_vec(),
         by: "alice".into(),
         trace: Some(TRACE),
-        child: Some(Child { parent: 1, worker: "w".into(), is_skipped: true, lost_until: Some(t(7)) }),
+        child: Some(Child {
+            parent: 1,
+            worker: "w".into(),
+            is_skipped: true,
+            lost_until: Some(t(7)),
+        }),
         children: Some(Children {
             first: 2,
             total: 15,
@@ -263,7 +288,11 @@ fn run() -> Run {
         releases: Some(vec![jobs::RELEASE]),
         call: Some(Box::new(jobs::call())),
         steps: Some(Box::new(jobs::steps())),
-        subtask: Some(Box::new(sched_core::run::steps::SubtaskLink { parent: RUN, step: "s".into(), index: 2 })),
+        subtask: Some(Box::new(sched_core::run::steps::SubtaskLink {
+            parent: RUN,
+            step: "s".into(),
+            index: 2,
+        })),
     }
 }
 
@@ -308,7 +337,10 @@ fn problem() -> Problem {
         output: "o".into(),
         task: Some(RUN.task),
         run: Some(RUN),
-        incident: Incident::Missed { range: MissedRange::single(t(1), NoRunReason::BeyondGrace), can_backfill: true },
+        incident: Incident::Missed {
+            range: MissedRange::single(t(1), NoRunReason::BeyondGrace),
+            can_backfill: true,
+        },
     };
     Problem {
         receivers: vec![NotifyTarget::Channel("ops".into())],
@@ -319,8 +351,11 @@ fn problem() -> Problem {
 const EXCHANGE: TokenExchangeTerms = TokenExchangeTerms { uses_left: 1, lifetime_ms: Some(2) };
 
 fn provider() -> Provider {
-    let grant =
-        Grant { role: Role::Runner, namespaces: AllowList::from_names(["shop"]), tasks: AllowList::from_names(["t"]) };
+    let grant = Grant {
+        role: Role::Runner,
+        namespaces: AllowList::from_names(["shop"]),
+        tasks: AllowList::from_names(["t"]),
+    };
     let claims = person().claims.into_iter().collect();
     Provider {
         issuer: "https://id".into(),
@@ -333,7 +368,11 @@ fn provider() -> Provider {
 }
 
 fn person() -> Person {
-    Person { provider: "id".into(), subject: "7".into(), claims: [("groups".into(), "ops".into())].into() }
+    Person {
+        provider: "id".into(),
+        subject: "7".into(),
+        claims: [("groups".into(), "ops".into())].into(),
+    }
 }
 
 fn rights() -> Rights {
@@ -367,13 +406,19 @@ fn sealed_value() -> EncryptedValue {
 }
 
 fn assert_golden<T: Serialize + DeserializeOwned + PartialEq + Debug>(kind: Kind, value: &T) {
-    let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("testdata/encoding/{kind:?}.{VERSION}.hex"));
+    let file = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+        .join(format!("testdata/encoding/{kind:?}.{VERSION}.hex"));
     let hex = sched_core::text::hex(&encode(kind, value));
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(&file, format!("{hex}\n")).expect("writable");
     }
-    let stored = std::fs::read_to_string(&file).unwrap_or_else(|e| panic!("{}: {e}", file.display()));
-    assert_eq!(hex, stored.trim_end(), "{kind:?}: the encoding has changed; see docs/contributing/formats.md");
+    let stored =
+        std::fs::read_to_string(&file).unwrap_or_else(|e| panic!("{}: {e}", file.display()));
+    assert_eq!(
+        hex,
+        stored.trim_end(),
+        "{kind:?}: the encoding has changed; see docs/contributing/formats.md"
+    );
     assert_eq!(decode::<T>(kind, &encode(kind, value)).as_ref(), Ok(value));
 }
 
@@ -447,7 +492,10 @@ fn encodings_match_the_golden_files() {
         temporary: true,
     };
     assert_golden(Kind::Session, &session);
-    assert_golden(Kind::Absent, &sched_core::workers::session::AbsentWorker { since: t(2), session });
+    assert_golden(
+        Kind::Absent,
+        &sched_core::workers::session::AbsentWorker { since: t(2), session },
+    );
     let reply = StoredReply {
         call: Call::Move,
         content: 5,
@@ -479,11 +527,19 @@ fn encodings_match_the_golden_files() {
     };
     assert_golden(Kind::Meta, &meta);
     assert_golden(Kind::Minute, &minute());
-    let fact = LedgerLineContent::Missed(MissedRange::single(t(1), NoRunReason::Paused("n".into())));
+    let fact =
+        LedgerLineContent::Missed(MissedRange::single(t(1), NoRunReason::Paused("n".into())));
     assert_golden(Kind::LedgerLine, &LedgerLine { at: t(1), fact });
-    let span =
-        sched_core::history::outcomes::Span { first: t(1), last: t(5), count: 3, outcome: OccurrenceOutcome::Failed };
-    assert_golden(Kind::Outcomes, &sched_core::history::outcomes::OutcomeRecord::new(t(6), &[span]));
+    let span = sched_core::history::outcomes::Span {
+        first: t(1),
+        last: t(5),
+        count: 3,
+        outcome: OccurrenceOutcome::Failed,
+    };
+    assert_golden(
+        Kind::Outcomes,
+        &sched_core::history::outcomes::OutcomeRecord::new(t(6), &[span]),
+    );
     assert_golden(Kind::Config, &config());
     let calendar = Calendar { spec: calendar(), generation: 8, changed_at: t(9) };
     assert_golden(Kind::Calendar, &calendar);
@@ -499,7 +555,8 @@ fn encodings_match_the_golden_files() {
     assert_golden(Kind::NameEntry, &TaskId(7));
     assert_golden(Kind::WorkerEntry, &SESSION);
     assert_golden(Kind::JournalEntry, &SESSION);
-    let drained = DrainedWorker { worker: "w".into(), since: t(1), by: "ops".into(), note: "disk".into() };
+    let drained =
+        DrainedWorker { worker: "w".into(), since: t(1), by: "ops".into(), note: "disk".into() };
     assert_golden(Kind::Drained, &drained);
     let event = Event::End {
         state: RunState::Failed,
@@ -517,8 +574,12 @@ fn encodings_match_the_golden_files() {
     };
     assert_golden(Kind::Notice, &notice);
     assert_golden(Kind::Problem, &problem());
-    let channel =
-        Channel { name: "ops".into(), format: Format::Ntfy, destination: "https://x".into(), changed_at: t(5) };
+    let channel = Channel {
+        name: "ops".into(),
+        format: Format::Ntfy,
+        destination: "https://x".into(),
+        changed_at: t(5),
+    };
     assert_golden(Kind::Channel, &channel);
 }
 

@@ -1,6 +1,8 @@
-//! The real scheduler: the leader's plan and `apply` on tables in memory, and a worker with enough slots for all runs.
+//! The real scheduler: the leader's plan and `apply` on tables in memory, and a worker with enough
+//! slots for all runs.
 
-use crate::{GRACE, INTERVAL, Outcome, World};
+use std::collections::{BTreeMap, BTreeSet};
+
 use sched_core::command::AssignItem;
 use sched_core::history::ledger::{LedgerLine, LedgerLineContent, MissedRange};
 use sched_core::plan::plan_fire;
@@ -8,9 +10,15 @@ use sched_core::run::{Run, RunResult, Verdict};
 use sched_core::schedule::{Calendars, Occurrences, Recurrence, Schedule, Zones};
 use sched_core::tables::codec::{Kind, decode};
 use sched_core::tables::{Key, MemTables, Table, View, keys, read_record};
-use sched_core::task::{EncodedAction, MissedRunPolicy, NextRun, OverlapPolicy, Policy, TaskSpec, TaskStatus};
-use sched_core::{AttemptToken, Command, CommandWithOrigin, LeaderHint, Reply, RunId, SessionId, TaskId, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
+use sched_core::task::{
+    EncodedAction, MissedRunPolicy, NextRun, OverlapPolicy, Policy, TaskSpec, TaskStatus,
+};
+use sched_core::{
+    AttemptToken, Command, CommandWithOrigin, LeaderHint, Reply, RunId, SessionId, TaskId,
+    Timestamp,
+};
+
+use crate::{GRACE, INTERVAL, Outcome, World};
 
 const TASK: TaskId = TaskId(1);
 
@@ -89,7 +97,8 @@ impl Machine {
         self.running.remove(&run);
         let at = Timestamp::from_millis(now);
         let result = Box::new(RunResult::new(verdict, at, at));
-        let complete = Command::Complete { run, token, session: self.session, position: None, result };
+        let complete =
+            Command::Complete { run, token, session: self.session, position: None, result };
         self.apply(now, complete);
     }
 
@@ -121,7 +130,8 @@ impl Machine {
     fn assign(&mut self, now: i64) {
         let session = self.session;
         let ready = self.runs().into_iter().filter(|run| run.state.is_ready());
-        let ready: Vec<(RunId, i64)> = ready.map(|run| (run.id, run.scheduled_at.as_millis())).collect();
+        let ready: Vec<(RunId, i64)> =
+            ready.map(|run| (run.id, run.scheduled_at.as_millis())).collect();
         for (run, scheduled_at) in ready {
             let items = vec![AssignItem::new(run, session)];
             let Reply::Assigned(tokens) = self.apply(now, Command::Assign { items }) else {
@@ -136,8 +146,12 @@ impl Machine {
 
 impl World for Machine {
     fn step(&mut self, now: i64, leader_since: i64) {
-        let over: Vec<(RunId, AttemptToken)> =
-            self.running.iter().filter(|(_, (end, _))| *end <= now).map(|(run, (_, token))| (*run, *token)).collect();
+        let over: Vec<(RunId, AttemptToken)> = self
+            .running
+            .iter()
+            .filter(|(_, (end, _))| *end <= now)
+            .map(|(run, (_, token))| (*run, *token))
+            .collect();
         for (run, token) in over {
             self.complete(now, run, token, Verdict::Success);
         }
@@ -161,7 +175,9 @@ impl World for Machine {
                 LedgerLineContent::Missed(MissedRange { first, last, count, .. }) => {
                     outcome.missed.push((first.as_millis(), last.as_millis(), count));
                 }
-                LedgerLineContent::Skipped { scheduled_at, .. } => outcome.skipped.push(scheduled_at.as_millis()),
+                LedgerLineContent::Skipped { scheduled_at, .. } => {
+                    outcome.skipped.push(scheduled_at.as_millis())
+                }
                 fact => panic!("{fact:?}"),
             }
         }

@@ -1,6 +1,6 @@
-//! Compares the leader's plan and `apply` with a small independent model, for every combination of missed-run policy, overlap policy, time
-//! without a leader and run length. Every occurrence ends as exactly one of: a run, a ledger line for a skipped occurrence, or part of a
-//! missed range.
+//! Compares the leader's plan and `apply` with a small independent model, for every combination of
+//! missed-run policy, overlap policy, time without a leader and run length. Every occurrence ends
+//! as exactly one of: a run, a ledger line for a skipped occurrence, or part of a missed range.
 //!
 //! Tier: ci.
 #![allow(
@@ -12,10 +12,11 @@
 mod machine;
 mod model;
 
+use std::collections::BTreeMap;
+
 use machine::Machine;
 use model::Model;
 use sched_core::task::{MissedRunPolicy, OverlapPolicy};
-use std::collections::BTreeMap;
 
 /// Time between occurrences, in milliseconds like all times here.
 pub(crate) const INTERVAL: i64 = 10_000;
@@ -89,11 +90,18 @@ fn every_policy_combination_matches_the_model() {
                     if cells % stride != 0 {
                         continue;
                     }
-                    let cell = format!("{missed:?}, {overlap:?}, {outage} ms without a leader, runs of {length} ms");
+                    let cell = format!(
+                        "{missed:?}, {overlap:?}, {outage} ms without a leader, runs of {length} \
+                         ms"
+                    );
                     let found = simulate_outage(Machine::new(missed, overlap, length), outage);
                     let expected = simulate_outage(Model::new(missed, overlap, length), outage);
                     assert_eq!(found, expected, "{cell}");
-                    assert_each_occurrence_once(&found, LEADER_LOST_AT_MS + outage + TIME_AFTER_OUTAGE_MS, &cell);
+                    assert_each_occurrence_once(
+                        &found,
+                        LEADER_LOST_AT_MS + outage + TIME_AFTER_OUTAGE_MS,
+                        &cell,
+                    );
                 }
             }
         }
@@ -111,6 +119,7 @@ fn assert_each_occurrence_once(outcome: &Outcome, end: i64, cell: &str) {
     for at in outcome.runs.keys().chain(&outcome.skipped).copied().chain(ranges) {
         *seen.entry(at).or_default() += 1;
     }
-    let expected: BTreeMap<i64, u32> = (INTERVAL..=end).step_by(INTERVAL as usize).map(|at| (at, 1)).collect();
+    let expected: BTreeMap<i64, u32> =
+        (INTERVAL..=end).step_by(INTERVAL as usize).map(|at| (at, 1)).collect();
     assert_eq!(seen, expected, "{cell}");
 }

@@ -1,8 +1,10 @@
 //! The expected outcome, as documented.
 
-use crate::{GRACE, INTERVAL, Outcome, World};
-use sched_core::task::{MissedRunPolicy, OverlapPolicy};
 use std::collections::VecDeque;
+
+use sched_core::task::{MissedRunPolicy, OverlapPolicy};
+
+use crate::{GRACE, INTERVAL, Outcome, World};
 
 /// Below this age, an occurrence is late, not missed.
 const MISSED_THRESHOLD_MS: i64 = 15_000;
@@ -72,7 +74,9 @@ impl Model {
         match self.overlap {
             OverlapPolicy::Allow => self.start(at, now),
             OverlapPolicy::Skip if may_drop => self.outcome.skipped.push(at),
-            OverlapPolicy::QueueOne if may_drop && !self.waiting.is_empty() => self.outcome.skipped.push(at),
+            OverlapPolicy::QueueOne if may_drop && !self.waiting.is_empty() => {
+                self.outcome.skipped.push(at)
+            }
             OverlapPolicy::Skip | OverlapPolicy::QueueOne | OverlapPolicy::QueueAll => {
                 self.outcome.runs.insert(at, None);
                 self.waiting.push_back(at);
@@ -110,7 +114,8 @@ impl World for Model {
             due.push(self.next);
             self.next += INTERVAL;
         }
-        let (old, fresh): (Vec<i64>, Vec<i64>) = due.into_iter().partition(|at| now - at >= MISSED_THRESHOLD_MS);
+        let (old, fresh): (Vec<i64>, Vec<i64>) =
+            due.into_iter().partition(|at| now - at >= MISSED_THRESHOLD_MS);
         let caught_up = self.catch_up_occurrences(&old, fresh.is_empty(), now);
         let gone = &old[..old.len() - caught_up.len()];
         if let (Some(first), Some(last)) = (gone.first(), gone.last()) {
@@ -118,7 +123,8 @@ impl World for Model {
         }
         let busy = !self.alive.is_empty();
         for at in caught_up.into_iter().chain(fresh) {
-            // Occurrences during the time without a leader are not skipped because of a run that was live then.
+            // Occurrences during the time without a leader are not skipped because of a run that
+            // was live then.
             let spared = at < leader_since && now - at < MISSED_THRESHOLD_MS;
             self.apply_overlap_policy(at, now, busy && !spared);
         }

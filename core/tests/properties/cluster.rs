@@ -1,17 +1,20 @@
-//! The only module that knows `core`: it reads the tables into a [`State`], and writes the leader's plans as words of a script.
+//! The only module that knows `core`: it reads the tables into a [`State`], and writes the leader's
+//! plans as words of a script.
 //!
-//! The plans are those of `core::plan`. The calls around them follow the node: its API for clients' commands, and its ticker, spool release
-//! and janitor for the leader's own.
+//! The plans are those of `core::plan`. The calls around them follow the node: its API for clients'
+//! commands, and its ticker, spool release and janitor for the leader's own.
 
-use crate::script::ScriptRunner;
-use crate::state::{self, Kind, Origin, Outcome, OutcomeKind, Phase, RunKey, State};
+use std::sync::Arc;
+
 use sched_core::alerts::notice::{Event, Notification, Stage};
 use sched_core::alerts::report::Incident;
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::Calendar;
 use sched_core::command::{DueOccurrences, FireItem, LeaderHint, SpoolAction, SpoolOp};
 use sched_core::explain::{NextOccurrenceFacts, explain_task};
-use sched_core::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
+use sched_core::history::ledger::{
+    CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange,
+};
 use sched_core::history::outcomes::outcome_at;
 use sched_core::history::revisions::read_revisions;
 use sched_core::ids::TaskRef;
@@ -22,16 +25,20 @@ use sched_core::run::steps::{Step, StepState};
 use sched_core::run::{Run, RunOrigin, RunState};
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, Schedule, Zones};
 use sched_core::tables::codec::{self, Kind as Record};
-use sched_core::tables::{self, Key, MemTables, SchedulerMetadata, StagedView, Table, View, WaitingEntry, keys};
+use sched_core::tables::{
+    self, Key, MemTables, SchedulerMetadata, StagedView, Table, View, WaitingEntry, keys,
+};
 use sched_core::task::validate::validate_task_spec;
 use sched_core::task::{
-    NextRun, OccurrenceOutcome, OverlapPolicy, POLICIES, Policy, ScheduleKind, Task, TaskSpec, TaskStatus,
-    compile_schedule,
+    NextRun, OccurrenceOutcome, OverlapPolicy, POLICIES, Policy, ScheduleKind, Task, TaskSpec,
+    TaskStatus, compile_schedule,
 };
 use sched_core::workers::session::{DrainedWorker, Session};
 use sched_core::{Command, CommandWithOrigin, Entry, RunId, TaskId, Timestamp};
 use serde::de::DeserializeOwned;
-use std::sync::Arc;
+
+use crate::script::ScriptRunner;
+use crate::state::{self, Kind, Origin, Outcome, OutcomeKind, Phase, RunKey, State};
 
 struct Utc;
 
@@ -55,7 +62,8 @@ pub(crate) fn parse_instant(text: &str) -> i64 {
 pub(crate) struct Definition(TaskSpec);
 
 impl Definition {
-    /// Returns the occurrences from `first` to `last`. tests/schedule compares this computation with other programs.
+    /// Returns the occurrences from `first` to `last`. tests/schedule compares this computation
+    /// with other programs.
     pub(crate) fn occurrences(&self, first: i64, last: i64) -> Vec<i64> {
         let recurrence = compile(&self.0);
         let after = |at: &i64| Some(recurrence.next_after(time(*at)).at()?.as_millis());
@@ -153,9 +161,15 @@ impl Records {
         pairs.into_iter().map(|(key, _)| key).collect()
     }
 
-    fn all<T: DeserializeOwned>(&self, table: Table, range: (Vec<u8>, Vec<u8>), kind: Record) -> Vec<(Vec<u8>, T)> {
+    fn all<T: DeserializeOwned>(
+        &self,
+        table: Table,
+        range: (Vec<u8>, Vec<u8>),
+        kind: Record,
+    ) -> Vec<(Vec<u8>, T)> {
         let pairs = self.0.scan(table, &range.0, &range.1, usize::MAX).expect("readable");
-        let decoded = |(key, value): (_, Vec<u8>)| (key, codec::decode(kind, &value).expect("a record"));
+        let decoded =
+            |(key, value): (_, Vec<u8>)| (key, codec::decode(kind, &value).expect("a record"));
         pairs.into_iter().map(decoded).collect()
     }
 
@@ -172,22 +186,26 @@ impl Records {
     pub(crate) fn changed_table(&self, other: &Self) -> Option<&'static str> {
         let mut tables = Table::ALL.into_iter();
         let is_exempt = |table| matches!(table, Table::Meta | Table::Audit | Table::Lists);
-        let changed = tables.find(|table| !is_exempt(*table) && self.0.dump(*table) != other.0.dump(*table));
+        let changed =
+            tables.find(|table| !is_exempt(*table) && self.0.dump(*table) != other.0.dump(*table));
         changed.map(Table::name)
     }
 
     fn into_state(self, now: i64) -> State {
         let everything = || (Vec::new(), vec![0xff; 32]);
         let sessions = self.all::<Session>(Table::Sessions, keys::Session::all(), Record::Session);
-        let drained = self.all::<DrainedWorker>(Table::Sessions, keys::Drained::all(), Record::Drained);
+        let drained =
+            self.all::<DrainedWorker>(Table::Sessions, keys::Drained::all(), Record::Drained);
         let is_in_contact = |session: &Session| !session.closing && session.silence.is_none();
-        let is_drained = |session: &Session| drained.iter().any(|(_, drained)| drained.worker == session.worker);
+        let is_drained =
+            |session: &Session| drained.iter().any(|(_, drained)| drained.worker == session.worker);
         let sessions = || sessions.iter().map(|(_, session)| session);
         let usable: Vec<_> = sessions().filter(|s| is_in_contact(s) && !is_drained(s)).collect();
         let ids = self.keys(Table::Status, everything());
         let ids = ids.iter().map(|key| tables::keys::Task::decode(key).expect("a task").0);
         let runs = self.all::<Run>(Table::Runs, everything(), Record::Run);
-        let notifications = self.all::<Notification>(Table::Notices, keys::Notice::all(), Record::Notice);
+        let notifications =
+            self.all::<Notification>(Table::Notices, keys::Notice::all(), Record::Notice);
         let event = |(_, notification): (_, Notification)| match notification.event {
             Event::Problem { id, stage: Stage::Closed, .. }
                 if matches!(notification.report.incident, Incident::Recovered(_)) =>
@@ -200,7 +218,10 @@ impl Records {
             now,
             is_shut_down: self.meta().shutdown.is_some(),
             tasks: ids.map(|id| (id, self.show_task(id))).collect(),
-            runs: runs.iter().map(|(_, run)| (key(run.id), show_run(&self.0, run, &usable))).collect(),
+            runs: runs
+                .iter()
+                .map(|(_, run)| (key(run.id), show_run(&self.0, run, &usable)))
+                .collect(),
             workers: sessions().map(|s| (s.worker.clone(), is_in_contact(s))).collect(),
             notifications: notifications.into_iter().filter_map(event).collect(),
             records: self,
@@ -212,9 +233,14 @@ impl Records {
         let status: TaskStatus = self.get(&Key::Status(TaskId(id))).expect("a task");
         let (revision, spec) = (task.last_change().revision, task.spec);
         let is_counted_out = status.next == NextRun::Never && spec.bounds.count.is_some();
-        let lines = self.all::<LedgerLine>(Table::Ledger, keys::Ledger::with(TaskId(id)).all(), Record::LedgerLine);
-        let numbered =
-            |(key, line): (Vec<u8>, LedgerLine)| Some((tables::decode_trailing_number(&key)?, show_line(line.fact)?));
+        let lines = self.all::<LedgerLine>(
+            Table::Ledger,
+            keys::Ledger::with(TaskId(id)).all(),
+            Record::LedgerLine,
+        );
+        let numbered = |(key, line): (Vec<u8>, LedgerLine)| {
+            Some((tables::decode_trailing_number(&key)?, show_line(line.fact)?))
+        };
         state::Task {
             namespace: spec.namespace.clone(),
             name: spec.name.clone(),
@@ -242,7 +268,8 @@ impl Records {
             may_overlap: status.policy.overlap == OverlapPolicy::Allow,
             group: status.policy.run.group.map(|group| (group.name, group.limit)),
             needs: status.policy.needs,
-            counted_out_at: is_counted_out.then(|| status.last_scheduled.map_or(-1, Timestamp::as_millis)),
+            counted_out_at: is_counted_out
+                .then(|| status.last_scheduled.map_or(-1, Timestamp::as_millis)),
             revision,
             definition: Definition(spec),
         }
@@ -303,7 +330,8 @@ impl Records {
         plan::first_run(&spec.schedule, &occurrences, &policy, false, time(now)).ok()
     }
 
-    /// Returns the first run time of the words that follow `submit`, or `None` if the API refuses them.
+    /// Returns the first run time of the words that follow `submit`, or `None` if the API refuses
+    /// them.
     pub(crate) fn plan_first_run(&self, words: &str, now: i64) -> Option<String> {
         self.first_run(&ScriptRunner::parse_spec(words), now).map(next_word)
     }
@@ -313,8 +341,15 @@ impl Records {
         let (stored, status) = self.task(id)?;
         let next = self.first_run(&ScriptRunner::parse_spec(words), now)?;
         let (recurrence, calendars) = (compile(&stored), self.calendars(&stored));
-        let due = plan::due_before_reschedule(&status, &mut Occurrences::new(&recurrence, &calendars), next, time(now));
-        let words = |due: DueOccurrences| format!(" due={} handled={}", missed_word(&due.range), due.handled);
+        let due = plan::due_before_reschedule(
+            &status,
+            &mut Occurrences::new(&recurrence, &calendars),
+            next,
+            time(now),
+        );
+        let words = |due: DueOccurrences| {
+            format!(" due={} handled={}", missed_word(&due.range), due.handled)
+        };
         let (generation, due) = (status.generation, due.map(words).unwrap_or_default());
         Some(format!("gen={generation} next={}{due}", next_word(next)))
     }
@@ -329,7 +364,12 @@ impl Records {
         }
         let planned = self.plan_move(id, words, now)?;
         let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
-        if plan::keeps_due_cursor(&status, (&stored, &spec), &Occurrences::new(&recurrence, &calendars), time(now)) {
+        if plan::keeps_due_cursor(
+            &status,
+            (&stored, &spec),
+            &Occurrences::new(&recurrence, &calendars),
+            time(now),
+        ) {
             return Some(format!("gen={} next={}", status.generation, next_word(status.next)));
         }
         Some(planned)
@@ -359,7 +399,8 @@ impl Records {
     fn waiting(&self) -> Vec<(Timestamp, WaitingEntry)> {
         let (from, to) = Key::waiting_range_until(Timestamp::MAX);
         let pairs = tables::scan_waiting_queue(&self.0, &from, &to, 100_000).expect("readable");
-        let entry = |(key, _): (Vec<u8>, _)| tables::decode_waiting_queue_key(&key).expect("an entry");
+        let entry =
+            |(key, _): (Vec<u8>, _)| tables::decode_waiting_queue_key(&key).expect("an entry");
         pairs.into_iter().map(entry).collect()
     }
 
@@ -369,7 +410,8 @@ impl Records {
         first.filter(|_| self.meta().shutdown.is_none())
     }
 
-    /// Returns one round of the leader's duties: a sweep, the oldest operation of the spool, or all that is due. Each line has its task.
+    /// Returns one round of the leader's duties: a sweep, the oldest operation of the spool, or all
+    /// that is due. Each line has its task.
     pub(crate) fn plan_round(&self, leader_since: i64, now: i64) -> Vec<(Option<u64>, String)> {
         if let Some(key) = self.keys(Table::Jobs, keys::Sweeping::all()).first() {
             let job = keys::Sweeping::decode(key).expect("a job");
@@ -386,7 +428,8 @@ impl Records {
             };
             let (next, generation) = task.map_or((NextRun::Never, 0), |(spec, status)| {
                 let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
-                let next = plan::run_time_on_resume(&Occurrences::new(&recurrence, &calendars), time(now));
+                let next =
+                    plan::run_time_on_resume(&Occurrences::new(&recurrence, &calendars), time(now));
                 (next, status.generation)
             });
             let line = format!("drain {}>{} gen={generation}", meta.spool_head, next_word(next));
@@ -411,7 +454,8 @@ impl Records {
         let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
         let mut due = Occurrences::new(&recurrence, &calendars);
         if let NextRun::GaveUp { searched_until, .. } = status.next {
-            let next = next_word(plan::next_run(due.first_from(searched_until.plus_millis(1)), time(now)));
+            let next =
+                next_word(plan::next_run(due.first_from(searched_until.plus_millis(1)), time(now)));
             return format!("searched-again {id} gen={} next={next}", status.generation);
         }
         let item = match status.kind {
@@ -425,17 +469,24 @@ impl Records {
     pub(crate) fn plan_retention(&self, now: i64) -> Option<String> {
         let keys = self.keys(Table::Ended, keys::Expiry::until(time(now)));
         let id = |key: &Vec<u8>| tables::decode_trailing_task_id(key).expect("a task").to_string();
-        (!keys.is_empty()).then(|| format!("retain {}", keys.iter().map(id).collect::<Vec<_>>().join(" ")))
+        (!keys.is_empty())
+            .then(|| format!("retain {}", keys.iter().map(id).collect::<Vec<_>>().join(" ")))
     }
 
     pub(crate) fn explain(&self, id: u64) -> Option<String> {
         let (spec, status) = self.task(id)?;
         let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
-        let ahead = NextOccurrenceFacts::compute(&status, &mut Occurrences::new(&recurrence, &calendars));
-        Some(explain_task(&self.0, TaskId(id), status.state.as_str(), &ahead).expect("readable")?.join("\n"))
+        let ahead =
+            NextOccurrenceFacts::compute(&status, &mut Occurrences::new(&recurrence, &calendars));
+        Some(
+            explain_task(&self.0, TaskId(id), status.state.as_str(), &ahead)
+                .expect("readable")?
+                .join("\n"),
+        )
     }
 
-    /// Submits the stored definitions of tasks to an empty cluster, each as soon as it is accepted, and without calendars.
+    /// Submits the stored definitions of tasks to an empty cluster, each as soon as it is accepted,
+    /// and without calendars.
     pub(crate) fn export_to_empty_cluster(&self, mut ids: Vec<u64>, now: i64) -> State {
         let (mut empty, mut index) = (MemTables::new(), 0);
         for _ in 0..ids.len() {
@@ -443,13 +494,22 @@ impl Records {
                 let (mut spec, mut status) = self.task(*id).expect("a task");
                 spec.bounds.calendars.clear();
                 // A need outlives its task, and then no file can state it.
-                status.policy.needs.retain(|name| self.get::<TaskId>(&Key::Name(&spec.namespace, name)).is_some());
-                let (spec, policy, first) = (Box::new(spec), Box::new(status.policy), NextRun::At(time(now + 1)));
-                let items = vec![CommandWithOrigin::from_leader(Command::Submit { spec, policy, first })];
+                status
+                    .policy
+                    .needs
+                    .retain(|name| self.get::<TaskId>(&Key::Name(&spec.namespace, name)).is_some());
+                let (spec, policy, first) =
+                    (Box::new(spec), Box::new(status.policy), NextRun::At(time(now + 1)));
+                let items =
+                    vec![CommandWithOrigin::from_leader(Command::Submit { spec, policy, first })];
                 let (term, now) = (1, time(now));
                 index += 1;
                 let mut staged = StagedView::new(&empty);
-                let outcomes = apply_entry(&mut staged, LogPosition { index, term }, &Entry { term, now, items });
+                let outcomes = apply_entry(
+                    &mut staged,
+                    LogPosition { index, term },
+                    &Entry { term, now, items },
+                );
                 let changes = staged.into_changes();
                 empty.write(changes);
                 outcomes.expect("readable")[0].reply.is_err()
@@ -484,7 +544,9 @@ fn show_run(tables: &MemTables, run: &Run, sessions: &[&Session]) -> state::Run 
         RunState::Pending(Needing { until }) => Phase::Needing(until.as_millis()),
         RunState::Pending(Absent { until }) => Phase::Absent(until.as_millis()),
         RunState::Pending(Blocked) => Phase::Blocked,
-        RunState::Assigned { .. } | RunState::Running { .. } | RunState::Expanded => Phase::Executing,
+        RunState::Assigned { .. } | RunState::Running { .. } | RunState::Expanded => {
+            Phase::Executing
+        }
         RunState::Lost { .. } => Phase::Lost,
         RunState::Finished => Phase::Finished,
         RunState::Failed | RunState::Terminated => Phase::Failed,
@@ -492,7 +554,8 @@ fn show_run(tables: &MemTables, run: &Run, sessions: &[&Session]) -> state::Run 
     };
     let attempt = run.attempts.last().filter(|_| matches!(phase, Phase::Executing | Phase::Lost));
     let requirements = WorkerRequirements::from_run(run);
-    let suitable = sessions.iter().filter(|s| !run.state.is_terminal() && requirements.allows_session(s));
+    let suitable =
+        sessions.iter().filter(|s| !run.state.is_terminal() && requirements.allows_session(s));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let steps = Step::read_all(tables, run).expect("readable");
     state::Run {
@@ -529,18 +592,23 @@ fn show_line(line: LedgerLineContent) -> Option<Outcome> {
     let (first, last, count, kind) = match line {
         // This line is about a task that a follower has lost, and not about a run.
         LedgerLineContent::Missed(MissedRange {
-            reason: UpstreamDeleted(_) | UpstreamRunsOnce(_) | UpstreamFull(_) | UpstreamOutcome(..) | UpstreamEnded(..),
+            reason:
+                UpstreamDeleted(_) | UpstreamRunsOnce(_) | UpstreamFull(_) | UpstreamOutcome(..)
+                | UpstreamEnded(..),
             ..
         }) => {
             return None;
         }
-        LedgerLineContent::Missed(MissedRange { first, last, count, .. }) => (first, last, count, OutcomeKind::Missed),
+        LedgerLineContent::Missed(MissedRange { first, last, count, .. }) => {
+            (first, last, count, OutcomeKind::Missed)
+        }
         LedgerLineContent::Closed(CalendarSkippedRange { first, last, count, .. }) => {
             (first, last, count, OutcomeKind::Skipped)
         }
-        LedgerLineContent::Skipped { scheduled_at: at, reason: Overlap(_) | OneQueued | Unserved(_) } => {
-            (at, at, 1, OutcomeKind::Overlap)
-        }
+        LedgerLineContent::Skipped {
+            scheduled_at: at,
+            reason: Overlap(_) | OneQueued | Unserved(_),
+        } => (at, at, 1, OutcomeKind::Overlap),
         LedgerLineContent::Skipped { scheduled_at: at, .. } => (at, at, 1, OutcomeKind::Skipped),
         _ => return None,
     };
@@ -550,7 +618,8 @@ fn show_line(line: LedgerLineContent) -> Option<Outcome> {
 
 fn fire_line(item: &FireItem, leader_since: i64) -> String {
     let (cursor, next) = (item.cursor.as_millis(), next_word(item.next));
-    let mut line = format!("fire {} gen={} cursor={cursor} next={next}", item.task, item.generation);
+    let mut line =
+        format!("fire {} gen={} cursor={cursor} next={next}", item.task, item.generation);
     if !item.runs.is_empty() {
         line += &format!(" runs={}", times_word(&item.runs));
     }

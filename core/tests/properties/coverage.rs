@@ -1,18 +1,21 @@
 //! Pairs of features that have met on one task, in accepted commands.
 //!
-//! Two verbs meet during the life of a task, and so do a verb and a kind of schedule. A policy meets what happens while the task states it.
-//! A verb for the whole cluster counts for each task that has not ended.
+//! Two verbs meet during the life of a task, and so do a verb and a kind of schedule. A policy
+//! meets what happens while the task states it. A verb for the whole cluster counts for each task
+//! that has not ended.
 //! The verbs for steps are too rare for all pairs: each must only have had an effect.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::policy_names;
 use crate::history::{History, SCHEDULES, STEP_VERBS, Timing, VERBS};
 use crate::world::{Event, Trace};
-use std::collections::{BTreeMap, BTreeSet};
 
 type Pair = (&'static str, &'static str);
 
 /// Ways in which a client's command arrives. They count as verbs.
-const TIMINGS: [(Timing, &str); 2] = [(Timing::Overtaken, "overtaken"), (Timing::Repeated, "repeated")];
+const TIMINGS: [(Timing, &str); 2] =
+    [(Timing::Overtaken, "overtaken"), (Timing::Repeated, "repeated")];
 
 /// A gather whose subtasks have all finished.
 const JOIN: Pair = ("step-gather", "join");
@@ -46,7 +49,8 @@ impl Coverage {
         let features: Vec<_> = verbs.chain(policy_names()).collect();
         let mut missing = BTreeSet::new();
         for a in &features {
-            missing.extend(features.iter().chain(&SCHEDULES).filter(|b| a != *b).map(|b| pair(a, b)));
+            missing
+                .extend(features.iter().chain(&SCHEDULES).filter(|b| a != *b).map(|b| pair(a, b)));
         }
         for (verb, schedules) in IMPOSSIBLE {
             missing.retain(|found| schedules.iter().all(|schedule| pair(verb, schedule) != *found));
@@ -56,32 +60,45 @@ impl Coverage {
         Self { missing, possible }
     }
 
-    /// Whether a history has both features of a missing pair on one task. This guess costs much less than to play it.
+    /// Whether a history has both features of a missing pair on one task. This guess costs much
+    /// less than to play it.
     pub(crate) fn is_promising(&self, history: &History) -> bool {
         let mut tasks: BTreeMap<u64, BTreeSet<&str>> = BTreeMap::new();
         for step in &history.steps {
             let features = tasks.entry(step.slot).or_default();
             features.extend([step.verb, "effect", JOIN.1]);
             features.extend(step.schedule.keys().chain(step.policies.keys()));
-            features.extend(TIMINGS.iter().filter(|(timing, _)| *timing == step.timing).map(|(_, name)| name));
+            features.extend(
+                TIMINGS.iter().filter(|(timing, _)| *timing == step.timing).map(|(_, name)| name),
+            );
         }
-        tasks.values().any(|features| self.missing.iter().any(|(a, b)| features.contains(a) && features.contains(b)))
+        tasks.values().any(|features| {
+            self.missing.iter().any(|(a, b)| features.contains(a) && features.contains(b))
+        })
     }
 
     pub(crate) fn add(&mut self, trace: &Trace) {
         let mut lives: BTreeMap<u64, BTreeSet<&'static str>> = BTreeMap::new();
-        for event in trace.events.iter().filter(|event| !event.verb.is_empty() && !event.effects.is_refused) {
+        for event in
+            trace.events.iter().filter(|event| !event.verb.is_empty() && !event.effects.is_refused)
+        {
             if let Some(key) = event.run()
                 && event.before.runs.get(&key) != event.after.runs.get(&key)
             {
                 self.missing.remove(&(event.verb, "effect"));
             }
-            if event.after.steps().any(|(.., step)| step.value.is_some() && !step.subtasks.is_empty()) {
+            if event
+                .after
+                .steps()
+                .any(|(.., step)| step.value.is_some() && !step.subtasks.is_empty())
+            {
                 self.missing.remove(&JOIN);
             }
             let is_concerned = |id: u64| match event.task {
                 Some(named) => named == id,
-                None if event.verb == "retention" => event.line.split(' ').any(|word| word == id.to_string()),
+                None if event.verb == "retention" => {
+                    event.line.split(' ').any(|word| word == id.to_string())
+                }
                 None => event.before.tasks.get(&id).is_some_and(|task| !task.has_ended()),
             };
             for (id, task) in event.after.tasks.iter().filter(|(id, _)| is_concerned(**id)) {
@@ -89,9 +106,15 @@ impl Coverage {
                 let mut present = vec![event.verb];
                 present.extend(timing_name(event));
                 life.extend(present.iter().copied().chain(schedule_name(event)));
-                present.extend(life.iter().copied().filter(|name| schedule_name(event) == Some(name)));
-                let policies: Vec<_> = policy_names().filter(|name| task.definition.states(name)).collect();
-                let changed = if matches!(event.command(), "submit" | "update") { &policies[..] } else { &[] };
+                present
+                    .extend(life.iter().copied().filter(|name| schedule_name(event) == Some(name)));
+                let policies: Vec<_> =
+                    policy_names().filter(|name| task.definition.states(name)).collect();
+                let changed = if matches!(event.command(), "submit" | "update") {
+                    &policies[..]
+                } else {
+                    &[]
+                };
                 for a in &present {
                     life.iter().chain(&policies).for_each(|b| _ = self.missing.remove(&pair(a, b)));
                 }
@@ -104,8 +127,8 @@ impl Coverage {
 }
 
 fn timing_name(event: &Event) -> Option<&'static str> {
-    let is_call =
-        event.task.is_some() && !matches!(event.command(), "assign" | "grant" | "expand" | "complete" | "explain");
+    let is_call = event.task.is_some()
+        && !matches!(event.command(), "assign" | "grant" | "expand" | "complete" | "explain");
     let found = TIMINGS.into_iter().find(|(timing, _)| *timing == event.timing && is_call);
     found.map(|(_, name)| name)
 }

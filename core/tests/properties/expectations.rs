@@ -1,12 +1,15 @@
-//! What a user may expect. Each function is one property; it comes from docs/ and not from the code.
+//! What a user may expect. Each function is one property; it comes from docs/ and not from the
+//! code.
 //!
-//! When one fails, decide whether the product or the expectation is wrong. An exception needs a sentence in docs/.
+//! When one fails, decide whether the product or the expectation is wrong. An exception needs a
+//! sentence in docs/.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::parse_instant;
 use crate::history::Timing;
 use crate::state::{Kind, Origin, OutcomeKind, Phase, Run, RunKey, State, Task, run_word};
 use crate::world::{DISPATCHED, ENDED, Event, RELEASED, Trace};
-use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) struct Violation {
     /// Position of the event that shows it.
@@ -80,7 +83,10 @@ macro_rules! ensure {
     };
 }
 
-fn for_each_event<'a>(trace: &'a Trace, mut check: impl FnMut(&'a Event) -> Result<(), String>) -> Verdict {
+fn for_each_event<'a>(
+    trace: &'a Trace,
+    mut check: impl FnMut(&'a Event) -> Result<(), String>,
+) -> Verdict {
     let mut events = trace.events.iter().enumerate();
     events.try_for_each(|(at, event)| check(event).map_err(|message| Violation { at, message }))
 }
@@ -89,10 +95,14 @@ fn for_each_event<'a>(trace: &'a Trace, mut check: impl FnMut(&'a Event) -> Resu
 fn sets_schedule(event: &Event, id: u64) -> bool {
     match (event.before.tasks.get(&id), event.after.tasks.get(&id)) {
         (Some(old), Some(new)) if old.state != "SPOOLED" => {
-            let is_asked = ["update-schedule", "move", "restore"].iter().any(|verb| event.is_accepted(verb));
+            let is_asked =
+                ["update-schedule", "move", "restore"].iter().any(|verb| event.is_accepted(verb));
             // `H` in a cron expression depends on the name.
             let is_renamed = old.name != new.name && new.kind == Kind::Recurring;
-            is_renamed || is_asked && event.task == Some(id) && !old.definition.has_same_schedule(&new.definition)
+            is_renamed
+                || is_asked
+                    && event.task == Some(id)
+                    && !old.definition.has_same_schedule(&new.definition)
         }
         (_, new) => new.is_some(),
     }
@@ -109,7 +119,10 @@ fn invariants_hold(trace: &Trace) -> Verdict {
 fn paused_task_starts_nothing(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for (id, ..) in event.tasks().filter(|(_, old, new)| old.is_paused && new.is_paused) {
-            ensure!(event.started_runs().all(|(key, _)| key.0 != id), "a run of paused task {id} starts");
+            ensure!(
+                event.started_runs().all(|(key, _)| key.0 != id),
+                "a run of paused task {id} starts"
+            );
             let has_new_run = event.new_runs(id).any(|(_, run)| run.origin == Origin::Schedule);
             ensure!(!has_new_run, "the schedule of paused task {id} creates a run");
         }
@@ -128,7 +141,8 @@ struct Account {
     count: u64,
 }
 
-/// Each occurrence of a recurring task gets one run or is counted in one ledger line, unless the task is dequeued first. Nothing else is.
+/// Each occurrence of a recurring task gets one run or is counted in one ledger line, unless the
+/// task is dequeued first. Nothing else is.
 fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
     let mut accounts: BTreeMap<u64, Account> = BTreeMap::new();
     let recurs = |task: &Task| task.kind == Kind::Recurring && task.is_active();
@@ -137,7 +151,9 @@ fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
         for (id, new) in &event.after.tasks {
             let (account, old) = (accounts.entry(*id).or_default(), event.before.tasks.get(id));
             let old = old.filter(|old| recurs(old));
-            if let Some(old) = old.filter(|old| now > event.before.now && old.count.is_none_or(|n| account.count < n)) {
+            if let Some(old) = old
+                .filter(|old| now > event.before.now && old.count.is_none_or(|n| account.count < n))
+            {
                 account.open.extend(old.definition.occurrences(event.before.now + 1, now));
             }
             // The missed range of a replaced schedule can enclose a time that only the new one has.
@@ -152,7 +168,8 @@ fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
             for outcome in event.new_outcomes(*id) {
                 account.count += outcome.count;
                 // The run of a new schedule `now` is no occurrence of the old one.
-                if old.is_none() || new.kind != Kind::Recurring && outcome.kind == OutcomeKind::Run {
+                if old.is_none() || new.kind != Kind::Recurring && outcome.kind == OutcomeKind::Run
+                {
                     continue;
                 }
                 let range = outcome.first..=outcome.last;
@@ -161,9 +178,13 @@ fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
                     .range(range.clone())
                     .filter(|at| outcome.kind != OutcomeKind::Missed || !only_new.contains(at));
                 let times = account.open.range(range).chain(optional);
-                let times: BTreeSet<i64> = times.filter(|at| !account.decided.contains(at)).copied().collect();
+                let times: BTreeSet<i64> =
+                    times.filter(|at| !account.decided.contains(at)).copied().collect();
                 let found = times.len() as u64;
-                ensure!(found == outcome.count, "task {id} records {outcome:?}, but {found} such occurrences are open");
+                ensure!(
+                    found == outcome.count,
+                    "task {id} records {outcome:?}, but {found} such occurrences are open"
+                );
                 account.open.retain(|at| !times.contains(at));
                 account.decided.extend(times);
             }
@@ -174,20 +195,26 @@ fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
             if event.before.tasks.get(id).is_some_and(|old| old.kind != Kind::Recurring) {
                 account.count = 0;
             }
-            // A change takes effect at the instant of its plan, and an occurrence at that instant belongs to the new schedule.
-            let begins_now = new.next == Some(now) || event.new_runs(*id).any(|(_, run)| run.scheduled_at == now);
+            // A change takes effect at the instant of its plan, and an occurrence at that instant
+            // belongs to the new schedule.
+            let begins_now = new.next == Some(now)
+                || event.new_runs(*id).any(|(_, run)| run.scheduled_at == now);
             if sets_schedule(event, *id)
                 && (begins_now || event.timing == Timing::Overtaken)
                 && account.open.remove(&now)
             {
                 account.optional.insert(now);
             }
-            let is_counted_out = |task: &Task| task.count.is_some_and(|count| account.count >= count);
+            let is_counted_out =
+                |task: &Task| task.count.is_some_and(|count| account.count >= count);
             if new.state == "TERMINATED" || is_counted_out(new) || old.is_some_and(is_counted_out) {
                 account.open.clear();
             }
             let open = &account.open;
-            ensure!(open.is_empty() || !new.is_up_to_date(now), "task {id} has no outcome for {open:?}");
+            ensure!(
+                open.is_empty() || !new.is_up_to_date(now),
+                "task {id} has no outcome for {open:?}"
+            );
         }
         Ok(())
     })
@@ -198,18 +225,23 @@ fn count_is_never_exceeded(trace: &Trace) -> Verdict {
     let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
     for_each_event(trace, |event| {
         for (id, old, new) in event.tasks() {
-            let added = event.new_outcomes(id).iter().map(|outcome| outcome.count).sum::<u64>() + event.unseen_runs(id);
+            let added = event.new_outcomes(id).iter().map(|outcome| outcome.count).sum::<u64>()
+                + event.unseen_runs(id);
             let count = counts.entry(id).or_default();
             // The count begins when the task begins to recur.
             *count = if old.kind == Kind::Recurring { *count + added } else { 0 };
             let limit = old.count.zip(new.count).map_or(u64::MAX, |(old, new)| old.max(new));
-            ensure!(added == 0 || *count <= limit, "task {id} has had {count} of {limit} occurrences");
+            ensure!(
+                added == 0 || *count <= limit,
+                "task {id} has had {count} of {limit} occurrences"
+            );
         }
         Ok(())
     })
 }
 
-/// A schedule creates one run for an occurrence, and one in all if the task runs once. A finished run stays finished.
+/// A schedule creates one run for an occurrence, and one in all if the task runs once. A finished
+/// run stays finished.
 fn no_occurrence_runs_twice(trace: &Trace) -> Verdict {
     let mut seen: BTreeSet<(u64, Option<i64>)> = BTreeSet::new();
     for_each_event(trace, |event| {
@@ -217,9 +249,14 @@ fn no_occurrence_runs_twice(trace: &Trace) -> Verdict {
             if sets_schedule(event, *id) {
                 seen.remove(&(*id, None));
             }
-            for (key, run) in event.new_runs(*id).filter(|(_, run)| run.origin == Origin::Schedule) {
+            for (key, run) in event.new_runs(*id).filter(|(_, run)| run.origin == Origin::Schedule)
+            {
                 let occurrence = (task.kind == Kind::Recurring).then_some(run.scheduled_at);
-                ensure!(seen.insert((*id, occurrence)), "run {} repeats an occurrence", run_word(key));
+                ensure!(
+                    seen.insert((*id, occurrence)),
+                    "run {} repeats an occurrence",
+                    run_word(key)
+                );
             }
         }
         for (key, _) in event.before.runs.iter().filter(|(_, run)| run.phase == Phase::Finished) {
@@ -230,48 +267,71 @@ fn no_occurrence_runs_twice(trace: &Trace) -> Verdict {
     })
 }
 
-/// A run starts beside another one of its task only with `--overlap allow` or `backfill --at-once`. With `--each-worker` the rule holds
-/// for each worker, which is not checked here.
+/// A run starts beside another one of its task only with `--overlap allow` or `backfill --at-once`.
+/// With `--each-worker` the rule holds for each worker, which is not checked here.
 fn runs_overlap_only_if_allowed(trace: &Trace) -> Verdict {
     let mut at_once: BTreeSet<RunKey> = BTreeSet::new();
     for_each_event(trace, |event| {
         if let Some(id) = event.task.filter(|_| event.line.contains(" at-once")) {
             at_once.extend(event.new_runs(id).map(|(key, _)| key));
         }
-        let is_bound = |key: &RunKey, run: &Run| run.parent.is_none() && !run.is_parent && !at_once.contains(key);
-        for (key, _) in event.started_runs().filter(|(key, run)| is_bound(key, run) && run.origin != Origin::Call) {
+        let is_bound = |key: &RunKey, run: &Run| {
+            run.parent.is_none() && !run.is_parent && !at_once.contains(key)
+        };
+        for (key, _) in event
+            .started_runs()
+            .filter(|(key, run)| is_bound(key, run) && run.origin != Origin::Call)
+        {
             let task = &event.after.tasks[&key.0];
             if task.may_overlap || task.definition.states("each_worker") {
                 continue;
             }
-            for (other, beside) in
-                event.after.runs_of(key.0).filter(|(other, run)| *other != key && is_bound(other, run))
+            for (other, beside) in event
+                .after
+                .runs_of(key.0)
+                .filter(|(other, run)| *other != key && is_bound(other, run))
             {
-                ensure!(beside.phase != Phase::Executing, "run {} starts beside {}", run_word(key), run_word(other));
+                ensure!(
+                    beside.phase != Phase::Executing,
+                    "run {} starts beside {}",
+                    run_word(key),
+                    run_word(other)
+                );
             }
         }
         Ok(())
     })
 }
 
-/// A regular occurrence is not skipped because of a backfill. It waits at most for a run of it that is under way.
+/// A regular occurrence is not skipped because of a backfill. It waits at most for a run of it that
+/// is under way.
 fn backfill_displaces_no_occurrence(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        for (id, _, task) in
-            event.tasks().filter(|(_, old, _)| old.kind == Kind::Recurring && event.command() == "fire")
+        for (id, _, task) in event
+            .tasks()
+            .filter(|(_, old, _)| old.kind == Kind::Recurring && event.command() == "fire")
         {
-            let regular =
-                |state: &State| state.runs_of(id).filter(|(_, run)| !run.is_backfill && !run.has_ended()).count();
+            let regular = |state: &State| {
+                state.runs_of(id).filter(|(_, run)| !run.is_backfill && !run.has_ended()).count()
+            };
             if regular(&event.before) > 0 || task.is_paused {
                 continue;
             }
             let first_run = event.new_runs(id).find(|(_, run)| !run.has_ended());
-            let is_skipped = event.new_outcomes(id).iter().any(|outcome| outcome.kind == OutcomeKind::Overlap);
-            ensure!(!is_skipped || first_run.is_some(), "task {id} skips an occurrence, and has no regular run");
+            let is_skipped =
+                event.new_outcomes(id).iter().any(|outcome| outcome.kind == OutcomeKind::Overlap);
+            ensure!(
+                !is_skipped || first_run.is_some(),
+                "task {id} skips an occurrence, and has no regular run"
+            );
             let is_deferred = first_run.is_some_and(|(_, run)| run.phase == Phase::Waiting);
-            let is_under_way = |run: &Run| matches!(run.phase, Phase::Ready | Phase::Blocked | Phase::Executing);
+            let is_under_way =
+                |run: &Run| matches!(run.phase, Phase::Ready | Phase::Blocked | Phase::Executing);
             let is_busy = event.after.runs_of(id).any(|(_, run)| is_under_way(run));
-            ensure!(!is_deferred || is_busy, "task {id} defers an occurrence, and no run is under way");
+            ensure!(
+                !is_deferred || is_busy,
+                "task {id} defers an occurrence, and no run is under way"
+            );
         }
         Ok(())
     })
@@ -280,30 +340,40 @@ fn backfill_displaces_no_occurrence(trace: &Trace) -> Verdict {
 /// The runs of a backfill neither make a task fail nor recover, and send no heartbeat.
 fn backfill_leaves_health_alone(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        let is_backfill = |key: &RunKey| event.before.runs.get(key).is_some_and(|run| run.is_backfill);
+        let is_backfill =
+            |key: &RunKey| event.before.runs.get(key).is_some_and(|run| run.is_backfill);
         for (id, old, new) in event.tasks() {
-            let has_changed =
-                |key: &RunKey, run: &Run| event.after.runs.get(key).is_none_or(|new| new.phase != run.phase);
+            let has_changed = |key: &RunKey, run: &Run| {
+                event.after.runs.get(key).is_none_or(|new| new.phase != run.phase)
+            };
             let mut runs = event.before.runs.iter();
-            let has_regular_change = runs.any(|(key, run)| key.0 == id && !run.is_backfill && has_changed(key, run));
-            if has_regular_change || !event.effects.ended.iter().any(|(key, _)| key.0 == id && is_backfill(key)) {
+            let has_regular_change =
+                runs.any(|(key, run)| key.0 == id && !run.is_backfill && has_changed(key, run));
+            if has_regular_change
+                || !event.effects.ended.iter().any(|(key, _)| key.0 == id && is_backfill(key))
+            {
                 continue;
             }
             let sent = &event.after.notifications[event.before.notifications.len()..];
             ensure!(!sent.contains(&(id, "recovery")), "a backfill of task {id} sends `recovery`");
-            ensure!(old.failing_since == new.failing_since, "a backfill changes whether task {id} is failing");
+            ensure!(
+                old.failing_since == new.failing_since,
+                "a backfill changes whether task {id} is failing"
+            );
         }
         ensure!(!event.effects.heartbeats.iter().any(is_backfill), "a backfill sends a heartbeat");
         Ok(())
     })
 }
 
-/// A backfill leaves out the occurrences that have finished within the last 400 days, even if their runs are deleted.
+/// A backfill leaves out the occurrences that have finished within the last 400 days, even if their
+/// runs are deleted.
 fn backfill_repeats_nothing_that_finished(trace: &Trace) -> Verdict {
     let mut finished: BTreeSet<(u64, i64)> = BTreeSet::new();
     for_each_event(trace, |event| {
         for (key, is_finished) in &event.effects.ended {
-            let recurs = event.before.tasks.get(&key.0).is_some_and(|task| task.kind == Kind::Recurring);
+            let recurs =
+                event.before.tasks.get(&key.0).is_some_and(|task| task.kind == Kind::Recurring);
             let run = event.before.runs.get(key).filter(|run| recurs && run.has_occurrence());
             // The last outcome counts, after `--repeat` or `retry`.
             if let Some(run) = run.filter(|run| run.parent.is_none()) {
@@ -318,9 +388,14 @@ fn backfill_repeats_nothing_that_finished(trace: &Trace) -> Verdict {
             return Ok(());
         };
         for (key, run) in event.new_runs(id).filter(|(_, run)| run.origin == Origin::Backfill) {
-            let is_repeated =
-                finished.contains(&(id, run.scheduled_at)) && event.after.now - run.scheduled_at < REMEMBERED_MS;
-            ensure!(!is_repeated, "run {} repeats {}, which has finished", run_word(key), run.scheduled_at);
+            let is_repeated = finished.contains(&(id, run.scheduled_at))
+                && event.after.now - run.scheduled_at < REMEMBERED_MS;
+            ensure!(
+                !is_repeated,
+                "run {} repeats {}, which has finished",
+                run_word(key),
+                run.scheduled_at
+            );
         }
         Ok(())
     })
@@ -338,10 +413,14 @@ fn followed_runs<'a>(event: &'a Event, follower: &'a Task) -> impl Iterator<Item
     // Nor is a run of a backfill that is cancelled before its start.
     let is_withdrawn = |key: &RunKey| {
         let run = event.after.runs.get(key).or_else(|| event.before.runs.get(key));
-        event.effects.cancelled.contains(key) && run.is_some_and(|run| run.is_backfill && !has_started(run))
+        event.effects.cancelled.contains(key)
+            && run.is_some_and(|run| run.is_backfill && !has_started(run))
     };
     ended.filter(move |key| !is_withdrawn(key)).filter(move |key| {
-        follower.is_active() && follower.parents.contains(&key.0) && !is_child(key) && !is_dequeued(key.0)
+        follower.is_active()
+            && follower.parents.contains(&key.0)
+            && !is_child(key)
+            && !is_dequeued(key.0)
     })
 }
 
@@ -357,30 +436,41 @@ fn followed_run_has_one_outcome(trace: &Trace) -> Verdict {
             let mut outcomes = event.new_outcomes(id);
             // The run of a new schedule `now` follows nothing.
             outcomes.retain(|outcome| new.kind == old.kind || outcome.kind != OutcomeKind::Run);
-            let outcomes = outcomes.iter().map(|outcome| outcome.count).sum::<u64>() + event.unseen_runs(id);
+            let outcomes =
+                outcomes.iter().map(|outcome| outcome.count).sum::<u64>() + event.unseen_runs(id);
             *open += followed_runs(event, old).count() as i64 - outcomes as i64;
             ensure!(*open >= 0, "task {id} has more outcomes than runs to follow");
             let is_idle = new.next.is_none() && !new.is_paused || new.kind != old.kind;
-            ensure!(*open == 0 || !is_idle, "task {id} has no outcome for {open} runs that it follows");
+            ensure!(
+                *open == 0 || !is_idle,
+                "task {id} has no outcome for {open} runs that it follows"
+            );
         }
         Ok(())
     })
 }
 
-/// The run of a follower learns the scheduled time of a run that it follows, and no two learn that of the same run.
+/// The run of a follower learns the scheduled time of a run that it follows, and no two learn that
+/// of the same run.
 fn follower_knows_its_day(trace: &Trace) -> Verdict {
     let mut days: BTreeMap<u64, Vec<Option<i64>>> = BTreeMap::new();
     for_each_event(trace, |event| {
         for (id, old, new) in event.tasks().filter(|(_, old, _)| old.kind == Kind::Follower) {
             let days = days.entry(id).or_default();
-            let run_of = |key: RunKey| event.before.runs.get(&key).or_else(|| event.after.runs.get(&key));
+            let run_of =
+                |key: RunKey| event.before.runs.get(&key).or_else(|| event.after.runs.get(&key));
             days.extend(followed_runs(event, old).map(|key| run_of(key).map(|run| run.day)));
-            for (key, run) in
-                event.new_runs(id).filter(|(_, run)| run.origin == Origin::Schedule && new.kind == old.kind)
+            for (key, run) in event
+                .new_runs(id)
+                .filter(|(_, run)| run.origin == Origin::Schedule && new.kind == old.kind)
             {
                 let position = |day| days.iter().position(|other| *other == day);
                 let Some(found) = position(Some(run.day)).or_else(|| position(None)) else {
-                    return Err(format!("run {} learns {}, but follows one of {days:?}", run_word(key), run.day));
+                    return Err(format!(
+                        "run {} learns {}, but follows one of {days:?}",
+                        run_word(key),
+                        run.day
+                    ));
                 };
                 days.remove(found);
             }
@@ -393,8 +483,12 @@ fn follower_knows_its_day(trace: &Trace) -> Verdict {
 fn follower_skips_nothing_by_default(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for (id, old, _) in event.tasks().filter(|(_, old, _)| old.kind == Kind::Follower) {
-            let is_skipped = event.new_outcomes(id).iter().any(|outcome| outcome.kind == OutcomeKind::Overlap);
-            ensure!(!is_skipped || old.definition.states("overlap"), "task {id} skips a run that it follows");
+            let is_skipped =
+                event.new_outcomes(id).iter().any(|outcome| outcome.kind == OutcomeKind::Overlap);
+            ensure!(
+                !is_skipped || old.definition.states("overlap"),
+                "task {id} skips a run that it follows"
+            );
         }
         Ok(())
     })
@@ -404,23 +498,29 @@ fn follower_skips_nothing_by_default(trace: &Trace) -> Verdict {
 fn follower_does_not_end_in_silence(trace: &Trace) -> Verdict {
     let mut lines_before: BTreeMap<u64, u64> = BTreeMap::new();
     for_each_event(trace, |event| {
-        for (id, old, new) in event.tasks().filter(|(_, old, _)| old.kind == Kind::Follower && old.is_active()) {
-            let is_dequeued = |id| event.after.tasks.get(id).is_some_and(|task| task.state == "TERMINATED");
+        for (id, old, new) in
+            event.tasks().filter(|(_, old, _)| old.kind == Kind::Follower && old.is_active())
+        {
+            let is_dequeued =
+                |id| event.after.tasks.get(id).is_some_and(|task| task.state == "TERMINATED");
             if sets_schedule(event, id) {
                 lines_before.remove(&id);
             } else if new.parents.is_empty() && old.parents.iter().any(is_dequeued) {
                 lines_before.insert(id, old.ledger_lines);
             }
-            let is_silent = new.state == "FINISHED" && lines_before.get(&id) == Some(&new.ledger_lines);
+            let is_silent =
+                new.state == "FINISHED" && lines_before.get(&id) == Some(&new.ledger_lines);
             ensure!(!is_silent, "task {id} ends with the task that it follows, without a word");
         }
         Ok(())
     })
 }
 
-/// The run of a follower gets the result with which the run that it follows has finished, and no other.
+/// The run of a follower gets the result with which the run that it follows has finished, and no
+/// other.
 fn follower_gets_the_result(trace: &Trace) -> Verdict {
-    // A run that is retried ends several times. `None` is the result of a run that was deleted at once.
+    // A run that is retried ends several times. `None` is the result of a run that was deleted at
+    // once.
     let mut results: BTreeMap<RunKey, Vec<Option<&str>>> = BTreeMap::new();
     for_each_event(trace, |event| {
         for (key, is_finished) in &event.effects.ended {
@@ -441,21 +541,28 @@ fn follower_gets_the_result(trace: &Trace) -> Verdict {
     })
 }
 
-/// Returns a named task and its newest open occurrence at or before the time of a run. Times are compared before jitter.
+/// Returns a named task and its newest open occurrence at or before the time of a run. Times are
+/// compared before jitter.
 fn needed_occurrence(state: &State, of: RunKey, name: &str) -> Option<(u64, i64)> {
     let own = &state.tasks[&of.0];
     let run = &state.runs[&of];
     let at = run.paired_by.unwrap_or_else(|| own.definition.time_before_jitter(run.scheduled_at));
-    let is_named = |task: &Task| task.namespace == own.namespace && task.name.as_deref() == Some(name);
-    let (id, task) = state.tasks.iter().rfind(|(_, task)| is_named(task) && task.state != "TERMINATED")?;
+    let is_named =
+        |task: &Task| task.namespace == own.namespace && task.name.as_deref() == Some(name);
+    let (id, task) =
+        state.tasks.iter().rfind(|(_, task)| is_named(task) && task.state != "TERMINATED")?;
     let last = (at + task.definition.jitter_ms()).min(task.counted_out_at.unwrap_or(i64::MAX));
     let newest_within = |ms: i64| {
-        let times = state.records.open_times(&task.definition, task.definition.occurrences(last - ms, last));
+        let times = state
+            .records
+            .open_times(&task.definition, task.definition.occurrences(last - ms, last));
         times.into_iter().rfind(|time| task.definition.time_before_jitter(*time) <= at)
     };
     let occurrence = (0..9).find_map(|step| newest_within(60_000 << (3 * step)))?;
     // In these two cases the pair depends on the history. Golden scripts check the leader's choice.
-    if state.records.is_moved_after(*id, occurrence) || run.is_needing && own.definition.states("needs_all") {
+    if state.records.is_moved_after(*id, occurrence)
+        || run.is_needing && own.definition.states("needs_all")
+    {
         return Some((*id, state.records.paired_occurrence(of, *id)?));
     }
     Some((*id, occurrence))
@@ -467,13 +574,16 @@ fn needed_run<'a>(state: &'a State, of: RunKey, name: &str) -> Option<(RunKey, &
     state.runs_of(id).rfind(|(_, run)| run.scheduled_at == occurrence && run.has_occurrence())
 }
 
-/// Returns the results that a run needs, if all those occurrences have finished. One whose run is deleted has none.
+/// Returns the results that a run needs, if all those occurrences have finished. One whose run is
+/// deleted has none.
 fn needed_results(state: &State, of: RunKey) -> Option<BTreeMap<String, String>> {
     let mut results = BTreeMap::new();
     for name in &state.tasks[&of.0].needs {
         let (id, at) = needed_occurrence(state, of, name)?;
         match needed_run(state, of, name) {
-            Some((_, run)) if run.phase == Phase::Finished => results.insert(name.clone(), run.result.clone()),
+            Some((_, run)) if run.phase == Phase::Finished => {
+                results.insert(name.clone(), run.result.clone())
+            }
             None if state.records.outcome(id, at) == Some("finished") => continue,
             _ => return None,
         };
@@ -481,7 +591,8 @@ fn needed_results(state: &State, of: RunKey) -> Option<BTreeMap<String, String>>
     Some(results)
 }
 
-/// A run of a task with `--needs` starts only after the run of each needed occurrence has finished, and gets exactly their results.
+/// A run of a task with `--needs` starts only after the run of each needed occurrence has finished,
+/// and gets exactly their results.
 fn run_starts_after_its_needs(trace: &Trace) -> Verdict {
     let mut waiting: BTreeSet<RunKey> = BTreeSet::new();
     let mut released: BTreeMap<RunKey, BTreeMap<String, String>> = BTreeMap::new();
@@ -502,7 +613,11 @@ fn run_starts_after_its_needs(trace: &Trace) -> Verdict {
             released.insert(key, results);
         }
         for (key, _) in event.started_runs() {
-            ensure!(!waiting.contains(&key), "run {} starts before its needs are met", run_word(key));
+            ensure!(
+                !waiting.contains(&key),
+                "run {} starts before its needs are met",
+                run_word(key)
+            );
         }
         for (key, results) in &released {
             let inputs = state.runs.get(key).map_or(results, |run| &run.inputs);
@@ -515,7 +630,8 @@ fn run_starts_after_its_needs(trace: &Trace) -> Verdict {
 /// No run waits for needs that are met.
 fn met_needs_release_a_run(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        let runs = event.after.runs.iter().filter(|(_, run)| run.is_needing && event.line == RELEASED);
+        let runs =
+            event.after.runs.iter().filter(|(_, run)| run.is_needing && event.line == RELEASED);
         for (key, _) in runs {
             ensure!(
                 needed_results(&event.after, *key).is_none(),
@@ -533,7 +649,8 @@ fn run_keeps_its_time_before_jitter(trace: &Trace) -> Verdict {
         for (key, run) in &event.after.runs {
             let before = event.before.runs.get(key).and_then(|run| run.paired_by);
             let definition = &event.after.tasks[&key.0].definition;
-            let expected = before.or_else(|| run.paired_by.map(|_| definition.time_before_jitter(run.scheduled_at)));
+            let expected = before
+                .or_else(|| run.paired_by.map(|_| definition.time_before_jitter(run.scheduled_at)));
             ensure!(
                 run.paired_by == expected,
                 "run {} is paired by {:?}, not {expected:?}",
@@ -554,11 +671,19 @@ fn needed_run_is_kept(trace: &Trace) -> Verdict {
         }
         let waits = |state: &State, key| state.runs.get(key).is_some_and(|run| run.is_needing);
         for key in old.runs.keys().filter(|key| waits(old, *key) && waits(new, *key)) {
-            for (needed, run) in old.tasks[&key.0].needs.iter().filter_map(|name| needed_run(old, *key, name)) {
-                let is_changed =
-                    event.task == Some(needed.0) && matches!(event.command(), "update" | "move" | "dequeue");
-                let is_kept = new.runs.contains_key(&needed) || run.phase != Phase::Finished || is_changed;
-                ensure!(is_kept, "run {} is deleted while {} waits for it", run_word(needed), run_word(*key));
+            for (needed, run) in
+                old.tasks[&key.0].needs.iter().filter_map(|name| needed_run(old, *key, name))
+            {
+                let is_changed = event.task == Some(needed.0)
+                    && matches!(event.command(), "update" | "move" | "dequeue");
+                let is_kept =
+                    new.runs.contains_key(&needed) || run.phase != Phase::Finished || is_changed;
+                ensure!(
+                    is_kept,
+                    "run {} is deleted while {} waits for it",
+                    run_word(needed),
+                    run_word(*key)
+                );
             }
         }
         Ok(())
@@ -569,8 +694,9 @@ fn has_started(run: &Run) -> bool {
     run.attempts > 0 || run.has_children
 }
 
-/// The outcome of an occurrence is the last end of one of its runs, or else its ledger line. A run that is cancelled before its start
-/// replaces no outcome. Neither retention nor `delete-history` changes one.
+/// The outcome of an occurrence is the last end of one of its runs, or else its ledger line. A run
+/// that is cancelled before its start replaces no outcome. Neither retention nor `delete-history`
+/// changes one.
 fn outcomes_are_remembered(trace: &Trace) -> Verdict {
     let mut known: BTreeMap<(u64, i64), &str> = BTreeMap::new();
     for_each_event(trace, |event| {
@@ -579,7 +705,8 @@ fn outcomes_are_remembered(trace: &Trace) -> Verdict {
             let mut without_start = Vec::new();
             for (key, is_finished) in event.effects.ended.iter().filter(|(key, _)| key.0 == id) {
                 let run = state.runs.get(key).or_else(|| event.before.runs.get(key));
-                let Some(run) = run.filter(|run| run.parent.is_none() && run.has_occurrence()) else {
+                let Some(run) = run.filter(|run| run.parent.is_none() && run.has_occurrence())
+                else {
                     continue;
                 };
                 let outcome = match (is_finished, event.effects.cancelled.contains(key)) {
@@ -599,12 +726,15 @@ fn outcomes_are_remembered(trace: &Trace) -> Verdict {
                 known.insert((id, run.scheduled_at), outcome);
                 touched.push((id, run.scheduled_at));
             }
-            for (number, line) in
-                state.tasks[&id].ledger.iter().filter(|(number, line)| old.ledger.get(number) != Some(line))
+            for (number, line) in state.tasks[&id]
+                .ledger
+                .iter()
+                .filter(|(number, line)| old.ledger.get(number) != Some(line))
             {
                 let outcome = if line.kind == OutcomeKind::Missed { "missed" } else { "skipped" };
                 without_start.push((line.last, outcome));
-                without_start.extend((!old.ledger.contains_key(number)).then_some((line.first, outcome)));
+                without_start
+                    .extend((!old.ledger.contains_key(number)).then_some((line.first, outcome)));
             }
             for (at, outcome) in without_start {
                 let earlier = event.before.records.outcome(id, at);
@@ -615,8 +745,9 @@ fn outcomes_are_remembered(trace: &Trace) -> Verdict {
         if matches!(event.command(), "retain" | "delete-history") || event.line.starts_with(ENDED) {
             touched.extend(known.keys());
         }
-        for (id, at) in
-            touched.into_iter().filter(|(id, at)| state.tasks.contains_key(id) && state.now - at < REMEMBERED_MS)
+        for (id, at) in touched
+            .into_iter()
+            .filter(|(id, at)| state.tasks.contains_key(id) && state.now - at < REMEMBERED_MS)
         {
             let (found, expected) = (state.records.outcome(id, at), known.get(&(id, at)).copied());
             ensure!(found == expected, "task {id} remembers {found:?} for {at}, not {expected:?}");
@@ -625,28 +756,45 @@ fn outcomes_are_remembered(trace: &Trace) -> Verdict {
     })
 }
 
-/// A changed definition is kept as a revision, which stays as it is. Its restoration gives the task that definition again.
+/// A changed definition is kept as a revision, which stays as it is. Its restoration gives the task
+/// that definition again.
 fn revisions_are_the_earlier_definitions(trace: &Trace) -> Verdict {
     let mut earlier = BTreeMap::new();
     for_each_event(trace, |event| {
-        let changed = event
-            .tasks()
-            .filter(|(id, ..)| event.task == Some(*id) && matches!(event.command(), "update" | "move" | "submit"));
+        let changed = event.tasks().filter(|(id, ..)| {
+            event.task == Some(*id) && matches!(event.command(), "update" | "move" | "submit")
+        });
         for (id, old, new) in changed {
             let is_changed = old.definition != new.definition;
-            ensure!(new.revision == old.revision + u64::from(is_changed), "task {id} has revision {}", new.revision);
+            ensure!(
+                new.revision == old.revision + u64::from(is_changed),
+                "task {id} has revision {}",
+                new.revision
+            );
             let kept = event.after.records.revisions(id);
             if is_changed {
                 earlier.insert((id, old.revision), &old.definition);
-                ensure!(kept.first().is_some_and(|(number, _)| *number == old.revision), "task {id} loses a revision");
+                ensure!(
+                    kept.first().is_some_and(|(number, _)| *number == old.revision),
+                    "task {id} loses a revision"
+                );
             }
             for (number, definition) in &kept {
-                ensure!(earlier.get(&(id, *number)) == Some(&definition), "revision {number} of task {id} has changed");
+                ensure!(
+                    earlier.get(&(id, *number)) == Some(&definition),
+                    "revision {number} of task {id} has changed"
+                );
             }
             if event.is_accepted("restore") {
-                let number = event.line.split(' ').find_map(|word| word.strip_prefix("revision=")?.parse().ok());
+                let number = event
+                    .line
+                    .split(' ')
+                    .find_map(|word| word.strip_prefix("revision=")?.parse().ok());
                 let restored = number.and_then(|number| earlier.get(&(id, number)));
-                ensure!(restored == Some(&&new.definition), "task {id} differs from the restored revision");
+                ensure!(
+                    restored == Some(&&new.definition),
+                    "task {id} differs from the restored revision"
+                );
             }
         }
         Ok(())
@@ -662,7 +810,11 @@ fn cancel_of_backfills_spares_other_runs(trace: &Trace) -> Verdict {
         let is_stopped = |run: &Run| run.has_ended() || run.is_stopping;
         for (key, run) in event.before.runs_of(id).filter(|(_, run)| !is_stopped(run)) {
             let stops = event.after.runs.get(&key).is_none_or(is_stopped);
-            ensure!(stops == run.is_backfill, "run {} is treated like one of another origin", run_word(key));
+            ensure!(
+                stops == run.is_backfill,
+                "run {} is treated like one of another origin",
+                run_word(key)
+            );
         }
         Ok(())
     })
@@ -672,72 +824,101 @@ fn cancel_of_backfills_spares_other_runs(trace: &Trace) -> Verdict {
 fn waits_for_all_parents(state: &State, id: u64) -> bool {
     state.tasks.get(&id).is_some_and(|task| {
         let named = task.definition.parents_word().map_or(0, |word| word.split(',').count());
-        named == task.parents.len() && task.parents.iter().all(|id| waits_for_all_parents(state, *id))
+        named == task.parents.len()
+            && task.parents.iter().all(|id| waits_for_all_parents(state, *id))
     })
 }
 
-/// The stored definitions give an empty cluster the same named tasks, which wait for tasks with the same names. A definition keeps the
-/// old name of a task that it no longer waits for.
+/// The stored definitions give an empty cluster the same named tasks, which wait for tasks with the
+/// same names. A definition keeps the old name of a task that it no longer waits for.
 fn export_gives_the_same_tasks(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let state = &event.after;
-        let changes_names = matches!(event.command(), "submit" | "update" | "move" | "dequeue" | "retain" | "drain");
+        let changes_names = matches!(
+            event.command(),
+            "submit" | "update" | "move" | "dequeue" | "retain" | "drain"
+        );
         if !changes_names || state.tasks.values().all(|task| task.parents.is_empty()) {
             return Ok(());
         }
         let exported = || state.tasks.iter().filter(|(_, task)| task.state != "TERMINATED");
         // An id means nothing in another cluster.
         let has_id = |word: String| word.split(',').any(|parent| !parent.contains('/'));
-        if exported().any(|(_, task)| task.name.is_none() || task.definition.parents_word().is_some_and(has_id)) {
+        if exported().any(|(_, task)| {
+            task.name.is_none() || task.definition.parents_word().is_some_and(has_id)
+        }) {
             return Ok(());
         }
-        let copy = state.records.export_to_empty_cluster(exported().map(|(id, _)| *id).collect(), state.now);
+        let copy = state
+            .records
+            .export_to_empty_cluster(exported().map(|(id, _)| *id).collect(), state.now);
         let names = |state: &State, task: &Task| -> BTreeSet<_> {
             let parents = task.parents.iter().filter_map(|id| state.tasks.get(id));
-            parents.filter(|task| task.state != "TERMINATED").map(|task| task.name.clone()).collect()
+            parents
+                .filter(|task| task.state != "TERMINATED")
+                .map(|task| task.name.clone())
+                .collect()
         };
-        for (id, task) in exported().filter(|(_, task)| task.is_active() && !task.parents.is_empty()) {
+        for (id, task) in
+            exported().filter(|(_, task)| task.is_active() && !task.parents.is_empty())
+        {
             let loses_parent = event.command() == "dequeue" && task.kind == Kind::Follower;
             let was_whole = loses_parent && waits_for_all_parents(&event.before, *id);
             let are_parents_whole = task.parents.iter().all(|id| waits_for_all_parents(state, *id));
             if !(waits_for_all_parents(state, *id) || was_whole && are_parents_whole) {
                 continue;
             }
-            let twin = copy.tasks.values().find(|twin| (&twin.namespace, &twin.name) == (&task.namespace, &task.name));
+            let twin = copy
+                .tasks
+                .values()
+                .find(|twin| (&twin.namespace, &twin.name) == (&task.namespace, &task.name));
             let Some(twin) = twin else {
                 return Err(format!("an empty cluster refuses the definition of task {id}"));
             };
-            ensure!(names(state, task).is_subset(&names(&copy, twin)), "the copy of task {id} waits for other tasks");
+            ensure!(
+                names(state, task).is_subset(&names(&copy, twin)),
+                "the copy of task {id} waits for other tasks"
+            );
         }
         Ok(())
     })
 }
 
-/// The definition of a named task that was not dequeued can be submitted again at any time, and changes nothing.
+/// The definition of a named task that was not dequeued can be submitted again at any time, and
+/// changes nothing.
 fn same_definition_changes_nothing(trace: &Trace) -> Verdict {
     let mut cleared: BTreeSet<String> = BTreeSet::new();
     for_each_event(trace, |event| {
         if event.is_accepted("clear-spool") {
-            let gone = event.before.tasks.iter().filter(|(id, _)| !event.after.tasks.contains_key(id));
+            let gone =
+                event.before.tasks.iter().filter(|(id, _)| !event.after.tasks.contains_key(id));
             cleared.extend(gone.filter_map(|(_, task)| task.name.clone()));
         }
         let is_cleared = event.line.split(' ').nth(1).is_some_and(|name| cleared.contains(name));
-        let is_same = event.before.tasks == event.after.tasks && event.before.runs == event.after.runs;
-        ensure!(event.verb != "submit-again" || is_cleared || is_same, "the same definition changes or creates a task");
+        let is_same =
+            event.before.tasks == event.after.tasks && event.before.runs == event.after.runs;
+        ensure!(
+            event.verb != "submit-again" || is_cleared || is_same,
+            "the same definition changes or creates a task"
+        );
         Ok(())
     })
 }
 
-/// Retention deletes neither the newest run of a task that can still run or stays for its name, nor a run at the end of its `retry`.
+/// Retention deletes neither the newest run of a task that can still run or stays for its name, nor
+/// a run at the end of its `retry`.
 fn newest_run_is_kept(trace: &Trace) -> Verdict {
     let mut retried: BTreeSet<RunKey> = BTreeSet::new();
-    let stays = |task: &Task| !task.has_ended() || task.name.is_some() && task.state != "TERMINATED";
+    let stays =
+        |task: &Task| !task.has_ended() || task.name.is_some() && task.state != "TERMINATED";
     for_each_event(trace, |event| {
         retried.extend(event.run().filter(|_| event.is_accepted("retry")));
-        for (id, _, task) in event.tasks().filter(|(.., task)| stays(task) && event.verb != "delete-history") {
+        for (id, _, task) in
+            event.tasks().filter(|(.., task)| stays(task) && event.verb != "delete-history")
+        {
             let newest = (id, task.newest_run);
-            let is_deleted =
-                event.before.runs_of(id).any(|(key, _)| key == newest) && !event.after.runs.contains_key(&newest);
+            let is_deleted = event.before.runs_of(id).any(|(key, _)| key == newest)
+                && !event.after.runs.contains_key(&newest);
             ensure!(!is_deleted, "run {} is deleted, and there is no newer one", run_word(newest));
         }
         // An ended task that expires takes its LOST runs with it.
@@ -753,12 +934,15 @@ fn newest_run_is_kept(trace: &Trace) -> Verdict {
 
 /// Returns the runs in a phase that share the group of a run.
 fn group_members(state: &State, of: RunKey, phase: Phase) -> impl Iterator<Item = (RunKey, u32)> {
-    let group = |key: &RunKey| Some((&state.tasks[&key.0].namespace, &state.runs[key].group.as_ref()?.0));
-    let members = state.runs.iter().filter(move |(key, run)| run.phase == phase && group(key) == group(&of));
+    let group =
+        |key: &RunKey| Some((&state.tasks[&key.0].namespace, &state.runs[key].group.as_ref()?.0));
+    let members =
+        state.runs.iter().filter(move |(key, run)| run.phase == phase && group(key) == group(&of));
     members.filter_map(|(key, run)| Some((*key, run.group.as_ref()?.1)))
 }
 
-/// An attempt starts in the group that its task states now, and no more runs of a group execute than the highest of their limits.
+/// An attempt starts in the group that its task states now, and no more runs of a group execute
+/// than the highest of their limits.
 fn group_keeps_its_limit(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for (key, run) in event.started_runs() {
@@ -768,9 +952,15 @@ fn group_keeps_its_limit(trace: &Trace) -> Verdict {
                 "run {word} starts in {:?}, not {stated:?}",
                 run.group
             );
-            let limits: Vec<u32> = group_members(&event.after, key, Phase::Executing).map(|(_, limit)| limit).collect();
+            let limits: Vec<u32> = group_members(&event.after, key, Phase::Executing)
+                .map(|(_, limit)| limit)
+                .collect();
             let limit = limits.iter().max().copied().unwrap_or(0) as usize;
-            ensure!(limits.len() <= limit, "run {word} is one of {} in a group of {limit}", limits.len());
+            ensure!(
+                limits.len() <= limit,
+                "run {word} is one of {} in a group of {limit}",
+                limits.len()
+            );
         }
         Ok(())
     })
@@ -793,28 +983,37 @@ fn rate_holds_in_every_window(trace: &Trace) -> Verdict {
     })
 }
 
-/// The reply to a call names a run that has yet to start, also if the call is merged into another one.
+/// The reply to a call names a run that has yet to start, also if the call is merged into another
+/// one.
 fn accepted_call_has_a_start_ahead(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for key in event.effects.runs.iter().filter(|_| event.is_accepted("call")) {
-            let waits = event.after.runs.get(key).is_some_and(|run| !has_started(run) && !run.has_ended());
+            let waits =
+                event.after.runs.get(key).is_some_and(|run| !has_started(run) && !run.has_ended());
             ensure!(waits, "call {} will not start", run_word(*key));
         }
         Ok(())
     })
 }
 
-/// A call ends without an attempt only if an operator cancels it or dequeues its job. No policy of the job's schedule drops it.
+/// A call ends without an attempt only if an operator cancels it or dequeues its job. No policy of
+/// the job's schedule drops it.
 fn call_is_never_dropped(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        for (key, _) in event.before.calls().filter(|(_, run)| !has_started(run) && !run.has_ended()) {
+        for (key, _) in
+            event.before.calls().filter(|(_, run)| !has_started(run) && !run.has_ended())
+        {
             let is_asked = match event.verb {
                 "cancel" => event.run() == Some(key),
                 "cancel-all" | "cancel-calls" | "dequeue" => event.task == Some(key.0),
                 _ => false,
             };
             let ends = event.after.runs.get(&key).is_none_or(Run::has_ended);
-            ensure!(ends == (is_asked && event.is_accepted(event.verb)), "call {} ends: {ends}", run_word(key));
+            ensure!(
+                ends == (is_asked && event.is_accepted(event.verb)),
+                "call {} ends: {ends}",
+                run_word(key)
+            );
         }
         Ok(())
     })
@@ -824,49 +1023,81 @@ fn call_is_never_dropped(trace: &Trace) -> Verdict {
 fn calls_with_one_key_never_run_together(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let mut taken = BTreeSet::new();
-        for (key, run) in event.after.calls().filter(|(_, run)| run.phase == Phase::Executing && run.key.is_some()) {
-            ensure!(taken.insert((key.0, &run.key)), "call {} executes beside another one with its key", run_word(key));
+        for (key, run) in event
+            .after
+            .calls()
+            .filter(|(_, run)| run.phase == Phase::Executing && run.key.is_some())
+        {
+            ensure!(
+                taken.insert((key.0, &run.key)),
+                "call {} executes beside another one with its key",
+                run_word(key)
+            );
         }
         Ok(())
     })
 }
 
-/// A due call without a key waits only for a pause, its group or a worker. Neither `--overlap` nor `--needs` holds it back.
+/// A due call without a key waits only for a pause, its group or a worker. Neither `--overlap` nor
+/// `--needs` holds it back.
 fn due_call_starts(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        for (key, run) in event.after.calls().filter(|(_, run)| event.line == DISPATCHED && run.key.is_none()) {
-            let is_held = matches!(run.phase, Phase::Waiting | Phase::Needing(_) | Phase::Absent(_));
-            ensure!(!is_held || event.after.tasks[&key.0].is_paused, "call {} is {:?}", run_word(key), run.phase);
+        for (key, run) in
+            event.after.calls().filter(|(_, run)| event.line == DISPATCHED && run.key.is_none())
+        {
+            let is_held =
+                matches!(run.phase, Phase::Waiting | Phase::Needing(_) | Phase::Absent(_));
+            ensure!(
+                !is_held || event.after.tasks[&key.0].is_paused,
+                "call {} is {:?}",
+                run_word(key),
+                run.phase
+            );
         }
         Ok(())
     })
 }
 
-/// The end of a call changes neither the health nor the next time of its job's schedule, and sends no heartbeat.
+/// The end of a call changes neither the health nor the next time of its job's schedule, and sends
+/// no heartbeat.
 fn calls_leave_the_schedule_alone(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for (key, _) in event.before.calls().filter(|(key, _)| event.run() == Some(*key)) {
             let [old, new] = [&event.before, &event.after]
                 .map(|state| state.tasks.get(&key.0).map(|job| (job.failing_since, job.next)));
-            ensure!(old == new && event.effects.heartbeats.is_empty(), "call {} acts as an occurrence", run_word(key));
+            ensure!(
+                old == new && event.effects.heartbeats.is_empty(),
+                "call {} acts as an occurrence",
+                run_word(key)
+            );
         }
         Ok(())
     })
 }
 
-/// A run that has a worker is not blocked while fewer runs of its group execute than all the blocked ones allow, except by a rate.
+/// A run that has a worker is not blocked while fewer runs of its group execute than all the
+/// blocked ones allow, except by a rate.
 fn group_with_capacity_blocks_nothing(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let state = &event.after;
-        let blocked = state.runs.iter().filter(|(_, run)| run.phase == Phase::Blocked && !run.workers.is_empty());
+        let blocked = state
+            .runs
+            .iter()
+            .filter(|(_, run)| run.phase == Phase::Blocked && !run.workers.is_empty());
         for (key, _) in blocked.filter(|_| event.line == DISPATCHED) {
             let has_timer = group_members(state, *key, Phase::Blocked)
                 .any(|(key, _)| state.runs[&key].rate_timer > Some(state.now));
-            if has_timer || group_members(state, *key, Phase::Ready).any(|(key, _)| state.runs[&key].rate.is_some()) {
+            if has_timer
+                || group_members(state, *key, Phase::Ready)
+                    .any(|(key, _)| state.runs[&key].rate.is_some())
+            {
                 continue;
             }
             let executing = group_members(state, *key, Phase::Executing).count();
-            let limit = group_members(state, *key, Phase::Blocked).map(|(_, limit)| limit).min().unwrap_or(0);
+            let limit = group_members(state, *key, Phase::Blocked)
+                .map(|(_, limit)| limit)
+                .min()
+                .unwrap_or(0);
             ensure!(
                 executing >= limit as usize,
                 "run {} is blocked, and {executing} of {limit} execute",
@@ -881,11 +1112,13 @@ fn group_with_capacity_blocks_nothing(trace: &Trace) -> Verdict {
 fn group_serves_regular_runs_first(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let (state, before) = (&event.after, &event.before);
-        let was_blocked = |key: &RunKey| before.runs.get(key).is_some_and(|run| run.phase == Phase::Blocked);
+        let was_blocked =
+            |key: &RunKey| before.runs.get(key).is_some_and(|run| run.phase == Phase::Blocked);
         for (key, run) in state.runs.iter().filter(|_| event.command() == "complete") {
             if run.is_backfill && run.phase == Phase::Ready && was_blocked(key) {
                 let mut blocked = group_members(state, *key, Phase::Blocked);
-                let overtakes = blocked.any(|(other, _)| was_blocked(&other) && !state.runs[&other].is_backfill);
+                let overtakes = blocked
+                    .any(|(other, _)| was_blocked(&other) && !state.runs[&other].is_backfill);
                 ensure!(!overtakes, "run {} overtakes a regular run", run_word(*key));
             }
         }
@@ -896,7 +1129,8 @@ fn group_serves_regular_runs_first(trace: &Trace) -> Verdict {
 /// `retry` of a run that waits for its next try ends the wait.
 fn retry_starts_a_waiting_run(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        let Some(key) = event.run().filter(|_| event.verb == "retry" && !event.is_repetition) else {
+        let Some(key) = event.run().filter(|_| event.verb == "retry" && !event.is_repetition)
+        else {
             return Ok(());
         };
         let waits = |state: &State| {
@@ -908,29 +1142,36 @@ fn retry_starts_a_waiting_run(trace: &Trace) -> Verdict {
     })
 }
 
-/// A run that has failed as often as `--tries` now allows gets no other try, unless an operator asks for it. A try that has begun goes on
-/// after a snooze or a loss. Each step gets all tries.
+/// A run that has failed as often as `--tries` now allows gets no other try, unless an operator
+/// asks for it. A try that has begun goes on after a snooze or a loss. Each step gets all tries.
 fn tries_keep_the_present_limit(trace: &Trace) -> Verdict {
     let mut failures: BTreeMap<RunKey, u32> = BTreeMap::new();
     let mut begun: BTreeSet<(RunKey, u32)> = BTreeSet::new();
     for_each_event(trace, |event| {
         if event.is_accepted("retry-calls") {
-            failures.retain(|key, _| event.before.runs.get(key).is_some_and(|run| !run.has_ended()));
+            failures
+                .retain(|key, _| event.before.runs.get(key).is_some_and(|run| !run.has_ended()));
         }
         if let Some(key) = event.run() {
-            let was_executing = event.before.runs.get(&key).is_some_and(|run| run.phase == Phase::Executing);
+            let was_executing =
+                event.before.runs.get(&key).is_some_and(|run| run.phase == Phase::Executing);
             if event.is_accepted("fail") && was_executing {
                 *failures.entry(key).or_default() += 1;
-            } else if event.command() == "step" && event.before.runs.get(&key) != event.after.runs.get(&key) {
+            } else if event.command() == "step"
+                && event.before.runs.get(&key) != event.after.runs.get(&key)
+            {
                 failures.remove(&key);
-            } else if ["retry", "retry-from", "resolve"].iter().any(|verb| event.is_accepted(verb)) {
-                let is_child =
-                    |other: &RunKey| event.before.runs.get(other).is_some_and(|run| run.parent == Some(key.1));
+            } else if ["retry", "retry-from", "resolve"].iter().any(|verb| event.is_accepted(verb))
+            {
+                let is_child = |other: &RunKey| {
+                    event.before.runs.get(other).is_some_and(|run| run.parent == Some(key.1))
+                };
                 failures.retain(|other, _| *other != key && !(other.0 == key.0 && is_child(other)));
             }
         }
         for (key, _) in event.started_runs() {
-            let (failed, tries) = (failures.get(&key).copied().unwrap_or(0), event.after.tasks[&key.0].tries);
+            let (failed, tries) =
+                (failures.get(&key).copied().unwrap_or(0), event.after.tasks[&key.0].tries);
             ensure!(
                 !begun.insert((key, failed)) || failed < tries,
                 "run {} starts after {failed} of {tries} tries",
@@ -941,18 +1182,29 @@ fn tries_keep_the_present_limit(trace: &Trace) -> Verdict {
     })
 }
 
-/// A finished step keeps its value until its run is deleted, or is retried from that step or an earlier one.
+/// A finished step keeps its value until its run is deleted, or is retried from that step or an
+/// earlier one.
 fn finished_step_keeps_its_value(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        for (key, name, old) in
-            event.before.steps().filter(|(key, _, old)| old.value.is_some() && event.after.runs.contains_key(key))
+        for (key, name, old) in event
+            .before
+            .steps()
+            .filter(|(key, _, old)| old.value.is_some() && event.after.runs.contains_key(key))
         {
-            let from =
-                event.line.split(' ').nth(2).filter(|_| event.is_accepted("retry-from") && event.run() == Some(key));
-            let is_removed =
-                from.and_then(|from| event.before.step(key, from)).is_some_and(|from| from.number <= old.number);
+            let from = event
+                .line
+                .split(' ')
+                .nth(2)
+                .filter(|_| event.is_accepted("retry-from") && event.run() == Some(key));
+            let is_removed = from
+                .and_then(|from| event.before.step(key, from))
+                .is_some_and(|from| from.number <= old.number);
             let new = event.after.step(key, name);
-            ensure!(new == (!is_removed).then_some(old), "step {name} of run {} becomes {new:?}", run_word(key));
+            ensure!(
+                new == (!is_removed).then_some(old),
+                "step {name} of run {} becomes {new:?}",
+                run_word(key)
+            );
         }
         Ok(())
     })
@@ -961,8 +1213,14 @@ fn finished_step_keeps_its_value(trace: &Trace) -> Verdict {
 /// A step is refused unless it comes from the attempt that executes its run.
 fn only_the_current_attempt_writes_steps(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        if let Some(key) = event.run().filter(|_| event.command() == "step" && !event.effects.is_refused) {
-            ensure!(is_from_current_attempt(event, key), "an old attempt writes a step of run {}", run_word(key));
+        if let Some(key) =
+            event.run().filter(|_| event.command() == "step" && !event.effects.is_refused)
+        {
+            ensure!(
+                is_from_current_attempt(event, key),
+                "an old attempt writes a step of run {}",
+                run_word(key)
+            );
         }
         Ok(())
     })
@@ -974,16 +1232,17 @@ fn is_from_current_attempt(event: &Event, key: RunKey) -> bool {
     run.and_then(|run| run.attempt.as_ref()).is_some_and(|(token, _)| sent == Some(token))
 }
 
-/// After the snooze of an attempt that has met an open step, no worker has the run until a step is over or the run is retried.
+/// After the snooze of an attempt that has met an open step, no worker has the run until a step is
+/// over or the run is retried.
 fn suspended_run_holds_no_slot(trace: &Trace) -> Verdict {
     let mut awaited: BTreeSet<(RunKey, &str)> = BTreeSet::new();
     let mut suspended: BTreeSet<RunKey> = BTreeSet::new();
     for_each_event(trace, |event| {
         let state = &event.after;
         let is_open = |key, name| {
-            state
-                .step(key, name)
-                .is_some_and(|step| !step.is_closed && step.until.is_none_or(|until| until > state.now))
+            state.step(key, name).is_some_and(|step| {
+                !step.is_closed && step.until.is_none_or(|until| until > state.now)
+            })
         };
         if let Some(key) = event.run().filter(|_| !event.effects.is_refused) {
             match (event.command(), event.line.split(' ').nth(2)) {
@@ -998,10 +1257,15 @@ fn suspended_run_holds_no_slot(trace: &Trace) -> Verdict {
             }
         }
         suspended.retain(|key| {
-            awaited.iter().all(|(run, name)| run != key || is_open(*run, name)) && !state.runs[key].has_ended()
+            awaited.iter().all(|(run, name)| run != key || is_open(*run, name))
+                && !state.runs[key].has_ended()
         });
         for key in &suspended {
-            ensure!(state.runs[key].attempt.is_none(), "suspended run {} has a worker", run_word(*key));
+            ensure!(
+                state.runs[key].attempt.is_none(),
+                "suspended run {} has a worker",
+                run_word(*key)
+            );
         }
         awaited.retain(|(run, _)| event.started_runs().all(|(key, _)| key != *run));
         Ok(())
@@ -1012,9 +1276,18 @@ fn suspended_run_holds_no_slot(trace: &Trace) -> Verdict {
 fn gather_closes_after_its_subtasks(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for (key, name, step) in event.after.steps() {
-            let closes = step.is_closed && event.before.step(key, name).is_none_or(|old| !old.is_closed);
-            let have_ended = step.subtasks.iter().filter_map(|key| event.after.runs.get(key)).all(Run::has_ended);
-            ensure!(!closes || have_ended, "step {name} of run {} closes before its subtasks end", run_word(key));
+            let closes =
+                step.is_closed && event.before.step(key, name).is_none_or(|old| !old.is_closed);
+            let have_ended = step
+                .subtasks
+                .iter()
+                .filter_map(|key| event.after.runs.get(key))
+                .all(Run::has_ended);
+            ensure!(
+                !closes || have_ended,
+                "step {name} of run {} closes before its subtasks end",
+                run_word(key)
+            );
         }
         Ok(())
     })
@@ -1022,7 +1295,10 @@ fn gather_closes_after_its_subtasks(trace: &Trace) -> Verdict {
 
 /// A refused command changes nothing.
 fn rejection_changes_nothing(trace: &Trace) -> Verdict {
-    for_each_event(trace, |event| if event.effects.is_refused { changes_nothing(event) } else { Ok(()) })
+    for_each_event(
+        trace,
+        |event| if event.effects.is_refused { changes_nothing(event) } else { Ok(()) },
+    )
 }
 
 /// A command that arrives again changes nothing.
@@ -1035,31 +1311,37 @@ fn changes_nothing(event: &Event) -> Result<(), String> {
     table.map_or(Ok(()), |table| Err(format!("the table {table} changes")))
 }
 
-/// A command about a task changes no task or run of another namespace, although names and groups are the same there.
+/// A command about a task changes no task or run of another namespace, although names and groups
+/// are the same there.
 fn namespaces_are_independent(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let Some(own) = event.task.and_then(|id| event.after.tasks.get(&id)) else {
             return Ok(());
         };
-        for (id, old) in event.before.tasks.iter().filter(|(_, task)| task.namespace != own.namespace) {
-            let is_same =
-                event.after.tasks.get(id) == Some(old) && event.before.runs_of(*id).eq(event.after.runs_of(*id));
+        for (id, old) in
+            event.before.tasks.iter().filter(|(_, task)| task.namespace != own.namespace)
+        {
+            let is_same = event.after.tasks.get(id) == Some(old)
+                && event.before.runs_of(*id).eq(event.after.runs_of(*id));
             ensure!(is_same, "task {id} in namespace {} changes", old.namespace);
         }
         Ok(())
     })
 }
 
-/// While nobody changes a recurring task, its next occurrence is the one that `explain` announces, and there is none if it says so.
+/// While nobody changes a recurring task, its next occurrence is the one that `explain` announces,
+/// and there is none if it says so.
 fn explain_tells_the_future(trace: &Trace) -> Verdict {
     let mut announced: BTreeMap<u64, Option<i64>> = BTreeMap::new();
     for_each_event(trace, |event| {
         for (id, old, new) in event.tasks().filter(|(.., new)| new.kind == Kind::Recurring) {
             // The leader's own end of a pause is part of the announcement, unless it comes late.
-            let is_late =
-                event.command() == "resume" && announced.get(&id).is_some_and(|at| *at < Some(event.after.now));
-            let is_early = event.command() == "resume" && event.before.records.next_due() > Some(event.after.now);
-            let is_asked = !event.verb.is_empty() || event.command() == "drain" && new.state != "TERMINATED";
+            let is_late = event.command() == "resume"
+                && announced.get(&id).is_some_and(|at| *at < Some(event.after.now));
+            let is_early = event.command() == "resume"
+                && event.before.records.next_due() > Some(event.after.now);
+            let is_asked =
+                !event.verb.is_empty() || event.command() == "drain" && new.state != "TERMINATED";
             let is_changed = old.generation != new.generation && (is_asked || is_late || is_early)
                 || event.is_accepted("dequeue") && event.task == Some(id);
             if is_changed
@@ -1069,20 +1351,28 @@ fn explain_tells_the_future(trace: &Trace) -> Verdict {
                 announced.remove(&id);
             } else if event.verb == "explain" && event.task == Some(id) {
                 let text = event.after.records.explain(id).unwrap_or_default();
-                let due = text.lines().find_map(|line| line.strip_prefix("It is next due at ")?.strip_suffix('.'));
+                let due = text
+                    .lines()
+                    .find_map(|line| line.strip_prefix("It is next due at ")?.strip_suffix('.'));
                 if due.is_some() || text.contains("no more occurrences") {
                     announced.insert(id, due.map(parse_instant));
                 }
-            } else if let Some(at) = announced.get(&id).copied().filter(|_| event.command() == "fire") {
+            } else if let Some(at) =
+                announced.get(&id).copied().filter(|_| event.command() == "fire")
+            {
                 let outcomes = event.new_outcomes(id);
                 let Some(first) = outcomes.iter().min_by_key(|outcome| outcome.first) else {
                     continue;
                 };
                 // A line about closed times may continue an older one.
-                let continues =
-                    first.kind == OutcomeKind::Skipped && at.is_some_and(|at| (first.first..=first.last).contains(&at));
+                let continues = first.kind == OutcomeKind::Skipped
+                    && at.is_some_and(|at| (first.first..=first.last).contains(&at));
                 let fits = at == Some(first.first) || continues || event.unseen_runs(id) > 0;
-                ensure!(fits, "task {id} was announced for {at:?}, and comes due at {}", first.first);
+                ensure!(
+                    fits,
+                    "task {id} was announced for {at:?}, and comes due at {}",
+                    first.first
+                );
                 announced.remove(&id);
             } else if let Some(Some(at)) = announced.get(&id) {
                 ensure!(!new.has_ended(), "task {id} was announced for {at}, and ends before");
@@ -1092,22 +1382,35 @@ fn explain_tells_the_future(trace: &Trace) -> Verdict {
     })
 }
 
-/// With workers and time every run ends, and no task waits for tasks that have all ended. A job outlives its schedule.
+/// With workers and time every run ends, and no task waits for tasks that have all ended. A job
+/// outlives its schedule.
 fn everything_ends(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let (Some(open), state) = (event.line.strip_prefix(ENDED), &event.after) else {
             return Ok(());
         };
-        for (key, run) in state.runs.iter().filter(|(key, _)| open.split(' ').any(|word| word == run_word(**key))) {
-            // A backfill yields, also for ever: each new regular run can wait in vain for the last occurrence of a task that has ended.
-            let is_needing = |(_, other): (_, &Run)| !other.is_backfill && matches!(other.phase, Phase::Needing(_));
-            let yields = run.is_backfill && run.phase == Phase::Waiting && state.runs_of(key.0).any(is_needing);
+        for (key, run) in
+            state.runs.iter().filter(|(key, _)| open.split(' ').any(|word| word == run_word(**key)))
+        {
+            // A backfill yields, also for ever: each new regular run can wait in vain for the last
+            // occurrence of a task that has ended.
+            let is_needing = |(_, other): (_, &Run)| {
+                !other.is_backfill && matches!(other.phase, Phase::Needing(_))
+            };
+            let yields = run.is_backfill
+                && run.phase == Phase::Waiting
+                && state.runs_of(key.0).any(is_needing);
             ensure!(run.has_ended() || yields, "run {} stays {:?}", run_word(*key), run.phase);
         }
-        for (id, task) in state.tasks.iter().filter(|(_, task)| !task.has_ended() && task.kind != Kind::Manual) {
+        for (id, task) in
+            state.tasks.iter().filter(|(_, task)| !task.has_ended() && task.kind != Kind::Manual)
+        {
             let is_busy = |id: u64| state.runs_of(id).any(|(_, run)| !run.has_ended());
-            let can_end = |id: &u64| state.tasks.get(id).is_some_and(|parent| !parent.has_ended() || is_busy(*id));
-            let has_future = task.next.is_some() || is_busy(*id) || task.parents.iter().any(can_end);
+            let can_end = |id: &u64| {
+                state.tasks.get(id).is_some_and(|parent| !parent.has_ended() || is_busy(*id))
+            };
+            let has_future =
+                task.next.is_some() || is_busy(*id) || task.parents.iter().any(can_end);
             ensure!(
                 has_future || task.definition.is_job(),
                 "task {id} stays {} and waits for nothing that can happen",

@@ -1,16 +1,20 @@
 //! Random histories: what users, workers and time do to a cluster.
 //!
-//! A step names its task by a slot, its run by a position and its times from now. So it keeps a meaning when earlier steps are removed.
+//! A step names its task by a slot, its run by a position and its times from now. So it keeps a
+//! meaning when earlier steps are removed.
 
-use crate::rng::Rng;
 use std::collections::BTreeMap;
 
-/// Words of a script, `key=value`, or `key` for an empty value. `+N` is N ms from now, and `#1,#2` are the tasks in these slots.
+use crate::rng::Rng;
+
+/// Words of a script, `key=value`, or `key` for an empty value. `+N` is N ms from now, and `#1,#2`
+/// are the tasks in these slots.
 pub(crate) type Words = BTreeMap<&'static str, String>;
 
 /// Number of tasks at a time. Few, so that verbs meet.
 const SLOTS: u64 = 5;
-pub(crate) const WORKERS: [&str; 3] = ["w1 labels=gpu:yes at_record=1", "w2 at_record=1", "w3 labels=gpu:yes"];
+pub(crate) const WORKERS: [&str; 3] =
+    ["w1 labels=gpu:yes at_record=1", "w2 at_record=1", "w3 labels=gpu:yes"];
 
 pub(crate) fn namespace_of(slot: u64) -> &'static str {
     if slot < 3 { "default" } else { "other" }
@@ -53,7 +57,8 @@ pub(crate) const POLICY_VALUES: &[(&str, &[&str])] = &[
 pub(crate) const SCHEDULES: [&str; 9] =
     ["now", "at", "before", "every", "cron", "rrule", "manual", "after", "after_each"];
 
-/// Units of time, from seconds to months, each with a cron expression and a rule of about that period.
+/// Units of time, from seconds to months, each with a cron expression and a rule of about that
+/// period.
 const SCALES: [(i64, &str, &str); 5] = [
     (10_000, "*/10_*_*_*_*_*", "FREQ=SECONDLY;INTERVAL=20"),
     (60_000, "*_*_*_*_*", "FREQ=MINUTELY;INTERVAL=2"),
@@ -121,8 +126,8 @@ pub(crate) const STEP_VERBS: &[(&str, u64)] = &[
     ("retry-from", 6),
 ];
 
-/// Steps that give a verb its object. They come before every second one, because chance seldom puts them in a row. `key=value` changes a
-/// policy.
+/// Steps that give a verb its object. They come before every second one, because chance seldom puts
+/// them in a row. `key=value` changes a policy.
 const PREPARATIONS: &[(&str, &[&str])] = &[
     ("submit-again", &["wait", "wait", "retention"]),
     ("resume", &["pause", "wait"]),
@@ -186,14 +191,18 @@ pub(crate) struct History {
     pub(crate) steps: Vec<Step>,
 }
 
-/// Returns the history of a seed. Each prefers some verbs and policies and leaves out others, so that rare sequences become likely.
+/// Returns the history of a seed. Each prefers some verbs and policies and leaves out others, so
+/// that rare sequences become likely.
 pub(crate) fn generate(seed: u64) -> History {
     let mut rng = Rng(seed);
     let mut verbs = Vec::new();
     let has_jobs = rng.one_in(4);
     let step_verbs = if seed.is_multiple_of(3) { STEP_VERBS } else { &[] };
-    for (verb, weight) in VERBS.iter().chain(step_verbs).filter(|(verb, _)| has_jobs || !verb.contains("call")) {
-        let is_needed = ["submit", "worker-comes", "dispatch", "start", "wait", "call"].contains(verb);
+    for (verb, weight) in
+        VERBS.iter().chain(step_verbs).filter(|(verb, _)| has_jobs || !verb.contains("call"))
+    {
+        let is_needed =
+            ["submit", "worker-comes", "dispatch", "start", "wait", "call"].contains(verb);
         let factor = rng.one_of([0, 1, 1, 1, 3]).max(is_needed.into());
         verbs.extend((0..weight * factor).map(|_| *verb));
     }
@@ -220,7 +229,8 @@ pub(crate) fn generate(seed: u64) -> History {
         slots: rng.one_of([1, 2, 2, 3, 3, SLOTS]).max(1 + u64::from(together.contains(&"needs"))),
         rng,
     };
-    let mut steps = Vec::from(["worker-comes", "submit", "submit"].map(|verb| generator.step(verb)));
+    let mut steps =
+        Vec::from(["worker-comes", "submit", "submit"].map(|verb| generator.step(verb)));
     if generator.is_about_needs {
         (steps[1].slot, steps[2].slot) = (0, 1);
     }
@@ -275,13 +285,19 @@ impl Generator {
     }
 
     fn prepare(&mut self, last: &Step) -> Vec<Step> {
-        let verbs = PREPARATIONS.iter().filter(|(verb, _)| *verb == last.verb).flat_map(|(_, verbs)| *verbs);
+        let verbs = PREPARATIONS
+            .iter()
+            .filter(|(verb, _)| *verb == last.verb)
+            .flat_map(|(_, verbs)| *verbs);
         let step = |verb: &&'static str| {
             let policy = verb.split_once('=');
             Step {
                 slot: last.slot,
                 choice: last.choice,
-                policies: policy.map(|(name, value)| (name, value.to_owned())).into_iter().collect(),
+                policies: policy
+                    .map(|(name, value)| (name, value.to_owned()))
+                    .into_iter()
+                    .collect(),
                 ..self.step(if policy.is_some() { "update-policy" } else { verb })
             }
         };
@@ -295,11 +311,15 @@ impl Generator {
 
     fn schedule(&mut self, slot: u64) -> Words {
         let (unit, cron, rule) = self.scale;
-        let others: Vec<_> = (0..self.slots).filter(|s| *s != slot && namespace_of(*s) == namespace_of(slot)).collect();
+        let others: Vec<_> = (0..self.slots)
+            .filter(|s| *s != slot && namespace_of(*s) == namespace_of(slot))
+            .collect();
         let kind = match self.rng.below(8) {
             _ if self.has_jobs => self.rng.one_of(["manual", "manual", "every", "cron", "rrule"]),
             0 => "every",
-            2.. if self.is_about_needs && !self.rng.one_in(6) => self.rng.one_of(["every", "every", "cron", "rrule"]),
+            2.. if self.is_about_needs && !self.rng.one_in(6) => {
+                self.rng.one_of(["every", "every", "cron", "rrule"])
+            }
             1 => "after_each",
             2 => "after",
             _ => self.rng.one_of(SCHEDULES),
@@ -307,12 +327,15 @@ impl Generator {
         let mut words = match (kind, self.rng.pick(&others)) {
             ("now" | "manual", _) => Words::from([(kind, String::new())]),
             ("at", _) => Words::from([("at", format!("+{}", self.duration_ms()))]),
-            ("before", _) => Words::from([("at", format!("+{}", 4 * unit)), ("before", unit.to_string())]),
+            ("before", _) => {
+                Words::from([("at", format!("+{}", 4 * unit)), ("before", unit.to_string())])
+            }
             ("cron", _) => Words::from([("cron", cron.into())]),
             ("rrule", _) => Words::from([("rrule", rule.into())]),
             ("after" | "after_each", Some(parent)) => {
                 let second = self.rng.pick(&others).filter(|second| *second != parent);
-                let parents = format!("#{parent}{}", second.map(|s| format!(",#{s}")).unwrap_or_default());
+                let parents =
+                    format!("#{parent}{}", second.map(|s| format!(",#{s}")).unwrap_or_default());
                 let on = self.rng.one_of(["success", "success", "failure", "any"]);
                 Words::from([(kind, parents), ("on", on.into())])
             }
@@ -329,7 +352,9 @@ impl Generator {
                 ("jitter", (unit / 2).to_string()),
                 ("calendars", "closed".into()),
             ],
-            "now" | "at" | "after" => vec![("expires", format!("+{}", 4 * unit)), ("calendars", "closed".into())],
+            "now" | "at" | "after" => {
+                vec![("expires", format!("+{}", 4 * unit)), ("calendars", "closed".into())]
+            }
             _ => Vec::new(),
         };
         words.extend(bounds.into_iter().filter(|_| self.rng.one_in(6)));
@@ -352,7 +377,9 @@ impl Generator {
                 words.insert(name, self.value(values));
             }
         }
-        let has = |words: &Words, name, start| words.get(name).is_some_and(|value: &String| value.starts_with(start));
+        let has = |words: &Words, name, start| {
+            words.get(name).is_some_and(|value: &String| value.starts_with(start))
+        };
         if !words.contains_key("each_worker") {
             words.retain(|name, _| !["parallel", "stop_after"].contains(name));
         } else if has(&words, "overlap", "queue") {

@@ -1,5 +1,6 @@
-//! Checks what a user may expect ([`expectations`]) on random histories of all verbs and policies ([`history`]), against `apply` and the
-//! leader's plans. A failure is shrunk, and printed as a script for `testscripts/`.
+//! Checks what a user may expect ([`expectations`]) on random histories of all verbs and policies
+//! ([`history`]), against `apply` and the leader's plans. A failure is shrunk, and printed as a
+//! script for `testscripts/`.
 //!
 //! | variable | effect |
 //! |---|---|
@@ -9,7 +10,8 @@
 //! | `PROPERTY=name` | checks one property |
 //! | `KEEP_GOING=1` | goes on after failures, and prints the first one of each property at each command |
 //!
-//! Left out: cluster settings, tokens, releases, slots, time zones and `--on-closed`. tests/random and tests/schedule have those.
+//! Left out: cluster settings, tokens, releases, slots, time zones and `--on-closed`. tests/random
+//! and tests/schedule have those.
 //!
 //! Tier: ci.
 #![allow(
@@ -31,17 +33,20 @@ mod shrink;
 mod state;
 mod world;
 
-use history::History;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
+use history::History;
+
 /// Histories that CI plays. They are too few for all pairs of features to meet.
 const HISTORIES_IN_CI: u64 = 48;
-/// Histories of a proof without `PROPERTY_SECONDS`. It goes on while pairs are missing, with histories that promise one.
+/// Histories of a proof without `PROPERTY_SECONDS`. It goes on while pairs are missing, with
+/// histories that promise one.
 const HISTORIES: u64 = 200;
 /// Histories after which a missing pair is a failure.
 const HISTORIES_MAX: u64 = 3000;
-/// Histories that are played side by side. The number is fixed, so that every machine plays the same seeds.
+/// Histories that are played side by side. The number is fixed, so that every machine plays the
+/// same seeds.
 const BATCH: usize = 4;
 
 fn number(name: &str) -> Option<u64> {
@@ -49,13 +54,17 @@ fn number(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-/// Plays each history on a thread of its own, and returns it with its seed and its trace, in the given order.
-fn play_side_by_side(histories: impl Iterator<Item = (u64, History)>) -> VecDeque<(u64, History, world::Trace)> {
+/// Plays each history on a thread of its own, and returns it with its seed and its trace, in the
+/// given order.
+fn play_side_by_side(
+    histories: impl Iterator<Item = (u64, History)>,
+) -> VecDeque<(u64, History, world::Trace)> {
     let play = |(seed, history)| {
         let trace = world::play(&history);
         (seed, history, trace)
     };
-    let threads: Vec<_> = histories.map(|history| std::thread::spawn(move || play(history))).collect();
+    let threads: Vec<_> =
+        histories.map(|history| std::thread::spawn(move || play(history))).collect();
     threads.into_iter().map(|thread| thread.join().expect("`play` catches panics")).collect()
 }
 
@@ -83,9 +92,16 @@ fn properties_hold_for_all_pairs_of_features() {
     loop {
         let Some((seed, history, trace)) = played.pop_front() else {
             let is_wanted = |(seed, history): &(u64, History)| {
-                duration.is_some() || histories < HISTORIES || *seed >= HISTORIES_MAX || coverage.is_promising(history)
+                duration.is_some()
+                    || histories < HISTORIES
+                    || *seed >= HISTORIES_MAX
+                    || coverage.is_promising(history)
             };
-            played = play_side_by_side(candidates.by_ref().filter(is_wanted).take(if is_replay { 1 } else { BATCH }));
+            played = play_side_by_side(candidates.by_ref().filter(is_wanted).take(if is_replay {
+                1
+            } else {
+                BATCH
+            }));
             continue;
         };
         coverage.add(&trace);
@@ -94,9 +110,9 @@ fn properties_hold_for_all_pairs_of_features() {
             .iter()
             .filter(|event| {
                 event.line.starts_with("release")
-                    && event
-                        .run()
-                        .is_some_and(|key| event.after.runs.get(&key).is_some_and(|run| !run.inputs.is_empty()))
+                    && event.run().is_some_and(|key| {
+                        event.after.runs.get(&key).is_some_and(|run| !run.inputs.is_empty())
+                    })
             })
             .count();
         (histories, lines) = (histories + 1, lines + trace.events.len());
@@ -104,13 +120,17 @@ fn properties_hold_for_all_pairs_of_features() {
             let Err(violation) = check(&trace) else { continue };
             let command = shrink::failing_command(&trace, &violation);
             if failures.insert((*name, command.clone())) {
-                let script = shrink::script(&shrink::shrink(history.clone(), *property, &command), *property);
+                let script = shrink::script(
+                    &shrink::shrink(history.clone(), *property, &command),
+                    *property,
+                );
                 println!("\nSEED={seed} PROPERTY={name} fails:\n{script}");
                 assert!(keeps_going, "SEED={seed} PROPERTY={name}: {}", violation.message);
             }
         }
         let is_covered = coverage.missing.is_empty() || histories >= HISTORIES_MAX;
-        let has_had_time = duration.map_or(histories >= HISTORIES, |duration| began.elapsed() >= duration);
+        let has_had_time =
+            duration.map_or(histories >= HISTORIES, |duration| began.elapsed() >= duration);
         let is_done = has_had_time && (is_covered || !failures.is_empty());
         if is_replay || is_done || (is_short && histories >= HISTORIES_IN_CI) {
             break;
@@ -118,7 +138,8 @@ fn properties_hold_for_all_pairs_of_features() {
     }
     let (possible, missing) = (coverage.possible, coverage.missing);
     println!(
-        "properties: {} on {histories} histories with {lines} lines and {released} met needs; {} of {possible} pairs of features; {} s",
+        "properties: {} on {histories} histories with {lines} lines and {released} met needs; {} \
+         of {possible} pairs of features; {} s",
         properties.len(),
         possible - missing.len(),
         began.elapsed().as_secs()

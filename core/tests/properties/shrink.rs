@@ -38,8 +38,10 @@ pub(crate) fn shrink(mut history: History, (_, check): Property, command: &str) 
                 simpler.steps[position] = step;
                 simpler
             };
-            while let Some(simpler) =
-                simplify(&history.steps[position]).into_iter().map(|step| with(&history, step)).find(fails)
+            while let Some(simpler) = simplify(&history.steps[position])
+                .into_iter()
+                .map(|step| with(&history, step))
+                .find(fails)
             {
                 history = simpler;
             }
@@ -70,7 +72,8 @@ fn simplify(step: &Step) -> Vec<Step> {
     steps
 }
 
-/// Returns the golden script of a failing history, up to the violation, with the output that it has now.
+/// Returns the golden script of a failing history, up to the violation, with the output that it has
+/// now.
 pub(crate) fn script(history: &History, (name, check): Property) -> String {
     let trace = play(history);
     let violation = check(&trace).expect_err("a history fails again");

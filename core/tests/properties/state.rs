@@ -1,7 +1,8 @@
 //! What a user can see of the cluster, in plain values. Properties read nothing else.
 
-use crate::cluster::{Definition, Records};
 use std::collections::BTreeMap;
+
+use crate::cluster::{Definition, Records};
 
 /// Task id and run number.
 pub(crate) type RunKey = (u64, u64);
@@ -27,11 +28,14 @@ impl State {
     /// Returns the runs of a task, without children and calls.
     pub(crate) fn runs_of(&self, task: u64) -> impl DoubleEndedIterator<Item = (RunKey, &Run)> {
         let runs = self.runs.range((task, 0)..=(task, u64::MAX));
-        runs.filter(|(_, run)| run.parent.is_none() && run.origin != Origin::Call).map(|(key, run)| (*key, run))
+        runs.filter(|(_, run)| run.parent.is_none() && run.origin != Origin::Call)
+            .map(|(key, run)| (*key, run))
     }
 
     pub(crate) fn steps(&self) -> impl Iterator<Item = (RunKey, &String, &RunStep)> {
-        self.runs.iter().flat_map(|(key, run)| run.steps.iter().map(|(name, step)| (*key, name, step)))
+        self.runs
+            .iter()
+            .flat_map(|(key, run)| run.steps.iter().map(|(name, step)| (*key, name, step)))
     }
 
     pub(crate) fn step(&self, run: RunKey, name: &str) -> Option<&RunStep> {

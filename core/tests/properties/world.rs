@@ -1,14 +1,17 @@
-//! Plays a history: turns each step into lines of a golden script, as clients, workers and the leader would, and records what they do.
+//! Plays a history: turns each step into lines of a golden script, as clients, workers and the
+//! leader would, and records what they do.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use crate::cluster::{self, Effects};
 use crate::history::{History, Step, Timing, WORKERS, Words, namespace_of};
 use crate::script::ScriptRunner;
 use crate::state::{Kind, Origin, Outcome, OutcomeKind, Phase, Run, RunKey, State, Task, run_word};
-use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 
-/// Rounds after which a duty of the leader counts as endless. A history has fewer occurrences and runs than this.
+/// Rounds after which a duty of the leader counts as endless. A history has fewer occurrences and
+/// runs than this.
 const ROUNDS_MAX: usize = 2000;
 /// Rounds at the end of a history. Recurring tasks keep it busy for ever while a run does not end.
 const ENDING_ROUNDS_MAX: usize = 1000;
@@ -59,8 +62,13 @@ impl Event {
 
     /// Returns the runs that get an attempt, or children.
     pub(crate) fn started_runs(&self) -> impl Iterator<Item = (RunKey, &Run)> {
-        let was_waiting = |key| self.before.runs.get(key).is_none_or(|run| run.phase != Phase::Executing);
-        let runs = self.after.runs.iter().filter(move |(key, run)| run.phase == Phase::Executing && was_waiting(*key));
+        let was_waiting =
+            |key| self.before.runs.get(key).is_none_or(|run| run.phase != Phase::Executing);
+        let runs = self
+            .after
+            .runs
+            .iter()
+            .filter(move |(key, run)| run.phase == Phase::Executing && was_waiting(*key));
         runs.filter(|_| matches!(self.command(), "assign" | "expand")).map(|(key, run)| (*key, run))
     }
 
@@ -71,8 +79,11 @@ impl Event {
 
     /// Returns the number of runs that a `Fire` creates, replaces and deletes in one step.
     pub(crate) fn unseen_runs(&self, task: u64) -> u64 {
-        let is_unseen =
-            |key: &RunKey| key.0 == task && !self.before.runs.contains_key(key) && !self.after.runs.contains_key(key);
+        let is_unseen = |key: &RunKey| {
+            key.0 == task
+                && !self.before.runs.contains_key(key)
+                && !self.after.runs.contains_key(key)
+        };
         let ended = self.effects.ended.iter().filter(|_| self.command() == "fire");
         ended.filter(|(key, _)| is_unseen(key)).count() as u64
     }
@@ -87,13 +98,16 @@ impl Event {
             kind: OutcomeKind::Run,
         };
         let mut outcomes: Vec<_> = runs.map(of_run).collect();
-        for (number, line) in self.after.tasks.get(&task).into_iter().flat_map(|task| &task.ledger) {
+        for (number, line) in self.after.tasks.get(&task).into_iter().flat_map(|task| &task.ledger)
+        {
             match self.before.tasks.get(&task).and_then(|task| task.ledger.get(number)) {
                 None => outcomes.push(line.clone()),
                 Some(old) if old == line => {}
-                Some(old) => {
-                    outcomes.push(Outcome { first: old.last + 1, count: line.count - old.count, ..line.clone() })
-                }
+                Some(old) => outcomes.push(Outcome {
+                    first: old.last + 1,
+                    count: line.count - old.count,
+                    ..line.clone()
+                }),
             }
         }
         outcomes
@@ -121,8 +135,13 @@ struct File {
 impl File {
     /// Returns the words of the definition, without the name.
     fn words(&self) -> String {
-        let namespace = (self.namespace != "default").then(|| format!(" namespace={}", self.namespace));
-        format!("{}{}", join(self.schedule.iter().chain(&self.policies)), namespace.unwrap_or_default())
+        let namespace =
+            (self.namespace != "default").then(|| format!(" namespace={}", self.namespace));
+        format!(
+            "{}{}",
+            join(self.schedule.iter().chain(&self.policies)),
+            namespace.unwrap_or_default()
+        )
     }
 }
 
@@ -237,7 +256,9 @@ impl World {
                 None
             }
             "suspend" => {
-                if let Some((key, _)) = self.choose_run(step, |run| run.must_suspend && run.attempt.is_some()) {
+                if let Some((key, _)) =
+                    self.choose_run(step, |run| run.must_suspend && run.attempt.is_some())
+                {
                     self.complete(verb, key, "snooze by=1");
                 }
                 None
@@ -258,9 +279,9 @@ impl World {
             "retention" => self.state.records.plan_retention(self.now),
             "worker-comes" => (contact != Some(true)).then(|| self.open_line(worker)),
             "worker-leaves" => contact.map(|_| format!("close {name}")),
-            "worker-is-lost" => {
-                contact.map(|_| format!("expire {name} silent={}", if step.flag { 11_000 } else { 900_000 }))
-            }
+            "worker-is-lost" => contact.map(|_| {
+                format!("expire {name} silent={}", if step.flag { 11_000 } else { 900_000 })
+            }),
             "explain" => {
                 let id = self.files.get(&step.slot).map(|file| file.id);
                 if let Some(id) = id.filter(|id| self.state.tasks.contains_key(id)) {
@@ -294,7 +315,8 @@ impl World {
     /// Plans and sends the command of a client.
     fn call(&mut self, step: &Step) {
         let due = self.state.records.next_due();
-        let due = due.filter(|due| step.timing == Timing::Overtaken && *due <= self.now + 8 * self.unit_ms);
+        let due = due
+            .filter(|due| step.timing == Timing::Overtaken && *due <= self.now + 8 * self.unit_ms);
         if let Some(due) = due {
             self.now = self.now.max(due - 1);
         }
@@ -326,24 +348,30 @@ impl World {
         }
     }
 
-    /// Returns the task and the line of a client's command, and the owner's file if the command changes it. Returns `None` if the step
-    /// has no object, or if the API refuses it before the log.
+    /// Returns the task and the line of a client's command, and the owner's file if the command
+    /// changes it. Returns `None` if the step has no object, or if the API refuses it before the
+    /// log.
     fn plan_call(&self, step: &Step) -> Option<(Option<u64>, String, Option<File>)> {
         let (now, namespace) = (self.now, namespace_of(step.slot));
         let worker = worker_name(WORKERS[step.choice % WORKERS.len()]);
         let line = match step.verb {
             "submit" => {
-                let old = self.files.get(&step.slot).and_then(|file| self.state.tasks.get(&file.id));
+                let old =
+                    self.files.get(&step.slot).and_then(|file| self.state.tasks.get(&file.id));
                 if old.is_some_and(|task| !task.has_ended()) {
                     return None;
                 }
                 let mut policies = self.resolve_needs(step);
-                let recurs = ["every", "cron", "rrule"].iter().any(|key| step.schedule.contains_key(key));
+                let recurs =
+                    ["every", "cron", "rrule"].iter().any(|key| step.schedule.contains_key(key));
                 policies.retain(|name, value| !value.is_empty() && (recurs || *name != "needs"));
                 // The task in the slot before may start this one as a subtask.
                 let starter = step.slot.checked_sub(1).and_then(|slot| self.files.get(&slot));
-                policies
-                    .extend(starter.filter(|file| file.name != "-").map(|file| ("subtask_of", file.name.to_owned())));
+                policies.extend(
+                    starter
+                        .filter(|file| file.name != "-")
+                        .map(|file| ("subtask_of", file.name.to_owned())),
+                );
                 return self.plan_submit(File {
                     id: 0,
                     namespace,
@@ -358,10 +386,15 @@ impl World {
             "clear-spool" => self.state.is_shut_down.then(|| "clear-spool".to_owned())?,
             "set-calendar" => {
                 let from = now + (step.choice as i64 % 4 - 1) * self.unit_ms;
-                format!("set-calendar closed intervals={from}..{} namespace={namespace}", from + step.duration_ms)
+                format!(
+                    "set-calendar closed intervals={from}..{} namespace={namespace}",
+                    from + step.duration_ms
+                )
             }
             "delete-calendar" => format!("delete-calendar closed namespace={namespace}"),
-            "drain-worker" | "undrain-worker" | "forget-worker" => format!("{} {worker}", step.verb),
+            "drain-worker" | "undrain-worker" | "forget-worker" => {
+                format!("{} {worker}", step.verb)
+            }
             _ => return self.plan_task_call(step),
         };
         Some((None, line, None))
@@ -377,7 +410,8 @@ impl World {
         let Some(task) = self.state.tasks.get(&id) else {
             return self.plan_submit(file).filter(|_| step.verb == "submit-again");
         };
-        let run = |fits: fn(&Run) -> bool| self.choose_run(step, fits).map(|(key, _)| run_word(key));
+        let run =
+            |fits: fn(&Run) -> bool| self.choose_run(step, fits).map(|(key, _)| run_word(key));
         let flag = |word: &str| if step.flag { format!(" {word}") } else { String::new() };
         let line = match step.verb {
             "submit-again" | "update-schedule" | "update-policy" | "rename" => {
@@ -387,15 +421,24 @@ impl World {
                     _ => file.policies.extend(self.resolve_needs(step)),
                 }
                 file.policies.retain(|_, value| !value.is_empty());
-                let planned = records.plan_update(id, &format!("{} {}", file.name, file.words()), now)?;
+                let planned =
+                    records.plan_update(id, &format!("{} {}", file.name, file.words()), now)?;
                 format!("update {id} name={} {} {planned}", file.name, file.words())
             }
             "restore" => {
                 let kept = records.revisions(id);
                 let (number, _) = kept.get(step.choice % kept.len().max(1))?;
-                file = File { is_dequeued: file.is_dequeued, ..self.revisions.get(&(id, *number))?.clone() };
-                let planned = records.plan_update(id, &format!("{} {}", file.name, file.words()), now)?;
-                format!("update {id} name={} {} {planned} revision={number}", file.name, file.words())
+                file = File {
+                    is_dequeued: file.is_dequeued,
+                    ..self.revisions.get(&(id, *number))?.clone()
+                };
+                let planned =
+                    records.plan_update(id, &format!("{} {}", file.name, file.words()), now)?;
+                format!(
+                    "update {id} name={} {} {planned} revision={number}",
+                    file.name,
+                    file.words()
+                )
             }
             "move" => {
                 let has = |key| file.schedule.contains_key(key);
@@ -407,12 +450,15 @@ impl World {
                 };
                 file.schedule.retain(|key, _| !["now", "after", "on"].contains(key));
                 file.schedule.insert(key, to.to_string());
-                let planned = records.plan_move(id, &format!("{} {}", file.name, file.words()), now)?;
+                let planned =
+                    records.plan_move(id, &format!("{} {}", file.name, file.words()), now)?;
                 format!("move {id} {} {planned}", join(&file.schedule))
             }
             "pause" => format!("pause {id}{}", flag(&format!("until={}", now + step.duration_ms))),
             "resume" => records.plan_resume(id, now).filter(|_| task.is_paused)?,
-            "run" | "cancel-all" | "retry-calls" | "cancel-calls" | "dismiss-calls" => format!("{} {id}", step.verb),
+            "run" | "cancel-all" | "retry-calls" | "cancel-calls" | "dismiss-calls" => {
+                format!("{} {id}", step.verb)
+            }
             // The name of a dequeued job may belong to another one by now.
             "call" if file.is_dequeued => return None,
             "call" => {
@@ -422,22 +468,40 @@ impl World {
             }
             "cancel-backfills" => format!("cancel-all {id} backfills"),
             "cancel" => format!("cancel {}", run(|run| !run.has_ended())?),
-            "retry" => format!("retry {}", run(|run| matches!(run.phase, Phase::Failed | Phase::Delayed(_)))?),
+            "retry" => format!(
+                "retry {}",
+                run(|run| matches!(run.phase, Phase::Failed | Phase::Delayed(_)))?
+            ),
             "retry-from" => {
-                let (key, run) = self.choose_run(step, |run| !run.steps.is_empty() && run.attempt.is_none())?;
-                format!("retry {} {}", run_word(key), run.steps.keys().nth(step.choice % run.steps.len())?)
+                let (key, run) =
+                    self.choose_run(step, |run| !run.steps.is_empty() && run.attempt.is_none())?;
+                format!(
+                    "retry {} {}",
+                    run_word(key),
+                    run.steps.keys().nth(step.choice % run.steps.len())?
+                )
             }
-            "answer" => format!("answer {} wait{} {}", run(|run| !run.has_ended())?, step.choice % 2, step.choice),
+            "answer" => format!(
+                "answer {} wait{} {}",
+                run(|run| !run.has_ended())?,
+                step.choice % 2,
+                step.choice
+            ),
             "resolve" => {
-                let run = run(|run| run.phase == Phase::Lost).or_else(|| run(|run| run.attempt.is_some()))?;
+                let run = run(|run| run.phase == Phase::Lost)
+                    .or_else(|| run(|run| run.attempt.is_some()))?;
                 format!("resolve {run} {}", ["finished", "failed", "retry"][step.choice % 3])
             }
             "backfill" => {
                 let to = now - (step.choice as i64 % 3) * 2 * self.unit_ms;
                 let repeat = if step.choice % 4 == 1 { " repeat" } else { "" };
-                records.plan_backfill(id, to - 3 * self.unit_ms, to, now)? + &flag("at-once") + repeat
+                records.plan_backfill(id, to - 3 * self.unit_ms, to, now)?
+                    + &flag("at-once")
+                    + repeat
             }
-            "delete-history" => format!("delete-history {id} {}", self.choose_run(step, Run::has_ended)?.0.1),
+            "delete-history" => {
+                format!("delete-history {id} {}", self.choose_run(step, Run::has_ended)?.0.1)
+            }
             "dequeue" => {
                 file.is_dequeued = true;
                 format!("dequeue {id}{}", flag("kill"))
@@ -447,14 +511,17 @@ impl World {
         Some((Some(id), line, Some(file)))
     }
 
-    /// Returns a file with the present names of other tasks: a client changes the definition that it has read.
+    /// Returns a file with the present names of other tasks: a client changes the definition that
+    /// it has read.
     fn read_file(&self, slot: u64) -> Option<File> {
         let mut file = self.files.get(&slot)?.clone();
         let Some(task) = self.state.tasks.get(&file.id) else {
             return Some(file);
         };
         for key in ["after", "after_each"] {
-            if let Some((stored, word)) = task.definition.parents_word().zip(file.schedule.get_mut(key)) {
+            if let Some((stored, word)) =
+                task.definition.parents_word().zip(file.schedule.get_mut(key))
+            {
                 *word = stored;
             }
         }
@@ -468,8 +535,11 @@ impl World {
     fn resolve_needs(&self, step: &Step) -> Words {
         let mut policies = step.policies.clone();
         if let Some(word) = policies.get_mut("needs") {
-            let slots = word.split(',').filter_map(|slot| slot.strip_prefix('#')?.parse::<u64>().ok());
-            let slots = slots.filter(|slot| *slot != step.slot && namespace_of(*slot) == namespace_of(step.slot));
+            let slots =
+                word.split(',').filter_map(|slot| slot.strip_prefix('#')?.parse::<u64>().ok());
+            let slots = slots.filter(|slot| {
+                *slot != step.slot && namespace_of(*slot) == namespace_of(step.slot)
+            });
             let names = slots.filter_map(|slot| Some(self.files.get(&slot)?.name));
             *word = names.filter(|name| *name != "-").collect::<Vec<_>>().join(",");
         }
@@ -493,9 +563,8 @@ impl World {
         };
         let resolved = |value: &String| match value.chars().next() {
             Some('+') => Some((self.now + value.parse::<i64>().expect("a delay")).to_string()),
-            Some('#') => {
-                Some(value.split(',').filter_map(parent).collect::<Vec<_>>().join(",")).filter(|w| !w.is_empty())
-            }
+            Some('#') => Some(value.split(',').filter_map(parent).collect::<Vec<_>>().join(","))
+                .filter(|w| !w.is_empty()),
             _ => Some(value.clone()),
         };
         words.iter().map(|(key, value)| Some((*key, resolved(value)?))).collect()
@@ -503,16 +572,19 @@ impl World {
 
     fn choose_run(&self, step: &Step, fits: fn(&Run) -> bool) -> Option<(RunKey, &Run)> {
         let id = self.files.get(&step.slot)?.id;
-        let runs: Vec<_> = self.state.runs.iter().filter(|(key, run)| key.0 == id && fits(run)).collect();
+        let runs: Vec<_> =
+            self.state.runs.iter().filter(|(key, run)| key.0 == id && fits(run)).collect();
         runs.get(step.choice % runs.len().max(1)).map(|(key, run)| (**key, *run))
     }
 
-    /// Returns the task and the line with which an attempt writes a step. The flag selects the first attempt, which may be over.
+    /// Returns the task and the line with which an attempt writes a step. The flag selects the
+    /// first attempt, which may be over.
     fn plan_run_step(&self, step: &Step) -> Option<(u64, String)> {
         let (key, _) = self
             .choose_run(step, |run| run.attempt.is_some())
             .or_else(|| self.choose_run(step, |run| run.attempts > 0))?;
-        let mut attempts = self.events.iter().filter_map(|event| event.after.runs.get(&key)?.attempt.as_ref());
+        let mut attempts =
+            self.events.iter().filter_map(|event| event.after.runs.get(&key)?.attempt.as_ref());
         let (token, _) = if step.flag { attempts.next() } else { attempts.next_back() }?;
         let (name, action) = match step.verb {
             "step-start" => ("code", "start".to_owned()),
@@ -525,7 +597,10 @@ impl World {
                 ("gather", format!("tasks={}", vec![name; 1 + step.choice % 2].join(",")))
             }
         };
-        Some((key.0, format!("step {} {name}{} {action} token={token}", run_word(key), step.choice % 2)))
+        Some((
+            key.0,
+            format!("step {} {name}{} {action} token={token}", run_word(key), step.choice % 2),
+        ))
     }
 
     /// Reports the end of an attempt, possibly of one that the cluster has given up.
@@ -538,13 +613,15 @@ impl World {
             "finish" => "ok".to_owned(),
             "fail" => "fail".to_owned(),
             "snooze" => format!("snooze by={}", step.duration_ms),
-            _ => ["unknown", "unknown", "vanished", "cut-off", "stopping"][step.choice / 12].to_owned(),
+            _ => ["unknown", "unknown", "vanished", "cut-off", "stopping"][step.choice / 12]
+                .to_owned(),
         };
         self.complete(step.verb, key, &verdict);
     }
 
     fn complete(&mut self, verb: &'static str, key: RunKey, verdict: &str) {
-        let Some((token, worker)) = self.state.runs.get(&key).and_then(|run| run.attempt.clone()) else {
+        let Some((token, worker)) = self.state.runs.get(&key).and_then(|run| run.attempt.clone())
+        else {
             return;
         };
         let mut line = format!("complete {} {verdict} token={token} from={worker}", run_word(key));
@@ -594,7 +671,8 @@ impl World {
             }
             for (task, line) in round {
                 // The same line can be the right plan for a follower's next run.
-                let is_chained = |id| self.state.tasks.get(&id).is_some_and(|task| task.kind == Kind::Follower);
+                let is_chained =
+                    |id| self.state.tasks.get(&id).is_some_and(|task| task.kind == Kind::Follower);
                 if line.starts_with("fire") && !task.is_some_and(is_chained) {
                     self.send("", task, line);
                 } else {
@@ -614,7 +692,8 @@ impl World {
         for _ in 0..ROUNDS_MAX {
             let state = self.state.clone();
             let mut ready = state.runs.iter().filter(|(_, run)| run.phase == Phase::Ready);
-            let Some((key, run)) = ready.find(|(_, run)| run.is_parent || !run.workers.is_empty()) else {
+            let Some((key, run)) = ready.find(|(_, run)| run.is_parent || !run.workers.is_empty())
+            else {
                 self.apply("", None, DISPATCHED.to_owned());
                 return;
             };
@@ -673,7 +752,8 @@ impl World {
         }
     }
 
-    /// Removes all obstacles, and gives the runs that exist workers and time for as long as some of them change.
+    /// Removes all obstacles, and gives the runs that exist workers and time for as long as some of
+    /// them change.
     fn let_everything_end(&mut self) {
         self.timing = Timing::Plain;
         if self.state.is_shut_down {
@@ -681,7 +761,8 @@ impl World {
         }
         self.tick();
         let start = self.state.clone();
-        let open: Vec<_> = start.runs.iter().filter(|(_, run)| !run.has_ended()).map(|(key, _)| *key).collect();
+        let open: Vec<_> =
+            start.runs.iter().filter(|(_, run)| !run.has_ended()).map(|(key, _)| *key).collect();
         for worker in WORKERS.into_iter().filter(|_| !open.is_empty()) {
             if start.workers.get(worker_name(worker)) != Some(&true) {
                 self.apply("", None, self.open_line(worker));
@@ -695,7 +776,9 @@ impl World {
         let (mut idle_rounds, mut has_stalled) = (0, false);
         for _ in 0..ENDING_ROUNDS_MAX {
             let before = self.state.clone();
-            let waiting = || open.iter().filter_map(|key| before.runs.get(key)).filter(|run| !run.has_ended());
+            let waiting = || {
+                open.iter().filter_map(|key| before.runs.get(key)).filter(|run| !run.has_ended())
+            };
             if idle_rounds == 3 || waiting().next().is_none() {
                 break;
             }
@@ -704,39 +787,54 @@ impl World {
             }
             self.work();
             self.release();
-            let is_same = |key: &RunKey, run: &Run| self.state.runs.get(key).is_some_and(|new| new.phase == run.phase);
+            let is_same = |key: &RunKey, run: &Run| {
+                self.state.runs.get(key).is_some_and(|new| new.phase == run.phase)
+            };
             // Later runs can go first, in a group or as children.
-            let is_ahead = |key: &RunKey, run: &Run| open.contains(key) || run.parent.is_some() || run.group.is_some();
+            let is_ahead = |key: &RunKey, run: &Run| {
+                open.contains(key) || run.parent.is_some() || run.group.is_some()
+            };
             if before.runs.iter().any(|(key, run)| is_ahead(key, run) && !is_same(key, run)) {
                 idle_rounds = 0;
                 continue;
             }
-            // Time passes only when no work is left: a backfill waits for the regular runs of its task, also for later ones.
-            let is_unchanged =
-                |(key, run): (&RunKey, &Run)| before.runs.get(key).is_some_and(|old| old.phase == run.phase);
+            // Time passes only when no work is left: a backfill waits for the regular runs of its
+            // task, also for later ones.
+            let is_unchanged = |(key, run): (&RunKey, &Run)| {
+                before.runs.get(key).is_some_and(|old| old.phase == run.phase)
+            };
             if !self.state.runs.iter().all(is_unchanged) {
                 continue;
             }
             let delays = self.state.runs.values().filter_map(|run| match run.phase {
                 // A gather has no deadline.
-                Phase::Delayed(until) if until > self.now + 100 * self.unit_ms && run.must_suspend => None,
+                Phase::Delayed(until)
+                    if until > self.now + 100 * self.unit_ms && run.must_suspend =>
+                {
+                    None
+                }
                 Phase::Delayed(until) | Phase::Needing(until) | Phase::Absent(until) => Some(until),
                 Phase::Blocked => run.rate_timer,
                 _ => None,
             });
             let end = delays.max().unwrap_or(self.now).max(self.now);
-            // The leader stalls only once. Each stall makes catch-up runs, whose delays would hold up a backfill for ever.
+            // The leader stalls only once. Each stall makes catch-up runs, whose delays would hold
+            // up a backfill for ever.
             for _ in (0..STOPS_MAX).filter(|_| has_stalled) {
                 let Some(due) = self.state.records.next_due().filter(|due| *due < end) else {
                     break;
                 };
                 self.now = self.now.max(due);
-                // Workers go on meanwhile. Otherwise a task would always have a regular run, to which its backfill yields.
+                // Workers go on meanwhile. Otherwise a task would always have a regular run, to
+                // which its backfill yields.
                 self.work_off();
             }
             (self.now, has_stalled) = (end, true);
-            // Catch-up runs that wait one after the other are no standstill: a backfill waits for all of them.
-            let is_paced = |run: &Run| run.is_catch_up && matches!(run.phase, Phase::Delayed(_) | Phase::Needing(_));
+            // Catch-up runs that wait one after the other are no standstill: a backfill waits for
+            // all of them.
+            let is_paced = |run: &Run| {
+                run.is_catch_up && matches!(run.phase, Phase::Delayed(_) | Phase::Needing(_))
+            };
             if !before.runs.values().any(is_paced) {
                 idle_rounds += 1;
             }

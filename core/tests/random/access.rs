@@ -1,22 +1,25 @@
 //! Random callers, and random changes of access records.
 
-use super::World;
 use sched_core::access::{
-    AllowList, ClusterKeyRecord, EncryptedValue, NamespaceRules, NewToken, Principal, Refusal, Rights, Role,
-    TokenExchangeTerms,
+    AllowList, ClusterKeyRecord, EncryptedValue, NamespaceRules, NewToken, Principal, Refusal,
+    Rights, Role, TokenExchangeTerms,
 };
 use sched_core::call::Call;
 use sched_core::command::AccessChange;
 use sched_core::tables::{Key, read_record};
 use sched_core::{Command, CommandWithOrigin, NodeId, Outcome, Rejection};
 
+use super::World;
+
 impl World {
     fn epoch(&self) -> u32 {
-        let trust: Option<ClusterKeyRecord> = read_record(&self.tables, &Key::Trust).expect("readable");
+        let trust: Option<ClusterKeyRecord> =
+            read_record(&self.tables, &Key::Trust).expect("readable");
         trust.unwrap_or_default().epoch()
     }
 
-    /// Most commands come from those who may ask for them; some from tokens, which may be limited, revoked, expired or invented.
+    /// Most commands come from those who may ask for them; some from tokens, which may be limited,
+    /// revoked, expired or invented.
     pub(super) fn principal(&mut self, command: &Command) -> Principal {
         if self.rng.one_in(4) {
             return Principal::Token(self.rng.below(30));
@@ -28,7 +31,11 @@ impl World {
     }
 
     fn namespaces(&mut self) -> AllowList {
-        let lists = [AllowList::ANY, AllowList::from_names(["default"]), AllowList::from_names(["default", "shop"])];
+        let lists = [
+            AllowList::ANY,
+            AllowList::from_names(["default"]),
+            AllowList::from_names(["default", "shop"]),
+        ];
         self.rng.pick(&lists).expect("not empty")
     }
 
@@ -42,14 +49,18 @@ impl World {
             name: "ann".into(),
             hash: [0; 32],
             rights,
-            exchange: self.rng.one_in(3).then_some(TokenExchangeTerms { uses_left: 1, lifetime_ms: Some(5000) }),
+            exchange: self
+                .rng
+                .one_in(3)
+                .then_some(TokenExchangeTerms { uses_left: 1, lifetime_ms: Some(5000) }),
             lifetime_ms: self.rng.one_in(3).then(|| 1 + self.rng.below(5000)),
             calls_per_second_max: None,
         }
     }
 
     pub(super) fn access(&mut self) -> Command {
-        let (namespace, name) = (["default", "shop"][self.rng.below(2) as usize].to_owned(), "s".to_owned());
+        let (namespace, name) =
+            (["default", "shop"][self.rng.below(2) as usize].to_owned(), "s".to_owned());
         let version = 1 + self.rng.below(3);
         let value = EncryptedValue { epoch: self.epoch(), salt: [0; 16], ciphertext: vec![0; 4] };
         let change = match self.rng.below(16) {
@@ -59,11 +70,16 @@ impl World {
             8 => AccessChange::Enter { node: NodeId(1) },
             9 => AccessChange::SetNamespace {
                 namespace,
-                rules: Box::new(NamespaceRules { tasks_max: Some(40), ..NamespaceRules::default() }),
+                rules: Box::new(NamespaceRules {
+                    tasks_max: Some(40),
+                    ..NamespaceRules::default()
+                }),
                 generation: None,
             },
             10 => AccessChange::DeleteNamespace { namespace },
-            11 => AccessChange::SetSecret { namespace, name, version, value, hosts: AllowList::ANY },
+            11 => {
+                AccessChange::SetSecret { namespace, name, version, value, hosts: AllowList::ANY }
+            }
             12 => AccessChange::DeleteSecret { namespace, name },
             13 => AccessChange::SealAgain { namespace, name, version, value },
             14 => AccessChange::AddKey {
@@ -87,8 +103,10 @@ impl World {
             if let Principal::Token(id) = item.principal
                 && self.revoked.contains(&id)
             {
-                let is_refused =
-                    matches!(outcome.reply, Err(Rejection::Unauthenticated { .. } | Rejection::WrongTerm { .. }));
+                let is_refused = matches!(
+                    outcome.reply,
+                    Err(Rejection::Unauthenticated { .. } | Rejection::WrongTerm { .. })
+                );
                 assert!(is_refused, "{item:?} under a revoked token: {outcome:?}");
             }
             if let Command::Access(change) = &item.command

@@ -1,14 +1,16 @@
 //! Random commands about calendars and searches.
 
-use super::World;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::tables::{Key, SchedulerMetadata, read_record};
 use sched_core::{Command, TaskId};
 
+use super::World;
+
 impl World {
     /// The current generation, sometimes an outdated one.
     pub(super) fn calendar_generation(&mut self) -> u64 {
-        let meta: SchedulerMetadata = read_record(&self.tables, &Key::Meta).expect("readable").unwrap_or_default();
+        let meta: SchedulerMetadata =
+            read_record(&self.tables, &Key::Meta).expect("readable").unwrap_or_default();
         meta.calendar_generation - u64::from(meta.calendar_generation > 0 && self.rng.one_in(10))
     }
 
@@ -36,7 +38,8 @@ impl World {
 
     pub(super) fn search_result_command(&mut self) -> Command {
         let tasks = self.tasks();
-        let (task, generation) = self.rng.pick(&tasks).map_or((TaskId(1), 1), |(id, status)| (id, status.generation));
+        let (task, generation) =
+            self.rng.pick(&tasks).map_or((TaskId(1), 1), |(id, status)| (id, status.generation));
         Command::SearchedAgain { task, generation, next: self.next_time() }
     }
 }

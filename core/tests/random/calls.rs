@@ -1,29 +1,39 @@
 //! Random calls of jobs, compared with a model of what callers and operators were promised.
 //!
-//! No acknowledged call is lost or gets other arguments. No call starts while its job is paused, with outdated options, on a worker of
-//! another release, after a cancel that covers it, or beside another call with its key. Everything ends once workers serve it, and
-//! retention finally leaves nothing behind. Attempts write random steps, and a closed step stays as it is unless its run is retried.
+//! No acknowledged call is lost or gets other arguments. No call starts while its job is paused,
+//! with outdated options, on a worker of another release, after a cancel that covers it, or beside
+//! another call with its key. Everything ends once workers serve it, and retention finally leaves
+//! nothing behind. Attempts write random steps, and a closed step stays as it is unless its run is
+//! retried.
 
-use super::rng::Rng;
-use super::{default_resolved_policy, seeds};
+use std::collections::{BTreeMap, BTreeSet};
+
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::check::{Checker, check};
 use sched_core::command::AssignItem;
 use sched_core::ids::TaskRef;
 use sched_core::jobs::{
-    APP_LABEL, CallFilter, CallOptions, CallStage, NAMESPACE_LABEL, NewCall, Release, ReleaseId, SweepAction,
-    VERSION_LABEL,
+    APP_LABEL, CallFilter, CallOptions, CallStage, NAMESPACE_LABEL, NewCall, Release, ReleaseId,
+    SweepAction, VERSION_LABEL,
 };
-use sched_core::limits::{ADMITTED_CALLS_MAX, INLINE_ARGUMENT_BYTES_MAX, ITEMS_PER_COMMAND_MAX, RESULT_BYTES_MAX};
+use sched_core::limits::{
+    ADMITTED_CALLS_MAX, INLINE_ARGUMENT_BYTES_MAX, ITEMS_PER_COMMAND_MAX, RESULT_BYTES_MAX,
+};
 use sched_core::run::reason::{RunReason, StopReason};
 use sched_core::run::steps::{Gather, NewSubtask, Step, StepAction, StepKind, StepState};
 use sched_core::run::{LostRunOutcome, Run, RunResult, RunState, Verdict, WaitReason};
 use sched_core::schedule::Schedule;
 use sched_core::tables::codec::{Kind, decode};
-use sched_core::tables::{Change, Key, MemTables, StagedView, Table, decode_run, keys, read_record};
+use sched_core::tables::{
+    Change, Key, MemTables, StagedView, Table, decode_run, keys, read_record,
+};
 use sched_core::task::{EncodedAction, NextRun, PolicySpec, TaskSpec, TaskState, TaskStatus};
-use sched_core::{AttemptToken, Command, CommandWithOrigin, Entry, Reply, RunId, SessionId, TaskId, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
+use sched_core::{
+    AttemptToken, Command, CommandWithOrigin, Entry, Reply, RunId, SessionId, TaskId, Timestamp,
+};
+
+use super::rng::Rng;
+use super::{default_resolved_policy, seeds};
 
 /// The versions of the application. Each has one worker, which is named after it.
 const VERSIONS: [&str; 2] = ["v1", "v2"];
@@ -50,7 +60,8 @@ struct World {
     cancelled_up_to: BTreeMap<TaskId, u64>,
     /// Calls for which a worker or an operator has reported a success.
     succeeded: BTreeSet<RunId>,
-    /// Whether the one large batch is still to come. It comes late, because it makes each later step slow to check.
+    /// Whether the one large batch is still to come. It comes late, because it makes each later
+    /// step slow to check.
     is_flood_ahead: bool,
     /// The rare situations that have occurred.
     seen: BTreeSet<&'static str>,
@@ -82,13 +93,23 @@ impl World {
         let rng = &mut self.rng;
         let policies = [
             rng.one_of([("tries", "1"), ("tries", "3"), ("delivery", "at-most-once")]),
-            rng.one_of([("group", "g:2"), ("group", "g:40"), ("rate", "3/s"), ("priority", "1"), ("priority", "2")]),
+            rng.one_of([
+                ("group", "g:2"),
+                ("group", "g:40"),
+                ("rate", "3/s"),
+                ("priority", "1"),
+                ("priority", "2"),
+            ]),
             ("time_limit", rng.one_of(["1m", "2m", "3m"])),
             ("retry_delay", "300ms"),
             ("keep_for", "2s"),
             ("keep_failed_for", "20s"),
         ];
-        let action = EncodedAction { queue: Some(rng.one_of(QUEUES).into()), is_job: true, ..EncodedAction::default() };
+        let action = EncodedAction {
+            queue: Some(rng.one_of(QUEUES).into()),
+            is_job: true,
+            ..EncodedAction::default()
+        };
         let policy = PolicySpec::parse(policies).expect("acceptable");
         TaskSpec { name: Some(name.into()), policy, ..TaskSpec::new(Schedule::Manual, action) }
     }
@@ -101,7 +122,11 @@ impl World {
             job: rng.one_of(["a", "b"]).into(),
             arguments: vec![
                 rng.next() as u8;
-                rng.one_of([1, INLINE_ARGUMENT_BYTES_MAX, INLINE_ARGUMENT_BYTES_MAX + 1])
+                rng.one_of([
+                    1,
+                    INLINE_ARGUMENT_BYTES_MAX,
+                    INLINE_ARGUMENT_BYTES_MAX + 1
+                ])
             ],
             due: rng.one_in(4).then(|| now.plus_millis(rng.below(1000) as i64)),
             wait_ms_max: (replaces && rng.one_in(2)).then_some(500),
@@ -122,30 +147,47 @@ impl World {
     fn enqueue(&mut self) -> Command {
         let mut calls: Vec<_> = (0..=self.rng.below(3)).map(|_| self.call()).collect();
         if self.index > STEPS - 50 && std::mem::take(&mut self.is_flood_ahead) {
-            // More calls than a lane admits and than one step of a sweep handles, in one lane or each in its own.
+            // More calls than a lane admits and than one step of a sweep handles, in one lane or
+            // each in its own.
             let has_lanes = self.rng.one_in(3);
             calls.extend((0..ITEMS_PER_COMMAND_MAX + 200).map(|number| NewCall {
                 job: "a".into(),
-                options: CallOptions { group_key: has_lanes.then(|| format!("c{number}")), ..CallOptions::default() },
+                options: CallOptions {
+                    group_key: has_lanes.then(|| format!("c{number}")),
+                    ..CallOptions::default()
+                },
                 ..NewCall::default()
             }));
         }
-        let new_jobs =
-            ["a", "b"].map(|name| self.spec(name)).map(|spec| (spec.clone(), *default_resolved_policy(&spec)));
+        let new_jobs = ["a", "b"]
+            .map(|name| self.spec(name))
+            .map(|spec| (spec.clone(), *default_resolved_policy(&spec)));
         let default_quota = if self.rng.one_in(10) { 1000 } else { u64::MAX };
-        Command::Enqueue { namespace: "default".into(), calls, new_jobs: new_jobs.into(), default_quota }
+        Command::Enqueue {
+            namespace: "default".into(),
+            calls,
+            new_jobs: new_jobs.into(),
+            default_quota,
+        }
     }
 
     fn open(&self, version: &str) -> Command {
         let labels = [(NAMESPACE_LABEL, "default"), (APP_LABEL, "shop"), (VERSION_LABEL, version)];
-        let held = |run: &Run| Some((run.id, run.attempts.last().filter(|last| last.worker == version)?.token));
+        let held = |run: &Run| {
+            Some((run.id, run.attempts.last().filter(|last| last.worker == version)?.token))
+        };
         Command::SessionOpen {
             worker: version.into(),
             journal: release(version).0.into(),
             node: None,
             slots: 1000,
             labels: labels.map(|(label, value)| (label.to_owned(), value.to_owned())).into(),
-            held: self.runs.values().filter(|run| !run.state.is_terminal()).filter_map(held).collect(),
+            held: self
+                .runs
+                .values()
+                .filter(|run| !run.state.is_terminal())
+                .filter_map(held)
+                .collect(),
             queues: QUEUES.map(str::to_owned).into(),
             position: None,
             openings: Vec::new(),
@@ -163,12 +205,24 @@ impl World {
     fn update(&self, job: TaskId, spec: TaskSpec) -> Option<Command> {
         let (task, generation, policy) =
             (TaskRef::Id(job), self.status(job)?.generation, default_resolved_policy(&spec));
-        Some(Command::Update { task, generation, spec: Box::new(spec), policy, next: None, due: None })
+        Some(Command::Update {
+            task,
+            generation,
+            spec: Box::new(spec),
+            policy,
+            next: None,
+            due: None,
+        })
     }
 
     fn resume(&self, job: TaskId) -> Option<Command> {
         let generation = self.status(job)?.generation;
-        Some(Command::Resume { task: TaskRef::Id(job), generation, next: NextRun::Never, paused: None })
+        Some(Command::Resume {
+            task: TaskRef::Id(job),
+            generation,
+            next: NextRun::Never,
+            paused: None,
+        })
     }
 
     fn retain(&self) -> Command {
@@ -179,28 +233,41 @@ impl World {
     fn due(&self) -> Command {
         let has_timer = |run: &&Run| {
             let expires = run.call.as_ref().is_some_and(|call| call.options.expires.is_some());
-            expires || run.rate_timer.is_some() || matches!(run.state, RunState::Pending(WaitReason::Delayed { .. }))
+            expires
+                || run.rate_timer.is_some()
+                || matches!(run.state, RunState::Pending(WaitReason::Delayed { .. }))
         };
         let pending = self.runs.values().filter(|run| run.state.is_pending());
         let with_steps = self.runs.values().filter(|run| run.steps.is_some());
-        Command::Due { runs: pending.filter(has_timer).chain(with_steps).map(|run| run.id).collect() }
+        Command::Due {
+            runs: pending.filter(has_timer).chain(with_steps).map(|run| run.id).collect(),
+        }
     }
 
     fn find_job(&self, name: &str) -> Option<TaskId> {
         read_record(&self.tables, &Key::Name("default", name)).expect("readable")
     }
 
-    /// Returns a command of an operator, a deployment or retention. It must come first in its entry, where the model knows what it covers.
+    /// Returns a command of an operator, a deployment or retention. It must come first in its
+    /// entry, where the model knows what it covers.
     fn steer(&mut self) -> Option<Command> {
         let (name, version) = (self.rng.one_of(["a", "b"]), self.rng.one_of(VERSIONS));
         let job = self.find_job(name)?;
         let task = TaskRef::Id(job);
         let key = self.rng.one_in(3).then(|| "k0".to_owned());
-        let filter = |stages: &[CallStage]| CallFilter { stages: stages.to_vec(), key, ..CallFilter::default() };
-        // A large backlog exists only for a few steps, so pauses, updates and cancels are more frequent then.
+        let filter = |stages: &[CallStage]| CallFilter {
+            stages: stages.to_vec(),
+            key,
+            ..CallFilter::default()
+        };
+        // A large backlog exists only for a few steps, so pauses, updates and cancels are more
+        // frequent then.
         let is_large = self.status(job)?.job?.count(&CallStage::UNFINISHED) > ADMITTED_CALLS_MAX;
-        let choice =
-            if is_large && self.rng.one_in(3) { self.rng.one_of([0, 1, 2, 7, 16, 16]) } else { self.rng.below(40) };
+        let choice = if is_large && self.rng.one_in(3) {
+            self.rng.one_of([0, 1, 2, 7, 16, 16])
+        } else {
+            self.rng.below(40)
+        };
         Some(match choice {
             0 if self.rng.one_in(3) => Command::Dequeue { task, kill: self.rng.one_in(2) },
             1 => Command::Pause { task, until: None, note: String::new() },
@@ -210,21 +277,49 @@ impl World {
                 self.update(job, spec)?
             }
             9..15 => self.publish(job, version),
-            15 => Command::Publish { task, add: None, remove: vec![release(version)], policy: None, retires: true },
-            16 => Command::ChangeCalls { task, action: SweepAction::Cancel, filter: filter(&CallStage::UNFINISHED) },
-            17 => Command::ChangeCalls { task, action: SweepAction::Cancel, filter: filter(&[CallStage::Failed]) },
-            18..20 => Command::ChangeCalls { task, action: SweepAction::Retry, filter: filter(&[CallStage::Failed]) },
+            15 => Command::Publish {
+                task,
+                add: None,
+                remove: vec![release(version)],
+                policy: None,
+                retires: true,
+            },
+            16 => Command::ChangeCalls {
+                task,
+                action: SweepAction::Cancel,
+                filter: filter(&CallStage::UNFINISHED),
+            },
+            17 => Command::ChangeCalls {
+                task,
+                action: SweepAction::Cancel,
+                filter: filter(&[CallStage::Failed]),
+            },
+            18..20 => Command::ChangeCalls {
+                task,
+                action: SweepAction::Retry,
+                filter: filter(&[CallStage::Failed]),
+            },
             20..22 => Command::Cancel { run: self.pick_run(|_| true)?.id },
             22..25 => Command::Retry {
-                run: self.pick_run(|run| run.state != RunState::Finished && !run.state.is_ready())?.id,
+                run: self
+                    .pick_run(|run| run.state != RunState::Finished && !run.state.is_ready())?
+                    .id,
                 from: self.rng.one_in(4).then(|| self.rng.one_of(STEP_NAMES).into()),
             },
             25..27 => Command::Resolve {
                 run: self.pick_run(|run| run.state.is_lost())?.id,
-                resolution: self.rng.one_of([LostRunOutcome::Retry, LostRunOutcome::Failed, LostRunOutcome::Finished]),
+                resolution: self.rng.one_of([
+                    LostRunOutcome::Retry,
+                    LostRunOutcome::Failed,
+                    LostRunOutcome::Finished,
+                ]),
             },
             27 => Command::DeleteCalls { task: job, count: 5 },
-            28 => Command::DeleteHistory { task, runs: vec![self.pick_run(|_| true)?.id.number], lines_before: None },
+            28 => Command::DeleteHistory {
+                task,
+                runs: vec![self.pick_run(|_| true)?.id.number],
+                lines_before: None,
+            },
             29..32 => self.retain(),
             32 => Command::Trigger { task, params: Vec::new() },
             33 => {
@@ -243,7 +338,10 @@ impl World {
             started_at: self.now,
             ended_at: self.now,
             output_tail: Vec::new(),
-            result: vec![1; if run.id.number.is_multiple_of(50) { RESULT_BYTES_MAX + 1 } else { 1 }],
+            result: vec![
+                1;
+                if run.id.number.is_multiple_of(50) { RESULT_BYTES_MAX + 1 } else { 1 }
+            ],
             usage: None,
         });
         let (session, _) = self.sessions[&last.worker];
@@ -252,13 +350,22 @@ impl World {
 
     fn report(&mut self) -> Option<Command> {
         let is_late = self.rng.one_in(10);
-        let run = self.pick_run(|run| if is_late { !run.state.is_terminal() } else { is_on_worker(run) })?;
+        let run = self
+            .pick_run(|run| if is_late { !run.state.is_terminal() } else { is_on_worker(run) })?;
         let last = run.attempts.last()?;
         let (token, (session, _)) = (last.token, self.sessions[&last.worker]);
         let reason = format!("Error{}: text", self.rng.below(40));
         let verdict = match self.rng.below(10) {
             0 => return Some(Command::Nack { run: run.id, token, session, reason }),
-            1 => return Some(Command::NotStarted { run: run.id, token, session, position: None, reason }),
+            1 => {
+                return Some(Command::NotStarted {
+                    run: run.id,
+                    token,
+                    session,
+                    position: None,
+                    reason,
+                });
+            }
             _ if matches!(run.state, RunState::Assigned { .. }) => {
                 return Some(Command::Grant { run: run.id, token, session, position: None });
             }
@@ -288,17 +395,27 @@ impl World {
             "run" => StepAction::Finish { value, ran_ms: self.rng.below(500) },
             "fail" => StepAction::Fail { error: value, ran_ms: 0, retry: None },
             "sleep" => StepAction::Sleep(self.rng.below(2000)),
-            "wait" => StepAction::Wait { timeout_ms: self.rng.below(4000), prompt: value, is_boolean: false },
+            "wait" => StepAction::Wait {
+                timeout_ms: self.rng.below(4000),
+                prompt: value,
+                is_boolean: false,
+            },
             _ => {
-                let call = NewCall { job: self.rng.one_of(["a", "b"]).into(), ..NewCall::default() };
+                let call =
+                    NewCall { job: self.rng.one_of(["a", "b"]).into(), ..NewCall::default() };
                 let subtasks = vec![NewSubtask { call, params: None }; run.id.number as usize % 3];
-                StepAction::Gather(Gather { subtasks, new_jobs: Vec::new(), default_quota: u64::MAX })
+                StepAction::Gather(Gather {
+                    subtasks,
+                    new_jobs: Vec::new(),
+                    default_quota: u64::MAX,
+                })
             }
         };
         Some(Command::Step { run: run.id, token: run.attempts.last()?.token, name, action })
     }
 
-    /// Returns the commands of an entry. `Assign` comes last, so that the state after the entry shows the conditions of each start.
+    /// Returns the commands of an entry. `Assign` comes last, so that the state after the entry
+    /// shows the conditions of each start.
     fn entry(&mut self) -> Vec<Command> {
         let mut commands = Vec::from_iter(self.steer());
         for _ in 0..self.rng.below(8) {
@@ -306,16 +423,22 @@ impl World {
                 10.. => self.step(),
                 0 | 1 => Some(self.enqueue()),
                 2 => Some(self.due()),
-                3 | 4 => self.rng.pick(&Vec::from_iter(self.jobs.clone())).map(|task| Command::Sweep { task }),
+                3 | 4 => self
+                    .rng
+                    .pick(&Vec::from_iter(self.jobs.clone()))
+                    .map(|task| Command::Sweep { task }),
                 _ => self.report(),
             });
         }
         let mut items = Vec::new();
         for _ in 0..self.rng.below(5) {
-            let ((session, _), prefetch) = (self.sessions[self.rng.one_of(VERSIONS)], self.rng.one_in(4));
+            let ((session, _), prefetch) =
+                (self.sessions[self.rng.one_of(VERSIONS)], self.rng.one_in(4));
             let is_stale = self.rng.one_in(5);
-            let run = self.pick_run(|run| run.state.is_ready() || is_stale && run.state.is_pending());
-            items.extend(run.map(|run| AssignItem { prefetch, ..AssignItem::new(run.id, session) }));
+            let run =
+                self.pick_run(|run| run.state.is_ready() || is_stale && run.state.is_pending());
+            items
+                .extend(run.map(|run| AssignItem { prefetch, ..AssignItem::new(run.id, session) }));
         }
         commands.extend((!items.is_empty()).then_some(Command::Assign { items }));
         commands
@@ -328,14 +451,21 @@ impl World {
         self.index += 1;
         self.now = self.now.plus_millis(1 + self.rng.below(300) as i64);
         let items = commands.into_iter().map(CommandWithOrigin::from_leader).collect();
-        let (entry, mut staged) = (Entry { term: 1, now: self.now, items }, StagedView::new(&self.tables));
-        let outcomes = apply_entry(&mut staged, LogPosition { index: self.index, term: 1 }, &entry).expect("no fault");
+        let (entry, mut staged) =
+            (Entry { term: 1, now: self.now, items }, StagedView::new(&self.tables));
+        let outcomes = apply_entry(&mut staged, LogPosition { index: self.index, term: 1 }, &entry)
+            .expect("no fault");
         let changes = staged.into_changes();
         let mut started = Vec::new();
         for (item, outcome) in entry.items.iter().zip(outcomes) {
             match (&item.command, outcome.reply) {
                 (Command::Assign { items }, Ok(Reply::Assigned(tokens))) => {
-                    started.extend(items.iter().zip(tokens).filter_map(|(item, token)| token.map(|_| item.run)));
+                    started.extend(
+                        items
+                            .iter()
+                            .zip(tokens)
+                            .filter_map(|(item, token)| token.map(|_| item.run)),
+                    );
                 }
                 (command, Ok(reply)) => self.record_promise(command, reply),
                 (_, Err(_)) => {}
@@ -350,50 +480,76 @@ impl World {
                     written.insert(run.id);
                     self.runs.insert(run.id, run);
                 }
-                Change::Put { table: Table::Steps, key, value } => self.check_step(&entry, key, value),
+                Change::Put { table: Table::Steps, key, value } => {
+                    self.check_step(&entry, key, value)
+                }
                 Change::Delete { table: Table::Runs, key } => {
                     let id = decode_run(key).expect("a key");
                     let (run, call) = (self.runs.remove(&id), self.promised.remove(&id));
-                    assert!(call.is_none() || run.is_some_and(|run| !is_unfinished(&run)), "call {id} is lost");
+                    assert!(
+                        call.is_none() || run.is_some_and(|run| !is_unfinished(&run)),
+                        "call {id} is lost"
+                    );
                 }
                 _ => {}
             }
         }
         self.tables.write(changes);
-        // Serving a backlog under a small limit takes many entries that are alike, so only some of those are checked.
+        // Serving a backlog under a small limit takes many entries that are alike, so only some of
+        // those are checked.
         let is_checked = self.index <= STEPS || self.index.is_multiple_of(16);
         let findings = if is_checked { self.checker.findings() } else { Vec::new() };
         assert!(findings.is_empty(), "step {}: {findings:#?}\n{entry:?}", self.index);
-        assert!(self.promised.keys().all(|id| self.runs.contains_key(id)), "an acknowledged call is not stored");
+        assert!(
+            self.promised.keys().all(|id| self.runs.contains_key(id)),
+            "an acknowledged call is not stored"
+        );
         started.into_iter().for_each(|id| self.check_start(id));
         written.into_iter().for_each(|id| self.check_call(id));
     }
 
     fn record_promise(&mut self, command: &Command, reply: Reply) {
         match (command, reply) {
-            (Command::SessionOpen { worker, .. }, Reply::Session { id, opened_at_position, .. }) => {
+            (
+                Command::SessionOpen { worker, .. },
+                Reply::Session { id, opened_at_position, .. },
+            ) => {
                 self.sessions.insert(worker.clone(), (id, opened_at_position));
             }
             (Command::Enqueue { calls, .. }, Reply::Runs(runs)) => {
                 assert_eq!(calls.len(), runs.len());
                 for (call, id) in calls.iter().zip(runs) {
                     self.jobs.insert(id.task);
-                    assert!(!self.cancelled.contains(&id), "a new call was merged into the cancelled call {id}");
+                    assert!(
+                        !self.cancelled.contains(&id),
+                        "a new call was merged into the cancelled call {id}"
+                    );
                     let promised = self.promised.entry(id).or_insert_with(|| call.clone());
-                    assert_eq!((&promised.job, &promised.options.key), (&call.job, &call.options.key));
+                    assert_eq!(
+                        (&promised.job, &promised.options.key),
+                        (&call.job, &call.options.key)
+                    );
                     if call.options.replaces {
                         promised.clone_from(call);
                     }
                 }
             }
             (
-                Command::ChangeCalls { task: TaskRef::Id(job), action: SweepAction::Cancel, filter },
+                Command::ChangeCalls {
+                    task: TaskRef::Id(job),
+                    action: SweepAction::Cancel,
+                    filter,
+                },
                 Reply::Sweep(sweep),
             ) => {
                 let calls = || self.runs.values().filter(|run| run.id.task == *job);
-                self.cancelled
-                    .extend(calls().filter(|run| is_unfinished(run) && filter.matches(run)).map(|run| run.id));
-                self.cancelled_up_to.insert(*job, calls().map(|run| run.id.number).max().unwrap_or(0));
+                self.cancelled.extend(
+                    calls()
+                        .filter(|run| is_unfinished(run) && filter.matches(run))
+                        .map(|run| run.id),
+                );
+                self.cancelled_up_to
+                    .insert(*job, calls().map(|run| run.id.number).max().unwrap_or(0));
                 self.seen.extend(sweep.next.map(|_| "a cancel in several steps"));
             }
             (Command::Cancel { run }, _) => {
@@ -404,7 +560,9 @@ impl World {
             (Command::Complete { run, result, .. }, _) if result.verdict == Verdict::Success => {
                 self.succeeded.insert(*run);
             }
-            (Command::Resolve { run, resolution: LostRunOutcome::Finished }, _) => _ = self.succeeded.insert(*run),
+            (Command::Resolve { run, resolution: LostRunOutcome::Finished }, _) => {
+                _ = self.succeeded.insert(*run)
+            }
             _ => {}
         }
     }
@@ -414,7 +572,8 @@ impl World {
         let new: Step = decode(Kind::Step, value).expect("a step");
         let old: Option<Step> = read_record(&self.tables, &Key::Step(run, name)).expect("readable");
         if let Some(old) = old.filter(|old| old.state.is_closed()) {
-            let is_forgotten = matches!(entry.items[0].command, Command::Retry { from: Some(_), .. });
+            let is_forgotten =
+                matches!(entry.items[0].command, Command::Retry { from: Some(_), .. });
             let is_retried = old.state != StepState::Finished && !new.state.is_closed();
             assert!(is_forgotten || is_retried, "{old:?} of {run} is written again: {new:?}");
         }
@@ -450,18 +609,29 @@ impl World {
             "{id} starts with outdated options"
         );
         let is_first = run.attempts_count == 1 && run.tries_before.is_none();
-        assert!(!is_first || options.expires.is_none_or(|at| self.now < at), "{id} starts after its expiry");
-        let shares_key =
-            |other: &&Run| other.id.task == id.task && is_on_worker(other) && other.call_key() == run.call_key();
-        assert!(options.key.is_none() || self.runs.values().filter(shares_key).count() == 1, "{id} shares its key");
+        assert!(
+            !is_first || options.expires.is_none_or(|at| self.now < at),
+            "{id} starts after its expiry"
+        );
+        let shares_key = |other: &&Run| {
+            other.id.task == id.task && is_on_worker(other) && other.call_key() == run.call_key()
+        };
+        assert!(
+            options.key.is_none() || self.runs.values().filter(shares_key).count() == 1,
+            "{id} shares its key"
+        );
     }
 
     fn check_call(&mut self, id: RunId) {
         let Some((run, call)) = self.runs.get(&id).zip(self.promised.get(&id)) else { return };
         let is_justified = match (run.state, &run.reason) {
             (RunState::Finished, _) => self.succeeded.contains(&id),
-            (_, RunReason::Stopped(StopReason::Cancelled)) => self.cancelled_up_to.get(&id.task) >= Some(&id.number),
-            (_, RunReason::Stopped(StopReason::Replaced)) => call.options.key.is_some() && run.attempts_count > 0,
+            (_, RunReason::Stopped(StopReason::Cancelled)) => {
+                self.cancelled_up_to.get(&id.task) >= Some(&id.number)
+            }
+            (_, RunReason::Stopped(StopReason::Replaced)) => {
+                call.options.key.is_some() && run.attempts_count > 0
+            }
             (_, RunReason::Expired(at)) => call.options.expires == Some(*at) && *at <= self.now,
             (RunState::Terminated, _) => self.find_job(&call.job) != Some(id.task),
             (RunState::Failed, _) => run.attempts_count > 0,
@@ -469,7 +639,11 @@ impl World {
         };
         assert!(is_justified, "a call has ended without a reason: {run:?}");
         if run.state != RunState::Finished {
-            assert_eq!(run.read_arguments(&self.tables).expect("readable").as_ref(), Some(&call.arguments), "{id}");
+            assert_eq!(
+                run.read_arguments(&self.tables).expect("readable").as_ref(),
+                Some(&call.arguments),
+                "{id}"
+            );
         }
         if !is_unfinished(run) {
             self.cancelled.remove(&id);
@@ -488,7 +662,11 @@ impl World {
     fn serve_all_calls(&mut self) {
         self.apply(VERSIONS.map(|version| self.open(version)));
         for job in self.jobs.clone() {
-            self.apply(self.resume(job).into_iter().chain(VERSIONS.map(|version| self.publish(job, version))));
+            self.apply(
+                self.resume(job)
+                    .into_iter()
+                    .chain(VERSIONS.map(|version| self.publish(job, version))),
+            );
         }
         if let Some(job) = self.find_job("a") {
             // This job may have the large batch, which would take too many rounds under a limit.
@@ -500,13 +678,21 @@ impl World {
         while let Some(waiting) = self.runs.values().find(|run| is_unfinished(run)) {
             assert!(idle_rounds < 20, "a call does not end: {waiting:?}");
             let running = self.runs.values().filter(|run| is_on_worker(run));
-            let mut commands: Vec<_> = running.filter_map(|run| self.complete(run, Verdict::Success)).collect();
+            let mut commands: Vec<_> =
+                running.filter_map(|run| self.complete(run, Verdict::Success)).collect();
             // The outcome of a LOST subtask is unknown, so its parent waits for an operator.
-            let lost = self.runs.values().filter(|run| run.state.is_lost() && run.subtask.is_some());
-            commands.extend(lost.map(|run| Command::Resolve { run: run.id, resolution: LostRunOutcome::Finished }));
+            let lost =
+                self.runs.values().filter(|run| run.state.is_lost() && run.subtask.is_some());
+            commands.extend(
+                lost.map(|run| Command::Resolve {
+                    run: run.id,
+                    resolution: LostRunOutcome::Finished,
+                }),
+            );
             commands.extend(self.jobs.iter().map(|&task| Command::Sweep { task }));
             let (session, _) = self.sessions[VERSIONS[self.index as usize % VERSIONS.len()]];
-            let ready = self.runs.values().filter(|run| run.state.is_ready()).take(ITEMS_PER_COMMAND_MAX);
+            let ready =
+                self.runs.values().filter(|run| run.state.is_ready()).take(ITEMS_PER_COMMAND_MAX);
             let items = ready.map(|run| AssignItem::new(run.id, session)).collect();
             commands.extend([self.due(), Command::Assign { items }]);
             let succeeded = self.succeeded.len();
@@ -517,14 +703,25 @@ impl World {
     }
 
     fn delete_all_jobs(&mut self) {
-        self.apply(self.jobs.clone().into_iter().map(|job| Command::Dequeue { task: TaskRef::Id(job), kill: true }));
+        self.apply(
+            self.jobs
+                .clone()
+                .into_iter()
+                .map(|job| Command::Dequeue { task: TaskRef::Id(job), kill: true }),
+        );
         for _ in 0..10 {
             self.now = self.now.plus_millis(60_000);
             self.apply([self.retain()]);
         }
-        for table in
-            [Table::Status, Table::Runs, Table::Jobs, Table::Calls, Table::Backlog, Table::Payloads, Table::Steps]
-        {
+        for table in [
+            Table::Status,
+            Table::Runs,
+            Table::Jobs,
+            Table::Calls,
+            Table::Backlog,
+            Table::Payloads,
+            Table::Steps,
+        ] {
             assert!(self.tables.dump(table).is_empty(), "retention has left records in {table:?}");
         }
     }
@@ -562,6 +759,9 @@ fn random_calls_keep_their_promises() {
         assert_eq!(check(&world.tables), Ok(Vec::new()));
         seen = world.seen;
         // The first four seeds are fixed, so this check does not depend on luck.
-        assert!(seeds.get(3) != Some(seed) || seen.len() == 9, "the seeds have shown only {seen:?}");
+        assert!(
+            seeds.get(3) != Some(seed) || seen.len() == 9,
+            "the seeds have shown only {seen:?}"
+        );
     }
 }

@@ -1,14 +1,17 @@
-//! Random commands for one task with runs on each worker, so that updates meet its parents and children in every state.
+//! Random commands for one task with runs on each worker, so that updates meet its parents and
+//! children in every state.
 
-use super::{World, default_resolved_policy};
 use sched_core::ids::TaskRef;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{Key, read_record};
 use sched_core::task::Task;
 use sched_core::{Command, CommandWithOrigin, TaskId};
 
+use super::{World, default_resolved_policy};
+
 impl World {
-    /// Returns a command for the oldest task that can still run, and that runs on each worker or has done so.
+    /// Returns a command for the oldest task that can still run, and that runs on each worker or
+    /// has done so.
     pub(super) fn each_worker_item(&mut self) -> Option<CommandWithOrigin> {
         let mut runs = self.runs();
         let (task, status) = self.tasks().into_iter().find(|(id, status)| {
@@ -19,18 +22,25 @@ impl World {
         let command = match self.rng.below(12) {
             0 | 1 => self.update_policy(task, status.generation),
             2 | 3 => {
-                runs.retain(|run| run.child.is_none() && matches!(run.state, RunState::Failed | RunState::Terminated));
+                runs.retain(|run| {
+                    run.child.is_none()
+                        && matches!(run.state, RunState::Failed | RunState::Terminated)
+                });
                 let run = self.rng.pick(&runs)?.id;
                 Command::Retry { run, from: None }
             }
             4 | 5 => {
-                runs.retain(|run| !run.state.is_terminal() && (run.child.is_none() || self.rng.one_in(3)));
+                runs.retain(|run| {
+                    !run.state.is_terminal() && (run.child.is_none() || self.rng.one_in(3))
+                });
                 let run = self.rng.pick(&runs)?.id;
                 Command::Cancel { run }
             }
             6 => self.assign(),
             7 | 8 => self.complete_one_of(runs)?,
-            _ if status.live.is_empty() => Command::Trigger { task: TaskRef::Id(task), params: Vec::new() },
+            _ if status.live.is_empty() => {
+                Command::Trigger { task: TaskRef::Id(task), params: Vec::new() }
+            }
             _ => self.expand(),
         };
         Some(CommandWithOrigin {
@@ -68,6 +78,12 @@ impl World {
         runs.retain(|run| run.state.current_attempt_and_session().is_some());
         let run = self.rng.pick(&runs)?;
         let (token, session) = run.state.current_attempt_and_session()?;
-        Some(Command::Complete { run: run.id, token, session, position: None, result: Box::new(self.result()) })
+        Some(Command::Complete {
+            run: run.id,
+            token,
+            session,
+            position: None,
+            result: Box::new(self.result()),
+        })
     }
 }

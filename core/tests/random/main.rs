@@ -1,5 +1,5 @@
-//! Applies random commands, most of them valid. All invariants hold after every step, two replicas that batch the log differently end in
-//! the same bytes, and rejected entries change nothing.
+//! Applies random commands, most of them valid. All invariants hold after every step, two replicas
+//! that batch the log differently end in the same bytes, and rejected entries change nothing.
 //!
 //! Prints its seeds; `SEED=n cargo test -p sched-core --test random` replays one.
 //!
@@ -17,6 +17,8 @@ mod children;
 mod rng;
 mod workers;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use rng::Rng;
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::check::Checker;
@@ -28,12 +30,17 @@ use sched_core::run::reason::NoRunReason;
 use sched_core::run::{LostRunOutcome, Run};
 use sched_core::schedule::{Bounds, RequiredOutcome, Schedule, parse_duration};
 use sched_core::tables::codec::{Kind, decode, encode};
-use sched_core::tables::{Key, MemTables, SchedulerMetadata, StagedView, Table, View, decode_run, keys, read_record};
+use sched_core::tables::{
+    Key, MemTables, SchedulerMetadata, StagedView, Table, View, decode_run, keys, read_record,
+};
 use sched_core::task::ExecutionLocation::{Machine, Remote, Worker};
-use sched_core::task::{EncodedAction, NextRun, POLICIES, Policy, PolicySpec, TaskSpec, TaskStatus};
+use sched_core::task::{
+    EncodedAction, NextRun, POLICIES, Policy, PolicySpec, TaskSpec, TaskStatus,
+};
 use sched_core::workers::fleet::select_workers;
-use sched_core::{Command, CommandWithOrigin, Entry, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
+use sched_core::{
+    Command, CommandWithOrigin, Entry, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp,
+};
 
 struct World {
     rng: Rng,
@@ -56,7 +63,9 @@ impl World {
     fn tasks(&self) -> Vec<(TaskId, TaskStatus)> {
         let rows = self.tables.scan(Table::Status, &[], &END_KEY, 1000).expect("readable");
         rows.iter()
-            .map(|(k, v)| (keys::Task::decode(k).expect("key"), decode(Kind::TaskStatus, v).expect("status")))
+            .map(|(k, v)| {
+                (keys::Task::decode(k).expect("key"), decode(Kind::TaskStatus, v).expect("status"))
+            })
             .collect()
     }
 
@@ -67,7 +76,10 @@ impl World {
 
     fn task_ref(&mut self) -> TaskRef {
         match self.rng.below(4) {
-            0 => TaskRef::Name { namespace: "default".into(), name: format!("n{}", self.rng.below(6)) },
+            0 => TaskRef::Name {
+                namespace: "default".into(),
+                name: format!("n{}", self.rng.below(6)),
+            },
             1 => TaskRef::Id(TaskId(self.rng.below(60))),
             _ => {
                 let tasks = self.tasks();
@@ -95,7 +107,11 @@ impl World {
             5 => Schedule::After {
                 each: self.rng.one_in(2),
                 parents: (0..=parents).map(|_| self.task_ref()).collect(),
-                on: self.rng.one_of([RequiredOutcome::Success, RequiredOutcome::Failure, RequiredOutcome::Any]),
+                on: self.rng.one_of([
+                    RequiredOutcome::Success,
+                    RequiredOutcome::Failure,
+                    RequiredOutcome::Any,
+                ]),
             },
             0 => Schedule::Now,
             1 => Schedule::Manual,
@@ -176,8 +192,11 @@ impl World {
 
     fn fire(&mut self) -> Command {
         let now = Timestamp::from_millis(self.now);
-        let due: Vec<(TaskId, TaskStatus)> =
-            self.tasks().into_iter().filter(|(_, s)| matches!(s.next, NextRun::At(at) if at <= now)).collect();
+        let due: Vec<(TaskId, TaskStatus)> = self
+            .tasks()
+            .into_iter()
+            .filter(|(_, s)| matches!(s.next, NextRun::At(at) if at <= now))
+            .collect();
         let mut items = Vec::new();
         for (task, status) in due {
             let NextRun::At(cursor) = status.next else { continue };
@@ -198,7 +217,11 @@ impl World {
             if missed.is_some() {
                 runs.remove(0);
             }
-            let next = if self.rng.one_in(4) { NextRun::Never } else { NextRun::At(last.plus_millis(500)) };
+            let next = if self.rng.one_in(4) {
+                NextRun::Never
+            } else {
+                NextRun::At(last.plus_millis(500))
+            };
             let generation = status.generation + u64::from(self.rng.one_in(10));
             items.push(FireItem {
                 task,
@@ -215,8 +238,12 @@ impl World {
             {
                 // Skipped instead; must be rejected for a task without calendars.
                 (item.runs, item.missed) = (Vec::new(), None);
-                item.closed =
-                    Some(CalendarSkippedRange { first: cursor, last: cursor, count: 1, calendar: "c0".into() });
+                item.closed = Some(CalendarSkippedRange {
+                    first: cursor,
+                    last: cursor,
+                    count: 1,
+                    calendar: "c0".into(),
+                });
             }
         }
         let leader_since = Timestamp::from_millis(self.now - self.rng.below(3000) as i64);
@@ -227,7 +254,8 @@ impl World {
         let mut items = Vec::new();
         for run in self.runs().iter().filter(|run| !run.state.is_terminal()) {
             let own = run.required_worker().filter(|_| !self.rng.one_in(5));
-            let own = own.and_then(|name| read_record(&self.tables, &Key::Worker(name)).expect("readable"));
+            let own = own
+                .and_then(|name| read_record(&self.tables, &Key::Worker(name)).expect("readable"));
             let run = run.id;
             if let Some(session) = own.or_else(|| self.rng.pick(&self.sessions.clone()))
                 && !self.rng.one_in(3)
@@ -245,7 +273,9 @@ impl World {
         parents.retain(|run| run.is_parent() && run.state.is_ready());
         let any = (0..4).filter(|_| !self.rng.one_in(4)).map(|n| format!("w{n}")).collect();
         let (run, workers) = match self.rng.pick(&parents) {
-            Some(parent) if self.rng.one_in(3) => (parent.id, select_workers(&self.tables, &parent).expect("readable")),
+            Some(parent) if self.rng.one_in(3) => {
+                (parent.id, select_workers(&self.tables, &parent).expect("readable"))
+            }
             Some(parent) => (parent.id, any),
             None => (self.run_id(), any),
         };
@@ -331,17 +361,22 @@ impl World {
                 until: self.future_time(),
             },
             10 => Command::Retry { run: self.run_id(), from: None },
-            11 if self.rng.one_in(20) => {
-                Command::ResetClock { to: Timestamp::from_millis(self.now - self.rng.below(20) as i64) }
-            }
+            11 if self.rng.one_in(20) => Command::ResetClock {
+                to: Timestamp::from_millis(self.now - self.rng.below(20) as i64),
+            },
             11 => Command::Resolve {
                 run: self.run_id(),
-                resolution: self.rng.one_of([LostRunOutcome::Failed, LostRunOutcome::Finished, LostRunOutcome::Retry]),
+                resolution: self.rng.one_of([
+                    LostRunOutcome::Failed,
+                    LostRunOutcome::Finished,
+                    LostRunOutcome::Retry,
+                ]),
             },
             12 => match self.run_id() {
-                run if run.number % 3 == 0 => {
-                    Command::CancelAll { task: TaskRef::Id(run.task), only_backfills: run.number % 2 == 0 }
-                }
+                run if run.number % 3 == 0 => Command::CancelAll {
+                    task: TaskRef::Id(run.task),
+                    only_backfills: run.number % 2 == 0,
+                },
                 run => Command::Cancel { run },
             },
             13 => {
@@ -350,9 +385,16 @@ impl World {
             }
             14 => {
                 let generation = 1 + self.rng.below(4);
-                Command::Resume { task: self.task_ref(), generation, next: self.next_time(), paused: None }
+                Command::Resume {
+                    task: self.task_ref(),
+                    generation,
+                    next: self.next_time(),
+                    paused: None,
+                }
             }
-            15 => Command::ClearSpool { upto: if self.rng.one_in(2) { u64::MAX } else { self.rng.below(20) } },
+            15 => Command::ClearSpool {
+                upto: if self.rng.one_in(2) { u64::MAX } else { self.rng.below(20) },
+            },
             16 if self.rng.one_in(3) => Command::Shutdown { message: "m".into() },
             16 | 17 => Command::Start,
             18 => self.drain(),
@@ -376,7 +418,8 @@ impl World {
             }
             29 => {
                 let (run, token, holder) = self.attempt();
-                let (session, position, reason) = (self.reporting_session(holder), self.position(), "no".into());
+                let (session, position, reason) =
+                    (self.reporting_session(holder), self.position(), "no".into());
                 if self.rng.one_in(2) {
                     Command::Nack { run, token, session, reason }
                 } else {
@@ -410,7 +453,8 @@ impl World {
                 lines_before: self.rng.one_in(2).then(|| self.future_time()),
             },
             _ => {
-                let (expired, oldest) = self.tasks().iter().map(|(id, _)| *id).partition(|id| id.0 % 2 == 0);
+                let (expired, oldest) =
+                    self.tasks().iter().map(|(id, _)| *id).partition(|id| id.0 % 2 == 0);
                 Command::Retain { expired, oldest, requests_until: self.future_time() }
             }
         }
@@ -423,8 +467,14 @@ impl World {
             return item;
         }
         let request = match self.rng.below(4) {
-            0 => Some(RequestKey::Client { expires_at: self.future_time(), nonce: self.rng.next().into() }),
-            1 => Some(RequestKey::Caller { namespace: "default".into(), key: self.rng.below(500).to_string() }),
+            0 => Some(RequestKey::Client {
+                expires_at: self.future_time(),
+                nonce: self.rng.next().into(),
+            }),
+            1 => Some(RequestKey::Caller {
+                namespace: "default".into(),
+                key: self.rng.below(500).to_string(),
+            }),
             _ => None,
         };
         let command = if self.rng.one_in(12) { self.access() } else { self.command() };
@@ -443,7 +493,11 @@ impl World {
     }
 }
 
-fn step(tables: &mut MemTables, checker: &mut Checker, entries: &[(LogPosition, Entry)]) -> Vec<sched_core::Outcome> {
+fn step(
+    tables: &mut MemTables,
+    checker: &mut Checker,
+    entries: &[(LogPosition, Entry)],
+) -> Vec<sched_core::Outcome> {
     let mut staged = StagedView::new(&*tables);
     let mut outcomes = Vec::new();
     for (position, entry) in entries {
@@ -457,7 +511,8 @@ fn step(tables: &mut MemTables, checker: &mut Checker, entries: &[(LogPosition, 
     outcomes
 }
 
-/// Returns the numbers of revoked tokens, of started children, and of children that a retry has moved to another group.
+/// Returns the numbers of revoked tokens, of started children, and of children that a retry has
+/// moved to another group.
 fn run_seed(seed: u64, steps: u64) -> (usize, usize, usize) {
     let mut world = World {
         rng: Rng(seed),
@@ -512,24 +567,33 @@ fn run_seed(seed: u64, steps: u64) -> (usize, usize, usize) {
         if world.rng.one_in(7) {
             step(&mut batching, &mut batching_checker, &std::mem::take(&mut batch));
             assert!(batching == world.tables, "{place}: replicas differ");
-            let started = world.runs().into_iter().filter(|run| run.child.is_some() && run.attempts_count > 0);
+            let started = world
+                .runs()
+                .into_iter()
+                .filter(|run| run.child.is_some() && run.attempts_count > 0);
             children.extend(started.map(|run| run.id));
             assert!(
-                checker == batching_checker && checker == Checker::read(&world.tables).expect("readable"),
+                checker == batching_checker
+                    && checker == Checker::read(&world.tables).expect("readable"),
                 "{place}: the incremental checker differs from one that reads the tables"
             );
         }
     }
     assert_eq!(sched_core::check::check_audit(&world.tables), Ok(Vec::new()), "seed {seed}");
     // Ensures that not all commands were rejected.
-    let meta: SchedulerMetadata = read_record(&world.tables, &Key::Meta).expect("readable").expect("written");
+    let meta: SchedulerMetadata =
+        read_record(&world.tables, &Key::Meta).expect("readable").expect("written");
     assert!(meta.last_task > steps / 40, "seed {seed}: only {} tasks", meta.last_task);
     (world.revoked.len(), children.len(), regrouped)
 }
 
 /// All tables except `Meta`, whose time changes with every entry.
 fn dump_tables_except_meta(tables: &MemTables) -> Vec<Vec<(Vec<u8>, Vec<u8>)>> {
-    Table::ALL.iter().filter(|table| **table != Table::Meta).map(|table| tables.dump(*table)).collect()
+    Table::ALL
+        .iter()
+        .filter(|table| **table != Table::Meta)
+        .map(|table| tables.dump(*table))
+        .collect()
 }
 
 fn seeds() -> Vec<u64> {
@@ -551,7 +615,8 @@ fn random_commands_keep_every_invariant() {
     for seed in &seeds {
         println!("seed {seed}");
         let counts = run_seed(*seed, 400);
-        (revoked, children, regrouped) = (revoked + counts.0, children + counts.1, regrouped + counts.2);
+        (revoked, children, regrouped) =
+            (revoked + counts.0, children + counts.1, regrouped + counts.2);
     }
     assert!(revoked > 0 || seeds.len() == 1, "no token was revoked");
     assert!(children > 0 || seeds.len() == 1, "no child was started");

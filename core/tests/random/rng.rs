@@ -18,7 +18,11 @@ impl Rng {
         self.below(n) == 0
     }
     pub(crate) fn pick<T: Clone>(&mut self, from: &[T]) -> Option<T> {
-        if from.is_empty() { None } else { Some(from[self.below(from.len() as u64) as usize].clone()) }
+        if from.is_empty() {
+            None
+        } else {
+            Some(from[self.below(from.len() as u64) as usize].clone())
+        }
     }
 
     pub(crate) fn one_of<T: Clone, const N: usize>(&mut self, choices: [T; N]) -> T {

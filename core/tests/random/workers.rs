@@ -1,13 +1,15 @@
 //! Random commands of workers, valid and forged.
 
-use super::World;
-use crate::rng::Rng;
+use std::collections::BTreeMap;
+
 use sched_core::command::Command;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::tables::{Key, read_record};
 use sched_core::workers::session::{JournalPosition, Session};
 use sched_core::{AttemptToken, RunId, SessionId, Timestamp};
-use std::collections::BTreeMap;
+
+use super::World;
+use crate::rng::Rng;
 
 impl World {
     /// Returns a current attempt most of the time, sometimes an old or invented one.
@@ -56,12 +58,16 @@ impl World {
     /// Returns a session and its newest opening.
     pub(super) fn session_and_open_token(&mut self) -> (SessionId, AttemptToken) {
         let session = self.session();
-        let record: Option<Session> = read_record(&self.tables, &Key::Session(session)).expect("readable");
+        let record: Option<Session> =
+            read_record(&self.tables, &Key::Session(session)).expect("readable");
         (session, record.map_or(session.0, |session| session.opened_at_position))
     }
 
     pub(super) fn position(&mut self) -> Option<JournalPosition> {
-        self.rng.one_in(2).then(|| JournalPosition { length: self.rng.below(50), head: [self.rng.below(2) as u8; 16] })
+        self.rng.one_in(2).then(|| JournalPosition {
+            length: self.rng.below(50),
+            head: [self.rng.below(2) as u8; 16],
+        })
     }
 
     /// Returns the attempt's holder most of the time, sometimes another session.

@@ -1,12 +1,14 @@
 //! Cron expressions: tables, and a comparison with the croner crate.
 
-use crate::support::{
-    compile, compile_valid, cron, cron_in, format_instants, format_occurrences_after, from_unix_second,
-    occurrences_after, t, to_unix_second,
-};
+use std::str::FromStr as _;
+
 use chrono::DateTime;
 use sched_core::schedule::{DstPolicy, NextOccurrence};
-use std::str::FromStr as _;
+
+use crate::support::{
+    compile, compile_valid, cron, cron_in, format_instants, format_occurrences_after,
+    from_unix_second, occurrences_after, t, to_unix_second,
+};
 
 #[test]
 fn cron_expressions_yield_expected_occurrences() {
@@ -35,26 +37,48 @@ fn cron_expressions_yield_expected_occurrences() {
         ("@hourly", ["2026-01-01T01:00:00Z", "2026-01-01T02:00:00Z"]),
     ];
     let from_other_times = [
-        ("30 9 * * MON-FRI", "2026-01-02T09:30:00Z", ["2026-01-05T09:30:00Z", "2026-01-06T09:30:00Z"]),
+        (
+            "30 9 * * MON-FRI",
+            "2026-01-02T09:30:00Z",
+            ["2026-01-05T09:30:00Z", "2026-01-06T09:30:00Z"],
+        ),
         ("0 12 L * *", "2026-01-31T12:00:00Z", ["2026-02-28T12:00:00Z", "2026-03-31T12:00:00Z"]),
         ("0 12 L-3 * *", "2026-01-31T12:00:00Z", ["2026-02-25T12:00:00Z", "2026-03-28T12:00:00Z"]),
         ("0 12 LW * *", "2026-01-31T12:00:00Z", ["2026-02-27T12:00:00Z", "2026-03-31T12:00:00Z"]),
         ("0 12 15W * *", "2026-02-01T00:00:00Z", ["2026-02-16T12:00:00Z", "2026-03-16T12:00:00Z"]),
         ("0 12 1W * *", "2026-07-31T13:00:00Z", ["2026-08-03T12:00:00Z", "2026-09-01T12:00:00Z"]),
-        ("0 9 * * 1-5; 30 12 * * SAT", "2026-01-02T00:00:00Z", ["2026-01-02T09:00:00Z", "2026-01-03T12:30:00Z"]),
-        ("@monthly; 0 0 0 15 * ? 2026", "2026-12-01T00:00:00Z", ["2026-12-15T00:00:00Z", "2027-01-01T00:00:00Z"]),
+        (
+            "0 9 * * 1-5; 30 12 * * SAT",
+            "2026-01-02T00:00:00Z",
+            ["2026-01-02T09:00:00Z", "2026-01-03T12:30:00Z"],
+        ),
+        (
+            "@monthly; 0 0 0 15 * ? 2026",
+            "2026-12-01T00:00:00Z",
+            ["2026-12-15T00:00:00Z", "2027-01-01T00:00:00Z"],
+        ),
         ("0 12 * * 5-7", "2026-01-04T12:00:00Z", ["2026-01-09T12:00:00Z", "2026-01-10T12:00:00Z"]),
-        ("0 12 */2 * MON", "2026-01-01T13:00:00Z", ["2026-01-03T12:00:00Z", "2026-01-05T12:00:00Z"]),
-        ("5/20 8-10/2 * * *", "2026-01-01T08:25:00Z", ["2026-01-01T08:45:00Z", "2026-01-01T10:05:00Z"]),
+        (
+            "0 12 */2 * MON",
+            "2026-01-01T13:00:00Z",
+            ["2026-01-03T12:00:00Z", "2026-01-05T12:00:00Z"],
+        ),
+        (
+            "5/20 8-10/2 * * *",
+            "2026-01-01T08:25:00Z",
+            ["2026-01-01T08:45:00Z", "2026-01-01T10:05:00Z"],
+        ),
         ("@every 90m", "2026-01-01T00:10:00Z", ["2026-01-01T01:30:00Z", "2026-01-01T03:00:00Z"]),
     ];
-    let from_new_year = from_new_year.map(|(expr, expected)| (expr, "2026-01-01T00:00:00Z", expected));
+    let from_new_year =
+        from_new_year.map(|(expr, expected)| (expr, "2026-01-01T00:00:00Z", expected));
     for (expr, from, expected) in from_new_year.into_iter().chain(from_other_times) {
         assert_eq!(format_occurrences_after(&cron(expr), t(from), 2), expected, "{expr}");
     }
 }
 
-/// After the last year there is nothing, and a search says so at once, also where the clock changes.
+/// After the last year there is nothing, and a search says so at once, also where the clock
+/// changes.
 #[test]
 fn cron_with_year_field_is_exhausted_after_last_year() {
     for dst in DstPolicy::ALL.map(|(dst, _)| dst) {
@@ -130,7 +154,10 @@ fn hash_field_is_stable_and_spread_across_task_names() {
         occurrences_after(&recurrence, t("2026-01-01T00:00:00Z").plus_millis(-1), 1)[0]
     };
     // Fixed values: another hash would move every task with an `H`.
-    assert_eq!(format_instants(&[first("H H * * *", "backup"), first("H H * * *", "report")]), EXPECTED_HASHED_TIMES);
+    assert_eq!(
+        format_instants(&[first("H H * * *", "backup"), first("H H * * *", "report")]),
+        EXPECTED_HASHED_TIMES
+    );
     let mut minutes = std::collections::BTreeSet::new();
     for task in 0..600 {
         let key = format!("task-{task}");
@@ -140,10 +167,16 @@ fn hash_field_is_stable_and_spread_across_task_names() {
         minutes.insert(minute);
         let quarterly = compile_with_hash_key("H/15 * * * *", &key);
         let stepped = occurrences_after(&quarterly, t("2026-01-01T00:00:00Z"), 5);
-        assert!(stepped.windows(2).all(|pair| pair[1].millis_since(pair[0]) == 900_000), "{stepped:?}");
+        assert!(
+            stepped.windows(2).all(|pair| pair[1].millis_since(pair[0]) == 900_000),
+            "{stepped:?}"
+        );
         let day = first("0 0 H 2 *", &key);
         assert!(
-            (1..=28).contains(&(to_unix_second(day) / 86_400 - to_unix_second(t("2026-01-31T00:00:00Z")) / 86_400)),
+            (1..=28).contains(
+                &(to_unix_second(day) / 86_400
+                    - to_unix_second(t("2026-01-31T00:00:00Z")) / 86_400)
+            ),
             "{day}"
         );
     }
@@ -161,9 +194,11 @@ fn compile_with_hash_key(expr: &str, key: &str) -> sched_core::schedule::Recurre
 #[test]
 fn special_day_fields_match_the_croner_crate() {
     let days = ["*", "L", "15W", "1W", "31W", "LW", "5", "1,15", "*/3", "13", "30W", "28-31"];
-    let weekdays = ["*", "MON-FRI", "5L", "1L", "5#2", "1#5", "0", "7", "SUN", "2,4", "0#1,3#3", "6-7"];
+    let weekdays =
+        ["*", "MON-FRI", "5L", "1L", "5#2", "1#5", "0", "7", "SUN", "2,4", "0#1,3#3", "6-7"];
     let months = ["*", "2", "2,4", "JAN-MAR", "*/5"];
-    let parser = croner::parser::CronParser::builder().seconds(croner::parser::Seconds::Optional).build();
+    let parser =
+        croner::parser::CronParser::builder().seconds(croner::parser::Seconds::Optional).build();
     for day in days {
         for weekday in weekdays {
             for month in months {
@@ -172,13 +207,18 @@ fn special_day_fields_match_the_croner_crate() {
                     assert!(compile(&cron(&expr)).is_err(), "{expr}: croner refuses, we do not");
                     continue;
                 };
-                let start = DateTime::<chrono::Utc>::from_str("2023-05-31T12:30:00Z").expect("an instant");
-                let expected: Vec<i64> =
-                    theirs.iter_after(start).take(60).map(|at: DateTime<chrono::Utc>| at.timestamp()).collect();
-                let found: Vec<i64> = occurrences_after(&ours, from_unix_second(start.timestamp()), 60)
-                    .into_iter()
-                    .map(to_unix_second)
+                let start =
+                    DateTime::<chrono::Utc>::from_str("2023-05-31T12:30:00Z").expect("an instant");
+                let expected: Vec<i64> = theirs
+                    .iter_after(start)
+                    .take(60)
+                    .map(|at: DateTime<chrono::Utc>| at.timestamp())
                     .collect();
+                let found: Vec<i64> =
+                    occurrences_after(&ours, from_unix_second(start.timestamp()), 60)
+                        .into_iter()
+                        .map(to_unix_second)
+                        .collect();
                 assert_eq!(found, expected, "{expr}");
             }
         }

@@ -1,10 +1,13 @@
-//! A slow model of cron: it examines each second or minute, and checks every item of every field against the local time.
+//! A slow model of cron: it examines each second or minute, and checks every item of every field
+//! against the local time.
 
-use crate::support::{
-    Rng, compile, compile_valid, cron, from_unix_second, occurrences_after, seeds, stride, to_unix_second,
-};
 use chrono::{DateTime, Datelike, Days, Months, NaiveDate};
 use sched_core::schedule::{DstPolicy, Recurrence};
+
+use crate::support::{
+    Rng, compile, compile_valid, cron, from_unix_second, occurrences_after, seeds, stride,
+    to_unix_second,
+};
 
 /// A field's name and range.
 struct FieldKind {
@@ -25,8 +28,12 @@ const MONTH: FieldKind = FieldKind {
     open: 70,
     names: &["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"],
 };
-const WEEKDAY: FieldKind =
-    FieldKind { least: 0, most: 7, open: 45, names: &["Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"] };
+const WEEKDAY: FieldKind = FieldKind {
+    least: 0,
+    most: 7,
+    open: 45,
+    names: &["Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"],
+};
 
 /// An item in a field's list.
 enum Item {
@@ -68,10 +75,12 @@ fn format_number_or_name(rng: &mut Rng, kind: &FieldKind, number: i64) -> String
 fn random_plain_item(rng: &mut Rng, kind: &FieldKind) -> (Item, String) {
     // A step that starts at 7 (Sunday) ends there. A wildcard includes Sunday only once, as 0.
     let last = if kind.most == 7 { 6 } else { kind.most };
-    let stepped = |from: i64, to: i64, step: i64| Item::Numbers((from..=to).step_by(step as usize).collect());
+    let stepped =
+        |from: i64, to: i64, step: i64| Item::Numbers((from..=to).step_by(step as usize).collect());
     let (from, step) = (rng.in_range(kind.least, kind.most), rng.in_range(1, kind.most));
     let to = rng.in_range(from, kind.most);
-    let (first, second) = (format_number_or_name(rng, kind, from), format_number_or_name(rng, kind, to));
+    let (first, second) =
+        (format_number_or_name(rng, kind, from), format_number_or_name(rng, kind, to));
     match rng.in_range(0, 7) {
         0 => (stepped(kind.least, last, step), format!("*/{step}")),
         1 => (stepped(from, from.max(last), step), format!("{first}/{step}")),
@@ -115,7 +124,13 @@ fn random_field(rng: &mut Rng, kind: &FieldKind, specials: u64) -> Field {
         };
     }
     let (items, texts): (Vec<Item>, Vec<String>) = (0..rng.in_range(1, 3))
-        .map(|_| if rng.percent(specials) { random_special_item(rng, kind) } else { random_plain_item(rng, kind) })
+        .map(|_| {
+            if rng.percent(specials) {
+                random_special_item(rng, kind)
+            } else {
+                random_plain_item(rng, kind)
+            }
+        })
         .unzip();
     Field { items, text: texts.join(",") }
 }
@@ -131,7 +146,9 @@ fn is_workday(date: NaiveDate) -> bool {
 
 impl Field {
     fn has(&self, number: u32) -> bool {
-        self.items.iter().any(|item| matches!(item, Item::Numbers(numbers) if numbers.contains(&i64::from(number))))
+        self.items.iter().any(
+            |item| matches!(item, Item::Numbers(numbers) if numbers.contains(&i64::from(number))),
+        )
     }
 
     fn is_wildcard(&self) -> bool {
@@ -178,8 +195,9 @@ struct Model([Field; 6], bool);
 
 impl Model {
     fn random(rng: &mut Rng, seconds: bool) -> Self {
-        let mut fields = [(SECOND, 0), (MINUTE, 0), (HOUR, 0), (DAY, 40), (MONTH, 0), (WEEKDAY, 35)]
-            .map(|(kind, specials)| random_field(rng, &kind, specials));
+        let mut fields =
+            [(SECOND, 0), (MINUTE, 0), (HOUR, 0), (DAY, 40), (MONTH, 0), (WEEKDAY, 35)]
+                .map(|(kind, specials)| random_field(rng, &kind, specials));
         if !seconds {
             fields[0] = Field { items: vec![Item::Numbers(vec![0])], text: String::new() };
         }
@@ -200,10 +218,15 @@ impl Model {
         let [_, _, _, days, months, weekdays] = &self.0;
         let (day, weekday) = (days.has_day(date), weekdays.has_weekday(date));
         months.has(date.month())
-            && if self.1 || days.is_wildcard() || weekdays.is_wildcard() { day && weekday } else { day || weekday }
+            && if self.1 || days.is_wildcard() || weekdays.is_wildcard() {
+                day && weekday
+            } else {
+                day || weekday
+            }
     }
 
-    /// Returns the first instants in `start + 1..=end`, checking every second, or every minute if the seconds are 0.
+    /// Returns the first instants in `start + 1..=end`, checking every second, or every minute if
+    /// the seconds are 0.
     fn first_occurrences(&self, start: i64, end: i64, most: usize) -> Vec<i64> {
         let [seconds, minutes, hours, ..] = &self.0;
         let step = if seconds.text.is_empty() { 60 } else { 1 };
@@ -215,7 +238,9 @@ impl Model {
             }
             for second in (0..86_400u32).step_by(step) {
                 let at = day * 86_400 + i64::from(second);
-                let due = hours.has(second / 3600) && minutes.has(second / 60 % 60) && seconds.has(second % 60);
+                let due = hours.has(second / 3600)
+                    && minutes.has(second / 60 % 60)
+                    && seconds.has(second % 60);
                 if due && start < at && at <= end && found.len() < most {
                     found.push(at);
                 }
@@ -267,7 +292,8 @@ fn cron_occurrences_match_the_second_by_second_model() {
 /// Returns the first occurrences in 2026 for a task with this name.
 fn occurrences_in_2026(expr: &str, key: &str) -> Vec<i64> {
     let zones = crate::support::BundledZones::new();
-    let recurrence = Recurrence::compile(&cron(expr), key, &zones).unwrap_or_else(|error| panic!("{expr}: {error}"));
+    let recurrence = Recurrence::compile(&cron(expr), key, &zones)
+        .unwrap_or_else(|error| panic!("{expr}: {error}"));
     occurrences_in_range(&recurrence, 1_767_225_599, 1_798_761_600, 40)
 }
 
@@ -305,8 +331,9 @@ fn hash_field_equals_one_fixed_number_in_its_range() {
                     let expr = around.replace('@', &form);
                     let ours = occurrences_in_2026(&expr, &key);
                     assert_eq!(ours, occurrences_in_2026(&expr, &key), "{expr} is stable");
-                    let same = (first..=last)
-                        .filter(|n| occurrences_in_2026(&around.replace('@', &write(*n, end)), "") == ours);
+                    let same = (first..=last).filter(|n| {
+                        occurrences_in_2026(&around.replace('@', &write(*n, end)), "") == ours
+                    });
                     assert!(same.count() >= 1, "{expr} for {key:?} is none of {first} to {last}");
                 }
             }
@@ -327,7 +354,8 @@ fn cron_aliases_equal_their_expanded_fields() {
     ] {
         for zone in ["UTC", "America/Havana"] {
             let both = [word, fields].map(|expr| {
-                let compiled = compile_valid(&crate::support::cron_in(expr, zone, DstPolicy::Shift));
+                let compiled =
+                    compile_valid(&crate::support::cron_in(expr, zone, DstPolicy::Shift));
                 occurrences_in_range(&compiled, 1_700_000_000, i64::MAX, 300)
             });
             assert_eq!(both[0], both[1], "{word} {zone}");
@@ -341,7 +369,8 @@ fn every_alias_occurs_at_multiples_of_its_duration() {
     for seed in seeds("every_alias_occurs_at_multiples_of_its_duration") {
         let mut rng = Rng(seed);
         for _ in 0..2000 {
-            let (hours, minutes, seconds) = (rng.in_range(0, 99), rng.in_range(0, 59), rng.in_range(1, 59));
+            let (hours, minutes, seconds) =
+                (rng.in_range(0, 99), rng.in_range(0, 59), rng.in_range(1, 59));
             let length = hours * 3600 + minutes * 60 + seconds;
             let zone = *rng.pick(&["UTC", "Europe/Zurich", "Australia/Lord_Howe"]);
             let expr = format!("@every {hours}h{minutes}m{seconds}s");
@@ -349,7 +378,11 @@ fn every_alias_occurs_at_multiples_of_its_duration() {
             let start = rng.in_range(0, 4_000_000_000);
             let first = (start / length + 1) * length;
             let expected: Vec<i64> = (0..5).map(|n| first + n * length).collect();
-            assert_eq!(occurrences_in_range(&recurrence, start, i64::MAX, 5), expected, "{expr} after {start}");
+            assert_eq!(
+                occurrences_in_range(&recurrence, start, i64::MAX, 5),
+                expected,
+                "{expr} after {start}"
+            );
         }
     }
 }

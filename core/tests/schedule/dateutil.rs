@@ -2,10 +2,11 @@
 //!
 //! `SEED=n cargo test -p sched-core --test schedule fresh_rules` replays a seed.
 
-use crate::oracle::{assert_no_differences, compare};
-use crate::support::{BundledZones, fresh_seed, stride};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use crate::oracle::{assert_no_differences, compare};
+use crate::support::{BundledZones, fresh_seed, stride};
 
 /// Number of rules in a long test, over all processes.
 const RULE_COUNT: usize = 1_000;
@@ -57,7 +58,9 @@ fn cases(python: &Path, seed: u64) -> String {
 #[test]
 fn newly_generated_rrules_match_python_dateutil() {
     let Some(python) = python() else {
-        return skip_or_fail_in_ci("no Python with dateutil (scripts/setup.sh dateutil installs it into .tools/)");
+        return skip_or_fail_in_ci(
+            "no Python with dateutil (scripts/setup.sh dateutil installs it into .tools/)",
+        );
     };
     let seed = fresh_seed("newly_generated_rrules_match_python_dateutil");
     let parts: Vec<String> = std::thread::scope(|scope| {
@@ -67,14 +70,24 @@ fn newly_generated_rrules_match_python_dateutil() {
                 scope.spawn(move || cases(python, seed.wrapping_add(n)))
             })
             .collect();
-        processes.into_iter().map(|process| process.join().expect("the process succeeded")).collect()
+        processes
+            .into_iter()
+            .map(|process| process.join().expect("the process succeeded"))
+            .collect()
     });
     let mut compared = compare(&parts.concat(), &BundledZones::new());
-    // The engine rejects a COUNT that takes too long to evaluate, instead of blocking the leader. Such rules are rare.
+    // The engine rejects a COUNT that takes too long to evaluate, instead of blocking the leader.
+    // Such rules are rare.
     let before = compared.differences.len();
-    compared.differences.retain(|difference| !difference.contains("takes too long to evaluate; use UNTIL"));
+    compared
+        .differences
+        .retain(|difference| !difference.contains("takes too long to evaluate; use UNTIL"));
     let rejected = before - compared.differences.len();
     assert!(rejected <= compared.answered / 20 + 1, "{rejected} rules rejected as too costly");
-    assert!(compared.answered >= RULE_COUNT / stride(), "only {} rules answered", compared.answered);
+    assert!(
+        compared.answered >= RULE_COUNT / stride(),
+        "only {} rules answered",
+        compared.answered
+    );
     assert_no_differences(&compared.differences, compared.answered, &format!("SEED={seed}"));
 }

@@ -1,12 +1,16 @@
 //! Gaps and folds of the local clock (daylight saving time).
 
-use crate::support::{
-    BundledZones, Rng, compile_valid, cron_in, format_instants, from_unix_second, occurrences_after, rrule_in, seeds,
-    stride, t, to_unix_second,
-};
-use jiff::tz::TimeZone;
-use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, RepeatedTimePolicy, SkippedTimePolicy, Zones as _};
 use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::tz::TimeZone;
+use sched_core::schedule::{
+    DstPolicy, NextOccurrence, Recurrence, RepeatedTimePolicy, SkippedTimePolicy, Zones as _,
+};
+
+use crate::support::{
+    BundledZones, Rng, compile_valid, cron_in, format_instants, from_unix_second,
+    occurrences_after, rrule_in, seeds, stride, t, to_unix_second,
+};
 
 const ZONES: [&str; 44] = [
     "Africa/Cairo",
@@ -55,8 +59,10 @@ const ZONES: [&str; 44] = [
     "UTC",
 ];
 
-/// Schedule, zone, start of the search, and the occurrences with `dst = shift` and with `dst = skip`.
-type Row = (&'static str, &'static str, &'static str, &'static [&'static str], &'static [&'static str]);
+/// Schedule, zone, start of the search, and the occurrences with `dst = shift` and with
+/// `dst = skip`.
+type Row =
+    (&'static str, &'static str, &'static str, &'static [&'static str], &'static [&'static str]);
 
 const CRON_CASES: [Row; 15] = [
     // In Zurich, both the gap and the fold are at 01:00Z.
@@ -75,7 +81,13 @@ const CRON_CASES: [Row; 15] = [
         &["2026-10-24T00:30:00Z", "2026-10-25T00:30:00Z", "2026-10-26T01:30:00Z"],
     ),
     // A search that starts in the second pass of the fold.
-    ("30 2 * * *", "Europe/Zurich", "2026-10-25T01:10:00Z", &["2026-10-26T01:30:00Z"], &["2026-10-26T01:30:00Z"]),
+    (
+        "30 2 * * *",
+        "Europe/Zurich",
+        "2026-10-25T01:10:00Z",
+        &["2026-10-26T01:30:00Z"],
+        &["2026-10-26T01:30:00Z"],
+    ),
     // All occurrences in the gap become one, which coincides with the one at the end of the gap.
     (
         "*/10 2,3 * * *",
@@ -91,13 +103,24 @@ const CRON_CASES: [Row; 15] = [
         &["2026-03-29T01:00:00Z", "2026-03-30T00:00:00Z"],
         &["2026-03-30T00:00:00Z", "2026-03-30T00:01:00Z"],
     ),
-    // Hours with a wildcard or a step count absolute time: they occur in both passes of a fold, and never in a gap.
+    // Hours with a wildcard or a step count absolute time: they occur in both passes of a fold, and
+    // never in a gap.
     (
         "*/30 * * * *",
         "Europe/Zurich",
         "2026-10-24T23:59:00Z",
-        &["2026-10-25T00:00:00Z", "2026-10-25T00:30:00Z", "2026-10-25T01:00:00Z", "2026-10-25T01:30:00Z"],
-        &["2026-10-25T00:00:00Z", "2026-10-25T00:30:00Z", "2026-10-25T01:00:00Z", "2026-10-25T01:30:00Z"],
+        &[
+            "2026-10-25T00:00:00Z",
+            "2026-10-25T00:30:00Z",
+            "2026-10-25T01:00:00Z",
+            "2026-10-25T01:30:00Z",
+        ],
+        &[
+            "2026-10-25T00:00:00Z",
+            "2026-10-25T00:30:00Z",
+            "2026-10-25T01:00:00Z",
+            "2026-10-25T01:30:00Z",
+        ],
     ),
     (
         "0 */2 * * *",
@@ -173,7 +196,11 @@ const CRON_CASES: [Row; 15] = [
 fn cron_follows_dst_policy_in_gaps_and_folds() {
     for (expr, zone, from, shift, skip) in CRON_CASES {
         for (dst, expected) in [(DstPolicy::Shift, shift), (DstPolicy::Skip, skip)] {
-            let found = occurrences_after(&compile_valid(&cron_in(expr, zone, dst)), t(from), expected.len());
+            let found = occurrences_after(
+                &compile_valid(&cron_in(expr, zone, dst)),
+                t(from),
+                expected.len(),
+            );
             assert_eq!(format_instants(&found), expected, "{expr} {zone} {dst:?}");
         }
     }
@@ -252,7 +279,11 @@ fn rrules_follow_dst_policy_in_gaps_and_folds() {
             let found = occurrences_after(&recurrence, t("1970-01-01T00:00:00Z"), expected.len());
             assert_eq!(format_instants(&found), expected, "{rule} {zone} {dst:?}");
             if rule.contains("UNTIL") || rule.contains("COUNT") {
-                assert_eq!(recurrence.next_after(found[found.len() - 1]), NextOccurrence::Exhausted, "{rule} {dst:?}");
+                assert_eq!(
+                    recurrence.next_after(found[found.len() - 1]),
+                    NextOccurrence::Exhausted,
+                    "{rule} {dst:?}"
+                );
             }
         }
     }
@@ -291,14 +322,21 @@ fn minutes_around_change(zone: &TimeZone, change: i64) -> Option<Vec<(i64, i64)>
     let from = change / 60 - 2000;
     let read = |minute: i64| {
         let offset = zone.to_offset(jiff::Timestamp::from_second(minute * 60).ok()?).seconds();
-        // Some zones had offsets with seconds in the seventies; a model in minutes cannot represent them.
+        // Some zones had offsets with seconds in the seventies; a model in minutes cannot represent
+        // them.
         (offset % 60 == 0).then_some((minute, minute + i64::from(offset / 60)))
     };
     (from..from + 4000).map(read).collect()
 }
 
-/// Returns the expected instants: those at which the clock shows one of the times, and those of skipped times.
-fn expected_instants(clock: &[(i64, i64)], shown: &BTreeMap<i64, Vec<i64>>, times: Times, dst: DstPolicy) -> Vec<i64> {
+/// Returns the expected instants: those at which the clock shows one of the times, and those of
+/// skipped times.
+fn expected_instants(
+    clock: &[(i64, i64)],
+    shown: &BTreeMap<i64, Vec<i64>>,
+    times: Times,
+    dst: DstPolicy,
+) -> Vec<i64> {
     let (gap, fold) = match dst {
         DstPolicy::Shift => (SkippedTimePolicy::Shift, RepeatedTimePolicy::First),
         DstPolicy::Skip => (SkippedTimePolicy::Skip, RepeatedTimePolicy::First),
@@ -316,7 +354,9 @@ fn expected_instants(clock: &[(i64, i64)], shown: &BTreeMap<i64, Vec<i64>>, time
     }
     for pair in clock.windows(2) {
         let ((_, last), (instant, local)) = (pair[0], pair[1]);
-        for skipped in (last + 1..local).filter(|local| times.has(*local) && !shown.contains_key(local)) {
+        for skipped in
+            (last + 1..local).filter(|local| times.has(*local) && !shown.contains_key(local))
+        {
             match gap {
                 SkippedTimePolicy::Shift => found.insert(instant),
                 SkippedTimePolicy::Later => found.insert(instant + skipped - last - 1),
@@ -328,12 +368,17 @@ fn expected_instants(clock: &[(i64, i64)], shown: &BTreeMap<i64, Vec<i64>>, time
     found.into_iter().collect()
 }
 
-/// Returns the clock changes of a zone from 1970 to 2100; after 2040 only every ninth, because they are regular.
+/// Returns the clock changes of a zone from 1970 to 2100; after 2040 only every ninth, because they
+/// are regular.
 fn changes(zone: &TimeZone) -> Vec<i64> {
     let all = zone.following(jiff_instant(200_000));
     let all = all.map(|change| change.timestamp().as_second()).take_while(|at| *at < 4_102_444_800);
     let all: Vec<i64> = all.collect();
-    all.iter().enumerate().filter(|(i, at)| **at < 2_208_988_800 || i % 9 == 0).map(|(_, at)| *at).collect()
+    all.iter()
+        .enumerate()
+        .filter(|(i, at)| **at < 2_208_988_800 || i % 9 == 0)
+        .map(|(_, at)| *at)
+        .collect()
 }
 
 /// Returns the occurrences after minute `from`, up to minute `to`.
@@ -358,8 +403,8 @@ const WALL_CLOCK_CASES: [(&str, Times); 5] = [
     ("30 1,23 * * *", Times::daily(&[1, 23], &[30])),
     ("FREQ=DAILY;BYHOUR=2;BYMINUTE=5,55;BYSECOND=0", Times::daily(&[2], &[5, 55])),
     (
-        "FREQ=MONTHLY;BYMONTHDAY=1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16,17,18,19,20,21,22,23,24,25,26,27,28,29,30,31;\
-         BYHOUR=0,3;BYMINUTE=30;BYSECOND=0",
+        "FREQ=MONTHLY;BYMONTHDAY=1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16,17,18,19,20,21,22,23,24,\
+         25,26,27,28,29,30,31;BYHOUR=0,3;BYMINUTE=30;BYSECOND=0",
         Times::daily(&[0, 3], &[30]),
     ),
 ];
@@ -393,7 +438,12 @@ fn occurrences_around_clock_changes_match_the_model() {
             wall.push((compile_wall_clock_rule("*/20 * * * *", name, dst), hourly, dst));
         }
         let stepped = compile_valid(&cron_in("*/20 * * * *", name, DstPolicy::Shift));
-        let rule = rrule_in("FREQ=MINUTELY;INTERVAL=20;BYHOUR=1,2", "1970-01-01T00:00:00Z", name, DstPolicy::Shift);
+        let rule = rrule_in(
+            "FREQ=MINUTELY;INTERVAL=20;BYHOUR=1,2",
+            "1970-01-01T00:00:00Z",
+            name,
+            DstPolicy::Shift,
+        );
         let filtered = compile_valid(&rule);
         for change in changes(&zone).into_iter().step_by(stride()) {
             let Some(clock) = minutes_around_change(&zone, change) else {
@@ -417,11 +467,17 @@ fn occurrences_around_clock_changes_match_the_model() {
                 compared += 1;
             }
             let when = |passes: &dyn Fn(i64, i64) -> bool| -> Vec<i64> {
-                clock[1..].iter().filter(|(at, local)| passes(*at, *local)).map(|(at, _)| *at).collect()
+                clock[1..]
+                    .iter()
+                    .filter(|(at, local)| passes(*at, *local))
+                    .map(|(at, _)| *at)
+                    .collect()
             };
             let expected = when(&|_, local| local % 20 == 0);
             assert_eq!(occurrences_between(&stepped, from, to), expected, "{place}");
-            let expected = when(&|at, local| at % 20 == 0 && (1..=2).contains(&local.div_euclid(60).rem_euclid(24)));
+            let expected = when(&|at, local| {
+                at % 20 == 0 && (1..=2).contains(&local.div_euclid(60).rem_euclid(24))
+            });
             assert_eq!(occurrences_between(&filtered, from, to), expected, "{place}");
         }
     }
@@ -444,14 +500,15 @@ fn daily_cron_occurs_once_per_day_from_1970_to_2100() {
             let shown = zone.to_datetime(jiff_instant(to_unix_second(at))).time();
             shifted += i32::from(shown != jiff::civil::time(2, 30, 0, 0));
         }
-        // 130 years have 47,482 days. A zone can skip or repeat a day, and few zones change at 02:30, at most once a year.
+        // 130 years have 47,482 days. A zone can skip or repeat a day, and few zones change at
+        // 02:30, at most once a year.
         assert!((47_480..=47_483).contains(&days), "{name}: {days} days");
         assert!(shifted <= 140, "{name}: {shifted} days shifted");
     }
 }
 
-/// Tests a daily time in the middle of every gap and fold of every zone. It occurs once a day: at the first instant with that local time,
-/// or at the clock change if it is skipped.
+/// Tests a daily time in the middle of every gap and fold of every zone. It occurs once a day: at
+/// the first instant with that local time, or at the clock change if it is skipped.
 #[test]
 fn daily_time_inside_any_gap_or_fold_occurs_once() {
     let zones = BundledZones::new();
@@ -463,7 +520,8 @@ fn daily_time_inside_any_gap_or_fold_occurs_once() {
             let (before, after) = (offset(change - 1), offset(change));
             let middle = (change + (before + after) / 2).div_euclid(60) * 60;
             let size = (before - after).abs();
-            // Changes of less than two minutes have no minute in the middle; changes of a day include every time of day.
+            // Changes of less than two minutes have no minute in the middle; changes of a day
+            // include every time of day.
             if !(120..=43_200).contains(&size) {
                 continue;
             }
@@ -472,7 +530,9 @@ fn daily_time_inside_any_gap_or_fold_occurs_once() {
             let next = |dst: DstPolicy| {
                 let recurrence = compile_valid(&cron_in(&expr, &name, dst));
                 let first = recurrence.next_after(from_unix_second(change - size - 1)).at();
-                first.map(|at| (to_unix_second(at), recurrence.next_after(at).at().map(to_unix_second)))
+                first.map(|at| {
+                    (to_unix_second(at), recurrence.next_after(at).at().map(to_unix_second))
+                })
             };
             let [(shifted, after_shifted), (skipped, _)] =
                 [DstPolicy::Shift, DstPolicy::Skip].map(|dst| next(dst).expect("it is daily"));
@@ -484,7 +544,8 @@ fn daily_time_inside_any_gap_or_fold_occurs_once() {
             } else {
                 assert_eq!((shifted, skipped), (first_time, first_time), "{place}");
             }
-            // It does not occur again in the second pass of a fold, and is not lost on the next day.
+            // It does not occur again in the second pass of a fold, and is not lost on the next
+            // day.
             let later = after_shifted.expect("it is daily") - shifted;
             assert!((43_000..130_000).contains(&later), "{place}: again after {later} s");
             compared += 1;

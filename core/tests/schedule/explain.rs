@@ -1,6 +1,5 @@
 //! Schedules in plain English, and the clock changes that affect them.
 
-use crate::support::{BundledZones, compile, compile_valid, cron, cron_in, rrule, rrule_in, t};
 use sched_core::Timestamp;
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::schedule::{
@@ -8,11 +7,14 @@ use sched_core::schedule::{
     describe_skipped_months, explain,
 };
 
+use crate::support::{BundledZones, compile, compile_valid, cron, cron_in, rrule, rrule_in, t};
+
 /// A Thursday.
 const START: &str = "2026-01-15T10:30:40Z";
 
 fn explain_schedule(schedule: &Schedule) -> String {
-    explain(schedule, "backup", &BundledZones::new()).unwrap_or_else(|error| panic!("{schedule}: {error}"))
+    explain(schedule, "backup", &BundledZones::new())
+        .unwrap_or_else(|error| panic!("{schedule}: {error}"))
 }
 
 #[test]
@@ -29,7 +31,10 @@ fn cron_expressions_are_explained_in_english() {
         ("30 2 * * 1-5", "at 02:30 on weekdays, UTC"),
         ("0 9,17 * * SAT,SUN", "at 09:00 and 17:00 on weekends, UTC"),
         ("*/15 9-17 * * MON-FRI", "every 15 minutes in hours 9 to 17 on weekdays, UTC"),
-        ("0 */2 * * *", "every day at minute 0 in hours 0, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20 and 22, UTC"),
+        (
+            "0 */2 * * *",
+            "every day at minute 0 in hours 0, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20 and 22, UTC",
+        ),
         ("0 0 1,15 * *", "at 00:00 on days 1 and 15 of the month, UTC"),
         ("0 0 13 * FRI", "at 00:00 on day 13 of the month or Friday, UTC"),
         ("0 0 L * *", "at 00:00 on the last day of the month, UTC"),
@@ -38,11 +43,14 @@ fn cron_expressions_are_explained_in_english() {
         ("0 0 15W * *", "at 00:00 on the working day nearest to day 15 of the month, UTC"),
         (
             "0 0 L-1W,L-3W * *",
-            "at 00:00 on the working day nearest to the day before the last day of the month or the working day nearest to 3 days \
-             before the last day of the month, UTC",
+            "at 00:00 on the working day nearest to the day before the last day of the month or \
+             the working day nearest to 3 days before the last day of the month, UTC",
         ),
         ("0 0 */9 * +MON", "at 00:00 on Monday, only on days 1, 10, 19 and 28 of the month, UTC"),
-        ("0 0 9 1 1 ? 2027-2029", "at 09:00 on day 1 of the month in January, from 2027 to 2029, UTC"),
+        (
+            "0 0 9 1 1 ? 2027-2029",
+            "at 09:00 on day 1 of the month in January, from 2027 to 2029, UTC",
+        ),
         ("0 0 9 * * ? 2027,2029", "every day at 09:00, in 2027 and 2029, UTC"),
         ("0 9 * * 1-5; 30 12 * * SAT", "at 09:00 on weekdays; and at 12:30 on Saturday, UTC"),
         ("0 0 * * 5L", "at 00:00 on the last Friday of the month, UTC"),
@@ -68,7 +76,10 @@ fn rrules_are_explained_in_english() {
     for (rule, expected) in [
         ("FREQ=MINUTELY;BYSECOND=40", "every minute at second 40"),
         ("FREQ=MINUTELY", "every minute, counted from 2026-01-15T10:30:40Z"),
-        ("FREQ=MINUTELY;INTERVAL=5;BYSECOND=0", "every 5 minutes at second 0, counted from 2026-01-15T10:30:40Z"),
+        (
+            "FREQ=MINUTELY;INTERVAL=5;BYSECOND=0",
+            "every 5 minutes at second 0, counted from 2026-01-15T10:30:40Z",
+        ),
         (
             "FREQ=MINUTELY;BYHOUR=9,10;BYMINUTE=0;BYSECOND=0",
             "every minute at second 0, only in minute 0, only in hours 9 and 10",
@@ -80,7 +91,10 @@ fn rrules_are_explained_in_english() {
             "FREQ=HOURLY;INTERVAL=6;BYMINUTE=0;BYSECOND=0",
             "every 6 hours at minute 0, second 0, counted from 2026-01-15T10:30:40Z",
         ),
-        ("FREQ=HOURLY;BYMINUTE=0,30;BYSECOND=0;BYDAY=MO", "every hour at minutes 0 and 30, second 0 on Monday"),
+        (
+            "FREQ=HOURLY;BYMINUTE=0,30;BYSECOND=0;BYDAY=MO",
+            "every hour at minutes 0 and 30, second 0 on Monday",
+        ),
         ("FREQ=DAILY", "every day at 10:30:40"),
         ("FREQ=DAILY;BYHOUR=9;BYMINUTE=0;BYSECOND=0", "every day at 09:00"),
         (
@@ -95,7 +109,8 @@ fn rrules_are_explained_in_english() {
         ("FREQ=WEEKLY;BYHOUR=9;BYMINUTE=0;BYSECOND=0", "every week at 09:00 on Thursday"),
         (
             "FREQ=WEEKLY;INTERVAL=2;BYDAY=MO,WE;WKST=SU",
-            "every 2 weeks at 10:30:40 on Monday and Wednesday, counted from 2026-01-15T10:30:40Z in weeks that begin on Sunday",
+            "every 2 weeks at 10:30:40 on Monday and Wednesday, counted from \
+             2026-01-15T10:30:40Z in weeks that begin on Sunday",
         ),
         ("FREQ=MONTHLY", "every month at 10:30:40 on day 15 of the month"),
         ("FREQ=MONTHLY;BYMONTHDAY=-1", "every month at 10:30:40 on the last day of the month"),
@@ -104,32 +119,49 @@ fn rrules_are_explained_in_english() {
             "every month at 10:30:40 on days 1 and 15 and the 2nd last day of the month",
         ),
         ("FREQ=MONTHLY;BYDAY=-1FR", "every month at 10:30:40 on the last Friday of the month"),
-        ("FREQ=MONTHLY;BYDAY=FR;BYMONTHDAY=13", "every month at 10:30:40 on Friday and only on day 13 of the month"),
+        (
+            "FREQ=MONTHLY;BYDAY=FR;BYMONTHDAY=13",
+            "every month at 10:30:40 on Friday and only on day 13 of the month",
+        ),
         (
             "FREQ=MONTHLY;BYDAY=MO,TU,WE,TH,FR;BYSETPOS=-1",
             "every month at 10:30:40 on weekdays, of these the last in each month",
         ),
-        ("FREQ=MONTHLY;BYDAY=MO,2TU", "every month at 10:30:40 on Monday and the 2nd Tuesday of the month"),
+        (
+            "FREQ=MONTHLY;BYDAY=MO,2TU",
+            "every month at 10:30:40 on Monday and the 2nd Tuesday of the month",
+        ),
         ("FREQ=YEARLY", "every year at 10:30:40 on 15 January"),
-        ("FREQ=YEARLY;BYMONTH=3,6", "every year at 10:30:40 on day 15 of the month in March and June"),
+        (
+            "FREQ=YEARLY;BYMONTH=3,6",
+            "every year at 10:30:40 on day 15 of the month in March and June",
+        ),
         ("FREQ=YEARLY;BYDAY=20MO", "every year at 10:30:40 on the 20th Monday of the year"),
         (
             "FREQ=YEARLY;BYMONTH=11;BYDAY=4TH",
             "every year at 10:30:40 on the 4th Thursday of the month and only in November",
         ),
-        ("FREQ=YEARLY;BYYEARDAY=100,-1", "every year at 10:30:40 on the last and 100th day of the year"),
-        ("FREQ=YEARLY;BYWEEKNO=20", "every year at 10:30:40 in the 20th week of the year, weeks beginning on Monday"),
+        (
+            "FREQ=YEARLY;BYYEARDAY=100,-1",
+            "every year at 10:30:40 on the last and 100th day of the year",
+        ),
+        (
+            "FREQ=YEARLY;BYWEEKNO=20",
+            "every year at 10:30:40 in the 20th week of the year, weeks beginning on Monday",
+        ),
         ("FREQ=YEARLY;BYEASTER=0", "every year at 10:30:40 on Easter Sunday"),
         (
             "FREQ=YEARLY;BYEASTER=-2,1,39",
-            "every year at 10:30:40 on 2 days before Easter Sunday, 1 day after Easter Sunday and 39 days after Easter Sunday",
+            "every year at 10:30:40 on 2 days before Easter Sunday, 1 day after Easter Sunday \
+             and 39 days after Easter Sunday",
         ),
         ("FREQ=DAILY;UNTIL=20261231T000000Z", "every day at 10:30:40, until 2026-12-31T00:00:00Z"),
         ("FREQ=DAILY;UNTIL=20261231", "every day at 10:30:40, until 2026-12-31 00:00 local time"),
         ("FREQ=DAILY;COUNT=1", "every day at 10:30:40, once"),
         (
             "FREQ=DAILY;BYHOUR=1,2,3,4;BYMINUTE=0,30;BYSECOND=0;BYSETPOS=1,-1",
-            "every day, every 30 minutes in hours 1 to 4, of these the last and the 1st in each day",
+            "every day, every 30 minutes in hours 1 to 4, of these the last and the 1st in each \
+             day",
         ),
     ] {
         assert_eq!(explain_schedule(&rrule(rule, START)), format!("{expected}, UTC"), "{rule}");
@@ -157,14 +189,20 @@ fn other_schedule_forms_are_explained_in_english() {
         (Schedule::Manual, "only when triggered"),
         (Schedule::In { delay_ms: 90_000 }, "once, 1m30s after it is accepted"),
         (Schedule::At(t(START)), "once, at 2026-01-15T10:30:40Z"),
-        (after(RequiredOutcome::Failure, false), "once, when all of these have failed: task 42, task 7"),
-        (after(RequiredOutcome::Success, true), "after each run of task 42 or task 7 that succeeds"),
+        (
+            after(RequiredOutcome::Failure, false),
+            "once, when all of these have failed: task 42, task 7",
+        ),
+        (
+            after(RequiredOutcome::Success, true),
+            "after each run of task 42 or task 7 that succeeds",
+        ),
         (every(300_000, Timestamp::EPOCH), "every 5m, counted from 1970-01-01T00:00:00Z"),
         (every(1500, t(START)), "every 1s500ms, counted from 2026-01-15T10:30:40Z"),
         (
             all,
-            "every day at 10:30:40; and every week at 10:30:40 on Thursday, and also at 2026-02-01T00:00:00Z, \
-             but not at 4 given instants, UTC",
+            "every day at 10:30:40; and every week at 10:30:40 on Thursday, and also at \
+             2026-02-01T00:00:00Z, but not at 4 given instants, UTC",
         ),
     ] {
         assert_eq!(explain_schedule(&schedule), expected, "{schedule}");
@@ -209,9 +247,15 @@ fn skipped_months_and_years_are_named() {
     );
     for fifth in [cron("0 9 * * MON#5"), rrule("FREQ=MONTHLY;BYDAY=5MO", START)] {
         let text = explain_schedule(&fifth);
-        assert!(text.contains("on the 5th Monday of the month (months without it are skipped)"), "{text}");
+        assert!(
+            text.contains("on the 5th Monday of the month (months without it are skipped)"),
+            "{text}"
+        );
     }
-    assert_eq!(explain_schedule(&cron("0 0 31 12 *")), "at 00:00 on day 31 of the month in December, UTC");
+    assert_eq!(
+        explain_schedule(&cron("0 0 31 12 *")),
+        "at 00:00 on day 31 of the month in December, UTC"
+    );
 }
 
 const FROM: &str = "2026-11-23T00:00:00Z";
@@ -230,9 +274,11 @@ fn clock_changes_that_affect_a_rule_are_described() {
             "Europe/Berlin",
             DstPolicy::Shift,
             &[
-                "2027-03-28: 02:30 does not exist in Europe/Berlin; runs at 03:00 instead (dst=shift)",
+                "2027-03-28: 02:30 does not exist in Europe/Berlin; runs at 03:00 instead \
+                 (dst=shift)",
                 "2027-10-31: 02:30 happens twice in Europe/Berlin; runs the first time only",
-                "2028-03-26: 02:30 does not exist in Europe/Berlin; runs at 03:00 instead (dst=shift)",
+                "2028-03-26: 02:30 does not exist in Europe/Berlin; runs at 03:00 instead \
+                 (dst=shift)",
                 "2028-10-29: 02:30 happens twice in Europe/Berlin; runs the first time only",
             ],
         ),
@@ -254,10 +300,8 @@ fn clock_changes_that_affect_a_rule_are_described() {
             "*/10 2 28 3 *",
             "Europe/Berlin",
             DstPolicy::Shift,
-            &[
-                "2027-03-28: 02:00, 02:10, 02:20, 02:30 and more do not exist in Europe/Berlin; one run at 03:00 instead \
-               (dst=shift)",
-            ],
+            &["2027-03-28: 02:00, 02:10, 02:20, 02:30 and more do not exist in Europe/Berlin; \
+               one run at 03:00 instead (dst=shift)"],
         ),
         (
             "45 1 * 4 *",
@@ -273,9 +317,11 @@ fn clock_changes_that_affect_a_rule_are_described() {
             "Europe/Berlin",
             DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Second),
             &[
-                "2027-03-28: 02:30 does not exist in Europe/Berlin; runs 1h later (dst=later-second)",
+                "2027-03-28: 02:30 does not exist in Europe/Berlin; runs 1h later \
+                 (dst=later-second)",
                 "2027-10-31: 02:30 happens twice in Europe/Berlin; runs the second time only",
-                "2028-03-26: 02:30 does not exist in Europe/Berlin; runs 1h later (dst=later-second)",
+                "2028-03-26: 02:30 does not exist in Europe/Berlin; runs 1h later \
+                 (dst=later-second)",
                 "2028-10-29: 02:30 happens twice in Europe/Berlin; runs the second time only",
             ],
         ),
@@ -291,7 +337,8 @@ fn clock_changes_that_affect_a_rule_are_described() {
     let schedule = rrule_in(rule, START, "Europe/Berlin", DstPolicy::Shift);
     assert_eq!(
         changes(&schedule, "Europe/Berlin"),
-        ["2027-03-28: 02:00 and 02:15 do not exist in Europe/Berlin; one run at 03:00 instead (dst=shift)"]
+        ["2027-03-28: 02:00 and 02:15 do not exist in Europe/Berlin; one run at 03:00 instead \
+          (dst=shift)"]
     );
 }
 

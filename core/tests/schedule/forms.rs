@@ -1,9 +1,12 @@
 //! Forms of schedules: text, errors and queries.
 
-use crate::support::{compile, compile_valid, cron_in, format_occurrences_after, rrule, rrule_in, t};
 use sched_core::Timestamp;
 use sched_core::schedule::NextOccurrence::{At, Exhausted};
 use sched_core::schedule::{DstPolicy, Occurrences, Schedule};
+
+use crate::support::{
+    compile, compile_valid, cron_in, format_occurrences_after, rrule, rrule_in, t,
+};
 
 const START: &str = "2026-01-01T00:00:00Z";
 
@@ -25,15 +28,22 @@ fn schedules_display_as_one_line() {
         (Schedule::Now, "now"),
         (Schedule::At(t(START)), "at 2026-01-01T00:00:00.000Z"),
         (Schedule::In { delay_ms: 5_400_000 }, "in 1h30m"),
-        (Schedule::Before { event: t(START), before_ms: 900_000 }, "15m before 2026-01-01T00:00:00.000Z"),
+        (
+            Schedule::Before { event: t(START), before_ms: 900_000 },
+            "15m before 2026-01-01T00:00:00.000Z",
+        ),
         (every(300_000, Timestamp::EPOCH), "every 5m"),
         (every(300_000, t("2026-01-01T00:00:01Z")), "every 5m from 2026-01-01T00:00:01.000Z"),
-        (cron_in("0  9 * * 1-5", "Europe/Zurich", DstPolicy::Shift), "cron 0 9 * * 1-5 Europe/Zurich"),
+        (
+            cron_in("0  9 * * 1-5", "Europe/Zurich", DstPolicy::Shift),
+            "cron 0 9 * * 1-5 Europe/Zurich",
+        ),
         (cron_in("@daily", "UTC", DstPolicy::Skip), "cron @daily dst=skip"),
         (rrule("FREQ=DAILY", START), "rrule FREQ=DAILY from 2026-01-01T00:00:00.000Z"),
         (
             dates,
-            "rrule FREQ=DAILY + FREQ=WEEKLY;BYDAY=SU from 2026-01-01T00:00:00.000Z +1 dates -2 dates Asia/Tokyo dst=skip",
+            "rrule FREQ=DAILY + FREQ=WEEKLY;BYDAY=SU from 2026-01-01T00:00:00.000Z +1 dates -2 \
+             dates Asia/Tokyo dst=skip",
         ),
         (Schedule::Manual, "manual"),
     ];
@@ -69,7 +79,10 @@ fn one_shot_schedules_occur_once_at_their_instant() {
     assert_eq!(Schedule::In { delay_ms: 5 }.resolve_delay(now), Schedule::At(now.plus_millis(5)));
     assert_eq!(Schedule::Now.resolve_delay(now), Schedule::Now);
     assert_eq!(Schedule::Manual.resolve_delay(now), Schedule::Manual);
-    assert_eq!(compile_valid(&Schedule::In { delay_ms: u64::MAX }).first_from(now), At(Timestamp::MAX));
+    assert_eq!(
+        compile_valid(&Schedule::In { delay_ms: u64::MAX }).first_from(now),
+        At(Timestamp::MAX)
+    );
 }
 
 #[test]
@@ -94,19 +107,39 @@ fn range_queries_return_count_and_latest_occurrence() {
     let minutes = compile_valid(&every(60_000, t(START)));
     let table = [
         (&hourly, "2026-01-01T00:30:00Z", "2026-01-01T03:30:00Z", 3, Some("2026-01-01T02:30:00Z")),
-        (&hourly, "2026-01-01T00:30:00.001Z", "2026-01-01T03:30:00.001Z", 3, Some("2026-01-01T03:30:00Z")),
+        (
+            &hourly,
+            "2026-01-01T00:30:00.001Z",
+            "2026-01-01T03:30:00.001Z",
+            3,
+            Some("2026-01-01T03:30:00Z"),
+        ),
         (&hourly, "2026-01-01T00:30:01Z", "2026-01-01T01:30:00Z", 0, None),
         (&hourly, "2026-01-01T03:00:00Z", "2026-01-01T03:00:00Z", 0, None),
         (&hourly, "2026-01-01T04:00:00Z", "2026-01-01T03:00:00Z", 0, None),
         (&hourly, "2025-01-01T00:00:00Z", "2025-06-01T00:00:00Z", 0, None),
         (&burst, "2025-01-01T00:00:00Z", "2030-01-01T00:00:00Z", 12, Some("2029-01-01T01:02:05Z")),
         (&burst, "2025-01-01T00:00:00Z", "2029-01-01T01:02:04Z", 10, Some("2029-01-01T01:02:03Z")),
-        (&minutes, "2025-12-31T00:00:00Z", "2026-01-01T00:10:00Z", 10, Some("2026-01-01T00:09:00Z")),
-        (&minutes, "2026-01-01T00:00:00.001Z", "2026-01-01T00:10:00.001Z", 10, Some("2026-01-01T00:10:00Z")),
+        (
+            &minutes,
+            "2025-12-31T00:00:00Z",
+            "2026-01-01T00:10:00Z",
+            10,
+            Some("2026-01-01T00:09:00Z"),
+        ),
+        (
+            &minutes,
+            "2026-01-01T00:00:00.001Z",
+            "2026-01-01T00:10:00.001Z",
+            10,
+            Some("2026-01-01T00:10:00Z"),
+        ),
         (&minutes, "2025-01-01T00:00:00Z", START, 0, None),
     ];
     for (recurrence, from, to, count, latest) in table {
-        let count_up_to = |most| Occurrences::new(recurrence, &Default::default()).count_in(t(from), t(to), most).0;
+        let count_up_to = |most| {
+            Occurrences::new(recurrence, &Default::default()).count_in(t(from), t(to), most).0
+        };
         assert_eq!([1000, 2].map(count_up_to), [count, count.min(2)], "{from} {to}");
         assert_eq!(recurrence.latest_in(t(from), t(to)), latest.map(t), "{from} {to}");
     }
@@ -115,7 +148,10 @@ fn range_queries_return_count_and_latest_occurrence() {
 #[test]
 fn rdates_add_and_exdates_remove_occurrences() {
     let schedule = Schedule::Rrule {
-        rules: vec!["FREQ=DAILY;COUNT=4".to_owned(), "RRULE:freq=daily;interval=2;count=3".to_owned()],
+        rules: vec![
+            "FREQ=DAILY;COUNT=4".to_owned(),
+            "RRULE:freq=daily;interval=2;count=3".to_owned(),
+        ],
         dtstart: t("2026-01-01T09:00:00.250Z"),
         rdates: vec![t(START), t("2026-01-02T12:00:00Z"), t("2026-01-02T12:00:00Z")],
         exdates: vec![t("2026-01-03T09:00:00Z"), t("2027-01-01T00:00:00Z")],
@@ -136,7 +172,12 @@ fn rdates_add_and_exdates_remove_occurrences() {
 #[test]
 fn weekdays_with_and_without_ordinal_are_combined() {
     let schedule = rrule("FREQ=MONTHLY;BYDAY=SU,2TU", START);
-    let expected = ["2026-01-04T00:00:00Z", "2026-01-11T00:00:00Z", "2026-01-13T00:00:00Z", "2026-01-18T00:00:00Z"];
+    let expected = [
+        "2026-01-04T00:00:00Z",
+        "2026-01-11T00:00:00Z",
+        "2026-01-13T00:00:00Z",
+        "2026-01-18T00:00:00Z",
+    ];
     assert_eq!(format_occurrences_after(&schedule, Timestamp::MIN, 4), expected);
 }
 
@@ -147,7 +188,8 @@ fn early_january_days_belong_to_last_week_of_previous_year() {
         ("FREQ=YEARLY;BYWEEKNO=52;BYDAY=SA", ["2022-01-01T00:00:00Z", "2022-12-31T00:00:00Z"]),
         ("FREQ=YEARLY;BYWEEKNO=53;BYDAY=SA", ["2027-01-02T00:00:00Z", "2033-01-01T00:00:00Z"]),
     ] {
-        let found = format_occurrences_after(&rrule(rule, "2021-06-01T00:00:00Z"), Timestamp::MIN, 2);
+        let found =
+            format_occurrences_after(&rrule(rule, "2021-06-01T00:00:00Z"), Timestamp::MIN, 2);
         assert_eq!(found, expected, "{rule}");
     }
 }
@@ -166,7 +208,12 @@ fn rules_with_large_count_end_at_the_correct_occurrence() {
         assert_eq!(recurrence.next_after(t(last).plus_millis(-1)), At(t(last)), "{rule}");
         assert_eq!(recurrence.next_after(t(last)), Exhausted, "{rule}");
     }
-    let plain = compile_valid(&rrule_in("FREQ=HOURLY;COUNT=10000", START, "Europe/Zurich", DstPolicy::Shift));
+    let plain = compile_valid(&rrule_in(
+        "FREQ=HOURLY;COUNT=10000",
+        START,
+        "Europe/Zurich",
+        DstPolicy::Shift,
+    ));
     assert_eq!(plain.next_after(t("2027-02-21T15:00:00Z")), Exhausted);
     assert_eq!(plain.next_after(t("2027-02-21T14:59:59Z")), At(t("2027-02-21T15:00:00Z")));
 }

@@ -1,14 +1,19 @@
 //! Invalid, contradictory and extreme input: rejected or evaluated, quickly and without a panic.
 
-use crate::support::{Rng, compile, compile_valid, cron, cron_in, rrule, rrule_in, seeds, stride, t, to_unix_second};
-use sched_core::Timestamp;
-use sched_core::schedule::{
-    DstPolicy, NextOccurrence, RepeatedTimePolicy, Schedule, ScheduleError, SkippedTimePolicy, parse_duration,
-};
 use std::time::Duration;
 
-/// Time limit for any rule. Measures the CPU time of the thread and takes the best of several attempts, so that other load on the machine
-/// does not count.
+use sched_core::Timestamp;
+use sched_core::schedule::{
+    DstPolicy, NextOccurrence, RepeatedTimePolicy, Schedule, ScheduleError, SkippedTimePolicy,
+    parse_duration,
+};
+
+use crate::support::{
+    Rng, compile, compile_valid, cron, cron_in, rrule, rrule_in, seeds, stride, t, to_unix_second,
+};
+
+/// Time limit for any rule. Measures the CPU time of the thread and takes the best of several
+/// attempts, so that other load on the machine does not count.
 const CPU_TIME_LIMIT: Duration = Duration::from_millis(10);
 /// Factor for an unoptimised build. `make prove` uses an optimised one and checks every rule.
 const UNOPTIMISED_BUILD_FACTOR: u32 = 25;
@@ -26,7 +31,12 @@ fn measure_cpu_time(schedule: &Schedule) -> Duration {
         let compiling = cpu_time() - start;
         let Ok(recurrence) = compiled else { return compiling };
         let mut longest = compiling;
-        for from in ["1970-01-01T00:00:00Z", "2026-06-01T12:34:56Z", "2500-01-01T00:00:00Z", "9990-01-01T00:00:00Z"] {
+        for from in [
+            "1970-01-01T00:00:00Z",
+            "2026-06-01T12:34:56Z",
+            "2500-01-01T00:00:00Z",
+            "9990-01-01T00:00:00Z",
+        ] {
             let start = cpu_time();
             let mut at = t(from);
             for _ in 0..2 {
@@ -35,7 +45,9 @@ fn measure_cpu_time(schedule: &Schedule) -> Duration {
                         assert!(next > at, "{schedule}: {next} is not after {at}");
                         at = next;
                     }
-                    NextOccurrence::GaveUp { searched_until } => assert!(searched_until >= at, "{schedule}"),
+                    NextOccurrence::GaveUp { searched_until } => {
+                        assert!(searched_until >= at, "{schedule}")
+                    }
                     NextOccurrence::Exhausted => {}
                 }
             }
@@ -137,20 +149,28 @@ fn long_rules() -> Vec<String> {
     let list = |least: i64, most: i64| comma_separated((least..=most).filter(|n| *n != 0));
     let (hours, minutes) = (format!("0,{}", list(1, 23)), format!("0,{}", list(1, 59)));
     let (year_days, positions) = (list(-366, 366), list(-300, 300));
-    let days: Vec<String> =
-        (1..=53).flat_map(|n| ["MO", "TU", "WE", "TH", "FR", "SA", "SU"].map(|day| format!("{n}{day}"))).collect();
+    let days: Vec<String> = (1..=53)
+        .flat_map(|n| ["MO", "TU", "WE", "TH", "FR", "SA", "SU"].map(|day| format!("{n}{day}")))
+        .collect();
     vec![
         format!("FREQ=YEARLY;BYSETPOS={year_days}"),
         format!("FREQ=YEARLY;BYMONTHDAY=29;BYMONTH=2;BYDAY=MO;BYSETPOS={}", list(-366, -2)),
         format!("FREQ=WEEKLY;BYDAY=MO,TU;BYHOUR={hours};BYSETPOS={year_days}"),
-        format!("FREQ=DAILY;BYHOUR={hours};BYMINUTE={minutes};BYSECOND={minutes};BYSETPOS={positions}"),
-        format!("FREQ=DAILY;BYHOUR={hours};BYMINUTE={minutes};BYSECOND={minutes};BYDAY=MO;COUNT=400000000"),
+        format!(
+            "FREQ=DAILY;BYHOUR={hours};BYMINUTE={minutes};BYSECOND={minutes};BYSETPOS={positions}"
+        ),
+        format!(
+            "FREQ=DAILY;BYHOUR={hours};BYMINUTE={minutes};BYSECOND={minutes};BYDAY=MO;\
+             COUNT=400000000"
+        ),
         format!("FREQ=YEARLY;BYYEARDAY={year_days}"),
         format!("FREQ=YEARLY;BYEASTER=0,{year_days}"),
         format!("FREQ=YEARLY;BYWEEKNO={}", list(-53, 53)),
         format!("FREQ=YEARLY;BYDAY={}", days.join(",")),
         format!("FREQ=SECONDLY;INTERVAL=2;BYSECOND=1,3;BYMINUTE={minutes}"),
-        format!("FREQ=HOURLY;INTERVAL=7;BYMINUTE={minutes};BYSECOND={minutes};BYSETPOS={positions}"),
+        format!(
+            "FREQ=HOURLY;INTERVAL=7;BYMINUTE={minutes};BYSECOND={minutes};BYSETPOS={positions}"
+        ),
         format!("FREQ=DAILY;BYHOUR={}", "1,".repeat(2030) + "1"),
         "FREQ=DAILY;".to_owned() + &"BYHOUR=1;".repeat(400),
         ";".repeat(4096),
@@ -191,14 +211,25 @@ fn cron_expressions() -> Vec<String> {
 /// Returns rule sets at the size limits, and above them.
 fn large_rule_sets() -> Vec<Schedule> {
     let set = |rules: usize, rdates: i64, exdates: i64| Schedule::Rrule {
-        rules: vec!["FREQ=SECONDLY;INTERVAL=65537;BYSECOND=1;BYMINUTE=1;BYHOUR=1;BYYEARDAY=366".to_owned(); rules],
+        rules: vec![
+            "FREQ=SECONDLY;INTERVAL=65537;BYSECOND=1;BYMINUTE=1;BYHOUR=1;BYYEARDAY=366"
+                .to_owned();
+            rules
+        ],
         dtstart: t(START),
         rdates: (0..rdates).map(|n| t(START).plus_millis(n * 1000)).collect(),
         exdates: (0..exdates).map(|n| t(START).plus_millis(n * 1000)).collect(),
         zone: "Europe/Zurich".to_owned(),
         dst: DstPolicy::Skip,
     };
-    vec![set(1, 4096, 4096), set(2, 4096, 4095), set(1, 4097, 0), set(1, 0, 4097), set(17, 0, 0), set(0, 0, 0)]
+    vec![
+        set(1, 4096, 4096),
+        set(2, 4096, 4095),
+        set(1, 4097, 0),
+        set(1, 0, 4097),
+        set(17, 0, 0),
+        set(0, 0, 0),
+    ]
 }
 
 const START: &str = "2026-01-01T00:00:00Z";
@@ -218,7 +249,8 @@ fn rules_that_never_occur_are_rejected() {
 fn extreme_rules_stay_within_cpu_time_limit() {
     let zones = ["UTC", "Europe/Zurich", "Australia/Lord_Howe"];
     let mut costs = Vec::new();
-    let promised = if stride() == 1 { CPU_TIME_LIMIT } else { CPU_TIME_LIMIT * UNOPTIMISED_BUILD_FACTOR };
+    let promised =
+        if stride() == 1 { CPU_TIME_LIMIT } else { CPU_TIME_LIMIT * UNOPTIMISED_BUILD_FACTOR };
     let rules = IMPOSSIBLE_RULES
         .iter()
         .chain(&EXPENSIVE_RULES)
@@ -227,9 +259,12 @@ fn extreme_rules_stay_within_cpu_time_limit() {
         .step_by(stride());
     for rule in rules {
         for zone in zones {
-            for start in [START, "1970-01-01T00:00:01Z", "0001-01-01T00:00:00Z", "9999-12-31T23:59:59Z"] {
+            for start in
+                [START, "1970-01-01T00:00:01Z", "0001-01-01T00:00:00Z", "9999-12-31T23:59:59Z"]
+            {
                 let schedule = rrule_in(&rule, start, zone, DstPolicy::Skip);
-                costs.push((measure_cpu_time(&schedule), format!("{rule:.80} from {start} {zone}")));
+                costs
+                    .push((measure_cpu_time(&schedule), format!("{rule:.80} from {start} {zone}")));
             }
         }
     }
@@ -246,7 +281,8 @@ fn extreme_rules_stay_within_cpu_time_limit() {
         costs.push((measure_cpu_time(&schedule), format!("{:.80}", schedule.to_string())));
     }
     costs.sort();
-    let slowest: Vec<String> = costs.iter().rev().take(5).map(|(took, what)| format!("{took:?}: {what}")).collect();
+    let slowest: Vec<String> =
+        costs.iter().rev().take(5).map(|(took, what)| format!("{took:?}: {what}")).collect();
     println!("the slowest of {}:\n{}", costs.len(), slowest.join("\n"));
     assert!(costs.iter().all(|(took, _)| *took <= promised), "{}", slowest.join("\n"));
 }
@@ -255,8 +291,9 @@ fn extreme_rules_stay_within_cpu_time_limit() {
 fn occurrences_are_found_in_first_and_last_supported_years() {
     for zone in ["UTC", "Pacific/Kiritimati", "Etc/GMT+12"] {
         for rule in ["FREQ=DAILY", "FREQ=HOURLY", "FREQ=SECONDLY", "FREQ=YEARLY"] {
-            let next_after =
-                |start, after| compile_valid(&rrule_in(rule, start, zone, DstPolicy::Shift)).next_after(after);
+            let next_after = |start, after| {
+                compile_valid(&rrule_in(rule, start, zone, DstPolicy::Shift)).next_after(after)
+            };
             let (early, late) = ("0001-01-03T00:00:00Z", "9999-12-20T00:00:00Z");
             for (start, after, expected) in [
                 (late, Timestamp::MAX, NextOccurrence::Exhausted),
@@ -407,13 +444,17 @@ fn random_text_never_panics() {
                 if let NextOccurrence::At(next) = recurrence.next_after(at) {
                     assert!(next > at, "{schedule}");
                     assert!(
-                        matches!(schedule, Schedule::Cron { .. }) || to_unix_second(next) >= to_unix_second(t(START)),
+                        matches!(schedule, Schedule::Cron { .. })
+                            || to_unix_second(next) >= to_unix_second(t(START)),
                         "{schedule}"
                     );
                 }
             }
             let _ = parse_duration(&random_text(&mut rng, &CRON_PIECES, 6));
         }
-        assert!(compiled > 500, "only {compiled} of 40,000 compiled: the pieces no longer make rules");
+        assert!(
+            compiled > 500,
+            "only {compiled} of 40,000 compiled: the pieces no longer make rules"
+        );
     }
 }

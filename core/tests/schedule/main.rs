@@ -1,5 +1,5 @@
-//! Tests of the recurrence engine through its public API: against python-dateutil, our own slow models and other crates, across the clock
-//! changes of many zones, and with invalid input.
+//! Tests of the recurrence engine through its public API: against python-dateutil, our own slow
+//! models and other crates, across the clock changes of many zones, and with invalid input.
 //!
 //! Random tests print their seed; `SEED=n cargo test -p sched-core --test schedule` replays one.
 #![allow(

@@ -1,10 +1,12 @@
-//! A slow model of RRULEs: it examines each day or slot, and uses another calendar library (chrono). Only the interpretation of RFC 5545 is
-//! shared with the engine.
+//! A slow model of RRULEs: it examines each day or slot, and uses another calendar library
+//! (chrono). Only the interpretation of RFC 5545 is shared with the engine.
 
-use crate::support::{Rng, compile, from_unix_second, seeds, stride, to_unix_second};
+use std::collections::BTreeSet;
+
 use chrono::{DateTime, Datelike, Days, NaiveDate, NaiveDateTime, NaiveTime, Timelike};
 use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, Schedule, ScheduleError};
-use std::collections::BTreeSet;
+
+use crate::support::{Rng, compile, from_unix_second, seeds, stride, to_unix_second};
 
 const FREQS: [&str; 7] = ["YEARLY", "MONTHLY", "WEEKLY", "DAILY", "HOURLY", "MINUTELY", "SECONDLY"];
 const WEEKDAYS: [&str; 7] = ["MO", "TU", "WE", "TH", "FR", "SA", "SU"];
@@ -47,14 +49,16 @@ fn random_rule(rng: &mut Rng, start: NaiveDateTime) -> Rule {
         rule.months = rng.distinct_numbers(1, 12, 4);
     }
     if rng.percent(25) {
-        rule.month_days = rng.distinct_numbers(-31, 31, 4).into_iter().filter(|d| *d != 0).collect();
+        rule.month_days =
+            rng.distinct_numbers(-31, 31, 4).into_iter().filter(|d| *d != 0).collect();
     }
     if rng.percent(8) {
-        rule.year_days = rng.distinct_numbers(-366, 366, 6).into_iter().filter(|d| *d != 0).collect();
+        rule.year_days =
+            rng.distinct_numbers(-366, 366, 6).into_iter().filter(|d| *d != 0).collect();
     }
     if rng.percent(if freq == 0 { 10 } else { 2 }) {
-        // Counted from the end, the last days of a year can belong to week -52 or -53 of the next year. python-dateutil and the engine do
-        // not support that.
+        // Counted from the end, the last days of a year can belong to week -52 or -53 of the next
+        // year. python-dateutil and the engine do not support that.
         rule.weeks = rng.distinct_numbers(-51, 53, 4).into_iter().filter(|n| *n != 0).collect();
     }
     if rng.percent(if freq == 0 { 8 } else { 2 }) {
@@ -91,8 +95,10 @@ fn random_rule(rng: &mut Rng, start: NaiveDateTime) -> Rule {
 }
 
 fn format_rule(rule: &Rule) -> String {
-    let mut text =
-        format!("FREQ={};INTERVAL={};WKST={}", FREQS[rule.freq], rule.interval, WEEKDAYS[rule.wkst as usize]);
+    let mut text = format!(
+        "FREQ={};INTERVAL={};WKST={}",
+        FREQS[rule.freq], rule.interval, WEEKDAYS[rule.wkst as usize]
+    );
     let mut list = |name: &str, values: &[i64]| {
         if !values.is_empty() {
             let values: Vec<String> = values.iter().map(i64::to_string).collect();
@@ -113,7 +119,10 @@ fn format_rule(rule: &Rule) -> String {
             0 => WEEKDAYS[*day as usize].to_owned(),
             _ => format!("{nth}{}", WEEKDAYS[*day as usize]),
         };
-        text.push_str(&format!(";BYDAY={}", rule.weekdays.iter().map(named).collect::<Vec<_>>().join(",")));
+        text.push_str(&format!(
+            ";BYDAY={}",
+            rule.weekdays.iter().map(named).collect::<Vec<_>>().join(",")
+        ));
     }
     if let Some(count) = rule.count {
         text.push_str(&format!(";COUNT={count}"));
@@ -133,7 +142,8 @@ fn easter(year: i32) -> NaiveDate {
     let l = (32 + 2 * e + 2 * (c / 4) - h - c % 4) % 7;
     let m = (a + 11 * h + 22 * l) / 451;
     let month_and_day = h + l - 7 * m + 114;
-    NaiveDate::from_ymd_opt(year, (month_and_day / 31) as u32, (month_and_day % 31 + 1) as u32).expect("a date")
+    NaiveDate::from_ymd_opt(year, (month_and_day / 31) as u32, (month_and_day % 31 + 1) as u32)
+        .expect("a date")
 }
 
 fn weekday(date: NaiveDate) -> i64 {
@@ -145,31 +155,39 @@ fn ordinals(date: NaiveDate, first: NaiveDate, last: NaiveDate) -> (i64, i64) {
     ((date - first).num_days() / 7 + 1, (last - date).num_days() / 7 + 1)
 }
 
-/// Returns a date's week number, counted from the start and from the end of its year. A week belongs to the year that has four of its days.
+/// Returns a date's week number, counted from the start and from the end of its year. A week
+/// belongs to the year that has four of its days.
 fn week_numbers(date: NaiveDate, wkst: i64) -> [i64; 2] {
     let fourth = |date: NaiveDate| {
         let into = (weekday(date) - wkst).rem_euclid(7);
         date + chrono::Duration::days(3 - into)
     };
     let middle = fourth(date);
-    let weeks_before =
-        |year: i32| (fourth(NaiveDate::from_ymd_opt(year, 1, 4).expect("a date")) - middle).num_days() / 7;
+    let weeks_before = |year: i32| {
+        (fourth(NaiveDate::from_ymd_opt(year, 1, 4).expect("a date")) - middle).num_days() / 7
+    };
     [1 - weeks_before(middle.year()), -weeks_before(middle.year() + 1)]
 }
 
 impl Rule {
     fn day_passes(&self, date: NaiveDate, start: NaiveDateTime) -> bool {
-        let any = |list: &[i64], values: &[i64]| list.is_empty() || values.iter().any(|v| list.contains(v));
+        let any = |list: &[i64], values: &[i64]| {
+            list.is_empty() || values.iter().any(|v| list.contains(v))
+        };
         let year_end = NaiveDate::from_ymd_opt(date.year(), 12, 31).expect("a date");
         let month_first = date.with_day(1).expect("a date");
-        let month_end = month_first.checked_add_months(chrono::Months::new(1)).expect("a date") - Days::new(1);
+        let month_end =
+            month_first.checked_add_months(chrono::Months::new(1)).expect("a date") - Days::new(1);
         let no_day_part = self.weeks.is_empty()
             && self.year_days.is_empty()
             && self.month_days.is_empty()
             && self.weekdays.is_empty()
             && self.easter.is_empty();
         let implied = match self.freq {
-            0 if no_day_part => date.day() == start.day() && (!self.months.is_empty() || date.month() == start.month()),
+            0 if no_day_part => {
+                date.day() == start.day()
+                    && (!self.months.is_empty() || date.month() == start.month())
+            }
             1 if no_day_part => date.day() == start.day(),
             2 if no_day_part => date.weekday() == start.weekday(),
             _ => true,
@@ -188,7 +206,10 @@ impl Rule {
         implied
             && any(&self.months, &[i64::from(date.month())])
             && any(&self.month_days, &[i64::from(date.day()), back(date.day(), month_end.day())])
-            && any(&self.year_days, &[i64::from(date.ordinal()), back(date.ordinal(), year_end.ordinal())])
+            && any(
+                &self.year_days,
+                &[i64::from(date.ordinal()), back(date.ordinal(), year_end.ordinal())],
+            )
             && any(&self.weeks, &week_numbers(date, self.wkst))
             && any(&self.easter, &[(date - easter(date.year())).num_days()])
             && weekday_passes
@@ -197,8 +218,12 @@ impl Rule {
     /// Keeps the members selected by BYSETPOS.
     fn apply_positions(&self, set: Vec<NaiveDateTime>) -> Vec<NaiveDateTime> {
         let len = set.len() as i64;
-        let named = |i: i64| self.positions.iter().any(|p| if *p > 0 { p - 1 == i } else { len + p == i });
-        let kept = set.into_iter().enumerate().filter(|(i, _)| self.positions.is_empty() || named(*i as i64));
+        let named =
+            |i: i64| self.positions.iter().any(|p| if *p > 0 { p - 1 == i } else { len + p == i });
+        let kept = set
+            .into_iter()
+            .enumerate()
+            .filter(|(i, _)| self.positions.is_empty() || named(*i as i64));
         kept.map(|(_, at)| at).collect()
     }
 
@@ -214,8 +239,11 @@ impl Rule {
 
     /// Returns the occurrences, and the time up to which the model is complete.
     fn occurrences(&self, start: NaiveDateTime) -> (Vec<NaiveDateTime>, NaiveDateTime) {
-        let (mut all, mut end) =
-            if self.freq <= 3 { self.occurrences_by_period(start) } else { self.occurrences_by_slot(start) };
+        let (mut all, mut end) = if self.freq <= 3 {
+            self.occurrences_by_period(start)
+        } else {
+            self.occurrences_by_slot(start)
+        };
         all.retain(|at| *at >= start && self.until.is_none_or(|until| *at <= until));
         if let Some(count) = self.count {
             if all.len() >= count {
@@ -321,7 +349,8 @@ fn random_dates(rng: &mut Rng, start: i64, among: &[i64]) -> Vec<i64> {
         .collect()
 }
 
-/// Compares a random set of rules and dates with the model: the first occurrences, and those after some instants.
+/// Compares a random set of rules and dates with the model: the first occurrences, and those after
+/// some instants.
 fn check(rng: &mut Rng) {
     let start_s = rng.in_range(0, 1_800_000_000);
     let start = DateTime::from_timestamp(start_s, 0).expect("an instant").naive_utc();
@@ -349,11 +378,15 @@ fn check(rng: &mut Rng) {
         zone: "UTC".to_owned(),
         dst: DstPolicy::Shift,
     };
-    let expected: Vec<i64> = included.into_iter().filter(|at| *at < end && !exdates.contains(at)).collect();
+    let expected: Vec<i64> =
+        included.into_iter().filter(|at| *at < end && !exdates.contains(at)).collect();
     match compile(&schedule) {
         Ok(recurrence) => check_occurrences(rng, &schedule, &recurrence, (start_s, end), &expected),
-        Err(ScheduleError::Impossible { .. } | ScheduleError::TooCostly { .. }) if one_is_empty => {}
-        Err(error) => panic!("{schedule}: refused, but the model has {:?}: {error}", expected.first()),
+        Err(ScheduleError::Impossible { .. } | ScheduleError::TooCostly { .. }) if one_is_empty => {
+        }
+        Err(error) => {
+            panic!("{schedule}: refused, but the model has {:?}: {error}", expected.first())
+        }
     }
 }
 
@@ -381,7 +414,11 @@ fn check_occurrences(
     for _ in 0..8 {
         let from = rng.in_range(start - 1000, end.min(start + 400_000_000) - 1);
         let next = ours.next_after(from_unix_second(from));
-        assert!(!matches!(next, NextOccurrence::GaveUp { .. }), "{schedule} after {}", from_unix_second(from));
+        assert!(
+            !matches!(next, NextOccurrence::GaveUp { .. }),
+            "{schedule} after {}",
+            from_unix_second(from)
+        );
         let expected = expected.iter().find(|at| **at > from).copied();
         let found = next.at().map(to_unix_second).filter(|at| *at < end);
         assert_eq!(found, expected, "{schedule} after {}", from_unix_second(from));
@@ -391,8 +428,8 @@ fn check_occurrences(
 // Tier: ci.
 #[test]
 fn rrule_occurrences_match_the_day_by_day_model() {
-    let sets =
-        std::env::var("RULES").map_or(RULE_SETS_PER_SEED / stride(), |sets| sets.parse().expect("RULES is a number"));
+    let sets = std::env::var("RULES")
+        .map_or(RULE_SETS_PER_SEED / stride(), |sets| sets.parse().expect("RULES is a number"));
     for seed in seeds("rrule_occurrences_match_the_day_by_day_model") {
         let mut rng = Rng(seed);
         (0..sets).for_each(|_| check(&mut rng));

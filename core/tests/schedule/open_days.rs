@@ -1,18 +1,22 @@
 //! Occurrences on closed days move to the open day before or after.
 
-use crate::support::{BundledZones, cron_in, t};
+use std::sync::Arc;
+
 use sched_core::calendar::CalendarSpec;
 use sched_core::schedule::{
-    Bounds, Calendars, ClosedTimePolicy, ClosedTimes, DstPolicy, NextOccurrence, Occurrences, Recurrence,
+    Bounds, Calendars, ClosedTimePolicy, ClosedTimes, DstPolicy, NextOccurrence, Occurrences,
+    Recurrence,
 };
-use std::sync::Arc;
+
+use crate::support::{BundledZones, cron_in, t};
 
 /// Converts a day of March 2027 to days since 1970-01-01.
 const fn march(day: i32) -> i32 {
     20_877 + day
 }
 
-/// Returns the local times of the occurrences in March 2027, with a calendar that closes these days.
+/// Returns the local times of the occurrences in March 2027, with a calendar that closes these
+/// days.
 fn occurrences(cron: &str, on_closed: ClosedTimePolicy, closed: &[i32]) -> String {
     let zones = BundledZones::new();
     let schedule = cron_in(cron, "Europe/Zurich", DstPolicy::Shift);
@@ -21,14 +25,17 @@ fn occurrences(cron: &str, on_closed: ClosedTimePolicy, closed: &[i32]) -> Strin
     let calendar = CalendarSpec::new(String::new(), "Europe/Zurich".to_owned(), days, Vec::new());
     let calendar = ClosedTimes::compile(&calendar, &zones).expect("compiles");
     let calendars = Calendars::new(vec![("holidays".to_owned(), Arc::new(calendar))], 1);
-    let recurrence = Recurrence::compile(&schedule, "", &zones).expect("compiles").with_bounds(&bounds);
+    let recurrence =
+        Recurrence::compile(&schedule, "", &zones).expect("compiles").with_bounds(&bounds);
     let occurrences = Occurrences::new(&recurrence, &calendars);
     let zone = jiff::tz::TimeZone::get("Europe/Zurich").expect("known");
     // Midnight in Zurich.
     let mut at = t("2027-02-28T23:00:00Z").plus_millis(-1);
     let mut found = Vec::new();
     while let NextOccurrence::At(next) = occurrences.next_after(at) {
-        let local = jiff::Timestamp::from_millisecond(next.as_millis()).expect("in range").to_zoned(zone.clone());
+        let local = jiff::Timestamp::from_millisecond(next.as_millis())
+            .expect("in range")
+            .to_zoned(zone.clone());
         if local.month() != 3 {
             break;
         }
@@ -55,6 +62,10 @@ fn occurrence_on_a_closed_day_moves_to_the_nearest_open_day() {
         // On the new day, 02:30 does not exist.
         ("30 2 27 * *", After, &[27], "28 03:00"),
     ] {
-        assert_eq!(occurrences(cron, on_closed, closed), expected, "{cron} {on_closed:?} {closed:?}");
+        assert_eq!(
+            occurrences(cron, on_closed, closed),
+            expected,
+            "{cron} {on_closed:?} {closed:?}"
+        );
     }
 }

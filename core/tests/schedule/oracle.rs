@@ -1,18 +1,25 @@
-//! Compares the recurrence engine with python-dateutil on a corpus of random rules and their occurrences, in UTC.
+//! Compares the recurrence engine with python-dateutil on a corpus of random rules and their
+//! occurrences, in UTC.
 //!
-//! `SCHED_RRULE_CASES=FILE` uses another file of cases, plain or gzipped, in the format of `rrule_oracle.py`.
+//! `SCHED_RRULE_CASES=FILE` uses another file of cases, plain or gzipped, in the format of
+//! `rrule_oracle.py`.
 
-use crate::support::{BundledZones, occurrences_after};
+use std::io::Read;
+
 use sched_core::Timestamp;
 use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, Schedule, ScheduleError};
 use serde_json::Value;
-use std::io::Read;
+
+use crate::support::{BundledZones, occurrences_after};
 
 /// In the corpus, `null` means no occurrence before this instant.
 const HORIZON: &str = "2200-01-01T00:00:00Z";
 
 fn instant(value: &Value) -> Timestamp {
-    value.as_str().and_then(|text| text.parse().ok()).unwrap_or_else(|| panic!("{value} is not an instant"))
+    value
+        .as_str()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or_else(|| panic!("{value} is not an instant"))
 }
 
 fn instants(value: &Value) -> Vec<Timestamp> {
@@ -41,10 +48,15 @@ fn difference(case: &Value, zones: &BundledZones) -> Option<String> {
     let compiled = Recurrence::compile(&schedule(case), "", zones);
     let recurrence = match (compiled, case["verdict"].as_str()) {
         // Hitting the step limit at compile time is a rejection too.
-        (Err(ScheduleError::Impossible { .. } | ScheduleError::TooCostly { .. }), Some("impossible")) => return None,
+        (
+            Err(ScheduleError::Impossible { .. } | ScheduleError::TooCostly { .. }),
+            Some("impossible"),
+        ) => return None,
         (_, Some("slow")) => return None,
         (Ok(recurrence), Some("impossible")) => {
-            let first = occurrence_within_horizon(recurrence.next_after(instant(&case["dtstart"]).plus_millis(-1)));
+            let first = occurrence_within_horizon(
+                recurrence.next_after(instant(&case["dtstart"]).plus_millis(-1)),
+            );
             return first.map(|first| format!("impossible, but we found {first}"));
         }
         (Ok(recurrence), _) => recurrence,
@@ -63,7 +75,8 @@ fn difference(case: &Value, zones: &BundledZones) -> Option<String> {
         let found = recurrence.next_after(instant(&pair[0]));
         // Only some points have an expected occurrence after the horizon.
         let found = if expected.is_some() { found.at() } else { occurrence_within_horizon(found) };
-        (found != expected).then(|| format!("after {} comes {expected:?}, we found {found:?}", pair[0]))
+        (found != expected)
+            .then(|| format!("after {} comes {expected:?}, we found {found:?}", pair[0]))
     })
 }
 
@@ -130,7 +143,8 @@ fn calendar_rules_match_the_rrule_crate() {
     for line in read_cases().1.lines() {
         let case: Value = serde_json::from_str(line).expect("a case per line");
         let rule = case["rrule"].as_str().expect("a rule");
-        let on_calendar = ["YEARLY", "MONTHLY", "WEEKLY", "DAILY"].iter().any(|freq| rule.contains(freq));
+        let on_calendar =
+            ["YEARLY", "MONTHLY", "WEEKLY", "DAILY"].iter().any(|freq| rule.contains(freq));
         // Like dateutil, the crate counts BYSETPOS of the first week from DTSTART.
         let is_wrong = rule.contains("WEEKLY") && rule.contains("BYSETPOS");
         if !on_calendar
@@ -141,18 +155,29 @@ fn calendar_rules_match_the_rrule_crate() {
             continue;
         }
         let dates = |name: &str, key: &str| -> String {
-            instants(&case[key]).iter().map(|at| format!("\n{name}:{}", format_ical_instant(*at))).collect()
+            instants(&case[key])
+                .iter()
+                .map(|at| format!("\n{name}:{}", format_ical_instant(*at)))
+                .collect()
         };
         let start = format_ical_instant(instant(&case["dtstart"]));
-        let text = format!("DTSTART:{start}\nRRULE:{rule}{}{}", dates("RDATE", "rdate"), dates("EXDATE", "exdate"));
+        let text = format!(
+            "DTSTART:{start}\nRRULE:{rule}{}{}",
+            dates("RDATE", "rdate"),
+            dates("EXDATE", "exdate")
+        );
         // The crate rejects ordinals below -4 and BYEASTER.
         let Ok(theirs) = text.parse::<rrule::RRuleSet>() else {
             continue;
         };
-        let expected: Vec<i64> = theirs.all(8).dates.into_iter().map(|at| at.timestamp_millis()).collect();
-        let recurrence = Recurrence::compile(&schedule(&case), "", &zones).unwrap_or_else(|error| panic!("{error}"));
-        let found: Vec<i64> =
-            occurrences_after(&recurrence, Timestamp::MIN, 8).into_iter().map(|at| at.as_millis()).collect();
+        let expected: Vec<i64> =
+            theirs.all(8).dates.into_iter().map(|at| at.timestamp_millis()).collect();
+        let recurrence = Recurrence::compile(&schedule(&case), "", &zones)
+            .unwrap_or_else(|error| panic!("{error}"));
+        let found: Vec<i64> = occurrences_after(&recurrence, Timestamp::MIN, 8)
+            .into_iter()
+            .map(|at| at.as_millis())
+            .collect();
         assert_eq!(found, expected, "{text}");
         compared += 1;
     }

@@ -1,8 +1,9 @@
 //! Shared helpers of the recurrence tests.
 
+use std::io::Write as _;
+
 use sched_core::Timestamp;
 use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, Schedule, ScheduleError, Zones};
-use std::io::Write as _;
 
 /// Bundled zone data, independent of the machine.
 pub(crate) struct BundledZones(jiff::tz::TimeZoneDatabase);
@@ -51,14 +52,16 @@ impl Rng {
 
     /// Returns one to `how_many` different numbers, ascending.
     pub(crate) fn distinct_numbers(&mut self, least: i64, most: i64, how_many: i64) -> Vec<i64> {
-        let mut numbers: Vec<i64> = (0..self.in_range(1, how_many)).map(|_| self.in_range(least, most)).collect();
+        let mut numbers: Vec<i64> =
+            (0..self.in_range(1, how_many)).map(|_| self.in_range(least, most)).collect();
         numbers.sort_unstable();
         numbers.dedup();
         numbers
     }
 }
 
-/// Returns n if a long test checks only every nth case. `make prove` sets `PROVE` and checks all of them.
+/// Returns n if a long test checks only every nth case. `make prove` sets `PROVE` and checks all of
+/// them.
 pub(crate) fn stride() -> usize {
     if std::env::var_os("PROVE").is_some() { 1 } else { 10 }
 }
@@ -135,7 +138,11 @@ pub(crate) fn compile_valid(schedule: &Schedule) -> Recurrence {
 }
 
 /// Returns the first `most` occurrences after an instant.
-pub(crate) fn occurrences_after(recurrence: &Recurrence, after: Timestamp, most: usize) -> Vec<Timestamp> {
+pub(crate) fn occurrences_after(
+    recurrence: &Recurrence,
+    after: Timestamp,
+    most: usize,
+) -> Vec<Timestamp> {
     let mut found = Vec::new();
     let mut at = after;
     while found.len() < most {
@@ -158,6 +165,10 @@ pub(crate) fn format_instants(instants: &[Timestamp]) -> Vec<String> {
 }
 
 /// Formats the first `most` occurrences of a valid schedule after an instant.
-pub(crate) fn format_occurrences_after(schedule: &Schedule, after: Timestamp, most: usize) -> Vec<String> {
+pub(crate) fn format_occurrences_after(
+    schedule: &Schedule,
+    after: Timestamp,
+    most: usize,
+) -> Vec<String> {
     format_instants(&occurrences_after(&compile_valid(schedule), after, most))
 }

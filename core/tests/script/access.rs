@@ -1,29 +1,36 @@
 //! Lines about access: who asks for a command, and changes of access records.
 
-use super::words::Line;
+use std::fmt::Write;
+
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, EncryptedValue, Namespace, NamespaceRules,
-    NewToken, Principal, Refusal, Rights, Role, Secret, TokenExchangeTerms,
+    AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, EncryptedValue, Namespace,
+    NamespaceRules, NewToken, Principal, Refusal, Rights, Role, Secret, TokenExchangeTerms,
 };
 use sched_core::call::Call;
 use sched_core::command::AccessChange;
 use sched_core::tables::codec::{Kind, decode};
 use sched_core::tables::{AuditLogPart, Key, MemTables, Table, View, keys, read_record};
 use sched_core::{Command, NodeId};
-use std::fmt::Write;
 
-/// `as=7` is the holder of token 7. Without it, client calls come from an admin, and everything else from the leader.
+use super::words::Line;
+
+/// `as=7` is the holder of token 7. Without it, client calls come from an admin, and everything
+/// else from the leader.
 pub(super) fn principal(line: &Line<'_>, command: &Command) -> Principal {
     match (line.number("as"), command.call()) {
         (Some(id), _) if line.verb != "refused" => Principal::Token(id),
         (_, Call::Internal | Call::Connect | Call::WriteStep) => Principal::Leader,
-        _ => Principal::Key { epoch: u32::try_from(line.number("epoch").unwrap_or(0)).expect("an epoch") },
+        _ => Principal::Key {
+            epoch: u32::try_from(line.number("epoch").unwrap_or(0)).expect("an epoch"),
+        },
     }
 }
 
 fn parse_allow_list(line: &Line<'_>, key: &str) -> AllowList {
     let names = line.options.get(key).map(|names| names.split(','));
-    names.map_or(AllowList::ANY, |names| AllowList::from_names(names.filter(|name| !name.is_empty())))
+    names.map_or(AllowList::ANY, |names| {
+        AllowList::from_names(names.filter(|name| !name.is_empty()))
+    })
 }
 
 fn sealed_value(line: &Line<'_>) -> EncryptedValue {
@@ -97,9 +104,10 @@ pub(super) fn parse_access_change(line: &Line<'_>) -> Option<AccessChange> {
             alone: line.has("alone"),
             revoke_tokens: line.has("revoke-tokens"),
         },
-        "key-stored" => {
-            AccessChange::KeyStored { node: NodeId(number(0)), epoch: u32::try_from(number(1)).expect("an epoch") }
-        }
+        "key-stored" => AccessChange::KeyStored {
+            node: NodeId(number(0)),
+            epoch: u32::try_from(number(1)).expect("an epoch"),
+        },
         "used" => AccessChange::TokensUsed { ids: (0..line.plain.len()).map(number).collect() },
         "refused" => AccessChange::CallsRefused(vec![Refusal {
             principal: line.number("as").map(Principal::Token),
@@ -137,11 +145,17 @@ fn token(line: &Line<'_>, name: &str) -> NewToken {
 
 /// Shows every access record.
 pub(super) fn show(tables: &MemTables, out: &mut String) {
-    let scan = |(from, to): (Vec<u8>, Vec<u8>)| tables.scan(Table::Access, &from, &to, 1000).expect("readable");
+    let scan = |(from, to): (Vec<u8>, Vec<u8>)| {
+        tables.scan(Table::Access, &from, &to, 1000).expect("readable")
+    };
     for (key, value) in scan(keys::AccessToken::all()) {
         let id = keys::AccessToken::decode(&key).expect("a token");
         let token: AccessToken = decode(Kind::AccessToken, &value).expect("a token");
-        let _ = write!(out, "  token {id} {} {} in {}", token.name, token.rights.role, token.rights.namespaces);
+        let _ = write!(
+            out,
+            "  token {id} {} {} in {}",
+            token.name, token.rights.role, token.rights.namespaces
+        );
         if let Some(at) = token.expires_at {
             let _ = write!(out, " until={}", at.as_millis());
         }

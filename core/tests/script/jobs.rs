@@ -1,12 +1,15 @@
-//! Verbs for jobs and their calls. `submit NAME job manual queue=Q` defines a job, and `open WORKER release=V` opens a worker for it.
+//! Verbs for jobs and their calls. `submit NAME job manual queue=Q` defines a job, and
+//! `open WORKER release=V` opens a worker for it.
 
-use super::words::{Line, labels, task_ref};
+use std::collections::BTreeMap;
+
 use sched_core::jobs::{
-    APP_LABEL, CallFilter, CallOptions, CallStage, NAMESPACE_LABEL, NewCall, Release, ReleaseId, SweepAction,
-    VERSION_LABEL,
+    APP_LABEL, CallFilter, CallOptions, CallStage, NAMESPACE_LABEL, NewCall, Release, ReleaseId,
+    SweepAction, VERSION_LABEL,
 };
 use sched_core::{Command, TaskId, Timestamp};
-use std::collections::BTreeMap;
+
+use super::words::{Line, labels, task_ref};
 
 /// Returns the labels of a worker, including those of its release.
 pub(super) fn worker_labels(line: &Line<'_>) -> BTreeMap<String, String> {
@@ -26,7 +29,12 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
     let change = |action, stages: &[CallStage]| Command::ChangeCalls {
         task: task_ref(job),
         action,
-        filter: CallFilter { stages: stages.to_vec(), key: text("key"), error: text("error"), cause: None },
+        filter: CallFilter {
+            stages: stages.to_vec(),
+            key: text("key"),
+            error: text("error"),
+            cause: None,
+        },
     };
     Some(match line.verb {
         "call" => {
@@ -53,7 +61,11 @@ pub(super) fn parse_command(line: &Line<'_>, now: Timestamp) -> Option<Command> 
         }
         "publish" => Command::Publish {
             task: task_ref(job),
-            add: line.plain.get(1).map(|version| Release { id: release(version), definition: 0, since: now }),
+            add: line.plain.get(1).map(|version| Release {
+                id: release(version),
+                definition: 0,
+                since: now,
+            }),
             remove: line.list("remove").map(release).collect(),
             policy: None,
             retires: false,

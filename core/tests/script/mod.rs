@@ -11,6 +11,9 @@ mod show;
 mod steps;
 mod words;
 
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::SourceStatus;
 use sched_core::command::AssignItem;
@@ -20,17 +23,17 @@ use sched_core::run::reason::RunReason;
 use sched_core::run::{LostRunOutcome, Run, RunResult, Verdict};
 use sched_core::tables::codec::{Kind, decode, encode};
 use sched_core::tables::{
-    Change, Key, MemTables, ReadyPosition, SchedulerMetadata, StagedView, Table, View, decode_run, keys, read_record,
+    Change, Key, MemTables, ReadyPosition, SchedulerMetadata, StagedView, Table, View, decode_run,
+    keys, read_record,
 };
 use sched_core::task::{Task, TaskStatus};
 use sched_core::workers::session::Session;
 use sched_core::{
-    AttemptToken, Command, CommandWithOrigin, Entry, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp,
+    AttemptToken, Command, CommandWithOrigin, Entry, Reply, RequestKey, RunId, SessionId, TaskId,
+    Timestamp,
 };
 use serde::de::DeserializeOwned;
 use show::{show_effect, show_next, show_reply, show_state};
-use std::collections::BTreeMap;
-use std::fmt::Write;
 use words::*;
 
 pub(crate) struct ScriptRunner {
@@ -123,14 +126,21 @@ impl ScriptRunner {
                 "outcomes" => recent::show_outcomes(&self.tables, &mut out, line.plain[0]),
                 "minutes" => recent::show_minutes(&self.tables, &mut out),
                 "selected" => self.show_selected_workers(&mut out, line.plain[0]),
-                "release" | "plan-release" | "new-releaser" | "needs" | "work" => self.run_needs_verb(&mut out, &line),
+                "release" | "plan-release" | "new-releaser" | "needs" | "work" => {
+                    self.run_needs_verb(&mut out, &line)
+                }
                 "come-and-go" => self.open_and_close_sessions(&line),
                 _ => {
                     workers.push((line.verb == "open").then(|| line.plain[0].to_owned()));
                     batch.push(self.item(&line));
                     if !joined {
                         let proposer = if stale_term { self.term - 1 } else { self.term };
-                        self.apply(&mut out, proposer, std::mem::take(&mut batch), std::mem::take(&mut workers));
+                        self.apply(
+                            &mut out,
+                            proposer,
+                            std::mem::take(&mut batch),
+                            std::mem::take(&mut workers),
+                        );
                         stale_term = false;
                     }
                 }
@@ -139,7 +149,8 @@ impl ScriptRunner {
         out
     }
 
-    /// Lets many workers with journals come and go under a token, without output: `come-and-go PREFIX count=N as=TOKEN`.
+    /// Lets many workers with journals come and go under a token, without output:
+    /// `come-and-go PREFIX count=N as=TOKEN`.
     fn open_and_close_sessions(&mut self, line: &Line<'_>) {
         let (prefix, token) = (line.plain[0], line.number("as").expect("as="));
         let numbers = 0..line.number("count").expect("count=");
@@ -159,26 +170,37 @@ impl ScriptRunner {
     /// Shows what the executor of a run gets.
     fn show_inputs(&self, out: &mut String, run: &str) {
         let run: Run = self.read(&Key::Run(run_id(run))).expect("run exists");
-        let text = |(task, result): &(String, Vec<u8>)| format!("{task}={}", String::from_utf8_lossy(result));
+        let text = |(task, result): &(String, Vec<u8>)| {
+            format!("{task}={}", String::from_utf8_lossy(result))
+        };
         let inputs: Vec<String> = run.inputs.iter().map(text).collect();
         let follows = run.upstream_run().map_or("-".to_owned(), |run| run.to_string());
         let (time, params) = (run.occurrence_time().as_millis(), &run.params);
-        let _ = writeln!(out, "  follows={follows} time={time} params={params:?} inputs={inputs:?}");
+        let _ =
+            writeln!(out, "  follows={follows} time={time} params={params:?} inputs={inputs:?}");
     }
 
     /// Shows the workers that would get a child of a run.
     fn show_selected_workers(&self, out: &mut String, run: &str) {
         let parent: Run = self.read(&Key::Run(run_id(run))).expect("run exists");
-        let names = sched_core::workers::fleet::select_workers(&self.tables, &parent).expect("readable");
+        let names =
+            sched_core::workers::fleet::select_workers(&self.tables, &parent).expect("readable");
         let _ = writeln!(out, "  {} workers, the first is {:?}", names.len(), names.first());
     }
 
-    fn apply(&mut self, out: &mut String, proposer: u64, items: Vec<CommandWithOrigin>, workers: Vec<Option<String>>) {
+    fn apply(
+        &mut self,
+        out: &mut String,
+        proposer: u64,
+        items: Vec<CommandWithOrigin>,
+        workers: Vec<Option<String>>,
+    ) {
         self.index += 1;
         let entry = Entry { term: proposer, now: self.now, items };
         let mut staged = StagedView::new(&self.tables);
         let position = LogPosition { index: self.index, term: self.term };
-        let outcomes = apply_entry(&mut staged, position, &entry).expect("tables in memory have no faults");
+        let outcomes =
+            apply_entry(&mut staged, position, &entry).expect("tables in memory have no faults");
         let changes = staged.into_changes();
         self.log += &String::from_utf8_lossy(&encode(Kind::Entry, &entry));
         for change in &changes {
@@ -232,11 +254,13 @@ impl ScriptRunner {
             return token(word);
         }
         let record: Run = self.read(&Key::Run(run)).expect("run exists");
-        let (token, _) = record.state.current_attempt_and_session().expect("run has a holder; name the token");
+        let (token, _) =
+            record.state.current_attempt_and_session().expect("run has a holder; name the token");
         token
     }
 
-    /// Returns the reporting session: of the worker in the line, else of the run's holder, else of the last worker of the attempt.
+    /// Returns the reporting session: of the worker in the line, else of the run's holder, else of
+    /// the last worker of the attempt.
     fn reporting_session(&self, line: &Line<'_>, run: RunId) -> SessionId {
         if let Some(worker) = line.options.get("from") {
             return self.session(worker);
@@ -245,7 +269,8 @@ impl ScriptRunner {
             return *self.sessions.values().next().expect("some worker has a session");
         };
         let named = line.options.get("token").map(|word| token(word));
-        let attempt = record.attempts.iter().rev().find(|a| named.is_none_or(|named| a.token == named));
+        let attempt =
+            record.attempts.iter().rev().find(|a| named.is_none_or(|named| a.token == named));
         match (record.state.current_attempt_and_session(), attempt) {
             (Some((token, session)), _) if named.is_none_or(|named| named == token) => session,
             (_, Some(attempt)) => self.session(&attempt.worker),
@@ -255,9 +280,10 @@ impl ScriptRunner {
 
     fn item(&self, line: &Line<'_>) -> CommandWithOrigin {
         let request = line.options.get("req").map(|key| match key.split_once('/') {
-            Some((expires, nonce)) => {
-                RequestKey::Client { expires_at: parse_timestamp(expires), nonce: nonce.parse().expect("nonce") }
-            }
+            Some((expires, nonce)) => RequestKey::Client {
+                expires_at: parse_timestamp(expires),
+                nonce: nonce.parse().expect("nonce"),
+            },
             None => RequestKey::Caller {
                 namespace: line.options.get("namespace").copied().unwrap_or("default").into(),
                 key: (*key).into(),
@@ -278,7 +304,9 @@ impl ScriptRunner {
     }
 
     fn command(&self, line: &Line<'_>) -> Command {
-        let word = |i: usize| *line.plain.get(i).unwrap_or_else(|| panic!("{} needs more arguments", line.verb));
+        let word = |i: usize| {
+            *line.plain.get(i).unwrap_or_else(|| panic!("{} needs more arguments", line.verb))
+        };
         let nth_task = || task_ref(word(0));
         let generation = line.number("gen").unwrap_or(1);
         match line.verb {
@@ -310,17 +338,37 @@ impl ScriptRunner {
             },
             "run" => Command::Trigger {
                 task: nth_task(),
-                params: Vec::from_iter(line.options.get("param").map(|value| ("P".into(), (*value).into()))),
+                params: Vec::from_iter(
+                    line.options.get("param").map(|value| ("P".into(), (*value).into())),
+                ),
             },
-            "retry" => Command::Retry { run: run_id(word(0)), from: line.plain.get(1).map(|name| (*name).into()) },
+            "retry" => Command::Retry {
+                run: run_id(word(0)),
+                from: line.plain.get(1).map(|name| (*name).into()),
+            },
             "step" => {
                 let (run, action) = (run_id(word(0)), steps::parse_action(line));
-                Command::Step { run, token: self.attempt_token(line, run), name: word(1).into(), action }
+                Command::Step {
+                    run,
+                    token: self.attempt_token(line, run),
+                    name: word(1).into(),
+                    action,
+                }
             }
-            "answer" => Command::Answer { run: run_id(word(0)), name: word(1).into(), value: word(2).into() },
+            "answer" => Command::Answer {
+                run: run_id(word(0)),
+                name: word(1).into(),
+                value: word(2).into(),
+            },
             "cancel" => Command::Cancel { run: run_id(word(0)) },
-            "cancel-all" => Command::CancelAll { task: nth_task(), only_backfills: line.has("backfills") },
-            "pause" => Command::Pause { task: nth_task(), until: line.timestamp("until"), note: "note".into() },
+            "cancel-all" => {
+                Command::CancelAll { task: nth_task(), only_backfills: line.has("backfills") }
+            }
+            "pause" => Command::Pause {
+                task: nth_task(),
+                until: line.timestamp("until"),
+                note: "note".into(),
+            },
             "resume" => Command::Resume {
                 task: nth_task(),
                 generation,
@@ -336,18 +384,25 @@ impl ScriptRunner {
             },
             "clear-spool" => Command::ClearSpool { upto: line.number("upto").unwrap_or(u64::MAX) },
             "shutdown" => Command::Shutdown { message: "maintenance".into() },
-            "restored" => {
-                Command::Restored { message: "restored".into(), skipped_ids: line.number("skip").unwrap_or(0) }
-            }
+            "restored" => Command::Restored {
+                message: "restored".into(),
+                skipped_ids: line.number("skip").unwrap_or(0),
+            },
             "start" => Command::Start,
             "beat" => Command::Beat,
-            "drain" => Command::Drain { items: line.plain.iter().map(|word| drain_item(word, generation)).collect() },
+            "drain" => Command::Drain {
+                items: line.plain.iter().map(|word| drain_item(word, generation)).collect(),
+            },
             "fire" => Command::Fire {
-                leader_since: Timestamp::from_millis(line.number("leader_since").unwrap_or(0) as i64),
+                leader_since: Timestamp::from_millis(
+                    line.number("leader_since").unwrap_or(0) as i64
+                ),
                 items: vec![fire_item(line, word(0), generation)],
             },
             "due" => Command::Due { runs: line.plain.iter().map(|word| run_id(word)).collect() },
-            "assign" => Command::Assign { items: line.plain.iter().map(|word| self.assign_item(word)).collect() },
+            "assign" => Command::Assign {
+                items: line.plain.iter().map(|word| self.assign_item(word)).collect(),
+            },
             "assign-submitted" => Command::AssignSubmitted { session: self.session(word(0)) },
             "grant" => {
                 let run = run_id(word(0));
@@ -401,7 +456,9 @@ impl ScriptRunner {
             "reset-clock" => Command::ResetClock { to: parse_timestamp(word(0)) },
             "open" => Command::SessionOpen {
                 worker: word(0).into(),
-                journal: line.number("journal").map_or_else(|| default_journal_id(word(0)), u128::from),
+                journal: line
+                    .number("journal")
+                    .map_or_else(|| default_journal_id(word(0)), u128::from),
                 node: None,
                 slots: 4,
                 labels: jobs::worker_labels(line),
@@ -421,7 +478,9 @@ impl ScriptRunner {
                 let silent_ms = line.number("silent").unwrap_or(11_000);
                 Command::SessionExpire { session, opened_at_position, silent_ms }
             }
-            "abandon" => Command::SessionAbandon { session: self.session_and_open_token(line, word(0)).0 },
+            "abandon" => {
+                Command::SessionAbandon { session: self.session_and_open_token(line, word(0)).0 }
+            }
             "searched-again" => Command::SearchedAgain {
                 task: TaskId(word(0).parse().expect("task id")),
                 generation,
@@ -451,7 +510,8 @@ impl ScriptRunner {
             "expand" => {
                 let run = run_id(word(0));
                 let parent: Run = self.read(&Key::Run(run)).expect("run exists");
-                let workers = sched_core::workers::fleet::select_workers(&self.tables, &parent).expect("readable");
+                let workers = sched_core::workers::fleet::select_workers(&self.tables, &parent)
+                    .expect("readable");
                 let status: TaskStatus = self.read(&Key::Status(run.task)).expect("task exists");
                 let generation = line.number("gen").unwrap_or(status.generation);
                 Command::Expand { run, generation, workers }
@@ -470,7 +530,8 @@ impl ScriptRunner {
                     requests_until: line.timestamp("requests").unwrap_or(Timestamp::EPOCH),
                 }
             }
-            other => jobs::parse_command(line, self.now).unwrap_or_else(|| panic!("unknown verb {other}")),
+            other => jobs::parse_command(line, self.now)
+                .unwrap_or_else(|| panic!("unknown verb {other}")),
         }
     }
 
@@ -479,22 +540,29 @@ impl ScriptRunner {
             "ok" => Verdict::Success,
             "printed" => Verdict::Printed,
             "fail" => Verdict::Failure { reason: "exit code 1".into() },
-            "stopping" => Verdict::Abandoned { reason: "killed: the worker is stopping".into(), stopping: true },
-            "cut-off" => {
-                Verdict::Abandoned { reason: "killed: the worker lost contact with the leader".into(), stopping: false }
-            }
+            "stopping" => Verdict::Abandoned {
+                reason: "killed: the worker is stopping".into(),
+                stopping: true,
+            },
+            "cut-off" => Verdict::Abandoned {
+                reason: "killed: the worker lost contact with the leader".into(),
+                stopping: false,
+            },
             "unfit" => Verdict::Unfit { reason: "unknown argument".into() },
             "retry" => Verdict::Retry { delay_ms: 7, reason: "busy".into() },
             "terminated" => Verdict::Terminated { reason: "killed: the worker is stopping".into() },
             "give-up" => Verdict::GiveUp { reason: "no such order".into() },
             "vanished" => Verdict::Unknown { reason: "it is not there".into() },
             "unknown" => Verdict::Lost { reason: "its worker was restarted while it ran".into() },
-            "snooze" => Verdict::Snooze { delay_ms: line.number("by").expect("by="), reason: "busy".into() },
+            "snooze" => {
+                Verdict::Snooze { delay_ms: line.number("by").expect("by="), reason: "busy".into() }
+            }
             "cancelled" => Verdict::Cancelled,
             other => panic!("unknown verdict {other}"),
         };
         let text = |key: &str| line.options.get(key).copied().unwrap_or_default();
-        let ended_at = line.number("ended").map_or(self.now, |ms| Timestamp::from_millis(ms as i64));
+        let ended_at =
+            line.number("ended").map_or(self.now, |ms| Timestamp::from_millis(ms as i64));
         let started_at = ended_at.plus_millis(-(line.number("ran").unwrap_or(1) as i64));
         RunResult {
             verdict,
@@ -518,11 +586,15 @@ impl ScriptRunner {
     /// Shows the status of each calendar's source.
     fn show_sources(&self, out: &mut String) {
         let (from, to) = keys::SourceStatus::all();
-        for (key, value) in self.tables.scan(Table::Calendars, &from, &to, 1000).expect("readable") {
+        for (key, value) in self.tables.scan(Table::Calendars, &from, &to, 1000).expect("readable")
+        {
             let (_, name) = keys::SourceStatus::decode(&key).expect("a calendar");
             let status: SourceStatus = decode(Kind::SourceStatus, &value).expect("status");
             let (read, next) = (status.read_at.as_millis(), status.next_at.as_millis());
-            let line = format!("  {name} read={read} next={next} failures={} {}", status.failures, status.problem);
+            let line = format!(
+                "  {name} read={read} next={next} failures={} {}",
+                status.failures, status.problem
+            );
             let _ = writeln!(out, "{}", line.trim_end());
         }
     }
@@ -563,13 +635,18 @@ impl ScriptRunner {
                 } else {
                     format!(" result={}", String::from_utf8_lossy(&run.result))
                 },
-                if run.reason == RunReason::None { String::new() } else { format!(" ({})", run.reason) },
+                if run.reason == RunReason::None {
+                    String::new()
+                } else {
+                    format!(" ({})", run.reason)
+                },
             );
         }
         let meta: SchedulerMetadata = self.read(&Key::Meta).unwrap_or_default();
         let _ = writeln!(
             out,
-            "  spooled={} waiting={} ready={} delayed={} running={} lost={} finished={} failed={} missed={} skipped={} stale={}",
+            "  spooled={} waiting={} ready={} delayed={} running={} lost={} finished={} \
+             failed={} missed={} skipped={} stale={}",
             meta.spool_len(),
             meta.waiting,
             meta.ready,
@@ -585,10 +662,16 @@ impl ScriptRunner {
     }
 
     fn show_sweeps(&self, out: &mut String, id: &str) {
-        let status: TaskStatus = self.read(&Key::Status(TaskId(id.parse().expect("task id")))).expect("task");
+        let status: TaskStatus =
+            self.read(&Key::Status(TaskId(id.parse().expect("task id")))).expect("task");
         for sweep in status.job.expect("a job").sweeps {
-            let _ =
-                writeln!(out, "  sweep {} changed={} complete={}", sweep.number, sweep.changed, sweep.next.is_none());
+            let _ = writeln!(
+                out,
+                "  sweep {} changed={} complete={}",
+                sweep.number,
+                sweep.changed,
+                sweep.next.is_none()
+            );
         }
     }
 
@@ -596,8 +679,13 @@ impl ScriptRunner {
         let (from, to) = keys::Queue::all();
         for (key, value) in self.tables.scan(Table::Groups, &from, &to, 1000).expect("readable") {
             let (_, name) = sched_core::tables::keys::Queue::decode(&key).expect("a queue");
-            let [scheduled, waiting, running, failed]: [u64; 4] = decode(Kind::QueueCounts, &value).expect("counts");
-            let _ = writeln!(out, "  {name} scheduled={scheduled} waiting={waiting} running={running} failed={failed}");
+            let [scheduled, waiting, running, failed]: [u64; 4] =
+                decode(Kind::QueueCounts, &value).expect("counts");
+            let _ = writeln!(
+                out,
+                "  {name} scheduled={scheduled} waiting={waiting} running={running} \
+                 failed={failed}"
+            );
         }
     }
 
@@ -605,7 +693,8 @@ impl ScriptRunner {
     fn show_ready_list(&self, out: &mut String) {
         let ready = self.tables.scan(Table::Ready, &[], &[0xff; 34], 1000);
         for (key, _) in ready.expect("readable") {
-            let ReadyPosition { priority, due: at, run, .. } = keys::Ready::decode(&key).expect("ready key");
+            let ReadyPosition { priority, due: at, run, .. } =
+                keys::Ready::decode(&key).expect("ready key");
             let _ = writeln!(out, "  {run} priority={priority} at={}", at.as_millis());
         }
     }
@@ -617,7 +706,8 @@ impl ScriptRunner {
             let _ = writeln!(out, "  {key} = {}", config.value(key));
         }
         let meta: SchedulerMetadata = self.read(&Key::Meta).unwrap_or_default();
-        let _ = writeln!(out, "  ended tasks: {} of {}", meta.ended_tasks, config.ended_tasks_max());
+        let _ =
+            writeln!(out, "  ended tasks: {} of {}", meta.ended_tasks, config.ended_tasks_max());
     }
 
     fn explain(&self, out: &mut String, what: &str) {
@@ -626,9 +716,11 @@ impl ScriptRunner {
             Err(_) => {
                 let ahead = sched_core::explain::NextOccurrenceFacts::default();
                 let id = TaskId(what.parse().expect("task id"));
-                let status: Option<TaskStatus> = read_record(&self.tables, &Key::Status(id)).expect("readable");
+                let status: Option<TaskStatus> =
+                    read_record(&self.tables, &Key::Status(id)).expect("readable");
                 let state = status.as_ref().map_or("", |status| {
-                    let is_waiting = sched_core::explain::is_waiting(&self.tables, id, status).expect("readable");
+                    let is_waiting = sched_core::explain::is_waiting(&self.tables, id, status)
+                        .expect("readable");
                     if is_waiting { "WAITING" } else { status.state.as_str() }
                 });
                 sched_core::explain::explain_task(&self.tables, id, state, &ahead)
@@ -643,7 +735,8 @@ impl ScriptRunner {
     fn show_revisions(&self, out: &mut String, id: &str) {
         let id = TaskId(id.parse().expect("task id"));
         let task: Task = self.read(&Key::Task(id)).expect("task");
-        let earlier = sched_core::history::revisions::read_revisions(&self.tables, id, &task).expect("readable");
+        let earlier = sched_core::history::revisions::read_revisions(&self.tables, id, &task)
+            .expect("readable");
         for task in std::iter::once(task).chain(earlier.into_iter().map(|(task, _)| task)) {
             let change = task.last_change();
             let (at, since) = (change.at.as_millis(), change.schedule_set_at.as_millis());
@@ -661,17 +754,25 @@ impl ScriptRunner {
     }
 }
 
-/// Fails if a record contains words in a row that did not arrive in the log: another release could word them differently.
+/// Fails if a record contains words in a row that did not arrive in the log: another release could
+/// word them differently.
 fn assert_no_sentence_composed(record: &[u8], log: &str) {
-    // The names of objects in the audit log are a documented format, because its hash chain is computed over them.
+    // The names of objects in the audit log are a documented format, because its hash chain is
+    // computed over them.
     if record.first() == Some(&(Kind::AuditLine as u8)) {
         return;
     }
-    for phrase in String::from_utf8_lossy(record).split(|c: char| !c.is_ascii_lowercase() && c != ' ') {
-        // A length or a checksum beside a string can look like letters, so only the letters around each space count.
+    for phrase in
+        String::from_utf8_lossy(record).split(|c: char| !c.is_ascii_lowercase() && c != ' ')
+    {
+        // A length or a checksum beside a string can look like letters, so only the letters around
+        // each space count.
         for (space, _) in phrase.match_indices(' ') {
             let words = space.checked_sub(3).and_then(|from| phrase.get(from..space + 4));
-            assert!(words.is_none_or(|words| log.contains(words)), "`apply` has composed {phrase:?}; store a value");
+            assert!(
+                words.is_none_or(|words| log.contains(words)),
+                "`apply` has composed {phrase:?}; store a value"
+            );
         }
     }
 }

@@ -1,8 +1,10 @@
-//! Verbs for the policy `needs`. The releaser of a script reads only what effects name, like the leader's, so a missing effect shows.
+//! Verbs for the policy `needs`. The releaser of a script reads only what effects name, like the
+//! leader's, so a missing effect shows.
 
-use super::ScriptRunner;
-use super::show::show_state;
-use super::words::{Line, run_id};
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::sync::Arc;
+
 use sched_core::calendar::Calendar;
 use sched_core::dependencies::needs::{PairingInputs, needed_runs, plan_release};
 use sched_core::run::Run;
@@ -11,9 +13,10 @@ use sched_core::tables::codec::{Kind, decode};
 use sched_core::tables::{Key, Table, View, decode_run};
 use sched_core::task::TaskStatus;
 use sched_core::{Command, CommandWithOrigin, LeaderHint, RunId};
-use std::collections::BTreeSet;
-use std::fmt::Write;
-use std::sync::Arc;
+
+use super::ScriptRunner;
+use super::show::show_state;
+use super::words::{Line, run_id};
 
 #[derive(Default)]
 pub(super) struct Releaser {
@@ -52,15 +55,24 @@ impl ScriptRunner {
             "needs" => self.show_needs(out, line.plain[0]),
             "work" => {
                 let (run, verdict) = (line.plain[0], line.plain[1]);
-                let options: Vec<String> = line.options.iter().map(|(key, value)| format!("{key}={value}")).collect();
-                let said = self.run(&format!("assign {run}>w\ncomplete {run} {verdict} {}", options.join(" ")));
+                let options: Vec<String> =
+                    line.options.iter().map(|(key, value)| format!("{key}={value}")).collect();
+                let said = self.run(&format!(
+                    "assign {run}>w\ncomplete {run} {verdict} {}",
+                    options.join(" ")
+                ));
                 let _ = writeln!(out, "{run}: {}", said.lines().last().expect("a reply"));
             }
             _ if !line.plain.is_empty() => {
                 let planned = &mut self.releaser.planned;
                 let position = planned.iter().position(|(run, _)| *run == run_id(line.plain[0]));
                 let (_, command) = planned.remove(position.expect("the release is planned"));
-                self.apply(out, self.term, vec![CommandWithOrigin::from_leader(command)], vec![None]);
+                self.apply(
+                    out,
+                    self.term,
+                    vec![CommandWithOrigin::from_leader(command)],
+                    vec![None],
+                );
             }
             _ => {
                 self.plan_releases();
@@ -69,7 +81,12 @@ impl ScriptRunner {
                 }
                 for (run, command) in std::mem::take(&mut self.releaser.planned) {
                     let _ = write!(out, "release {run}: ");
-                    self.apply(out, self.term, vec![CommandWithOrigin::from_leader(command)], vec![None]);
+                    self.apply(
+                        out,
+                        self.term,
+                        vec![CommandWithOrigin::from_leader(command)],
+                        vec![None],
+                    );
                 }
             }
         }
@@ -83,23 +100,30 @@ impl ScriptRunner {
         }
         let mut calendars = |task: &TaskStatus| {
             let compile = |name: &String| {
-                let calendar: Calendar = self.read(&Key::Calendar(&task.namespace, name)).expect("calendar");
+                let calendar: Calendar =
+                    self.read(&Key::Calendar(&task.namespace, name)).expect("calendar");
                 (name.clone(), Arc::new(ClosedTimes::compile(&calendar.spec, &Utc).expect("valid")))
             };
             Ok(Calendars::new(task.bounds.calendars.iter().map(compile).collect(), 0))
         };
         let mut inputs = PairingInputs { zones: &Utc, calendars: &mut calendars };
-        let plan = |run| Some((run, plan_release(&self.tables, &mut inputs, run).expect("readable")?));
+        let plan =
+            |run| Some((run, plan_release(&self.tables, &mut inputs, run).expect("readable")?));
         let planned: Vec<_> = runs.into_iter().filter_map(plan).collect();
         self.releaser.planned.extend(planned);
     }
 
     fn show_needs(&self, out: &mut String, task: &str) {
-        let [from, to] =
-            [0, u64::MAX].map(|number| Key::Run(RunId::new(run_id(&format!("{task}:1")).task, number)).encode());
+        let [from, to] = [0, u64::MAX]
+            .map(|number| Key::Run(RunId::new(run_id(&format!("{task}:1")).task, number)).encode());
         for (_, value) in self.tables.scan(Table::Runs, &from, &to, 1000).expect("readable") {
             let run: Run = decode(Kind::Run, &value).expect("run");
-            let mut line = format!("  run {} at={} {}", run.id, run.scheduled_at.as_millis(), show_state(run.state));
+            let mut line = format!(
+                "  run {} at={} {}",
+                run.id,
+                run.scheduled_at.as_millis(),
+                show_state(run.state)
+            );
             for needed in needed_runs(&self.tables, &run).expect("readable") {
                 let _ = write!(line, " needs={needed}");
             }

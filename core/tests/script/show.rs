@@ -1,7 +1,9 @@
 //! Formats the output of a script.
 
 use sched_core::run::RunState;
-use sched_core::run::WaitReason::{Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
+use sched_core::run::WaitReason::{
+    Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor,
+};
 use sched_core::task::NextRun;
 use sched_core::{LeaderHint, Reply, RunId};
 
@@ -23,7 +25,9 @@ pub(super) fn show_state(state: RunState) -> String {
         RunState::Pending(Paused) => format!("{word} paused"),
         RunState::Pending(Blocked) => format!("{word} blocked"),
         RunState::Pending(Absent { until }) => format!("{word} absent until={}", until.as_millis()),
-        RunState::Pending(Needing { until }) => format!("{word} needing until={}", until.as_millis()),
+        RunState::Pending(Needing { until }) => {
+            format!("{word} needing until={}", until.as_millis())
+        }
         RunState::Pending(Delayed { until }) => format!("{word} until={}", until.as_millis()),
         RunState::Assigned { token, session } | RunState::Running { token, session } => {
             format!("{word} token={token} session={session}")
@@ -49,16 +53,21 @@ pub(super) fn show_reply(reply: &Reply) -> String {
         Reply::Run { run: None, task } => format!("task {task} spooled"),
         Reply::Config(_) => "configured".into(),
         Reply::History { runs, lines } => format!("deleted runs={runs} lines={lines}"),
-        Reply::Count { count, more } => format!("count {count}{}", if *more { " and more" } else { "" }),
+        Reply::Count { count, more } => {
+            format!("count {count}{}", if *more { " and more" } else { "" })
+        }
         Reply::Fired { runs, refused, .. } => {
             let runs: Vec<String> = runs.iter().map(RunId::to_string).collect();
             format!("fired [{}] refused {refused}", runs.join(", "))
         }
         Reply::Assigned(tokens) => {
-            let tokens: Vec<String> = tokens.iter().map(|t| t.map_or("-".into(), |t| t.to_string())).collect();
+            let tokens: Vec<String> =
+                tokens.iter().map(|t| t.map_or("-".into(), |t| t.to_string())).collect();
             format!("assigned {}", tokens.join(" "))
         }
-        Reply::Runs(runs) if runs.len() > 1000 => format!("runs {}..{}", runs[0], runs[runs.len() - 1]),
+        Reply::Runs(runs) if runs.len() > 1000 => {
+            format!("runs {}..{}", runs[0], runs[runs.len() - 1])
+        }
         Reply::Runs(runs) => {
             let runs: Vec<String> = runs.iter().map(RunId::to_string).collect();
             format!("runs [{}]", runs.join(", "))
@@ -70,7 +79,9 @@ pub(super) fn show_reply(reply: &Reply) -> String {
                 _ => format!("{runs} left out {left_out}"),
             }
         }
-        Reply::Sweep(sweep) => format!("sweep changed={} skipped={} of {}", sweep.changed, sweep.skipped, sweep.total),
+        Reply::Sweep(sweep) => {
+            format!("sweep changed={} skipped={} of {}", sweep.changed, sweep.skipped, sweep.total)
+        }
         Reply::Step { step, must_suspend } => {
             step.as_deref().map_or("no step".into(), super::steps::describe)
                 + if *must_suspend { "; suspend" } else { "" }
@@ -79,7 +90,8 @@ pub(super) fn show_reply(reply: &Reply) -> String {
         Reply::Calendar { generation } => format!("calendar at {generation}"),
         Reply::Completed { current } => format!("completed current={current}"),
         Reply::Session { id, dispositions, .. } => {
-            let each: Vec<String> = dispositions.iter().map(|(run, _, d)| format!("{run} {d:?}")).collect();
+            let each: Vec<String> =
+                dispositions.iter().map(|(run, _, d)| format!("{run} {d:?}")).collect();
             format!("session {id} [{}]", each.join(", "))
         }
     }
@@ -100,7 +112,9 @@ pub(super) fn show_effect(effect: &LeaderHint) -> Option<String> {
         LeaderHint::WakeSweeper => "sweep".into(),
         LeaderHint::Recall { run, token, session } => format!("recall {run} {token} on {session}"),
         LeaderHint::WakeDrain => "drain".into(),
-        LeaderHint::StartAttempt { run, token, session, .. } => format!("start {run} {token} on {session}"),
+        LeaderHint::StartAttempt { run, token, session, .. } => {
+            format!("start {run} {token} on {session}")
+        }
         LeaderHint::Kill { run, token, session } => format!("kill {run} {token} on {session}"),
         LeaderHint::WorkerDrained { worker, drained: true } => format!("{worker} drained"),
         LeaderHint::WorkerDrained { worker, drained: false } => format!("{worker} undrained"),

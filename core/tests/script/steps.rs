@@ -1,12 +1,14 @@
-//! Verbs for steps: `step RUN NAME ACTION`, where the action is `start`, `value=V`, `error=E`, `sleep=MS`, `wait=MS`, `calls=JOB,…` or
-//! `tasks=TASK,…`; and `steps RUN`, which shows them.
+//! Verbs for steps: `step RUN NAME ACTION`, where the action is `start`, `value=V`, `error=E`,
+//! `sleep=MS`, `wait=MS`, `calls=JOB,…` or `tasks=TASK,…`; and `steps RUN`, which shows them.
 
-use super::words::Line;
+use std::fmt::Write;
+
 use sched_core::jobs::NewCall;
 use sched_core::run::Run;
 use sched_core::run::steps::{Gather, NewSubtask, Step, StepAction};
 use sched_core::tables::MemTables;
-use std::fmt::Write;
+
+use super::words::Line;
 
 pub(super) fn parse_action(line: &Line<'_>) -> StepAction {
     let text = |option: &str| line.options.get(option).map(|value| (*value).to_owned());
@@ -14,18 +16,28 @@ pub(super) fn parse_action(line: &Line<'_>) -> StepAction {
     if line.has("start") {
         StepAction::Start
     } else if let Some(value) = text("value") {
-        StepAction::Finish { value: value.repeat(line.number("repeat").unwrap_or(1) as usize), ran_ms }
+        StepAction::Finish {
+            value: value.repeat(line.number("repeat").unwrap_or(1) as usize),
+            ran_ms,
+        }
     } else if let Some(error) = text("error") {
         StepAction::Fail { error, ran_ms, retry: line.has("give-up").then_some(false) }
     } else if let Some(ms) = line.number("sleep") {
         StepAction::Sleep(ms)
     } else if let Some(timeout_ms) = line.number("wait") {
-        StepAction::Wait { timeout_ms, prompt: text("prompt").unwrap_or_default(), is_boolean: line.has("boolean") }
+        StepAction::Wait {
+            timeout_ms,
+            prompt: text("prompt").unwrap_or_default(),
+            is_boolean: line.has("boolean"),
+        }
     } else {
-        let subtask =
-            |job: &str, params| NewSubtask { call: NewCall { job: job.into(), ..NewCall::default() }, params };
+        let subtask = |job: &str, params| NewSubtask {
+            call: NewCall { job: job.into(), ..NewCall::default() },
+            params,
+        };
         let calls = line.list("calls").map(|job| subtask(job, None));
-        let subtasks = calls.chain(line.list("tasks").map(|task| subtask(task, Some(Vec::new())))).collect();
+        let subtasks =
+            calls.chain(line.list("tasks").map(|task| subtask(task, Some(Vec::new())))).collect();
         StepAction::Gather(Gather { subtasks, new_jobs: Vec::new(), default_quota: u64::MAX })
     }
 }

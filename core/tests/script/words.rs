@@ -1,5 +1,7 @@
 //! Parses the lines of a script.
 
+use std::collections::BTreeMap;
+
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::command::{DueOccurrences, FireItem, SpoolReleaseItem};
 use sched_core::config::Config;
@@ -10,7 +12,6 @@ use sched_core::schedule::{Bounds, Interval, Jitter, RequiredOutcome, Schedule};
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicyField, PolicySpec, TaskSpec};
 use sched_core::workers::session::JournalPosition;
 use sched_core::{AttemptToken, Command, RunId, TaskId, Timestamp};
-use std::collections::BTreeMap;
 
 pub(super) struct Line<'a> {
     pub(super) verb: &'a str,
@@ -49,7 +50,9 @@ impl<'a> Line<'a> {
     }
 
     pub(super) fn number(&self, key: &str) -> Option<u64> {
-        self.options.get(key).map(|value| value.parse().unwrap_or_else(|_| panic!("{key}={value} is not a number")))
+        self.options
+            .get(key)
+            .map(|value| value.parse().unwrap_or_else(|_| panic!("{key}={value} is not a number")))
     }
 }
 
@@ -61,9 +64,10 @@ pub(super) fn parse_next_run(text: Option<&&str>) -> NextRun {
     match text {
         None | Some(&"never") => NextRun::Never,
         Some(text) => match text.strip_prefix("gave-up:") {
-            Some(retry_at) => {
-                NextRun::GaveUp { retry_at: parse_timestamp(retry_at), searched_until: parse_timestamp(retry_at) }
-            }
+            Some(retry_at) => NextRun::GaveUp {
+                retry_at: parse_timestamp(retry_at),
+                searched_until: parse_timestamp(retry_at),
+            },
             None => NextRun::At(parse_timestamp(text)),
         },
     }
@@ -84,8 +88,12 @@ pub(super) fn run_id(word: &str) -> RunId {
 }
 
 pub(super) fn token(word: &str) -> AttemptToken {
-    let (index, position) = word.split_once('.').unwrap_or_else(|| panic!("{word:?} is not a token"));
-    AttemptToken { index: index.parse().expect("index"), position: position.parse().expect("position") }
+    let (index, position) =
+        word.split_once('.').unwrap_or_else(|| panic!("{word:?} is not a token"));
+    AttemptToken {
+        index: index.parse().expect("index"),
+        position: position.parse().expect("position"),
+    }
 }
 
 /// The default journal of a worker.
@@ -97,7 +105,10 @@ pub(super) fn default_journal_id(worker: &str) -> u128 {
 pub(super) fn position(line: &Line<'_>) -> Option<JournalPosition> {
     let word = line.options.get("at_record")?;
     let (length, head) = word.split_once('/').unwrap_or((word, "1"));
-    Some(JournalPosition { length: length.parse().expect("length"), head: [head.parse().expect("head"); 16] })
+    Some(JournalPosition {
+        length: length.parse().expect("length"),
+        head: [head.parse().expect("head"); 16],
+    })
 }
 
 /// `openings=1,2`: the openings in the worker's journal, oldest first.
@@ -112,9 +123,16 @@ pub(super) fn schedule(line: &Line<'_>) -> Schedule {
     } else if let Some(at) = line.options.get("at") {
         Schedule::At(parse_timestamp(at))
     } else if let Some(every) = line.number("every") {
-        Schedule::Every { every_ms: every, anchor: line.timestamp("anchor").unwrap_or(Timestamp::EPOCH) }
+        Schedule::Every {
+            every_ms: every,
+            anchor: line.timestamp("anchor").unwrap_or(Timestamp::EPOCH),
+        }
     } else if let Some(fields) = line.options.get("cron") {
-        Schedule::Cron { expr: fields.replace('_', " "), zone: "UTC".into(), dst: Default::default() }
+        Schedule::Cron {
+            expr: fields.replace('_', " "),
+            zone: "UTC".into(),
+            dst: Default::default(),
+        }
     } else if let Some(rule) = line.options.get("rrule") {
         Schedule::Rrule {
             rules: vec![(*rule).to_owned()],
@@ -170,7 +188,11 @@ pub(super) fn submit(line: &Line<'_>, name: &str) -> Command {
         (Some(at), None) => NextRun::At(at),
         (_, first) => parse_next_run(first),
     };
-    Command::Submit { policy: Box::new(default_resolved_policy(&spec)), spec: Box::new(spec), first }
+    Command::Submit {
+        policy: Box::new(default_resolved_policy(&spec)),
+        spec: Box::new(spec),
+        first,
+    }
 }
 
 /// Replaces the whole definition of a task; without `next`, its next run time stays.
@@ -211,7 +233,8 @@ pub(super) fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
             _ => sched_core::task::ExecutionLocation::Worker,
         },
         bytes: line.options.get("payload").copied().unwrap_or_default().into(),
-        is_job: line.options.contains_key("job") || line.plain.iter().skip(1).any(|word| *word == "job"),
+        is_job: line.options.contains_key("job")
+            || line.plain.iter().skip(1).any(|word| *word == "job"),
         ..EncodedAction::default()
     };
     TaskSpec {
@@ -219,7 +242,9 @@ pub(super) fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
         name: (name != "-").then(|| name.to_owned()),
         labels: [("label", "app"), ("subtask_of", "subtask-of")]
             .into_iter()
-            .filter_map(|(option, label)| Some((label.to_owned(), (*line.options.get(option)?).to_owned())))
+            .filter_map(|(option, label)| {
+                Some((label.to_owned(), (*line.options.get(option)?).to_owned()))
+            })
             .collect(),
         policy: policy(line),
         bounds: bounds(line),
@@ -250,7 +275,10 @@ pub(super) fn missed_range(text: &str) -> MissedRange {
 
 /// `due=FIRST..LAST/COUNT handled=N`.
 pub(super) fn due_occurrences(line: &Line<'_>) -> Option<DueOccurrences> {
-    Some(DueOccurrences { range: missed_range(line.options.get("due")?), handled: line.number("handled").unwrap_or(0) })
+    Some(DueOccurrences {
+        range: missed_range(line.options.get("due")?),
+        handled: line.number("handled").unwrap_or(0),
+    })
 }
 
 pub(super) fn fire_item(line: &Line<'_>, task: &str, generation: u64) -> FireItem {
@@ -288,7 +316,8 @@ pub(super) fn calendar(line: &Line<'_>) -> CalendarSpec {
         let (from, to) = text.split_once("..").expect("FROM..TO");
         Interval { from: parse_timestamp(from), to: parse_timestamp(to) }
     };
-    let source = |url: &&str| CalendarSource { url: (*url).to_owned(), ..CalendarSource::default() };
+    let source =
+        |url: &&str| CalendarSource { url: (*url).to_owned(), ..CalendarSource::default() };
     CalendarSpec {
         source: line.options.get("source").map(source).map(Box::new),
         ..CalendarSpec::new(

@@ -1,15 +1,16 @@
-//! Generates short help, man pages and shell completions from the programs' command-line definitions. `scripts/package.sh` packages the man
-//! pages and the completions.
+//! Generates short help, man pages and shell completions from the programs' command-line
+//! definitions. `scripts/package.sh` packages the man pages and the completions.
 #![forbid(unsafe_code)]
 
-use clap::{Arg, Command};
-use clap_complete::Shell;
 use std::fs;
 use std::io;
 use std::path::Path;
 
-/// A program writes its manual if it gets this string as its first argument. The help does not list it as a subcommand, because users do
-/// not need it.
+use clap::{Arg, Command};
+use clap_complete::Shell;
+
+/// A program writes its manual if it gets this string as its first argument. The help does not list
+/// it as a subcommand, because users do not need it.
 const WRITE_MANUAL_ARG: &str = "write-manual";
 
 /// The supported shells, each with the folder into which packages install completion scripts.
@@ -19,8 +20,9 @@ const SHELLS: [(Shell, &str); 3] = [
     (Shell::Zsh, "zsh/vendor-completions"),
 ];
 
-/// Returns a function for [`Command::mut_args`] that makes `-h` show only the arguments in `common`. Each entry has an argument's id and a
-/// one-line help text. `--help` still shows all texts.
+/// Returns a function for [`Command::mut_args`] that makes `-h` show only the arguments in
+/// `common`. Each entry has an argument's id and a one-line help text. `--help` still shows all
+/// texts.
 pub fn short_help(common: &'static [(&str, &str)]) -> impl Fn(Arg) -> Arg {
     move |arg| {
         let Some(place) = common.iter().position(|(id, _)| arg.get_id() == id) else {
@@ -36,7 +38,8 @@ pub fn short_help(common: &'static [(&str, &str)]) -> impl Fn(Arg) -> Arg {
     }
 }
 
-/// Writes the manual if this program was started with `write-manual FOLDER`. Returns `None` if it was not.
+/// Writes the manual if this program was started with `write-manual FOLDER`. Returns `None` if it
+/// was not.
 pub fn write_if_requested(command: impl FnOnce() -> Command) -> Option<io::Result<()>> {
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next()? != WRITE_MANUAL_ARG {

@@ -1,12 +1,13 @@
 //! Requests about runs.
 
-use super::{InstantOrAge, Label, RequestScope};
 use clap::{Args, ValueEnum};
 use sched_core::{Rejection, RunId};
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Deserialize;
+
+use super::{InstantOrAge, Label, RequestScope};
 
 /// Filter of a list of runs.
 #[derive(Args, Deserialize, JsonSchema, Default, Debug)]
@@ -60,7 +61,8 @@ impl CallFilter {
     /// Builds the protobuf filter, or returns `None` if no condition is set.
     pub fn to_message(&self) -> Option<v1::CallFilter> {
         let Self { key, error, cause } = self.clone();
-        Some(v1::CallFilter { key, error, cause }).filter(|filter| *filter != v1::CallFilter::default())
+        Some(v1::CallFilter { key, error, cause })
+            .filter(|filter| *filter != v1::CallFilter::default())
     }
 }
 

@@ -1,7 +1,9 @@
 //! Requests about tasks.
-#![allow(clippy::missing_errors_doc, reason = "each conversion fails on an invalid time, and names its field")]
+#![allow(
+    clippy::missing_errors_doc,
+    reason = "each conversion fails on an invalid time, and names its field"
+)]
 
-use super::{Duration, InstantOrAge, Label, RequestScope, Time};
 use clap::{Args, ValueEnum};
 use sched_core::Rejection;
 use sched_core::task::validate;
@@ -9,14 +11,16 @@ use sched_proto::v1::{self, move_request::Start};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use super::{Duration, InstantOrAge, Label, RequestScope, Time};
+
 /// Filter of a list of tasks.
 #[derive(Args, Deserialize, JsonSchema, Default, Debug)]
 #[group(skip)]
 #[serde(default)]
 pub struct ListTasks {
     /// Only in this state; may be repeated
-    // clap skips this field, because `schedcli` accepts more states than `TaskState` has. It accepts every value that can appear in the
-    // task list's STATE column.
+    // clap skips this field, because `schedcli` accepts more states than `TaskState` has. It
+    // accepts every value that can appear in the task list's STATE column.
     #[arg(skip)]
     state: Vec<TaskState>,
     /// Only tasks whose name begins with this text
@@ -81,7 +85,11 @@ pub struct Pause {
 
 impl Pause {
     /// Builds the protobuf request that pauses `task`.
-    pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::PauseRequest, Rejection> {
+    pub fn to_message(
+        &self,
+        task: &str,
+        scope: &RequestScope<'_>,
+    ) -> Result<v1::PauseRequest, Rejection> {
         let note = self.note.clone().unwrap_or_default();
         validate::validate_text("note", &note)?;
         Ok(v1::PauseRequest {
@@ -111,9 +119,13 @@ pub struct MoveTask {
 }
 
 impl MoveTask {
-    /// Builds the protobuf request that moves `task`. The request sets no `generation`, so it applies even if the task has changed in the
-    /// meantime.
-    pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::MoveRequest, Rejection> {
+    /// Builds the protobuf request that moves `task`. The request sets no `generation`, so it
+    /// applies even if the task has changed in the meantime.
+    pub fn to_message(
+        &self,
+        task: &str,
+        scope: &RequestScope<'_>,
+    ) -> Result<v1::MoveRequest, Rejection> {
         let start = match (Time::optional_unix_ms(&self.at, "at", scope)?, self.delay) {
             (Some(at), None) => Start::AtUnixMs(at),
             (None, Some(delay)) => Start::InMs(delay.ms),
@@ -155,7 +167,11 @@ pub struct Backfill {
 
 impl Backfill {
     /// Builds the protobuf request that backfills `task`.
-    pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::BackfillRequest, Rejection> {
+    pub fn to_message(
+        &self,
+        task: &str,
+        scope: &RequestScope<'_>,
+    ) -> Result<v1::BackfillRequest, Rejection> {
         Ok(v1::BackfillRequest {
             request: None,
             task: scope.parse_task_ref(task),
@@ -179,7 +195,11 @@ pub struct ListOutcomes {
 
 impl ListOutcomes {
     /// Builds the protobuf request that lists the outcomes of `task`.
-    pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::ListOutcomesRequest, Rejection> {
+    pub fn to_message(
+        &self,
+        task: &str,
+        scope: &RequestScope<'_>,
+    ) -> Result<v1::ListOutcomesRequest, Rejection> {
         Ok(v1::ListOutcomesRequest {
             task: scope.parse_task_ref(task),
             before_unix_ms: InstantOrAge::optional_unix_ms(&self.before, "before", scope)?,
@@ -194,7 +214,8 @@ pub struct DeleteHistory {
     /// Delete only history older than this time or age, such as 30d
     #[arg(long, value_name = "T")]
     before: Option<InstantOrAge>,
-    /// Delete only runs that ended in this state, and keep ledger lines; "failed" also selects cancelled runs
+    /// Delete only runs that ended in this state, and keep ledger lines; "failed" also selects
+    /// cancelled runs
     #[arg(long, value_name = "S", ignore_case = true)]
     state: Option<EndState>,
 }
@@ -208,7 +229,11 @@ enum EndState {
 
 impl DeleteHistory {
     /// Builds the protobuf request that deletes the history of `task`.
-    pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::DeleteHistoryRequest, Rejection> {
+    pub fn to_message(
+        &self,
+        task: &str,
+        scope: &RequestScope<'_>,
+    ) -> Result<v1::DeleteHistoryRequest, Rejection> {
         Ok(v1::DeleteHistoryRequest {
             request: None,
             task: scope.parse_task_ref(task),

@@ -1,12 +1,15 @@
-//! Types for the values in requests. Error messages use the `title` in a type's JSON schema to describe the accepted values.
+//! Types for the values in requests. Error messages use the `title` in a type's JSON schema to
+//! describe the accepted values.
 
-use super::RequestScope;
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
 use sched_core::Rejection;
 use sched_core::schedule::parse_duration;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use std::collections::BTreeMap;
-use std::str::FromStr;
+
+use super::RequestScope;
 
 /// An instant in RFC 3339 format. The command line also accepts a local time.
 #[derive(Deserialize, JsonSchema, Clone, Debug)]
@@ -17,7 +20,8 @@ impl Time {
     /// Returns milliseconds since 1970.
     ///
     /// # Errors
-    /// Fails if the text is not a valid time, or if it is a local time and `scope` has no time zone. The error names `field`.
+    /// Fails if the text is not a valid time, or if it is a local time and `scope` has no time
+    /// zone. The error names `field`.
     pub fn unix_ms(&self, field: &str, scope: &RequestScope<'_>) -> Result<i64, Rejection> {
         let instant = crate::parse_instant(&self.0, scope.zone.as_ref());
         Ok(instant.map_err(|problem| Rejection::invalid(field, problem))?.as_millis())
@@ -131,7 +135,9 @@ impl FromStr for Label {
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text.split_once('=') {
-            Some((key, value)) if !key.is_empty() => Ok(Self { key: key.to_owned(), value: value.to_owned() }),
+            Some((key, value)) if !key.is_empty() => {
+                Ok(Self { key: key.to_owned(), value: value.to_owned() })
+            }
             _ => Err(format!("{text:?} is not KEY=VALUE, for example gpu=yes")),
         }
     }

@@ -11,7 +11,8 @@ pub struct AppliedTaskView {
     /// The task.
     #[serde(flatten)]
     pub task: v1::TaskReply,
-    /// `created`, `updated`, `unchanged` or `removed`. In a dry run, every value except `unchanged` has the prefix `would be`.
+    /// `created`, `updated`, `unchanged` or `removed`. In a dry run, every value except `unchanged`
+    /// has the prefix `would be`.
     pub result: String,
     /// A warning about behaviour that the task's owner may not expect.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,4 +1,7 @@
-//! Lists what happened to each occurrence of a task, by merging its runs, its ledger lines and its recorded outcomes.
+//! Lists what happened to each occurrence of a task, by merging its runs, its ledger lines and its
+//! recorded outcomes.
+
+use std::cmp::Reverse;
 
 use sched_core::history::outcomes::Span;
 use sched_core::task::OccurrenceOutcome;
@@ -7,25 +10,26 @@ use sched_proto::show::{Instant, State};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::cmp::Reverse;
 
-/// The `reason` that is shown if the list has an occurrence's outcome, but no run or ledger line for it.
+/// The `reason` that is shown if the list has an occurrence's outcome, but no run or ledger line
+/// for it.
 const SUMMARY: &str = "only the outcome is listed";
 
 /// Outcome of one occurrence, or of several consecutive occurrences.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct OccurrenceView {
-    /// Due time of the first occurrence in this entry. If the entry describes an event other than an occurrence, this is the time of that
-    /// event.
+    /// Due time of the first occurrence in this entry. If the entry describes an event other than
+    /// an occurrence, this is the time of that event.
     pub scheduled_at: Instant,
     /// Due time of the last occurrence, if the entry covers several.
     pub last: Option<Instant>,
     /// Number of occurrences.
     pub count: u64,
-    /// Says what happened. For an occurrence with a run, the value is `ran`, `running`, `waiting`, `lost`, `expired` or `not_run`. For an
-    /// occurrence without a run, it is `missed`, `skipped` or `expired`. For other events, it is `stale_report`, `resolved` or
-    /// `drain_failed`. If the run or ledger line was deleted and only the outcome remains, it is `finished`, `failed`, `cancelled`,
-    /// `missed` or `skipped`.
+    /// Says what happened. For an occurrence with a run, the value is `ran`, `running`, `waiting`,
+    /// `lost`, `expired` or `not_run`. For an occurrence without a run, it is `missed`, `skipped`
+    /// or `expired`. For other events, it is `stale_report`, `resolved` or `drain_failed`. If the
+    /// run or ledger line was deleted and only the outcome remains, it is `finished`, `failed`,
+    /// `cancelled`, `missed` or `skipped`.
     pub fact: String,
     /// Delay from the due time until the run was first assigned to a worker.
     pub late_ms: Option<i64>,
@@ -37,29 +41,36 @@ pub struct OccurrenceView {
     pub reason: String,
 }
 
-/// Returns the occurrences that are earlier than `before_unix_ms`, newest first. If an occurrence's run or ledger line was deleted, the
-/// occurrence is taken from `outcomes`. The caller must fetch `outcomes` before `runs` and `lines`. Otherwise a new run could appear only
-/// in `outcomes`, and would look deleted.
+/// Returns the occurrences that are earlier than `before_unix_ms`, newest first. If an occurrence's
+/// run or ledger line was deleted, the occurrence is taken from `outcomes`. The caller must fetch
+/// `outcomes` before `runs` and `lines`. Otherwise a new run could appear only in `outcomes`, and
+/// would look deleted.
 pub fn list_occurrences_newest_first(
     runs: Vec<v1::Run>,
     lines: Vec<v1::LedgerLine>,
     outcomes: &v1::ListOutcomesReply,
     before_unix_ms: Option<i64>,
 ) -> Vec<OccurrenceView> {
-    let mut list: Vec<_> = runs.into_iter().filter(|run| run.call.is_none()).map(occurrence_from_run).collect();
+    let mut list: Vec<_> =
+        runs.into_iter().filter(|run| run.call.is_none()).map(occurrence_from_run).collect();
     list.extend(lines.into_iter().map(occurrence_from_ledger_line));
-    list.retain(|view| before_unix_ms.is_none_or(|before| view.scheduled_at < Instant::from(before)));
+    list.retain(|view| {
+        before_unix_ms.is_none_or(|before| view.scheduled_at < Instant::from(before))
+    });
     list.sort_by_key(|view| view.scheduled_at);
     let mut summaries = Vec::new();
     for (spans, is_range) in [(&outcomes.spans, false), (&outcomes.ranges, true)] {
         for span in spans {
-            summaries.extend(unlisted_parts(span, is_range, &list).into_iter().map(occurrence_from_span));
+            summaries.extend(
+                unlisted_parts(span, is_range, &list).into_iter().map(occurrence_from_span),
+            );
         }
     }
     list.extend(summaries);
     list.sort_by_key(|view| Reverse(view.last.unwrap_or(view.scheduled_at)));
     list.dedup_by(|older, newer| {
-        let is_same = older.reason == SUMMARY && newer.reason == SUMMARY && older.fact == newer.fact;
+        let is_same =
+            older.reason == SUMMARY && newer.reason == SUMMARY && older.fact == newer.fact;
         if is_same {
             newer.last = newer.last.or(Some(newer.scheduled_at));
             newer.scheduled_at = newer.scheduled_at.min(older.scheduled_at);
@@ -70,9 +81,11 @@ pub fn list_occurrences_newest_first(
     list
 }
 
-/// Returns the parts of `span` that are not covered by a run or ledger line in `listed`. `listed` must be sorted by time, oldest first.
+/// Returns the parts of `span` that are not covered by a run or ledger line in `listed`. `listed`
+/// must be sorted by time, oldest first.
 fn unlisted_parts(span: &v1::OutcomeSpan, is_range: bool, listed: &[OccurrenceView]) -> Vec<Span> {
-    let is_its_outcome = |outcome: &OccurrenceOutcome| to_wire::occurrence_outcome(*outcome) == span.outcome();
+    let is_its_outcome =
+        |outcome: &OccurrenceOutcome| to_wire::occurrence_outcome(*outcome) == span.outcome();
     let mut rest = OccurrenceOutcome::ALL.into_iter().find(is_its_outcome).map(|outcome| Span {
         first: Instant::from(span.first_unix_ms).0,
         last: Instant::from(span.last_unix_ms).0,
@@ -85,8 +98,9 @@ fn unlisted_parts(span: &v1::OutcomeSpan, is_range: bool, listed: &[OccurrenceVi
         let Some(open) = rest.filter(|open| first <= open.last && last >= open.first) else {
             continue;
         };
-        // A ledger line covers the span only if the line and the span have the same outcome. The outcomes can differ if the line records an
-        // occurrence as missed, and a backfill later ran that occurrence.
+        // A ledger line covers the span only if the line and the span have the same outcome. The
+        // outcomes can differ if the line records an occurrence as missed, and a backfill later ran
+        // that occurrence.
         let is_shown = match view.run {
             Some(_) => !is_range,
             None => view.fact.replace("expired", "missed") == open.outcome.as_str(),
@@ -115,7 +129,8 @@ fn occurrence_from_span(span: Span) -> OccurrenceView {
 }
 
 fn occurrence_from_run(run: v1::Run) -> OccurrenceView {
-    // A parent run has no attempts of its own, so it counts as `ran` unless all its child runs were skipped.
+    // A parent run has no attempts of its own, so it counts as `ran` unless all its child runs were
+    // skipped.
     let has_run_children = run.children.as_ref().is_some_and(|all| all.skipped < all.total);
     let fact = match run.state() {
         v1::RunState::Pending => "waiting",
@@ -186,19 +201,33 @@ mod tests {
             reason_code: "paused".into(),
         };
         let list = list_occurrences_newest_first(vec![run], vec![line], &outcomes, None);
-        let shown: Vec<_> =
-            list.iter().map(|view| (view.scheduled_at.0.as_millis(), view.count, view.fact.as_str())).collect();
-        let expected =
-            [(60, 3, "missed"), (50, 1, "finished"), (40, 1, "running"), (10, 4, "finished"), (1, 3, "missed")];
+        let shown: Vec<_> = list
+            .iter()
+            .map(|view| (view.scheduled_at.0.as_millis(), view.count, view.fact.as_str()))
+            .collect();
+        let expected = [
+            (60, 3, "missed"),
+            (50, 1, "finished"),
+            (40, 1, "running"),
+            (10, 4, "finished"),
+            (1, 3, "missed"),
+        ];
         assert_eq!(shown, expected);
     }
 
     #[test]
     fn parent_has_run_unless_all_its_children_were_skipped() {
-        for (state, skipped, fact) in [(v1::RunState::Finished, 1, "ran"), (v1::RunState::Terminated, 2, "not_run")] {
+        for (state, skipped, fact) in
+            [(v1::RunState::Finished, 1, "ran"), (v1::RunState::Terminated, 2, "not_run")]
+        {
             let parent = v1::Run {
                 state: state.into(),
-                children: Some(v1::Children { total: 2, finished: 2 - skipped, skipped, ..v1::Children::default() }),
+                children: Some(v1::Children {
+                    total: 2,
+                    finished: 2 - skipped,
+                    skipped,
+                    ..v1::Children::default()
+                }),
                 ..v1::Run::default()
             };
             assert_eq!(occurrence_from_run(parent).fact, fact);

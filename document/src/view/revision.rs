@@ -1,12 +1,13 @@
 //! Output for a task's revisions: its current and earlier definitions.
 
-use crate::{Document, Field, fields};
 use sched_core::Timestamp;
 use sched_core::task::TaskSpec;
 use sched_proto::convert::from_wire;
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
+
+use crate::{Document, Field, fields};
 
 /// A definition of a task.
 #[derive(Serialize, JsonSchema, Debug)]
@@ -29,14 +30,18 @@ pub struct FieldDifference {
     pub to: Vec<String>,
 }
 
-/// Decodes the task definition in a revision. Returns `None` if the definition uses a form that this release does not know.
+/// Decodes the task definition in a revision. Returns `None` if the definition uses a form that
+/// this release does not know.
 pub fn decode_revision_spec(revision: &v1::Revision) -> Option<TaskSpec> {
     from_wire::task_spec(revision.spec.clone()?, Timestamp::from_millis(revision.at_unix_ms)).ok()
 }
 
 impl From<v1::Revision> for RevisionView {
     fn from(revision: v1::Revision) -> Self {
-        Self { document: decode_revision_spec(&revision).map(|spec| Document::from_spec(&spec)), revision }
+        Self {
+            document: decode_revision_spec(&revision).map(|spec| Document::from_spec(&spec)),
+            revision,
+        }
     }
 }
 

@@ -1,11 +1,13 @@
 //! The detailed view of a task, which includes the task's document.
 
-use crate::Document;
+use std::collections::BTreeMap;
+
 use sched_proto::show::{decode_task_spec, params_by_key};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::BTreeMap;
+
+use crate::Document;
 
 /// A task with all details.
 #[derive(Serialize, JsonSchema, Debug)]
@@ -15,7 +17,8 @@ pub struct TaskDetails {
     pub task: v1::Task,
     /// The task as a document that can be edited and enqueued again.
     pub document: Option<Document>,
-    /// Values for the policies that the task does not set. They were copied from the cluster's defaults when the task was accepted.
+    /// Values for the policies that the task does not set. They were copied from the cluster's
+    /// defaults when the task was accepted.
     pub policy_defaults: BTreeMap<String, String>,
     /// The task's ledger lines, newest first.
     pub ledger: Vec<v1::LedgerLine>,

@@ -1,16 +1,19 @@
 //! Converts the times of calendar events into the calendar format that the cluster stores.
 
-use super::event::SkippedEntry;
-use super::times::{DAY_MS, epoch_day};
 use sched_core::Timestamp;
 use sched_core::calendar::CalendarSpec;
 use sched_core::limits::CALENDAR_ENTRIES_MAX;
 use sched_core::schedule::{Interval, Zones, day_bounds};
 
-/// Maximum number of consecutive days stored one by one. Longer ranges are stored as a single interval.
+use super::event::SkippedEntry;
+use super::times::{DAY_MS, epoch_day};
+
+/// Maximum number of consecutive days stored one by one. Longer ranges are stored as a single
+/// interval.
 const CONSECUTIVE_DAYS_MAX: i32 = 100;
 
-/// Decides whether events close or open a calendar. Tasks do not run while their calendar is closed.
+/// Decides whether events close or open a calendar. Tasks do not run while their calendar is
+/// closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EventEffect {
     /// The calendar is closed during the events, as for holidays.
@@ -38,21 +41,23 @@ pub struct Events {
 }
 
 impl Events {
-    /// Builds a calendar from the events, and leaves its description empty. The calendar is always open during the intervals in `open`,
-    /// regardless of the events.
+    /// Builds a calendar from the events, and leaves its description empty. The calendar is always
+    /// open during the intervals in `open`, regardless of the events.
     ///
     /// # Errors
     ///
-    /// Fails if the time zone is unknown, or if there are more closed days and intervals than a calendar can hold.
+    /// Fails if the time zone is unknown, or if there are more closed days and intervals than a
+    /// calendar can hold.
     pub fn to_calendar(
         &self,
         effect: EventEffect,
         open: &[Interval],
         zones: &dyn Zones,
     ) -> Result<CalendarSpec, String> {
-        let bounds = |days: &[i32]| day_bounds(days, &self.zone, zones).map_err(|error| error.to_string());
-        // A range of days is stored as an interval if `effect` is `Open` or the range is long. A single day is stored as an interval if it
-        // overlaps an interval in `open`.
+        let bounds =
+            |days: &[i32]| day_bounds(days, &self.zone, zones).map_err(|error| error.to_string());
+        // A range of days is stored as an interval if `effect` is `Open` or the range is long. A
+        // single day is stored as an interval if it overlaps an interval in `open`.
         let (mut days, mut edges) = (Vec::new(), Vec::new());
         for (first, end) in self.day_ranges() {
             if effect == EventEffect::Open || end - first > CONSECUTIVE_DAYS_MAX {
@@ -66,7 +71,8 @@ impl Events {
         }
         let mut intervals = self.intervals.clone();
         let edges = bounds(&edges)?;
-        intervals.extend(edges.chunks_exact(2).map(|pair| Interval { from: pair[0].0, to: pair[1].1 }));
+        intervals
+            .extend(edges.chunks_exact(2).map(|pair| Interval { from: pair[0].0, to: pair[1].1 }));
         let mut whole = Vec::with_capacity(days.len());
         for (day, (from, to)) in days.iter().zip(bounds(&days)?) {
             if open.iter().any(|open| open.from < to && from < open.to) {
@@ -76,7 +82,9 @@ impl Events {
             }
         }
         let closed = match effect {
-            EventEffect::Close => subtract_intervals(&merge_intervals(intervals), &merge_intervals(open.to_vec())),
+            EventEffect::Close => {
+                subtract_intervals(&merge_intervals(intervals), &merge_intervals(open.to_vec()))
+            }
             EventEffect::Open => {
                 intervals.extend_from_slice(open);
                 let all = Interval { from: self.from, to: self.until };
@@ -86,16 +94,21 @@ impl Events {
         let closed = closed.into_iter().map(|interval| self.clamp_interval(interval)).collect();
         let calendar = CalendarSpec::new(String::new(), self.zone.clone(), whole, closed);
         match calendar.entry_count() {
-            entries if entries > CALENDAR_ENTRIES_MAX => Err(self.too_many_entries_message(entries)),
+            entries if entries > CALENDAR_ENTRIES_MAX => {
+                Err(self.too_many_entries_message(entries))
+            }
             _ => Ok(calendar),
         }
     }
 
-    /// Merges overlapping and adjacent ranges of days, and drops past days. Returns each range as `(first, end)`, where `end` is exclusive.
+    /// Merges overlapping and adjacent ranges of days, and drops past days. Returns each range as
+    /// `(first, end)`, where `end` is exclusive.
     fn day_ranges(&self) -> Vec<(i32, i32)> {
-        // Keep yesterday (in UTC) too, because that day may not have ended yet in the calendar's time zone.
+        // Keep yesterday (in UTC) too, because that day may not have ended yet in the calendar's
+        // time zone.
         let earliest = epoch_day(self.from.plus_millis(-DAY_MS));
-        let mut days: Vec<(i32, i32)> = self.days.iter().map(|(first, end)| (*first.max(&earliest), *end)).collect();
+        let mut days: Vec<(i32, i32)> =
+            self.days.iter().map(|(first, end)| (*first.max(&earliest), *end)).collect();
         days.sort_unstable();
         let mut runs: Vec<(i32, i32)> = Vec::new();
         for (first, end) in days.into_iter().filter(|(first, end)| first < end) {
@@ -107,7 +120,8 @@ impl Events {
         runs
     }
 
-    /// Trims `interval`, removing the parts that lie in the past or outside the cluster's supported range of years.
+    /// Trims `interval`, removing the parts that lie in the past or outside the cluster's supported
+    /// range of years.
     fn clamp_interval(&self, interval: Interval) -> Interval {
         Interval {
             from: interval.from.max(self.from).max(Timestamp::MIN.plus_millis(1)),
@@ -117,27 +131,30 @@ impl Events {
 
     fn too_many_entries_message(&self, entries: usize) -> String {
         format!(
-            "{entries} or more days and intervals from {} to {}, at most {CALENDAR_ENTRIES_MAX} in one calendar; choose fewer events, an \
-             earlier end, or several calendars: a task may name several",
+            "{entries} or more days and intervals from {} to {}, at most {CALENDAR_ENTRIES_MAX} \
+             in one calendar; choose fewer events, an earlier end, or several calendars: a task \
+             may name several",
             self.from, self.until
         )
     }
 }
 
-/// Sorts intervals and merges overlapping or adjacent intervals, in the same way as a stored calendar does.
+/// Sorts intervals and merges overlapping or adjacent intervals, in the same way as a stored
+/// calendar does.
 fn merge_intervals(intervals: Vec<Interval>) -> Vec<Interval> {
     CalendarSpec::new(String::new(), String::new(), Vec::new(), intervals).intervals
 }
 
-/// Returns the intervals in `closed` minus the intervals in `open`. Both lists must already be sorted and merged.
+/// Returns the intervals in `closed` minus the intervals in `open`. Both lists must already be
+/// sorted and merged.
 fn subtract_intervals(closed: &[Interval], open: &[Interval]) -> Vec<Interval> {
     let mut left = Vec::new();
     for interval in closed {
         let mut from = interval.from;
         let next = open.partition_point(|gap| gap.to <= interval.from);
         for gap in open[next..].iter().take_while(|gap| gap.from < interval.to) {
-            // This interval is empty if `gap` begins before `from`. That is harmless, because `CalendarSpec::new` drops empty intervals
-            // later.
+            // This interval is empty if `gap` begins before `from`. That is harmless, because
+            // `CalendarSpec::new` drops empty intervals later.
             left.push(Interval { from, to: gap.from });
             from = gap.to;
         }
@@ -152,12 +169,20 @@ mod tests {
 
     #[test]
     fn open_times_are_cut_out_of_closed_ones() {
-        let interval =
-            |(from, to): (i64, i64)| Interval { from: Timestamp::from_millis(from), to: Timestamp::from_millis(to) };
-        let intervals = |pairs: &[(i64, i64)]| -> Vec<Interval> { pairs.iter().copied().map(interval).collect() };
+        let interval = |(from, to): (i64, i64)| Interval {
+            from: Timestamp::from_millis(from),
+            to: Timestamp::from_millis(to),
+        };
+        let intervals = |pairs: &[(i64, i64)]| -> Vec<Interval> {
+            pairs.iter().copied().map(interval).collect()
+        };
         for (closed, open, expected) in [
             (&[(10, 20), (30, 40)][..], &[][..], &[(10, 20), (30, 40)][..]),
-            (&[(10, 20), (30, 40)], &[(0, 12), (15, 16), (18, 35)], &[(12, 15), (16, 18), (35, 40)]),
+            (
+                &[(10, 20), (30, 40)],
+                &[(0, 12), (15, 16), (18, 35)],
+                &[(12, 15), (16, 18), (35, 40)],
+            ),
             (&[(10, 20)], &[(10, 20)], &[]),
             (&[(10, 20)], &[(0, 5), (20, 30)], &[(10, 20)]),
             (&[(10, 20)], &[(0, 99)], &[]),

@@ -1,12 +1,14 @@
 //! The events of a file, with their times.
 
-use super::line::{Line, Problem, decode_line, is_time_property, unfold_lines};
-use super::zone::{Observance, ZoneDefinition};
+use std::collections::BTreeMap;
+use std::fmt;
+
 use sched_core::Timestamp;
 use sched_core::schedule::Zones;
 use sched_core::text::{decode_text_with_bom, truncate_for_message};
-use std::collections::BTreeMap;
-use std::fmt;
+
+use super::line::{Line, Problem, decode_line, is_time_property, unfold_lines};
+use super::zone::{Observance, ZoneDefinition};
 
 /// Maximum number of events in a file: enough for a lifetime of meetings.
 const EVENTS_MAX: usize = 50_000;
@@ -17,17 +19,20 @@ const DEPTH_MAX: usize = 16;
 pub struct Options<'a> {
     /// Time zone data.
     pub zones: &'a dyn Zones,
-    /// IANA zone of all-day events and of times without a zone. If `None`, it is taken from the file.
+    /// IANA zone of all-day events and of times without a zone. If `None`, it is taken from the
+    /// file.
     pub zone: Option<&'a str>,
     /// Events that end before this instant are dropped.
     pub from: Timestamp,
     /// Recurring events are expanded into occurrences up to this time.
     pub until: Timestamp,
-    /// Keeps only events whose summary, categories or description contain one of these strings. If empty, keeps all.
+    /// Keeps only events whose summary, categories or description contain one of these strings. If
+    /// empty, keeps all.
     pub only: &'a [String],
     /// Drops events that contain one of these strings.
     pub except: &'a [String],
-    /// Maximum number of search steps for evaluating recurrence rules, for example [`RECURRENCE_STEPS_MAX`](super::RECURRENCE_STEPS_MAX).
+    /// Maximum number of search steps for evaluating recurrence rules, for example
+    /// [`RECURRENCE_STEPS_MAX`](super::RECURRENCE_STEPS_MAX).
     pub steps: u64,
 }
 
@@ -64,8 +69,8 @@ pub(super) struct Event {
     pub(super) start: Option<Line>,
     pub(super) end: Option<Line>,
     pub(super) duration: Option<Line>,
-    /// The RECURRENCE-ID line. If it is present, this event replaces one occurrence of a recurring event, and the line identifies that
-    /// occurrence.
+    /// The RECURRENCE-ID line. If it is present, this event replaces one occurrence of a recurring
+    /// event, and the line identifies that occurrence.
     pub(super) instance: Option<Line>,
     pub(super) rules: Vec<Line>,
     pub(super) dates: Vec<Line>,
@@ -90,7 +95,9 @@ impl Event {
             "RDATE" => return self.dates.push(line),
             "EXDATE" => return self.exceptions.push(line),
             "EXRULE" => {
-                self.problem = Some(line.problem_at_line("is not supported; expected EXDATE for each exception"));
+                self.problem = Some(
+                    line.problem_at_line("is not supported; expected EXDATE for each exception"),
+                );
                 return;
             }
             "STATUS" => {
@@ -128,18 +135,22 @@ impl Event {
         }
     }
 
-    /// Returns the RECURRENCE-ID line if it has `RANGE=THISANDFUTURE`, which means that the event also replaces all later occurrences of
-    /// the series.
+    /// Returns the RECURRENCE-ID line if it has `RANGE=THISANDFUTURE`, which means that the event
+    /// also replaces all later occurrences of the series.
     pub(super) fn future_range(&self) -> Option<&Line> {
         let is_future = |range: &str| range.eq_ignore_ascii_case("THISANDFUTURE");
         let line = self.instance.as_ref()?;
         line.parameter("RANGE").is_some_and(is_future).then_some(line)
     }
 
-    /// Sets `counts` to true if the event is not cancelled and passes the filters `only` and `except`.
+    /// Sets `counts` to true if the event is not cancelled and passes the filters `only` and
+    /// `except`.
     fn apply_filters(&mut self, options: &Options<'_>) {
-        let has = |texts: &[String]| texts.iter().any(|text| self.text.contains(&text.to_lowercase()));
-        self.counts = !self.cancelled && (options.only.is_empty() || has(options.only)) && !has(options.except);
+        let has =
+            |texts: &[String]| texts.iter().any(|text| self.text.contains(&text.to_lowercase()));
+        self.counts = !self.cancelled
+            && (options.only.is_empty() || has(options.only))
+            && !has(options.except);
         self.text = String::new();
     }
 
@@ -158,7 +169,8 @@ pub(super) struct File {
     /// Default time zone for the whole file, from X-WR-TIMEZONE.
     pub(super) zone: Option<String>,
     pub(super) left_out: Vec<SkippedEntry>,
-    /// The VEVENT that is being read. The next two fields hold the current VTIMEZONE and its current STANDARD or DAYLIGHT section.
+    /// The VEVENT that is being read. The next two fields hold the current VTIMEZONE and its
+    /// current STANDARD or DAYLIGHT section.
     event: Option<Event>,
     definition: (String, ZoneDefinition),
     observance: Observance,
@@ -168,7 +180,8 @@ impl File {
     /// Parses an iCalendar file.
     ///
     /// # Errors
-    /// Fails if the file is not a calendar, is incomplete, or is too large. Any other problem affects only the event in which it occurs.
+    /// Fails if the file is not a calendar, is incomplete, or is too large. Any other problem
+    /// affects only the event in which it occurs.
     pub(super) fn read(bytes: &[u8], options: &Options<'_>) -> Result<Self, Problem> {
         let bytes = decode_text_with_bom(bytes);
         let mut file = Self::default();
@@ -176,17 +189,23 @@ impl File {
         let (mut is_calendar, mut events) = (false, 0);
         for (number, bytes) in unfold_lines(&bytes) {
             let line = Line::new(number, &bytes);
-            let begins = |line: &Line| line.name == "BEGIN" && line.value.eq_ignore_ascii_case("VCALENDAR");
+            let begins =
+                |line: &Line| line.name == "BEGIN" && line.value.eq_ignore_ascii_case("VCALENDAR");
             if !is_calendar && !line.as_ref().is_some_and(begins) {
                 let found = truncate_for_message(&decode_line(&bytes));
-                return Err(Problem::new(number, format!("expected BEGIN:VCALENDAR, found {found:?}")));
+                return Err(Problem::new(
+                    number,
+                    format!("expected BEGIN:VCALENDAR, found {found:?}"),
+                ));
             }
             is_calendar = true;
             let Some(line) = line else {
-                // A malformed line is usually the rest of a badly folded description. Ignore it unless it is a time property.
+                // A malformed line is usually the rest of a badly folded description. Ignore it
+                // unless it is a time property.
                 if let Some(event) = file.event.as_mut().filter(|_| is_time_property(&bytes)) {
                     let found = truncate_for_message(&decode_line(&bytes));
-                    event.problem = Some(Problem::new(number, format!("{found:?} is not NAME:VALUE")));
+                    event.problem =
+                        Some(Problem::new(number, format!("{found:?} is not NAME:VALUE")));
                 }
                 continue;
             };
@@ -195,12 +214,17 @@ impl File {
                     let name = line.value.to_ascii_uppercase();
                     events += usize::from(name == "VEVENT");
                     if events > EVENTS_MAX {
-                        let what =
-                            format!("there are more than {EVENTS_MAX} events; split the file into several calendars");
+                        let what = format!(
+                            "there are more than {EVENTS_MAX} events; split the file into \
+                             several calendars"
+                        );
                         return Err(Problem::new(number, what));
                     }
                     if open.len() == DEPTH_MAX {
-                        let what = format!("more than {DEPTH_MAX} components are open, at least one END is missing");
+                        let what = format!(
+                            "more than {DEPTH_MAX} components are open, at least one END is \
+                             missing"
+                        );
                         return Err(Problem::new(number, what));
                     }
                     file.begin_component(&name, number, options);
@@ -287,6 +311,8 @@ impl File {
             let sequence = newest.entry(event.identity()).or_insert(event.sequence);
             *sequence = event.sequence.max(*sequence);
         }
-        self.events.retain(|event| event.uid.is_empty() || newest.get(&event.identity()) == Some(&event.sequence));
+        self.events.retain(|event| {
+            event.uid.is_empty() || newest.get(&event.identity()) == Some(&event.sequence)
+        });
     }
 }

@@ -1,18 +1,20 @@
-//! Parses the content lines of an iCalendar file. Joins folded lines, decodes them, and splits each line into name, parameters and value.
+//! Parses the content lines of an iCalendar file. Joins folded lines, decodes them, and splits each
+//! line into name, parameters and value.
+
+use std::borrow::Cow;
+use std::fmt;
 
 use jiff::civil::{Date, DateTime, Time};
 use sched_core::text::truncate_for_message;
-use std::borrow::Cow;
-use std::fmt;
 
 /// Properties that contain times.
 const TIME_PROPERTIES: [&str; 8] =
     ["DTEND", "DTSTART", "DURATION", "EXDATE", "EXRULE", "RDATE", "RECURRENCE-ID", "RRULE"];
-/// Maximum number of parameters in a line. Real lines have up to ten. The parameters are scanned once for every item in the line's value,
-/// so without a limit, parsing one line could take hours.
+/// Maximum number of parameters in a line. Real lines have up to ten. The parameters are scanned
+/// once for every item in the line's value, so without a limit, parsing one line could take hours.
 const PARAMETERS_MAX: usize = 32;
-/// Maximum length of a date or time, including spaces. The limit bounds the work, because the same value may be parsed again for every
-/// event.
+/// Maximum length of a date or time, including spaces. The limit bounds the work, because the same
+/// value may be parsed again for every event.
 const DATE_TIME_BYTES_MAX: usize = 32;
 
 /// A problem in a file, with its location.
@@ -83,10 +85,11 @@ impl Line {
             rest = after;
         }
         let mut value = rest.strip_prefix(':')?;
-        // Some programs leave out the quotes around a zone such as "(UTC+01:00) Paris". The code above then mistakes the zone's colon for
-        // the start of the value. An iCalendar time never contains a colon, so move the text before the value's last colon back into the
-        // parameter.
-        if let (Some((_, last)), Some((more, time))) = (parameters.last_mut(), value.rsplit_once(':'))
+        // Some programs leave out the quotes around a zone such as "(UTC+01:00) Paris". The code
+        // above then mistakes the zone's colon for the start of the value. An iCalendar time never
+        // contains a colon, so move the text before the value's last colon back into the parameter.
+        if let (Some((_, last)), Some((more, time))) =
+            (parameters.last_mut(), value.rsplit_once(':'))
             && TIME_PROPERTIES.contains(&name.as_str())
         {
             last.push(':');
@@ -127,12 +130,14 @@ impl Line {
         text
     }
 
-    /// Parses a date or a time that appears in this line. Dates are recognized with and without `VALUE=DATE`.
+    /// Parses a date or a time that appears in this line. Dates are recognized with and without
+    /// `VALUE=DATE`.
     pub(super) fn parse_date_or_time(&self, text: &str) -> Result<DateOrTime, Problem> {
         let bad = || {
             let shown = truncate_for_message(text);
             self.problem_at_line(format!(
-                "{shown:?} is not a date or a time; expected for example 20270101 or 20270101T090000Z"
+                "{shown:?} is not a date or a time; expected for example 20270101 or \
+                 20270101T090000Z"
             ))
         };
         if text.len() > DATE_TIME_BYTES_MAX {
@@ -142,7 +147,8 @@ impl Line {
             Some(plain) => (plain, true),
             None => (text.trim(), false),
         };
-        let (day, clock) = plain.split_once('T').map_or((plain, None), |(day, clock)| (day, Some(clock)));
+        let (day, clock) =
+            plain.split_once('T').map_or((plain, None), |(day, clock)| (day, Some(clock)));
         let day = parse_date(day).ok_or_else(bad)?;
         let is_day = self.parameter("VALUE").is_some_and(|kind| kind.eq_ignore_ascii_case("DATE"));
         Ok(match clock {
@@ -157,9 +163,9 @@ impl Line {
 
 /// Whether a malformed line starts with the name of a time property, such as DTSTART.
 pub(super) fn is_time_property(bytes: &[u8]) -> bool {
-    TIME_PROPERTIES
-        .iter()
-        .any(|name| bytes.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name.as_bytes())))
+    TIME_PROPERTIES.iter().any(|name| {
+        bytes.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name.as_bytes()))
+    })
 }
 
 /// Joins folded (continued) lines, and returns each non-empty line with its line number.
@@ -188,7 +194,8 @@ fn trim_carriage_returns(line: &[u8]) -> &[u8] {
     &line[..end]
 }
 
-/// Decodes a line as UTF-8, or else as Latin-1. A wrong guess garbles only names, because times are ASCII.
+/// Decodes a line as UTF-8, or else as Latin-1. A wrong guess garbles only names, because times are
+/// ASCII.
 pub(super) fn decode_line(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),
@@ -206,6 +213,7 @@ fn parse_date(text: &str) -> Option<Date> {
 }
 
 fn parse_time(text: &str) -> Option<Time> {
-    // Without the `T`, jiff rejects digits that could also be a year and a month. It reads a leap second (60) as second 59.
+    // Without the `T`, jiff rejects digits that could also be a year and a month. It reads a leap
+    // second (60) as second 59.
     format!("T{text}").parse::<Time>().ok().filter(|_| is_digits(text, 6))
 }

@@ -1,25 +1,28 @@
-//! Expands a recurring event into its occurrences. The work is limited, because a small file can describe billions of occurrences.
+//! Expands a recurring event into its occurrences. The work is limited, because a small file can
+//! describe billions of occurrences.
 
-use super::line::{DateOrTime, DateOrTimeKind, Line, Problem};
-use crate::clock::from_jiff;
+use std::cell::Cell;
+
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use sched_core::schedule::{
-    Calendars, DstPolicy, NextOccurrence, Occurrences, Recurrence, RepeatedTimePolicy, Schedule, ScheduleError,
-    SkippedTimePolicy, Zones,
+    Calendars, DstPolicy, NextOccurrence, Occurrences, Recurrence, RepeatedTimePolicy, Schedule,
+    ScheduleError, SkippedTimePolicy, Zones,
 };
-use std::cell::Cell;
+
+use super::line::{DateOrTime, DateOrTimeKind, Line, Problem};
+use crate::clock::from_jiff;
 
 pub(super) const DAY_MS: i64 = 86_400_000;
 
-/// Maximum number of event occurrences in an iCalendar file. A stored calendar holds far fewer entries, but the import merges overlapping
-/// occurrences into one entry.
+/// Maximum number of event occurrences in an iCalendar file. A stored calendar holds far fewer
+/// entries, but the import merges overlapping occurrences into one entry.
 pub(super) const EVENT_OCCURRENCES_MAX: usize = 100_000;
 /// Number of steps taken from the file's `StepBudget` for compiling one recurrence rule.
 const STEPS_CHARGED_PER_RULE: u64 = 1_000;
-/// Number of steps taken from the file's `StepBudget` if the search for a rule's occurrences finds nothing. It equals the step limit of one
-/// search.
+/// Number of steps taken from the file's `StepBudget` if the search for a rule's occurrences finds
+/// nothing. It equals the step limit of one search.
 const FAILED_SEARCH_STEPS: u64 = 100_000;
 
 /// An error while reading a calendar file. It affects either one event or the whole file.
@@ -41,7 +44,8 @@ impl From<Problem> for Failure {
 #[derive(Clone, Debug)]
 pub(super) struct Series {
     pub(super) first: Timestamp,
-    /// The time zone in which the event repeats. All-day events use UTC, and represent each day by its midnight in UTC.
+    /// The time zone in which the event repeats. All-day events use UTC, and represent each day by
+    /// its midnight in UTC.
     pub(super) clock: TimeZone,
     pub(super) is_day: bool,
 }
@@ -52,24 +56,29 @@ impl Series {
         self.clock.to_datetime(to_jiff_timestamp(at))
     }
 
-    /// Converts a date or time to an instant. A local time is interpreted in the time zone of this event series. Returns `None` if the year
-    /// is outside the supported range.
+    /// Converts a date or time to an instant. A local time is interpreted in the time zone of this
+    /// event series. Returns `None` if the year is outside the supported range.
     pub(super) fn to_instant(&self, moment: DateOrTime) -> Option<Timestamp> {
         match moment.form {
-            _ if self.is_day => local_to_instant(moment.local.date().to_datetime(Time::midnight()), &TimeZone::UTC),
+            _ if self.is_day => {
+                local_to_instant(moment.local.date().to_datetime(Time::midnight()), &TimeZone::UTC)
+            }
             DateOrTimeKind::Utc => local_to_instant(moment.local, &TimeZone::UTC),
-            DateOrTimeKind::Day | DateOrTimeKind::Local => local_to_instant(moment.local, &self.clock),
+            DateOrTimeKind::Day | DateOrTimeKind::Local => {
+                local_to_instant(moment.local, &self.clock)
+            }
         }
     }
 }
 
-/// Converts a local time to an instant as in RFC 5545: a time that a clock change skips moves forward by the length of the gap. For a time
-/// that occurs twice, the earlier instant is used.
+/// Converts a local time to an instant as in RFC 5545: a time that a clock change skips moves
+/// forward by the length of the gap. For a time that occurs twice, the earlier instant is used.
 pub(super) fn local_to_instant(local: DateTime, zone: &TimeZone) -> Option<Timestamp> {
     zone.to_timestamp(local).ok().map(from_jiff)
 }
 
-/// Converts an instant to a jiff timestamp. jiff's range ends slightly earlier than ours, so a later instant becomes jiff's maximum.
+/// Converts an instant to a jiff timestamp. jiff's range ends slightly earlier than ours, so a
+/// later instant becomes jiff's maximum.
 pub(super) fn to_jiff_timestamp(at: Timestamp) -> jiff::Timestamp {
     jiff::Timestamp::from_millisecond(at.as_millis()).unwrap_or(jiff::Timestamp::MAX)
 }
@@ -77,8 +86,8 @@ pub(super) fn to_jiff_timestamp(at: Timestamp) -> jiff::Timestamp {
 /// A function that parses a date or time in a line, such as an RDATE or UNTIL value.
 pub(super) type InstantParser<'a> = dyn Fn(&Line, &str) -> Result<Timestamp, Failure> + 'a;
 
-/// A recurrence rule. COUNT and UNTIL are stored apart from the other parts, because files combine them in ways that our schedule parser
-/// would reject.
+/// A recurrence rule. COUNT and UNTIL are stored apart from the other parts, because files combine
+/// them in ways that our schedule parser would reject.
 struct Rule {
     parts: Vec<String>,
     count: Option<u64>,
@@ -95,7 +104,8 @@ impl Rule {
                 "UNTIL" => rule.until = instant(line, value)?,
                 "COUNT" => {
                     let count: i64 = value.trim().parse().map_err(|_| {
-                        let what = format!("COUNT {value:?} is not a number; expected for example 10");
+                        let what =
+                            format!("COUNT {value:?} is not a number; expected for example 10");
                         line.problem_at_line(what)
                     })?;
                     // Some programs write -1 for a rule without an end.
@@ -130,14 +140,20 @@ impl StepBudget {
     /// # Errors
     /// Rejects the whole file if too few steps are left.
     pub(super) fn spend(&self, line: &Line, steps: u64) -> Result<(), Failure> {
-        let what =
-            "and the recurring events before it take too long to evaluate; split the file into several calendars";
-        self.0.set(self.0.get().checked_sub(steps).ok_or_else(|| Failure::File(line.problem_at_line(what)))?);
+        let what = "and the recurring events before it take too long to evaluate; split the file \
+                    into several calendars";
+        self.0.set(
+            self.0
+                .get()
+                .checked_sub(steps)
+                .ok_or_else(|| Failure::File(line.problem_at_line(what)))?,
+        );
         Ok(())
     }
 
-    /// Returns the start times of a recurring event, in no particular order. The result has the first occurrence, the times that `rules`
-    /// produce in `from..=until`, and the RDATE values in `dates`. RDATE values that are periods (`START/END`) are left out.
+    /// Returns the start times of a recurring event, in no particular order. The result has the
+    /// first occurrence, the times that `rules` produce in `from..=until`, and the RDATE values in
+    /// `dates`. RDATE values that are periods (`START/END`) are left out.
     pub(super) fn expand_series(
         &self,
         series: &Series,
@@ -151,8 +167,8 @@ impl StepBudget {
         let mut begins = rules.is_empty();
         for line in rules {
             let rule = Rule::read(line, instant)?;
-            // DTSTART normally counts as the first occurrence. But if all rules end before DTSTART, drop that occurrence too, as other
-            // calendar programs do.
+            // DTSTART normally counts as the first occurrence. But if all rules end before DTSTART,
+            // drop that occurrence too, as other calendar programs do.
             begins |= rule.until >= series.first;
             if rule.until >= series.first.max(from) {
                 self.expand_rule(line, &rule, series, from, until, &mut times)?;
@@ -187,22 +203,29 @@ impl StepBudget {
             zone: "event".to_owned(),
             dst: DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::First),
         };
-        let recurrence = match Recurrence::compile(&schedule, "", &FixedZoneLookup(series.clock.clone())) {
-            Ok(recurrence) => recurrence,
-            Err(error) => {
-                if matches!(error, ScheduleError::Impossible { .. } | ScheduleError::TooCostly { .. }) {
-                    self.spend(line, FAILED_SEARCH_STEPS)?;
+        let recurrence =
+            match Recurrence::compile(&schedule, "", &FixedZoneLookup(series.clock.clone())) {
+                Ok(recurrence) => recurrence,
+                Err(error) => {
+                    if matches!(
+                        error,
+                        ScheduleError::Impossible { .. } | ScheduleError::TooCostly { .. }
+                    ) {
+                        self.spend(line, FAILED_SEARCH_STEPS)?;
+                    }
+                    return Err(line
+                        .problem_at_line(error.to_string().trim_start_matches("rrule: "))
+                        .into());
                 }
-                return Err(line.problem_at_line(error.to_string().trim_start_matches("rrule: ")).into());
-            }
-        };
+            };
         let calendars = Calendars::default();
         let mut occurrences = Occurrences::new(&recurrence, &calendars);
         occurrences.set_end(until.min(rule.until));
-        // Repeat the search for the first occurrence, so that its steps are charged to the budget. `Recurrence::compile` did the same
-        // search without counting steps.
+        // Repeat the search for the first occurrence, so that its steps are charged to the budget.
+        // `Recurrence::compile` did the same search without counting steps.
         occurrences.next_after(series.first.plus_millis(-1));
-        // If the rule has a COUNT, start at the first occurrence, because past occurrences count towards it.
+        // If the rule has a COUNT, start at the first occurrence, because past occurrences count
+        // towards it.
         let begin = match rule.count {
             Some(_) => series.first,
             None => series.first.max(from),
@@ -223,7 +246,9 @@ impl StepBudget {
                 NextOccurrence::Exhausted => break,
                 NextOccurrence::GaveUp { searched_until } => {
                     return Err(line
-                        .problem_at_line(format!("takes too long to evaluate after {searched_until}"))
+                        .problem_at_line(format!(
+                            "takes too long to evaluate after {searched_until}"
+                        ))
                         .into());
                 }
             }

@@ -1,22 +1,25 @@
-//! Resolves the time zone names in iCalendar files. A name can be an IANA name with an optional vendor prefix, a Windows name, or a name
-//! that the file defines in a VTIMEZONE.
+//! Resolves the time zone names in iCalendar files. A name can be an IANA name with an optional
+//! vendor prefix, a Windows name, or a name that the file defines in a VTIMEZONE.
 
-use super::line::{DateOrTimeKind, Line, Problem};
-use super::times::{Failure, Series, StepBudget, local_to_instant};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
 use jiff::tz::{Offset, TimeZone};
 use sched_core::Timestamp;
 use sched_core::schedule::{Zones, to_unix_seconds};
 use sched_core::text::truncate_for_message;
-use std::cell::RefCell;
-use std::collections::BTreeMap;
 use windows_timezones::WindowsTimezone;
 
-/// Maximum length of a time zone name, in bytes. It is twice the length of the longest Windows zone name.
+use super::line::{DateOrTimeKind, Line, Problem};
+use super::times::{Failure, Series, StepBudget, local_to_instant};
+
+/// Maximum length of a time zone name, in bytes. It is twice the length of the longest Windows zone
+/// name.
 const NAME_BYTES_MAX: usize = 255;
 /// The recurring clock changes of a VTIMEZONE are computed from this instant on.
 const EXPANSION_START: Timestamp = Timestamp::EPOCH;
-/// The clock changes of a VTIMEZONE are computed for 30 years beyond the calendar's end, because non-recurring events can lie after that
-/// end.
+/// The clock changes of a VTIMEZONE are computed for 30 years beyond the calendar's end, because
+/// non-recurring events can lie after that end.
 const EXPANSION_MARGIN_MS: i64 = 30 * 366 * 86_400_000;
 /// Clock changes that are closer together than this are merged.
 const CHANGE_SPACING_MIN_S: i64 = 86_400;
@@ -40,7 +43,8 @@ pub(super) struct ZoneDefinition {
     pub(super) observances: Vec<Observance>,
 }
 
-/// A STANDARD or DAYLIGHT component of a VTIMEZONE. It says when the clock changes, and by how much.
+/// A STANDARD or DAYLIGHT component of a VTIMEZONE. It says when the clock changes, and by how
+/// much.
 #[derive(Debug, Default)]
 pub(super) struct Observance {
     start: Option<Line>,
@@ -95,10 +99,12 @@ impl ZoneResolver<'_> {
     }
 
     fn look_up(&self, name: &str) -> Result<Option<Zone>, Failure> {
-        // Also try the text after each slash, because some programs put a prefix before the zone name:
-        // "/mozilla.org/20070129_1/Asia/Tokyo".
+        // Also try the text after each slash, because some programs put a prefix before the zone
+        // name: "/mozilla.org/20070129_1/Asia/Tokyo".
         let suffixes = name.match_indices('/').map(|(at, _)| &name[at + 1..]);
-        if let Some(zone) = std::iter::once(name).chain(suffixes).find_map(|name| self.find_standard_zone(name)) {
+        if let Some(zone) =
+            std::iter::once(name).chain(suffixes).find_map(|name| self.find_standard_zone(name))
+        {
             return Ok(Some(zone));
         }
         let Some(definition) = self.definitions.get(name) else {
@@ -124,16 +130,25 @@ impl ZoneResolver<'_> {
 }
 
 impl ZoneDefinition {
-    /// Builds a time zone from this definition. Clock changes are computed up to `EXPANSION_MARGIN_MS` after `until`.
-    fn compile(&self, name: &str, work: &StepBudget, until: Timestamp) -> Result<TimeZone, Failure> {
+    /// Builds a time zone from this definition. Clock changes are computed up to
+    /// `EXPANSION_MARGIN_MS` after `until`.
+    fn compile(
+        &self,
+        name: &str,
+        work: &StepBudget,
+        until: Timestamp,
+    ) -> Result<TimeZone, Failure> {
         let incomplete = || {
             let name = truncate_for_message(name);
-            let what = format!("time zone {name:?} has no complete definition; expected for example Europe/Zurich");
+            let what = format!(
+                "time zone {name:?} has no complete definition; expected for example Europe/Zurich"
+            );
             Problem::new(self.line, what)
         };
         let mut changes: Vec<OffsetChange> = Vec::new();
         for observance in &self.observances {
-            let (Some(start), Some(before), Some(after)) = (&observance.start, &observance.before, &observance.after)
+            let (Some(start), Some(before), Some(after)) =
+                (&observance.start, &observance.before, &observance.after)
             else {
                 return Err(incomplete().into());
             };
@@ -147,15 +162,26 @@ impl ZoneDefinition {
                 };
                 local_to_instant(moment.local, &zone).ok_or_else(|| incomplete().into())
             };
-            let series = Series { first: read(start, &start.value)?, clock: clock.clone(), is_day: false };
+            let series =
+                Series { first: read(start, &start.value)?, clock: clock.clone(), is_day: false };
             let end = until.plus_millis(EXPANSION_MARGIN_MS);
-            let times =
-                work.expand_series(&series, &observance.rules, &observance.dates, &read, EXPANSION_START, end)?;
-            changes.extend(times.into_iter().map(|at| OffsetChange { second: to_unix_seconds(at), before, after }));
+            let times = work.expand_series(
+                &series,
+                &observance.rules,
+                &observance.dates,
+                &read,
+                EXPANSION_START,
+                end,
+            )?;
+            changes.extend(times.into_iter().map(|at| OffsetChange {
+                second: to_unix_seconds(at),
+                before,
+                after,
+            }));
         }
         changes.sort_unstable();
-        // Merge changes that are close together. Many files start STANDARD and DAYLIGHT on the same day, and dense changes would slow down
-        // every search.
+        // Merge changes that are close together. Many files start STANDARD and DAYLIGHT on the same
+        // day, and dense changes would slow down every search.
         changes.dedup_by(|next, last| {
             let is_close = next.second - last.second < CHANGE_SPACING_MIN_S;
             if is_close {
@@ -178,17 +204,22 @@ fn parse_offset(line: &Line) -> Result<Offset, Problem> {
         if !matches!(digits.len(), 4 | 6) || !digits.bytes().all(|b| b.is_ascii_digit()) {
             return None;
         }
-        let number = |from: usize| digits.get(from..from + 2).map_or(Some(0), |part| part.parse::<i32>().ok());
+        let number = |from: usize| {
+            digits.get(from..from + 2).map_or(Some(0), |part| part.parse::<i32>().ok())
+        };
         Offset::from_seconds(sign * (number(0)? * 3600 + number(2)? * 60 + number(4)?)).ok()
     };
     read().ok_or_else(|| {
         let text = truncate_for_message(&line.value);
-        line.problem_at_line(format!("{text:?} is not an offset from UTC; expected for example +0100"))
+        line.problem_at_line(format!(
+            "{text:?} is not an offset from UTC; expected for example +0100"
+        ))
     })
 }
 
-/// Builds a time zone from clock changes, which must be sorted by time. It encodes the changes in the TZif format, which jiff then parses.
-/// Returns `None` if there are no changes, or if they have more distinct offsets than TZif can hold.
+/// Builds a time zone from clock changes, which must be sorted by time. It encodes the changes in
+/// the TZif format, which jiff then parses. Returns `None` if there are no changes, or if they have
+/// more distinct offsets than TZif can hold.
 fn zone_from_changes(changes: &[OffsetChange]) -> Option<TimeZone> {
     let last = changes.last()?.after.seconds();
     // In TZif, the first offset in this list applies to all times before the first clock change.
@@ -211,19 +242,22 @@ fn zone_from_changes(changes: &[OffsetChange]) -> Option<TimeZone> {
     data.extend(kinds);
     for offset in offsets {
         data.extend(offset.seconds().to_be_bytes());
-        // Write two more TZif fields: the DST flag, which does not matter here, and the index of the zone's abbreviation.
+        // Write two more TZif fields: the DST flag, which does not matter here, and the index of
+        // the zone's abbreviation.
         data.extend([0_u8, 0]);
     }
     data.extend(ABBREVIATION);
-    // Append the TZif footer, a POSIX TZ string with the offset that applies after the last change. Without the footer, jiff repeats the
-    // last change forever. The sign is inverted, because POSIX counts offsets westwards.
+    // Append the TZif footer, a POSIX TZ string with the offset that applies after the last change.
+    // Without the footer, jiff repeats the last change forever. The sign is inverted, because POSIX
+    // counts offsets westwards.
     let (sign, size) = (if last > 0 { '-' } else { '+' }, last.abs());
     let rest = format!("\nLCL{sign}{}:{:02}:{:02}\n", size / 3600, size / 60 % 60, size % 60);
     data.extend(rest.as_bytes());
     TimeZone::tzif("file", &data).ok()
 }
 
-/// Returns the header for a TZif data block that holds the given numbers of clock changes and offsets.
+/// Returns the header for a TZif data block that holds the given numbers of clock changes and
+/// offsets.
 fn tzif_header(changes: usize, offsets: usize) -> Option<Vec<u8>> {
     let mut header = b"TZif2".to_vec();
     header.resize(20, 0);
@@ -240,12 +274,22 @@ mod tests {
     #[test]
     fn a_zone_is_built_from_its_changes() {
         let hours = |hours: i32| Offset::from_seconds(hours * 3600).expect("an offset");
-        let change = |second, before, after| OffsetChange { second, before: hours(before), after: hours(after) };
+        let change = |second, before, after| OffsetChange {
+            second,
+            before: hours(before),
+            after: hours(after),
+        };
         // 2027-03-28 and 2027-10-31, each at 01:00 in UTC.
-        let zone = zone_from_changes(&[change(1_806_195_600, 1, 2), change(1_824_944_400, 2, 1)]).expect("a zone");
-        for (second, expected) in
-            [(0, 1), (1_806_195_599, 1), (1_806_195_600, 2), (1_824_944_399, 2), (1_824_944_400, 1), (9_000_000_000, 1)]
-        {
+        let zone = zone_from_changes(&[change(1_806_195_600, 1, 2), change(1_824_944_400, 2, 1)])
+            .expect("a zone");
+        for (second, expected) in [
+            (0, 1),
+            (1_806_195_599, 1),
+            (1_806_195_600, 2),
+            (1_824_944_399, 2),
+            (1_824_944_400, 1),
+            (9_000_000_000, 1),
+        ] {
             let at = jiff::Timestamp::from_second(second).expect("an instant");
             assert_eq!(zone.to_offset(at), hours(expected), "{second}");
         }

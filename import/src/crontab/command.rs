@@ -1,26 +1,32 @@
-//! Imports a job's command and environment variables. These work the same way in crontabs and anacrontabs.
+//! Imports a job's command and environment variables. These work the same way in crontabs and
+//! anacrontabs.
+
+use std::collections::BTreeMap;
+
+use sched_proto::action::CommandAction;
 
 use crate::plan::Job;
-use sched_proto::action::CommandAction;
-use std::collections::BTreeMap;
 
 /// Mail variables that some crons read, and that the worker ignores.
 const MAIL_VARIABLES: [&str; 2] = ["MAILSUBJECT", "CONTENT_TRANSFER_ENCODING"];
 
-/// Substrings to look for in a command, each with a warning to report. A match shows that the command depends on another scheduler on the
-/// machine.
+/// Substrings to look for in a command, each with a warning to report. A match shows that the
+/// command depends on another scheduler on the machine.
 const MACHINE_DIFFERENCES: [(&[&str], &str); 3] = [
     (
         &["/run/systemd/system"],
-        "tests for systemd: on a machine with systemd, a timer usually does its work; import that timer instead",
+        "tests for systemd: on a machine with systemd, a timer usually does its work; import \
+         that timer instead",
     ),
     (
         &["anacron"],
-        "depends on anacron: where that is installed, the jobs are in /etc/anacrontab; import either that file or this job",
+        "depends on anacron: where that is installed, the jobs are in /etc/anacrontab; import \
+         either that file or this job",
     ),
     (
         &["/etc/cron.hourly", "/etc/cron.daily", "/etc/cron.weekly", "/etc/cron.monthly"],
-        "many scripts in this folder end at once on a machine with systemd, since timers do their work; import the timers too",
+        "many scripts in this folder end at once on a machine with systemd, since timers do \
+         their work; import the timers too",
     ),
 ];
 
@@ -32,7 +38,8 @@ pub(super) fn convert_random_delay(minutes: Option<&String>, draft: &mut Job) {
         Some((_, Ok(minutes))) => {
             draft.jitter_ms = u64::from(minutes) * 60_000;
             draft.report_difference(
-                "the random delay is one for all jobs there, until the cron restarts; here each run has its own",
+                "the random delay is one for all jobs there, until the cron restarts; here each \
+                 run has its own",
             );
         }
         Some((text, Err(_))) => draft.left_out.push(format!("RANDOM_DELAY={text}")),
@@ -40,11 +47,18 @@ pub(super) fn convert_random_delay(minutes: Option<&String>, draft: &mut Job) {
 }
 
 /// Returns the action that runs a command in a shell, as cron does.
-pub(super) fn convert_command(command: &str, user: &str, env: Variables, draft: &mut Job) -> CommandAction {
+pub(super) fn convert_command(
+    command: &str,
+    user: &str,
+    env: Variables,
+    draft: &mut Job,
+) -> CommandAction {
     draft.start_once();
     let of_mail = MAIL_VARIABLES.iter().filter(|name| env.contains_key(**name));
     draft.left_out.extend(of_mail.map(|name| format!("the effect of {name} on mails")));
-    let of_machine = MACHINE_DIFFERENCES.iter().filter(|(parts, _)| parts.iter().any(|part| command.contains(part)));
+    let of_machine = MACHINE_DIFFERENCES
+        .iter()
+        .filter(|(parts, _)| parts.iter().any(|part| command.contains(part)));
     draft.differences.extend(of_machine.map(|(_, what)| (*what).to_owned()));
     let dir = env.get("HOME").cloned();
     let shell = env.get("SHELL").map_or("/bin/sh", String::as_str).to_owned();

@@ -14,7 +14,8 @@ const COMMENT_WORDS_MAX: usize = 4;
 const NAME_WORDS_MAX: usize = 6;
 
 impl Line<'_> {
-    /// Returns the user and the command, without differences in whitespace. `owner` is the user of a personal crontab.
+    /// Returns the user and the command, without differences in whitespace. `owner` is the user of
+    /// a personal crontab.
     pub(super) fn identity(&self, owner: Option<&str>) -> String {
         Vec::from_iter(owner.into_iter().chain(self.rest.split_whitespace())).join(" ")
     }
@@ -23,13 +24,17 @@ impl Line<'_> {
         short_hash(&self.identity(Some(&self.schedule)))
     }
 
-    /// Returns the name that a person would give: that of the file, followed by Ansible's name, a short comment, or the command.
+    /// Returns the name that a person would give: that of the file, followed by Ansible's name, a
+    /// short comment, or the command.
     pub(super) fn name(&self, owner: Option<&str>, file: &str) -> String {
         let is_title = |text: &&str| {
-            text.starts_with(char::is_alphabetic) && !text.contains('/') && text.split(' ').count() <= COMMENT_WORDS_MAX
+            text.starts_with(char::is_alphabetic)
+                && !text.contains('/')
+                && text.split(' ').count() <= COMMENT_WORDS_MAX
         };
-        let managed =
-            ["Ansible: ", "Puppet Name: ", "Chef Name: "].iter().find_map(|lead| self.comment.strip_prefix(lead));
+        let managed = ["Ansible: ", "Puppet Name: ", "Chef Name: "]
+            .iter()
+            .find_map(|lead| self.comment.strip_prefix(lead));
         let title = managed.or(Some(self.description.as_str()).filter(is_title)).map_or_else(
             || {
                 let command = split_words(self.rest, owner.is_none().into()).1;
@@ -42,7 +47,9 @@ impl Line<'_> {
             (None, "-" | "") => vec!["crontab"],
             _ => file.split('-').collect(),
         };
-        for word in title.split(|c: char| !c.is_alphanumeric() && !"._".contains(c)).take(NAME_WORDS_MAX) {
+        for word in
+            title.split(|c: char| !c.is_alphanumeric() && !"._".contains(c)).take(NAME_WORDS_MAX)
+        {
             let word = word.trim_end_matches(".sh").trim_matches('.');
             if !word.is_empty() && !words.contains(&word) {
                 words.push(word);
@@ -53,8 +60,8 @@ impl Line<'_> {
     }
 }
 
-/// What a task has replaced. Its action stores this in `replaces`, so that a worker can tell without any record on its machine whether cron
-/// or systemd runs the job again.
+/// What a task has replaced. Its action stores this in `replaces`, so that a worker can tell
+/// without any record on its machine whether cron or systemd runs the job again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Original<'a> {
     /// A timer, written as its name.
@@ -86,26 +93,36 @@ impl<'a> Original<'a> {
 
     /// Returns the value of `replaces` for the line with this number in the text of a crontab.
     pub fn describe_line(path: &str, crontab: &str, number: usize, task: &str) -> String {
-        let line = read_lines(crontab, Dialect::Cronie).into_iter().find(|line| line.number == number);
+        let line =
+            read_lines(crontab, Dialect::Cronie).into_iter().find(|line| line.number == number);
         format!("{path}#{}#{task}", line.map(|line| line.fingerprint()).unwrap_or_default())
     }
 }
 
 impl OriginalLine<'_> {
-    /// Returns the numbers of the active lines that run the job. A line that differs from the original counts only if it has the task's
-    /// name and the marked line is gone, as after a changed playbook. Beside the marked line, it is a new job.
+    /// Returns the numbers of the active lines that run the job. A line that differs from the
+    /// original counts only if it has the task's name and the marked line is gone, as after a
+    /// changed playbook. Beside the marked line, it is a new job.
     pub fn find_active(&self, crontab: &str) -> Vec<usize> {
-        let owner = if let CrontabPlace::Spool(user) = CrontabPlace::of(self.path) { Some(user) } else { None };
+        let owner = if let CrontabPlace::Spool(user) = CrontabPlace::of(self.path) {
+            Some(user)
+        } else {
+            None
+        };
         let has_name = |line: &Line<'_>| {
-            let name = format!(".{}", line.name(owner, self.path.rsplit('/').next().unwrap_or_default()));
+            let name =
+                format!(".{}", line.name(owner, self.path.rsplit('/').next().unwrap_or_default()));
             let hash = format!("-{}", short_hash(&line.identity(owner)));
             let unnumbered = self.task.trim_end_matches(char::is_numeric).trim_end_matches('-');
             [self.task, unnumbered].iter().any(|task| task.trim_end_matches(&hash).ends_with(&name))
         };
         let lines = read_lines(crontab, Dialect::Cronie).into_iter();
-        let (mut found, others): (Vec<_>, Vec<_>) = lines.partition(|line| self.fingerprint == line.fingerprint());
+        let (mut found, others): (Vec<_>, Vec<_>) =
+            lines.partition(|line| self.fingerprint == line.fingerprint());
         if found.is_empty() && !has_marked_line(crontab.as_bytes(), &take_over_marker(self.task)) {
-            found.extend(others.into_iter().filter(|line| line.schedule != "@reboot" && has_name(line)));
+            found.extend(
+                others.into_iter().filter(|line| line.schedule != "@reboot" && has_name(line)),
+            );
         }
         found.iter().map(|line| line.number).collect()
     }
@@ -118,9 +135,17 @@ mod tests {
     #[test]
     fn name_comes_from_ansible_a_short_comment_or_the_command() {
         for (file, text, expected) in [
-            ("popularity-contest", "@daily root /etc/cron.daily/popularity-contest --crond", "popularity-contest"),
+            (
+                "popularity-contest",
+                "@daily root /etc/cron.daily/popularity-contest --crond",
+                "popularity-contest",
+            ),
             ("backup", "@daily root /opt/backup.sh", "backup"),
-            ("shop", "# m h dom | mon\n#Ansible: Send the invoices\n@daily root php app x", "shop-send-the-invoices"),
+            (
+                "shop",
+                "# m h dom | mon\n#Ansible: Send the invoices\n@daily root php app x",
+                "shop-send-the-invoices",
+            ),
             ("shop", "# Nightly backup.\n@daily root tar c /srv", "shop-nightly-backup"),
             ("shop", "# Ann has added this for the audit\n@daily root report", "shop-report"),
             (
@@ -135,8 +160,11 @@ mod tests {
 
     #[test]
     fn restored_line_is_told_from_a_new_job() {
-        let replaces = Original::describe_line("/etc/cron.d/db", "@daily root dump --all\n", 1, "a.db-dump");
-        let Some(Original::Line(original)) = Original::parse(&replaces) else { panic!("{replaces}") };
+        let replaces =
+            Original::describe_line("/etc/cron.d/db", "@daily root dump --all\n", 1, "a.db-dump");
+        let Some(Original::Line(original)) = Original::parse(&replaces) else {
+            panic!("{replaces}")
+        };
         let marked = "# taken over by sched as a.db-dump: @daily root dump --all\n";
         for (first, second, expected) in [
             (marked, "", false),

@@ -1,12 +1,13 @@
 //! Cron dialect of the Go library robfig/cron, which Kubernetes uses.
 
+use sched_core::schedule::{
+    RepeatedTimePolicy, Schedule, SkippedTimePolicy, expand_cron_macro, from_unix_seconds,
+    parse_duration, to_unix_seconds,
+};
+
 use crate::error::TranslationError;
 use crate::expression::{Context, Expression};
 use crate::fields::{Fields, NATIVE_SYNTAX, WEEKDAY, split_fields};
-use sched_core::schedule::{
-    RepeatedTimePolicy, Schedule, SkippedTimePolicy, expand_cron_macro, from_unix_seconds, parse_duration,
-    to_unix_seconds,
-};
 
 /// Translates a cron expression of five fields, or an interval.
 pub(super) fn translate(text: &str, context: &Context<'_>) -> Result<Expression, TranslationError> {
@@ -20,17 +21,23 @@ pub(super) fn translate(text: &str, context: &Context<'_>) -> Result<Expression,
         return translate_interval(every, context);
     }
     let [minute, hour, day, month, weekday] = split_fields(expand_cron_macro(text))?;
-    // A field with a step, such as `*/2`, does not count as a wildcard when the day-of-month and weekday fields are combined.
-    let is_open = |text: &str| text.split(',').any(|item| matches!(item, "*" | "?" | "*/1" | "?/1"));
-    let mut fields = Fields::parse(["0", minute, hour, day, month, weekday], &WEEKDAY, |unit, text| {
-        unit.parse_field(text, NATIVE_SYNTAX)
-    })?;
+    // A field with a step, such as `*/2`, does not count as a wildcard when the day-of-month and
+    // weekday fields are combined.
+    let is_open =
+        |text: &str| text.split(',').any(|item| matches!(item, "*" | "?" | "*/1" | "?/1"));
+    let mut fields =
+        Fields::parse(["0", minute, hour, day, month, weekday], &WEEKDAY, |unit, text| {
+            unit.parse_field(text, NATIVE_SYNTAX)
+        })?;
     fields.both = is_open(day) || is_open(weekday);
-    Expression::new(&[fields.to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))?], context)
+    Expression::new(
+        &[fields.to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))?],
+        context,
+    )
 }
 
-/// Translates the duration after `@every`, rounded down to whole seconds. The original scheduler counts the interval from its last run. The
-/// translated schedule counts it from now.
+/// Translates the duration after `@every`, rounded down to whole seconds. The original scheduler
+/// counts the interval from its last run. The translated schedule counts it from now.
 fn translate_interval(text: &str, context: &Context<'_>) -> Result<Expression, TranslationError> {
     let every_ms = match parse_duration(text) {
         Ok(ms) if !text.contains(['d', 'w', 'P', 'p']) => (ms / 1000).max(1) * 1000,

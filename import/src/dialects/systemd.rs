@@ -1,12 +1,16 @@
-//! Translates the `OnCalendar` expressions of systemd timers. systemd calls these expressions "calendar events".
+//! Translates the `OnCalendar` expressions of systemd timers. systemd calls these expressions
+//! "calendar events".
+
+use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
 use crate::error::TranslationError;
 use crate::expression::{Context, SearchBehavior, Translation};
-use crate::fields::{Field, FieldSpec, Fields, MONTH_DAY, STAR_ONLY_SYNTAX, SyntaxRules, WEEKDAY, WEEKDAY_NAMES};
-use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
+use crate::fields::{
+    Field, FieldSpec, Fields, MONTH_DAY, STAR_ONLY_SYNTAX, SyntaxRules, WEEKDAY, WEEKDAY_NAMES,
+};
 
-/// Expands a shorthand such as `daily`, as systemd's calendarspec.c does. The misspelling `anually` is intended, because systemd still
-/// accepts it for old units.
+/// Expands a shorthand such as `daily`, as systemd's calendarspec.c does. The misspelling `anually`
+/// is intended, because systemd still accepts it for old units.
 fn expand_shorthand(word: &str) -> &str {
     match word.to_ascii_lowercase().as_str() {
         "minutely" => "*-*-* *:*:00",
@@ -22,11 +26,16 @@ fn expand_shorthand(word: &str) -> &str {
 }
 
 /// Reads `[weekdays] [[year-]month-day] [hour:minute[:second]] [zone]`.
-pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
-    let rejected = |what: &str| TranslationError::Refused(format!("{text:?} is not valid there: {what}"));
+pub(crate) fn translate_on_calendar(
+    text: &str,
+    context: &Context<'_>,
+) -> Result<Translation, TranslationError> {
+    let rejected =
+        |what: &str| TranslationError::Refused(format!("{text:?} is not valid there: {what}"));
     let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
     let may_have_zone = words.len() > 1;
-    let zone = words.pop_if(|word| may_have_zone && context.zones.zone(word).is_some()).map(str::to_owned);
+    let zone =
+        words.pop_if(|word| may_have_zone && context.zones.zone(word).is_some()).map(str::to_owned);
     if let [word] = words[..] {
         words = expand_shorthand(word).split(' ').collect();
     }
@@ -56,23 +65,34 @@ pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result
         let what = "fractions of a second have no counterpart here";
         return Err(TranslationError::Unsupported(what.to_owned()));
     }
-    let mut fields = Fields::parse([second, minute, hour, day, month, ""], &WEEKDAY, |unit, text| match *unit {
-        WEEKDAY => Ok(weekdays.clone()),
-        MONTH_DAY if is_back => parse_days_from_month_end(text),
-        _ => parse_component(unit, text),
-    })?;
+    let mut fields = Fields::parse(
+        [second, minute, hour, day, month, ""],
+        &WEEKDAY,
+        |unit, text| match *unit {
+            WEEKDAY => Ok(weekdays.clone()),
+            MONTH_DAY if is_back => parse_days_from_month_end(text),
+            _ => parse_component(unit, text),
+        },
+    )?;
     fields.years = translate_years(year)?;
-    let read = simplify_last_weekday(fields).to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::First))?;
+    let read = simplify_last_weekday(fields)
+        .to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::First))?;
     Ok(Translation { zone, search: SearchBehavior::SamePass, ..read })
 }
 
-/// Rewrites "a Friday in the last seven days of the month" as `5L`, and likewise for other weekdays.
+/// Rewrites "a Friday in the last seven days of the month" as `5L`, and likewise for other
+/// weekdays.
 fn simplify_last_weekday(mut fields: Fields) -> Fields {
-    let is_last_week =
-        fields.days.special.iter().map(String::as_str).eq(["L", "L-1", "L-2", "L-3", "L-4", "L-5", "L-6"]);
+    let is_last_week = fields
+        .days
+        .special
+        .iter()
+        .map(String::as_str)
+        .eq(["L", "L-1", "L-2", "L-3", "L-4", "L-5", "L-6"]);
     if is_last_week && fields.weekdays.numbers != WEEKDAY.wildcard_bits() {
         let days = (0..7).filter(|day| fields.weekdays.numbers >> day & 1 == 1);
-        fields.weekdays = Field { special: days.map(|day| format!("{day}L")).collect(), ..Field::default() };
+        fields.weekdays =
+            Field { special: days.map(|day| format!("{day}L")).collect(), ..Field::default() };
         fields.days = MONTH_DAY.wildcard();
     }
     fields
@@ -111,17 +131,21 @@ fn parse_component(unit: &FieldSpec, text: &str) -> Result<Field, TranslationErr
                 let step = step.parse::<u32>().unwrap_or_default();
                 step.saturating_add(first.into()) > u32::from(unit.most)
             });
-        if range == "*" || !step.is_empty() && is_short || range.starts_with(|c: char| c.is_ascii_alphabetic()) {
+        if range == "*"
+            || !step.is_empty() && is_short
+            || range.starts_with(|c: char| c.is_ascii_alphabetic())
+        {
             return Err(unit.invalid_value_error(item));
         }
     }
     unit.parse_field(&text, STAR_ONLY_SYNTAX)
 }
 
-/// Parses days that count from the end of the month, where `1` is the last day. An item that has a step but no range, such as `7/2`,
-/// repeats until the month ends.
+/// Parses days that count from the end of the month, where `1` is the last day. An item that has a
+/// step but no range, such as `7/2`, repeats until the month ends.
 fn parse_days_from_month_end(text: &str) -> Result<Field, TranslationError> {
-    // A day that is counted from the end of the month can be at most 28 days back, the length of the shortest month.
+    // A day that is counted from the end of the month can be at most 28 days back, the length of
+    // the shortest month.
     let back = FieldSpec { most: 28, end: 28, ..MONTH_DAY };
     let mut days = 0;
     for item in text.replace("..", "-").split(',') {
@@ -138,7 +162,9 @@ fn parse_days_from_month_end(text: &str) -> Result<Field, TranslationError> {
     }
     let back = (0..28).filter(|back| days >> (back + 1) & 1 == 1);
     Ok(Field {
-        special: back.map(|back| if back == 0 { "L".to_owned() } else { format!("L-{back}") }).collect(),
+        special: back
+            .map(|back| if back == 0 { "L".to_owned() } else { format!("L-{back}") })
+            .collect(),
         ..Field::default()
     })
 }
@@ -156,8 +182,9 @@ fn translate_years(text: &str) -> Result<Option<String>, TranslationError> {
         _ => Err(rejected()),
     };
     let items = text.split(',').map(|item| {
-        let (range, step) =
-            item.split_once('/').map_or((item, String::new()), |(range, step)| (range, format!("/{step}")));
+        let (range, step) = item
+            .split_once('/')
+            .map_or((item, String::new()), |(range, step)| (range, format!("/{step}")));
         let range = match range.split_once("..") {
             Some((first, last)) => format!("{}-{}", year(first)?, year(last)?),
             None => year(range)?,

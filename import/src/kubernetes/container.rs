@@ -1,14 +1,25 @@
 //! Converts the pod of a Kubernetes Job into a container action that runs on a worker's machine.
 
-use crate::plan::Job;
-use sched_proto::action::{Action, ContainerAction, ContainerLimits, HOST_NETWORK, PullPolicy, Volume};
+use sched_proto::action::{
+    Action, ContainerAction, ContainerLimits, HOST_NETWORK, PullPolicy, Volume,
+};
 use serde_json::Value;
 
-/// Fields of a Job that cause no warning, because they are either imported or meaningless outside Kubernetes.
-const KNOWN_JOB_FIELDS: [&str; 4] = ["template", "backoffLimit", "activeDeadlineSeconds", "ttlSecondsAfterFinished"];
+use crate::plan::Job;
+
+/// Fields of a Job that cause no warning, because they are either imported or meaningless outside
+/// Kubernetes.
+const KNOWN_JOB_FIELDS: [&str; 4] =
+    ["template", "backoffLimit", "activeDeadlineSeconds", "ttlSecondsAfterFinished"];
 /// Fields of a pod that the importer handles. Other fields are reported as not imported.
-const KNOWN_POD_FIELDS: [&str; 6] =
-    ["containers", "securityContext", "restartPolicy", "activeDeadlineSeconds", "hostNetwork", "volumes"];
+const KNOWN_POD_FIELDS: [&str; 6] = [
+    "containers",
+    "securityContext",
+    "restartPolicy",
+    "activeDeadlineSeconds",
+    "hostNetwork",
+    "volumes",
+];
 /// Fields of a container that the importer knows. Other fields are reported as not imported.
 const KNOWN_CONTAINER_FIELDS: [&str; 12] = [
     "name",
@@ -24,8 +35,8 @@ const KNOWN_CONTAINER_FIELDS: [&str; 12] = [
     "terminationMessagePath",
     "terminationMessagePolicy",
 ];
-/// Fields that Kubernetes fills in, each with its default value as JSON. Such a field is reported as not imported only if it has a
-/// different value.
+/// Fields that Kubernetes fills in, each with its default value as JSON. Such a field is reported
+/// as not imported only if it has a different value.
 const DEFAULT_VALUES: [(&str, &str); 5] = [
     ("completions", "1"),
     ("parallelism", "1"),
@@ -52,12 +63,19 @@ pub(super) fn container_action(template: &Value, draft: &mut Job) -> Result<Acti
         ("resources.", &container["resources"], &["limits"]),
     ];
     for (prefix, object, known) in levels {
-        let is_default = |(name, json): &&(&str, &str)| json.parse::<Value>().is_ok_and(|value| object[name] == value);
+        let is_default = |(name, json): &&(&str, &str)| {
+            json.parse::<Value>().is_ok_and(|value| object[name] == value)
+        };
         let defaults = DEFAULT_VALUES.iter().filter(is_default).map(|(name, _)| *name);
-        draft.report_other_fields(prefix, object, &defaults.chain(known.iter().copied()).collect::<Vec<_>>());
+        draft.report_other_fields(
+            prefix,
+            object,
+            &defaults.chain(known.iter().copied()).collect::<Vec<_>>(),
+        );
     }
-    let is_words =
-        |list: &Value| list.is_null() || list.as_array().is_some_and(|list| list.iter().all(Value::is_string));
+    let is_words = |list: &Value| {
+        list.is_null() || list.as_array().is_some_and(|list| list.iter().all(Value::is_string))
+    };
     if let Some(name) = ["command", "args"].into_iter().find(|name| !is_words(&container[name])) {
         return Err(format!("{name} is not a list of texts"));
     }
@@ -76,8 +94,10 @@ pub(super) fn container_action(template: &Value, draft: &mut Job) -> Result<Acti
     action.set_pull(pull_policy(container, &action.image));
     convert_env(container, &mut action, draft);
     let contexts = [&pod["securityContext"], &container["securityContext"]];
-    let [user, group] = ["runAsUser", "runAsGroup"].map(|name| contexts.iter().rev().find_map(|of| of[name].as_u64()));
-    action.user = user.map(|user| group.map_or(user.to_string(), |group| format!("{user}:{group}")));
+    let [user, group] = ["runAsUser", "runAsGroup"]
+        .map(|name| contexts.iter().rev().find_map(|of| of[name].as_u64()));
+    action.user =
+        user.map(|user| group.map_or(user.to_string(), |group| format!("{user}:{group}")));
     for context in contexts {
         convert_security_context(context, &mut action, draft);
     }
@@ -94,12 +114,14 @@ fn command_words(list: &Value) -> Vec<String> {
     list.as_array().into_iter().flatten().filter_map(unescape_dollars).collect()
 }
 
-/// Returns the string with each `$$` replaced by `$`, as Kubernetes does in command arguments and in the values of environment variables.
+/// Returns the string with each `$$` replaced by `$`, as Kubernetes does in command arguments and
+/// in the values of environment variables.
 fn unescape_dollars(value: &Value) -> Option<String> {
     value.as_str().map(|text| text.replace("$$", "$"))
 }
 
-/// Parses a boolean as `kubectl` does, which includes YAML 1.1 words such as `yes` and `off`. A missing value is false.
+/// Parses a boolean as `kubectl` does, which includes YAML 1.1 words such as `yes` and `off`. A
+/// missing value is false.
 pub(super) fn parse_flag(value: &Value) -> Option<bool> {
     match value.as_str().map(str::to_ascii_lowercase).as_deref() {
         Some("y" | "yes" | "on" | "true") => Some(true),
@@ -112,7 +134,8 @@ fn is_on(flag: &Value) -> bool {
     parse_flag(flag) == Some(true)
 }
 
-/// Returns the pull policy. By default, Kubernetes pulls before each run only if the tag is `latest` or missing.
+/// Returns the pull policy. By default, Kubernetes pulls before each run only if the tag is
+/// `latest` or missing.
 fn pull_policy(container: &Value, image: &str) -> PullPolicy {
     let name = image.rsplit('/').next().unwrap_or_default();
     match container["imagePullPolicy"].as_str() {
@@ -126,7 +149,11 @@ fn pull_policy(container: &Value, image: &str) -> PullPolicy {
 fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut Job) {
     for variable in container["env"].as_array().into_iter().flatten() {
         let name = as_owned_string(&variable["name"]).unwrap_or_default();
-        draft.report_other_fields(&format!("env.{name}."), variable, &["name", "value", "valueFrom"]);
+        draft.report_other_fields(
+            &format!("env.{name}."),
+            variable,
+            &["name", "value", "valueFrom"],
+        );
         let from = &variable["valueFrom"];
         if !variable["value"].is_string() && !variable["value"].is_null() {
             draft.left_out.push(format!("variable {name}, whose value is not a text"));
@@ -138,7 +165,8 @@ fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut Job)
             action.env.insert(name, value);
         } else if from["secretKeyRef"].is_object() {
             draft.left_out.push(format!(
-                "variable {name} from a Secret: create it with `schedcli secret set`, and name it in the task"
+                "variable {name} from a Secret: create it with `schedcli secret set`, and name \
+                 it in the task"
             ));
         } else {
             draft.left_out.push(format!("variable {name}, whose value Kubernetes finds"));
@@ -151,20 +179,26 @@ fn convert_security_context(context: &Value, action: &mut ContainerAction, draft
         match name.as_str() {
             "privileged" => action.privileged = is_on(value),
             "runAsUser" | "runAsGroup" if action.user.is_some() => {}
-            // Nothing needs converting, because a task's container can never escalate its privileges.
+            // Nothing needs converting, because a task's container can never escalate its
+            // privileges.
             "allowPrivilegeEscalation" if !is_on(value) => {}
             _ => draft.left_out.push(format!("securityContext.{name}")),
         }
     }
 }
 
-/// Converts `hostPath` volumes. Other volumes exist only in Kubernetes, and are reported as left out.
+/// Converts `hostPath` volumes. Other volumes exist only in Kubernetes, and are reported as left
+/// out.
 fn convert_volumes(pod: &Value, container: &Value, action: &mut ContainerAction, draft: &mut Job) {
     let known = pod["volumes"].as_array().map_or(&[][..], Vec::as_slice);
     for mount in container["volumeMounts"].as_array().into_iter().flatten() {
         let target = as_owned_string(&mount["mountPath"]).unwrap_or_default();
         let volume = known.iter().find(|volume| volume["name"] == mount["name"]);
-        draft.report_other_fields("volumeMounts.", mount, &["name", "mountPath", "subPath", "readOnly"]);
+        draft.report_other_fields(
+            "volumeMounts.",
+            mount,
+            &["name", "mountPath", "subPath", "readOnly"],
+        );
         if let Some(volume) = volume.filter(|volume| volume["hostPath"].is_object()) {
             draft.report_other_fields("volumes.", volume, &["name", "hostPath"]);
             draft.report_other_fields("volumes.hostPath.", &volume["hostPath"], &["path"]);
@@ -191,7 +225,9 @@ fn convert_limits(resources: &Value, action: &mut ContainerAction, draft: &mut J
         match (name.as_str(), amount) {
             // The casts saturate if an amount is too large for the integer type.
             ("memory", Some(bytes)) => limits.memory_bytes = Some(bytes as u64),
-            ("cpu", Some(processors)) => limits.millicpus = Some((processors * 1000.0).round() as u32),
+            ("cpu", Some(processors)) => {
+                limits.millicpus = Some((processors * 1000.0).round() as u32)
+            }
             _ => draft.left_out.push(format!("limit {name}: {value}")),
         }
     }
@@ -218,21 +254,27 @@ fn parse_quantity(value: &Value) -> Option<f64> {
         return Some(number);
     }
     let text = value.as_str()?;
-    let (digits, factor) = UNITS.iter().find_map(|(unit, factor)| Some((text.strip_suffix(*unit)?, factor)))?;
+    let (digits, factor) =
+        UNITS.iter().find_map(|(unit, factor)| Some((text.strip_suffix(*unit)?, factor)))?;
     let number: f64 = digits.parse().ok()?;
     (number.is_finite() && number >= 0.0).then_some(number * factor)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn container_with_its_own_user_keeps_the_group_of_the_pod() {
         let container = json!({"image": "a", "securityContext": {"runAsUser": 2}});
-        let pod = json!({"securityContext": {"runAsUser": 1, "runAsGroup": 3}, "containers": [container]});
-        let action = container_action(&json!({"spec": {"template": {"spec": pod}}}), &mut Job::default());
+        let pod = json!({
+            "securityContext": {"runAsUser": 1, "runAsGroup": 3},
+            "containers": [container],
+        });
+        let action =
+            container_action(&json!({"spec": {"template": {"spec": pod}}}), &mut Job::default());
         let Ok(Action::Container(action)) = action else { panic!("no container") };
         assert_eq!(action.user.as_deref(), Some("2:3"));
     }

@@ -1,26 +1,34 @@
 //! Builds the action that starts the service of a timer.
 //!
-//! The action asks systemd to start the service, as the timer does. So the service keeps its user, environment files, sandbox, conditions
-//! and dependencies, and later changes to its files take effect.
+//! The action asks systemd to start the service, as the timer does. So the service keeps its user,
+//! environment files, sandbox, conditions and dependencies, and later changes to its files take
+//! effect.
 
-use super::unit::{Manager, Unit};
 use sched_proto::action::CommandAction;
 
-/// Starts the service `$0` of the manager `$1`, waits for its end, and prints its lines of the journal. A cancel stops the service.
+use super::unit::{Manager, Unit};
+
+/// Starts the service `$0` of the manager `$1`, waits for its end, and prints its lines of the
+/// journal. A cancel stops the service.
 const SCRIPT: &str = r#"export XDG_RUNTIME_DIR=/run/user/$(id -u); since=$(date +@%s.%6N)
 trap 'systemctl $1 stop -- "$0"' TERM
 systemctl $1 start --wait --quiet -- "$0" & wait $!; code=$?
 journalctl --sync 2>/dev/null; journalctl ${1#--system} --quiet --output cat --unit "$0" --since $since; exit $code"#;
 
-pub(super) fn start_service(name: &str, unit: &Unit, manager: Manager<'_>) -> Result<CommandAction, String> {
+pub(super) fn start_service(
+    name: &str,
+    unit: &Unit,
+    manager: Manager<'_>,
+) -> Result<CommandAction, String> {
     if unit.flag("Unit", "RefuseManualStart") || unit.flag("Service", "RemainAfterExit") {
         return Err(format!("starts {name}, which has RefuseManualStart or RemainAfterExit"));
     }
     let (flag, user) = match manager {
         Manager::System => ("--system", "root"),
-        Manager::User(user) => {
-            ("--user", user.ok_or("is a unit of a user whom its path does not name; --user names the user")?)
-        }
+        Manager::User(user) => (
+            "--user",
+            user.ok_or("is a unit of a user whom its path does not name; --user names the user")?,
+        ),
     };
     let argv = ["/bin/sh", "-c", SCRIPT, name, flag].map(str::to_owned).into();
     Ok(CommandAction { argv, user: Some(user.to_owned()), ..CommandAction::default() })

@@ -1,15 +1,10 @@
 //! Calendars. The leader sets and deletes them; any node can read them.
 //!
-//! If a calendar has a source URL, the leader fetches it before accepting the calendar. A wrong URL is therefore reported to the caller at
-//! once.
+//! If a calendar has a source URL, the leader fetches it before accepting the calendar. A wrong URL
+//! is therefore reported to the caller at once.
 
-use super::tasks::changes::key_reused_error;
-use super::{CallerApi, redact};
-use crate::schedules::calendar_fetch::{self, FetchedCalendar};
-use crate::shared::StopOnFault;
-use crate::shared::shares::{Pool, QuotaKey};
-use crate::status;
-use crate::status::ApiError;
+use std::sync::LazyLock;
+
 use sched_core::Rejection;
 use sched_core::access::{Access, NamespaceRules};
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
@@ -22,16 +17,27 @@ use sched_core::task::validate;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::v1;
 use sched_worker::executors::on_behalf_of;
-use std::sync::LazyLock;
+
+use super::tasks::changes::key_reused_error;
+use super::{CallerApi, redact};
+use crate::schedules::calendar_fetch::{self, FetchedCalendar};
+use crate::shared::StopOnFault;
+use crate::shared::shares::{Pool, QuotaKey};
+use crate::status;
+use crate::status::ApiError;
 
 /// A reply lists at most this many of the tasks that use a calendar.
 const LISTED_CALENDAR_USERS_MAX: usize = 100;
-/// Maximum number of calendar sources that one namespace may fetch at the same time. Each source can be up to 16 MiB in size.
+/// Maximum number of calendar sources that one namespace may fetch at the same time. Each source
+/// can be up to 16 MiB in size.
 const CONCURRENT_FETCHES_MAX: usize = 4;
 
 static FETCHES: LazyLock<Pool> = LazyLock::new(|| Pool::new(CONCURRENT_FETCHES_MAX));
 
-pub(crate) async fn set(api: &CallerApi, mut call: v1::SetCalendarRequest) -> Result<v1::SetCalendarReply, ApiError> {
+pub(crate) async fn set(
+    api: &CallerApi,
+    mut call: v1::SetCalendarRequest,
+) -> Result<v1::SetCalendarReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     api.check_disk_space(context.key.as_ref())?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
@@ -42,9 +48,11 @@ pub(crate) async fn set(api: &CallerApi, mut call: v1::SetCalendarRequest) -> Re
         reply
     } else {
         if let Some(source) = calendar.source.take() {
-            FetchedCalendar { calendar, warnings } = fetch_source(api, &namespace, (calendar, *source)).await?;
+            FetchedCalendar { calendar, warnings } =
+                fetch_source(api, &namespace, (calendar, *source)).await?;
         }
-        ClosedTimes::compile(&calendar, &*api.zones).map_err(|e| Rejection::invalid("calendar.zone", e.to_string()))?;
+        ClosedTimes::compile(&calendar, &*api.zones)
+            .map_err(|e| Rejection::invalid("calendar.zone", e.to_string()))?;
         let command = Command::SetCalendar {
             namespace: namespace.clone(),
             name: name.clone(),
@@ -54,10 +62,19 @@ pub(crate) async fn set(api: &CallerApi, mut call: v1::SetCalendarRequest) -> Re
         context.propose(api, command).await?
     };
     let reply = to_wire::set_calendar_reply(&reply).ok_or_else(key_reused_error)?;
-    // The numbers come from the stored calendar, which another call may have changed in the meantime.
-    let stored: Option<Calendar> = read_record(&api.replica.view(), &Key::Calendar(&namespace, &name)).or_stop();
-    let summary = stored.map(|calendar| to_wire::calendar_summary(&name, &calendar)).unwrap_or_default();
-    Ok(v1::SetCalendarReply { name, days: summary.days, intervals: summary.intervals, warnings, ..reply })
+    // The numbers come from the stored calendar, which another call may have changed in the
+    // meantime.
+    let stored: Option<Calendar> =
+        read_record(&api.replica.view(), &Key::Calendar(&namespace, &name)).or_stop();
+    let summary =
+        stored.map(|calendar| to_wire::calendar_summary(&name, &calendar)).unwrap_or_default();
+    Ok(v1::SetCalendarReply {
+        name,
+        days: summary.days,
+        intervals: summary.intervals,
+        warnings,
+        ..reply
+    })
 }
 
 /// Fetches a new calendar from its source URL, after checking that the caller may use that source.
@@ -85,7 +102,8 @@ async fn fetch_source(
     Ok(reading.map_err(|problem| status::invalid_field("url", problem))?)
 }
 
-/// Returns the calendar's source, and redacts the parts that the caller may not see. Returns `None` if the calendar has no source.
+/// Returns the calendar's source, and redacts the parts that the caller may not see. Returns `None`
+/// if the calendar has no source.
 fn visible_source(
     view: &impl View,
     access: &Access,
@@ -96,7 +114,11 @@ fn visible_source(
     let source = calendar.source.as_deref()?;
     let key = Key::SourceStatus(namespace, name);
     let status: Option<SourceStatus> = read_record(view, &key).or_stop();
-    Some(redact::redact_source(access, namespace, to_wire::calendar_source(source, status.as_ref())))
+    Some(redact::redact_source(
+        access,
+        namespace,
+        to_wire::calendar_source(source, status.as_ref()),
+    ))
 }
 
 pub(crate) async fn delete(
@@ -110,14 +132,22 @@ pub(crate) async fn delete(
     Ok(v1::DeleteCalendarReply {})
 }
 
-pub(crate) async fn get(api: &CallerApi, call: v1::GetCalendarRequest) -> Result<v1::GetCalendarReply, ApiError> {
+pub(crate) async fn get(
+    api: &CallerApi,
+    call: v1::GetCalendarRequest,
+) -> Result<v1::GetCalendarReply, ApiError> {
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let (view, access) = api.read(Call::GetCalendar).await?;
     access.check_call(Call::GetCalendar, Some(&namespace))?;
     let key = Key::Calendar(&namespace, &name);
     let found: Option<Calendar> = read_record(&view, &key).or_stop();
-    let calendar = found.ok_or_else(|| status::not_found(format!("calendar {name:?} in namespace {namespace:?}")))?;
-    let users = keys::CalendarUse::with(&namespace).with(&name).ids(&view, LISTED_CALENDAR_USERS_MAX).or_stop();
+    let calendar = found.ok_or_else(|| {
+        status::not_found(format!("calendar {name:?} in namespace {namespace:?}"))
+    })?;
+    let users = keys::CalendarUse::with(&namespace)
+        .with(&name)
+        .ids(&view, LISTED_CALENDAR_USERS_MAX)
+        .or_stop();
     let source = visible_source(&view, &access, &namespace, &name, &calendar.spec);
     Ok(v1::GetCalendarReply {
         name,
@@ -128,13 +158,18 @@ pub(crate) async fn get(api: &CallerApi, call: v1::GetCalendarRequest) -> Result
     })
 }
 
-pub(crate) async fn list(api: &CallerApi, call: v1::ListCalendarsRequest) -> Result<v1::ListCalendarsReply, ApiError> {
+pub(crate) async fn list(
+    api: &CallerApi,
+    call: v1::ListCalendarsRequest,
+) -> Result<v1::ListCalendarsReply, ApiError> {
     // The name is a placeholder; only the namespace is used.
     let (namespace, _) = from_wire::calendar_name(call.namespace, "any".to_owned())?;
     let (view, access) = api.read(Call::ListCalendars).await?;
     access.check_call(Call::ListCalendars, Some(&namespace))?;
     let mut calendars = Vec::new();
-    for (key, calendar) in keys::Calendar::with(&namespace).records::<Calendar>(&view, CALENDARS_MAX as usize).or_stop()
+    for (key, calendar) in keys::Calendar::with(&namespace)
+        .records::<Calendar>(&view, CALENDARS_MAX as usize)
+        .or_stop()
     {
         let (_, name) = keys::Calendar::decode(&key).unwrap_or_default();
         calendars.push(v1::CalendarSummary {

@@ -1,12 +1,10 @@
 //! `ChangeRuns` retries, cancels or resolves many runs in one call. All front ends use it.
 //!
-//! Each run is changed by a separate command. Permissions and audit logging therefore work as in a call for a single run, and one rejected
-//! command does not stop the rest. Each command's request key is derived from the caller's key and the run id, not from the run's position
-//! in the list. A repeated call therefore changes no run twice, even if its filter now matches different runs.
+//! Each run is changed by a separate command. Permissions and audit logging therefore work as in a
+//! call for a single run, and one rejected command does not stop the rest. Each command's request
+//! key is derived from the caller's key and the run id, not from the run's position in the list. A
+//! repeated call therefore changes no run twice, even if its filter now matches different runs.
 
-use super::tasks::changes;
-use super::{CallerApi, lists};
-use crate::status::ApiError;
 use futures::{StreamExt as _, stream};
 use sched_core::Rejection;
 use sched_core::call::Call;
@@ -15,10 +13,18 @@ use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::show::format_run_id;
 use sched_proto::v1::{self, RunChange};
 
-/// Maximum number of runs that one call changes concurrently. Concurrent commands are batched into shared Raft log entries.
+use super::tasks::changes;
+use super::{CallerApi, lists};
+use crate::status::ApiError;
+
+/// Maximum number of runs that one call changes concurrently. Concurrent commands are batched into
+/// shared Raft log entries.
 const CONCURRENT_CHANGES_MAX: usize = 64;
 
-pub(crate) async fn change_runs(api: &CallerApi, call: v1::ChangeRunsRequest) -> Result<v1::ChangeRunsReply, ApiError> {
+pub(crate) async fn change_runs(
+    api: &CallerApi,
+    call: v1::ChangeRunsRequest,
+) -> Result<v1::ChangeRunsReply, ApiError> {
     let change = call.change();
     let v1::ChangeRunsRequest { request: key, resolution, mut runs, filter, from, .. } = call;
     from_wire::request_key(key.clone())?;
@@ -26,14 +32,24 @@ pub(crate) async fn change_runs(api: &CallerApi, call: v1::ChangeRunsRequest) ->
         RunChange::Retry => Call::Retry,
         RunChange::Cancel => Call::Cancel,
         RunChange::Resolve => Call::Resolve,
-        RunChange::Unspecified => return Err(Rejection::invalid("change", "expected retry, cancel or resolve").into()),
+        RunChange::Unspecified => {
+            return Err(Rejection::invalid("change", "expected retry, cancel or resolve").into());
+        }
     };
     if let Err(denied) = api.caller.access.check_call(single_call, None) {
-        api.auth.usage().record_refusal(Some(api.caller.principal), api.caller.address, single_call);
+        api.auth.usage().record_refusal(
+            Some(api.caller.principal),
+            api.caller.address,
+            single_call,
+        );
         return Err(denied.into());
     }
     if runs.len() > PAGE_ITEMS_MAX as usize || (filter.is_some() && !runs.is_empty()) {
-        return Err(Rejection::invalid("runs", format!("expected up to {PAGE_ITEMS_MAX} runs, or a filter")).into());
+        return Err(Rejection::invalid(
+            "runs",
+            format!("expected up to {PAGE_ITEMS_MAX} runs, or a filter"),
+        )
+        .into());
     }
     let mut reply = v1::ChangeRunsReply::default();
     if let Some(mut filter) = filter {
@@ -52,9 +68,14 @@ pub(crate) async fn change_runs(api: &CallerApi, call: v1::ChangeRunsRequest) ->
         let (run, from) = (Some(id), from.clone());
         async move {
             let outcome = match change {
-                RunChange::Retry => changes::retry(api, v1::RetryRequest { request, run, from }).await,
+                RunChange::Retry => {
+                    changes::retry(api, v1::RetryRequest { request, run, from }).await
+                }
                 RunChange::Cancel => changes::cancel(api, v1::CancelRequest { request, run }).await,
-                _ => changes::resolve_lost_run(api, v1::ResolveRequest { request, run, resolution }).await,
+                _ => {
+                    changes::resolve_lost_run(api, v1::ResolveRequest { request, run, resolution })
+                        .await
+                }
             };
             (id, outcome)
         }
@@ -65,8 +86,11 @@ pub(crate) async fn change_runs(api: &CallerApi, call: v1::ChangeRunsRequest) ->
             reply.changed.push(run);
             continue;
         };
-        // A temporary failure ends the whole call. The client can continue by repeating the call with the same request key.
-        let failure = failure_from_status(&status).filter(|failure| !is_retryable(failure.kind())).ok_or(status)?;
+        // A temporary failure ends the whole call. The client can continue by repeating the call
+        // with the same request key.
+        let failure = failure_from_status(&status)
+            .filter(|failure| !is_retryable(failure.kind()))
+            .ok_or(status)?;
         reply.rejected.push(v1::RejectedRun { run: Some(run), failure: Some(failure) });
     }
     Ok(reply)

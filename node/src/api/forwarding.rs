@@ -1,26 +1,29 @@
 //! Admits client calls, and forwards them to the leader if this node is not the leader.
 //!
-//! A call is forwarded at most once. The forwarding node does not decode the call, and passes on the caller's token. Every response names
-//! the leader, so that the client can call the leader directly next time.
+//! A call is forwarded at most once. The forwarding node does not decode the call, and passes on
+//! the caller's token. Every response names the leader, so that the client can call the leader
+//! directly next time.
 
-use super::ApiContext;
-use crate::auth::Caller;
-use crate::auth::origin::{self, CallSource};
-use crate::status;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
 use http::{HeaderValue, Request, Response};
 use sched_core::call::{AnsweredBy, Call, ExpectedCallDuration};
 use sched_proto::metadata::{CLIENT_ORIGIN_KEY, FORWARDED_FOR, LOCAL_READ};
 use sched_proto::v1::FailureKind;
 use sched_raft::{CommandOrigin, Leader, Role};
-use std::convert::Infallible;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Body as _, BoxFuture};
 use tower::ServiceExt;
+
+use super::ApiContext;
+use crate::auth::Caller;
+use crate::auth::origin::{self, CallSource};
+use crate::status;
 
 /// How long a call waits for an election. The client's deadline may be shorter.
 const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,8 +36,8 @@ pub(crate) fn has_one_message(path: &str) -> bool {
     call.is_none_or(|call| call.length() != ExpectedCallDuration::Stream)
 }
 
-/// Admits a call, then passes it to `service` or forwards it to the leader. The semaphore `calls` limits the number of concurrent short
-/// calls across all services.
+/// Admits a call, then passes it to `service` or forwards it to the leader. The semaphore `calls`
+/// limits the number of concurrent short calls across all services.
 pub(crate) async fn dispatch(
     api: &ApiContext,
     calls: &Arc<Semaphore>,
@@ -47,35 +50,47 @@ pub(crate) async fn dispatch(
         return Err(status::internal_error("a call that has not passed the authenticator"));
     };
     let mut place = call.answered_by();
-    if matches!(call, Call::GetRun | Call::ListRuns | Call::Workers) && request.headers().contains_key(LOCAL_READ) {
+    if matches!(call, Call::GetRun | Call::ListRuns | Call::Workers)
+        && request.headers().contains_key(LOCAL_READ)
+    {
         place = AnsweredBy::AnyNode;
     }
     let source = CallSource::from_request(request.headers(), request.extensions().get());
     let source = source.with_token_connection(api.auth.flows.shared_connection_for_caller(caller));
     let origin = source.origin();
     let _admitted = match call.length() {
-        // Only `Short` and `Slow` calls take a permit here. `Long` calls are limited by the node that handles them.
-        ExpectedCallDuration::Short | ExpectedCallDuration::Slow => Some(source.admit(calls).map_err(|problem| {
-            api.counters.overloaded.add(1);
-            status::overloaded(problem, RETRY_AFTER_MS)
-        })?),
+        // Only `Short` and `Slow` calls take a permit here. `Long` calls are limited by the node
+        // that handles them.
+        ExpectedCallDuration::Short | ExpectedCallDuration::Slow => {
+            Some(source.admit(calls).map_err(|problem| {
+                api.counters.overloaded.add(1);
+                status::overloaded(problem, RETRY_AFTER_MS)
+            })?)
+        }
         ExpectedCallDuration::Long | ExpectedCallDuration::Stream => None,
     };
     let elsewhere = match place {
         AnsweredBy::AnyNode => None,
         AnsweredBy::Leader if api.is_leading() => None,
-        // Box the futures of rarely used steps. This function's own future is copied several times for every call, so it should stay small.
-        AnsweredBy::Leader => Box::pin(find_leader(api, request.headers().contains_key(FORWARDED_FOR))).await?,
+        // Box the futures of rarely used steps. This function's own future is copied several times
+        // for every call, so it should stay small.
+        AnsweredBy::Leader => {
+            Box::pin(find_leader(api, request.headers().contains_key(FORWARDED_FOR))).await?
+        }
     };
     match elsewhere {
         None => origin::with_origin(origin, service(request)).await.map_err(|never| match never {}),
-        // The message is unencoded, because this node was the leader a moment ago. The caller tries again.
-        Some(leader) if request.body().is_end_stream() => Err(status::not_leader(Some(&leader.client_address))),
+        // The message is unencoded, because this node was the leader a moment ago. The caller tries
+        // again.
+        Some(leader) if request.body().is_end_stream() => {
+            Err(status::not_leader(Some(&leader.client_address)))
+        }
         Some(leader) => Box::pin(forward(api, request, leader, origin)).await,
     }
 }
 
-/// Returns the leader to forward the call to, or `None` if this node leads. If an election is in progress, waits for it to end.
+/// Returns the leader to forward the call to, or `None` if this node leads. If an election is in
+/// progress, waits for it to end.
 async fn find_leader(api: &ApiContext, forwarded: bool) -> Result<Option<Leader>, Status> {
     let this = api.replica.node();
     let mut roles = api.replica.watch_role();
@@ -89,7 +104,8 @@ async fn find_leader(api: &ApiContext, forwarded: bool) -> Result<Option<Leader>
         Ok(Ok(role)) => role.clone(),
         Ok(Err(_)) => return Err(status::node_stopping()),
         Err(_) => {
-            let text = "no leader is known: the cluster has no quorum, or an election is in progress";
+            let text =
+                "no leader is known: the cluster has no quorum, or an election is in progress";
             return Err(status::failure(FailureKind::NoQuorum, text));
         }
     };
@@ -113,7 +129,8 @@ async fn forward(
     let unknown = |text: String| status::failure(FailureKind::OutcomeUnknown, text);
     let address = leader.client_address;
     let channel = match request.extensions().get::<Call>() {
-        // A worker's stream is long-lived, so it gets its own connection. The shared connection allows only a limited number of streams.
+        // A worker's stream is long-lived, so it gets its own connection. The shared connection
+        // allows only a limited number of streams.
         Some(Call::Connect) => api.channels.connect_dedicated(&address),
         Some(Call::Poll) => api.channels.get_for_poll(&address),
         _ => api.channels.get(&address),
@@ -129,7 +146,9 @@ async fn forward(
     request.headers_mut().insert(CLIENT_ORIGIN_KEY, origin.0.into());
     let answer = channel.oneshot(request);
     tokio::select! {
-        answer = answer => answer.map_err(|e| unknown(format!("the leader at {address} did not answer: {}", e.message()))),
+        answer = answer => answer.map_err(
+            |e| unknown(format!("the leader at {address} did not answer: {}", e.message()))
+        ),
         () = wait_for_other_leader(api.replica.watch_role(), &address) => {
             Err(unknown(format!("the leader at {address} was deposed before it answered")))
         }
@@ -138,7 +157,8 @@ async fn forward(
 
 /// Waits until a different node becomes the leader.
 async fn wait_for_other_leader(mut roles: watch::Receiver<Role>, address: &str) {
-    let other = |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.client_address != address);
+    let other =
+        |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.client_address != address);
     if roles.wait_for(other).await.is_err() {
         std::future::pending().await
     }

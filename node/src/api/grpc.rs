@@ -1,12 +1,12 @@
-//! The gRPC services, and the steps that each call passes through: authentication, leader forwarding, and the service itself.
+//! The gRPC services, and the steps that each call passes through: authentication, leader
+//! forwarding, and the service itself.
 //!
-//! These steps are plain function calls. If they were router layers, each layer would clone and box the inner services and futures on every
-//! call.
+//! These steps are plain function calls. If they were router layers, each layer would clone and box
+//! the inner services and futures on every call.
 
-use super::service::{Handlers, RpcResult};
-use super::{ApiContext, forwarding};
-use crate::auth;
-use crate::shared::shares::Pool;
+use std::convert::Infallible;
+use std::sync::Arc;
+
 use axum::Router;
 use http::{HeaderValue, Request, Response};
 use http_body_util::BodyExt as _;
@@ -19,20 +19,28 @@ use sched_proto::v1::maintenance_server::{self, MaintenanceServer};
 use sched_proto::v1::scheduler_server::{self, Scheduler as _, SchedulerServer};
 use sched_proto::worker::worker_gateway_server::{self, WorkerGateway as _, WorkerGatewayServer};
 use sched_web::Unencoded;
-use std::convert::Infallible;
-use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tower::Service as _;
 
-/// Maximum size of a message to or from a worker. It must fit a batch of results with their output tails.
+use super::service::{Handlers, RpcResult};
+use super::{ApiContext, forwarding};
+use crate::auth;
+use crate::shared::shares::Pool;
+
+/// Maximum size of a message to or from a worker. It must fit a batch of results with their output
+/// tails.
 const WORKER_MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Retry delay for a worker whose stream is rejected because this node already relays too many streams to the leader.
+/// Retry delay for a worker whose stream is rejected because this node already relays too many
+/// streams to the leader.
 const RELAY_RETRY_AFTER_MS: u64 = 1000;
 
-type Handler<R> = fn(&Handlers, tonic::Request<R>) -> futures::future::BoxFuture<'_, RpcResult<<R as Rpc>::Reply>>;
+type Handler<R> = fn(
+    &Handlers,
+    tonic::Request<R>,
+) -> futures::future::BoxFuture<'_, RpcResult<<R as Rpc>::Reply>>;
 
 /// A gRPC service of the client port.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,7 +80,8 @@ pub(crate) struct GrpcServices {
     callers: AuthMode,
     /// Limits the number of concurrent short calls across all services.
     short: Arc<Semaphore>,
-    /// Limits the number of worker streams that this node relays to the leader. Each stream uses a connection on both nodes.
+    /// Limits the number of worker streams that this node relays to the leader. Each stream uses a
+    /// connection on both nodes.
     relays: Arc<Semaphore>,
     handlers: Arc<Handlers>,
     scheduler: SchedulerServer<Handlers>,
@@ -84,7 +93,8 @@ pub(crate) struct GrpcServices {
 impl GrpcServices {
     pub(crate) fn new(api: &Arc<ApiContext>, callers: AuthMode) -> Arc<Self> {
         let long = Pool::new(api.config.calls_max as usize);
-        let handlers = Arc::new(Handlers { api: api.clone(), long, backups: Arc::new(Semaphore::new(1)) });
+        let handlers =
+            Arc::new(Handlers { api: api.clone(), long, backups: Arc::new(Semaphore::new(1)) });
         Arc::new(Self {
             api: api.clone(),
             callers,
@@ -105,11 +115,17 @@ impl GrpcServices {
     }
 
     /// Answers a call.
-    pub(crate) async fn handle(&self, service: Service, mut request: Request<Body>) -> Response<Body> {
+    pub(crate) async fn handle(
+        &self,
+        service: Service,
+        mut request: Request<Body>,
+    ) -> Response<Body> {
         let admitted = |request: Request<Body>| async move {
-            let (is_stream, headers) = (request.extensions().get() == Some(&Call::Connect), request.headers());
+            let (is_stream, headers) =
+                (request.extensions().get() == Some(&Call::Connect), request.headers());
             if is_stream && !headers.contains_key(WORKER_RELAY_KEY) {
-                // The worker did not ask to be relayed to the leader, so this node answers the stream itself, with a redirect if necessary.
+                // The worker did not ask to be relayed to the leader, so this node answers the
+                // stream itself, with a redirect if necessary.
                 self.call(service, request).await.unwrap_or_else(|never| match never {})
             } else if is_stream && !headers.contains_key(FORWARDED_FOR) {
                 Box::pin(self.relay(request)).await
@@ -118,16 +134,23 @@ impl GrpcServices {
             }
         };
         match self.callers {
-            AuthMode::WithToken => auth::authenticate_request(&self.api.auth, request, admitted).await,
-            AuthMode::WithinProcess => match auth::attach_internal_admin_caller(&self.api, &mut request) {
-                Ok(()) => Box::pin(admitted(request)).await,
-                Err(status) => status.into_http(),
-            },
+            AuthMode::WithToken => {
+                auth::authenticate_request(&self.api.auth, request, admitted).await
+            }
+            AuthMode::WithinProcess => {
+                match auth::attach_internal_admin_caller(&self.api, &mut request) {
+                    Ok(()) => Box::pin(admitted(request)).await,
+                    Err(status) => status.into_http(),
+                }
+            }
         }
     }
 
     async fn forward(&self, service: Service, request: Request<Body>) -> Response<Body> {
-        let routed = forwarding::dispatch(&self.api, &self.short, request, |request| self.call(service, request)).await;
+        let routed = forwarding::dispatch(&self.api, &self.short, request, |request| {
+            self.call(service, request)
+        })
+        .await;
         let mut response = routed.unwrap_or_else(Status::into_http);
         if let Some(leader) = self.api.leader_address()
             && let Ok(value) = HeaderValue::try_from(leader)
@@ -137,11 +160,12 @@ impl GrpcServices {
         response
     }
 
-    /// Forwards a worker's stream to the leader. The stream counts against this node's limit on forwarded streams until the leader's
-    /// response ends.
+    /// Forwards a worker's stream to the leader. The stream counts against this node's limit on
+    /// forwarded streams until the leader's response ends.
     async fn relay(&self, request: Request<Body>) -> Response<Body> {
         let Ok(permit) = self.relays.clone().try_acquire_owned() else {
-            let problem = "this node passes on too many workers; let them reach the leader, or raise connections_max";
+            let problem = "this node passes on too many workers; let them reach the leader, or \
+                           raise connections_max";
             return crate::status::overloaded(problem, RELAY_RETRY_AFTER_MS).into_http();
         };
         let counted = move |frame| {
@@ -152,11 +176,20 @@ impl GrpcServices {
         response.map(|body| Body::new(body.map_frame(counted)))
     }
 
-    /// Passes a request to a service. There is no `poll_ready`, because the generated services are always ready.
-    fn call(&self, service: Service, mut request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
+    /// Passes a request to a service. There is no `poll_ready`, because the generated services are
+    /// always ready.
+    fn call(
+        &self,
+        service: Service,
+        mut request: Request<Body>,
+    ) -> BoxFuture<Response<Body>, Infallible> {
         self.call_unencoded(&mut request, |handlers, request| handlers.poll(request))
-            .or_else(|| self.call_unencoded(&mut request, |handlers, request| handlers.enqueue(request)))
-            .or_else(|| self.call_unencoded(&mut request, |handlers, request| handlers.write_step(request)))
+            .or_else(|| {
+                self.call_unencoded(&mut request, |handlers, request| handlers.enqueue(request))
+            })
+            .or_else(|| {
+                self.call_unencoded(&mut request, |handlers, request| handlers.write_step(request))
+            })
             .unwrap_or_else(|| match service {
                 Service::Scheduler => self.scheduler.clone().call(request),
                 Service::Access => self.access.clone().call(request),
@@ -165,7 +198,8 @@ impl GrpcServices {
             })
     }
 
-    /// Takes the request and calls `handler`, if the request has an [`Unencoded`] message of the handler's type.
+    /// Takes the request and calls `handler`, if the request has an [`Unencoded`] message of the
+    /// handler's type.
     fn call_unencoded<R: Rpc>(
         &self,
         request: &mut Request<Body>,
@@ -175,26 +209,31 @@ impl GrpcServices {
         let request = std::mem::take(request).map(|_| message);
         let handlers = self.handlers.clone();
         Some(Box::pin(async move {
-            Ok(handler(&handlers, tonic::Request::from_http(request)).await.map_or_else(Status::into_http, |reply| {
-                let mut response = Response::default();
-                response.extensions_mut().insert(Unencoded(reply.into_inner()));
-                response
-            }))
+            Ok(handler(&handlers, tonic::Request::from_http(request)).await.map_or_else(
+                Status::into_http,
+                |reply| {
+                    let mut response = Response::default();
+                    response.extensions_mut().insert(Unencoded(reply.into_inner()));
+                    response
+                },
+            ))
         }))
     }
 
-    /// Passes a gRPC call to the service that its request path names. The call can come from the network, or from this node's own HTTP API
-    /// or dashboard.
+    /// Passes a gRPC call to the service that its request path names. The call can come from the
+    /// network, or from this node's own HTTP API or dashboard.
     pub(crate) async fn route(&self, request: Request<Body>) -> Response<Body> {
         match Service::from_path(request.uri().path()) {
             Some(service) => self.handle(service, request).await,
-            None => Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http(),
+            None => Status::unimplemented(format!("unknown method {}", request.uri().path()))
+                .into_http(),
         }
     }
 
     /// Returns the services as a router.
     pub(crate) fn into_router(self: Arc<Self>) -> Router {
-        Router::new()
-            .fallback(move |request: axum::extract::Request| async move { self.route(request.map(Body::new)).await })
+        Router::new().fallback(move |request: axum::extract::Request| async move {
+            self.route(request.map(Body::new)).await
+        })
     }
 }

@@ -1,9 +1,7 @@
 //! Identifies the caller who requests a change, and recognizes repeated requests.
 
-use super::ApiContext;
-use crate::auth::{Caller, origin};
-use crate::shared::StopOnFault;
-use crate::status::ApiError;
+use std::net::IpAddr;
+
 use sched_core::access::Principal;
 use sched_core::call::Call;
 use sched_core::command::{Command, CommandWithOrigin, Reply, StoredReply};
@@ -14,7 +12,11 @@ use sched_core::{Rejection, hash};
 use sched_proto::convert::from_wire;
 use sched_proto::rpc::Rpc;
 use sched_raft::ProposeError;
-use std::net::IpAddr;
+
+use super::ApiContext;
+use crate::auth::{Caller, origin};
+use crate::shared::StopOnFault;
+use crate::status::ApiError;
 
 /// The caller who requests a change, and the request key that makes the request safe to repeat.
 #[derive(Clone, Debug)]
@@ -24,18 +26,21 @@ pub(crate) struct RequestContext {
     trace: Option<TraceContext>,
     /// The request key. If a call has several steps, only the first step has the key.
     pub(crate) key: Option<RequestKey>,
-    /// Hash of the request without its key. It detects a key that is reused for a different request.
+    /// Hash of the request without its key. It detects a key that is reused for a different
+    /// request.
     pub(crate) content: u64,
 }
 
 impl RequestContext {
-    /// Creates the context for `request`, and moves the request key from that message into the context.
+    /// Creates the context for `request`, and moves the request key from that message into the
+    /// context.
     ///
     /// # Errors
     /// Fails if the message has no valid request key.
     pub(crate) fn from_request(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Rejection> {
         let key = from_wire::request_key(request.key_mut().and_then(Option::take))?;
-        // Some calls read the stored reply before `apply` has checked that the caller may use a shared key.
+        // Some calls read the stored reply before `apply` has checked that the caller may use a
+        // shared key.
         if let (0, Principal::Token(_), RequestKey::Caller { namespace, .. }) =
             (caller.principal.request_key_owner_id(&key), caller.principal, &key)
         {
@@ -43,7 +48,8 @@ impl RequestContext {
         }
         Ok(Self {
             key: Some(key),
-            // Equal requests get the same hash, because their map fields are encoded in sorted order.
+            // Equal requests get the same hash, because their map fields are encoded in sorted
+            // order.
             content: hash::content_hash(&request.encode_to_vec()),
             ..Self::without_key(caller)
         })
@@ -51,10 +57,20 @@ impl RequestContext {
 
     /// Returns a context without a request key. The reply to such a call is not stored for retries.
     pub(crate) fn without_key(caller: &Caller) -> Self {
-        Self { principal: caller.principal, address: caller.address, trace: caller.trace, key: None, content: 0 }
+        Self {
+            principal: caller.principal,
+            address: caller.address,
+            trace: caller.trace,
+            key: None,
+            content: 0,
+        }
     }
 
-    pub(crate) async fn propose(&self, api: &ApiContext, command: Command) -> Result<Reply, ProposeError> {
+    pub(crate) async fn propose(
+        &self,
+        api: &ApiContext,
+        command: Command,
+    ) -> Result<Reply, ProposeError> {
         api.propose(origin::current(), vec![self.to_proposal_item(command)])
             .await
             .pop()
@@ -71,8 +87,15 @@ impl RequestContext {
     ///
     /// # Errors
     /// Fails if the key was used for a different call or for a request with different content.
-    pub(crate) fn reply_for_repeated_request(&self, view: &impl View, call: Call) -> Result<Option<Reply>, ApiError> {
-        Ok(self.stored_reply(view).map(|known| known.into_matching_reply(call, self.content)).transpose()?)
+    pub(crate) fn reply_for_repeated_request(
+        &self,
+        view: &impl View,
+        call: Call,
+    ) -> Result<Option<Reply>, ApiError> {
+        Ok(self
+            .stored_reply(view)
+            .map(|known| known.into_matching_reply(call, self.content))
+            .transpose()?)
     }
 
     /// Wraps a command with the caller's identity and the request key, ready to be proposed.
@@ -90,17 +113,22 @@ impl RequestContext {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::access::Access;
     use sched_core::tables::MemTables;
     use sched_proto::v1;
 
+    use super::*;
+
     #[test]
     fn content_hash_ignores_the_request_key() {
         let principal = Principal::Key { epoch: 0 };
-        let caller = Caller::from_access(Access::read(&MemTables::new(), principal).unwrap().unwrap());
+        let caller =
+            Caller::from_access(Access::read(&MemTables::new(), principal).unwrap().unwrap());
         let read = |key: &str, kill| {
-            let key = v1::request_key::Key::Caller(v1::CallerKey { namespace: String::new(), key: key.to_owned() });
+            let key = v1::request_key::Key::Caller(v1::CallerKey {
+                namespace: String::new(),
+                key: key.to_owned(),
+            });
             let mut request = v1::DequeueRequest {
                 request: Some(v1::RequestKey { key: Some(key) }),
                 kill,

@@ -1,15 +1,10 @@
-//! Paged lists. The number of records read for one page is bounded, even if few records match the filters or are visible to the caller.
+//! Paged lists. The number of records read for one page is bounded, even if few records match the
+//! filters or are visible to the caller.
 
-use super::reads::{find_run, optional_task, progress, resolve_task};
-use super::tasks::task_filter::Filter;
-use super::{CallerApi, redact};
-use crate::api::access::secrets::namespace_or_default;
-use crate::api::idempotency::RequestContext;
-use crate::clock::Clock;
-use crate::shared::{StopOnFault, offload};
-use crate::state::{self, decode_run_id};
-use crate::status;
-use crate::status::ApiError;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::command::Reply;
@@ -24,11 +19,21 @@ use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::{CURSOR_BYTES_MAX, PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX};
-use sched_proto::v1::{self, ListRunsReply, ListRunsRequest, RunState, ShowSpoolReply, ShowSpoolRequest};
-use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
-use std::time::Duration;
+use sched_proto::v1::{
+    self, ListRunsReply, ListRunsRequest, RunState, ShowSpoolReply, ShowSpoolRequest,
+};
 use tonic::Status;
+
+use super::reads::{find_run, optional_task, progress, resolve_task};
+use super::tasks::task_filter::Filter;
+use super::{CallerApi, redact};
+use crate::api::access::secrets::namespace_or_default;
+use crate::api::idempotency::RequestContext;
+use crate::clock::Clock;
+use crate::shared::{StopOnFault, offload};
+use crate::state::{self, decode_run_id};
+use crate::status;
+use crate::status::ApiError;
 
 /// Maximum number of records read per page, including records that the filters exclude.
 const READS_PER_PAGE_MAX: usize = 4 * PAGE_ITEMS_MAX as usize;
@@ -36,11 +41,15 @@ const READS_PER_PAGE_MAX: usize = 4 * PAGE_ITEMS_MAX as usize;
 const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Time limit for a search. After this time, the search returns what it has found so far.
 const SEARCH_TIME_MAX: Duration = Duration::from_millis(50);
-/// Minimum number of non-matching records that a search reads before it may time out. With this minimum, searches in small clusters always
-/// return complete pages.
+/// Minimum number of non-matching records that a search reads before it may time out. With this
+/// minimum, searches in small clusters always return complete pages.
 const SEARCHED_RECORDS_MIN: usize = 256;
 
-pub(crate) fn check_at_most<N: Ord + std::fmt::Display>(field: &str, value: N, most: N) -> Result<N, Status> {
+pub(crate) fn check_at_most<N: Ord + std::fmt::Display>(
+    field: &str,
+    value: N,
+    most: N,
+) -> Result<N, Status> {
     if value <= most {
         Ok(value)
     } else {
@@ -49,7 +58,11 @@ pub(crate) fn check_at_most<N: Ord + std::fmt::Display>(field: &str, value: N, m
 }
 
 pub(crate) fn page_size(limit: u32) -> Result<usize, Status> {
-    let limit = if limit == 0 { PAGE_ITEMS_DEFAULT } else { check_at_most("limit", limit, PAGE_ITEMS_MAX)? };
+    let limit = if limit == 0 {
+        PAGE_ITEMS_DEFAULT
+    } else {
+        check_at_most("limit", limit, PAGE_ITEMS_MAX)?
+    };
     Ok(limit as usize)
 }
 
@@ -65,16 +78,25 @@ fn parse_numeric_cursor(cursor: &str) -> Result<Option<u64>, Status> {
 }
 
 /// Reads an instant that may be absent.
-pub(crate) fn parse_optional_instant(field: &str, unix_ms: Option<i64>) -> Result<Option<Timestamp>, Rejection> {
+pub(crate) fn parse_optional_instant(
+    field: &str,
+    unix_ms: Option<i64>,
+) -> Result<Option<Timestamp>, Rejection> {
     unix_ms.map(|ms| from_wire::instant(field, ms)).transpose()
 }
 
 /// Reads a list of enum values, none of which may be unspecified.
-pub(crate) fn parse_enums<T: TryFrom<i32>>(field: &str, numbers: &[i32], what: &str) -> Result<Vec<T>, Status> {
+pub(crate) fn parse_enums<T: TryFrom<i32>>(
+    field: &str,
+    numbers: &[i32],
+    what: &str,
+) -> Result<Vec<T>, Status> {
     let invalid = |number| status::invalid_field(field, format!("{number} is not {what}"));
     numbers
         .iter()
-        .map(|&number| T::try_from(number).ok().filter(|_| number != 0).ok_or_else(|| invalid(number)))
+        .map(|&number| {
+            T::try_from(number).ok().filter(|_| number != 0).ok_or_else(|| invalid(number))
+        })
         .collect()
 }
 
@@ -122,14 +144,16 @@ impl<T: prost::Message> Page<T> {
 
     /// Whether the page has reached its limit on items, bytes or records read.
     pub(crate) fn is_full(&self) -> bool {
-        self.items.len() >= self.limit || self.bytes >= PAGE_BYTES_MAX || self.read >= READS_PER_PAGE_MAX
+        self.items.len() >= self.limit
+            || self.bytes >= PAGE_BYTES_MAX
+            || self.read >= READS_PER_PAGE_MAX
     }
 }
 
 // ---- runs ----
 
-/// Position of a run in the list of all runs: due time and id, encoded as in the indexes. The position stays the same when the run changes
-/// state.
+/// Position of a run in the list of all runs: due time and id, encoded as in the indexes. The
+/// position stays the same when the run changes state.
 type Position = Vec<u8>;
 
 /// Length of a `Position`, in bytes.
@@ -159,8 +183,9 @@ struct RunFilter {
 }
 
 impl RunFilter {
-    /// Whether the list includes child runs. Usually the list shows a parent run in place of its children. Children are included when
-    /// filtering by worker or by the state LOST, because these filters never match a parent run.
+    /// Whether the list includes child runs. Usually the list shows a parent run in place of its
+    /// children. Children are included when filtering by worker or by the state LOST, because these
+    /// filters never match a parent run.
     fn includes_children(&self) -> bool {
         self.parent.is_some() || !self.worker.is_empty() || self.states == [RunState::Lost]
     }
@@ -170,7 +195,8 @@ impl RunFilter {
             && (self.worker.is_empty() || run.worker() == Some(self.worker.as_str()))
             && self.allows_any(&[to_wire::run_state(run.state)])
             && self.calls.as_ref().is_none_or(|calls| calls.matches(run))
-            // The queue of a call may be its job's, so `list_runs` compares it after the conversion.
+            // The queue of a call may be its job's, so `list_runs` compares it after the
+            // conversion.
             && (self.queue.is_none() || self.queue == run.queue || run.call.is_some())
             && self.since.is_none_or(|since| run.scheduled_at >= since)
             && self.until.is_none_or(|until| run.scheduled_at < until)
@@ -188,8 +214,9 @@ pub(crate) fn position_at(due: Timestamp) -> Position {
     Key::Unfinished(due, first).encode().split_off(prefix.len())
 }
 
-/// Returns up to `limit` runs between two positions, latest due time first. It reads every index that can contain runs in the filter's
-/// states. An index can cover several states, so the result may include runs in states that were not requested.
+/// Returns up to `limit` runs between two positions, latest due time first. It reads every index
+/// that can contain runs in the filter's states. An index can cover several states, so the result
+/// may include runs in states that were not requested.
 fn scan_latest_runs(
     view: &impl View,
     filter: &RunFilter,
@@ -202,8 +229,9 @@ fn scan_latest_runs(
     use RunState::{Assigned, Failed, Finished, Lost, Pending, Running, Terminated};
     let wants = |of: &[RunState]| filter.allows_any(of);
     let meta = state::read_counters_and_flags(view)?;
-    // If the filter excludes pending runs, read the small indexes of runs that are assigned to workers. In the index of all unfinished
-    // runs, the assigned runs could be buried in a long backlog of pending runs.
+    // If the filter excludes pending runs, read the small indexes of runs that are assigned to
+    // workers. In the index of all unfinished runs, the assigned runs could be buried in a long
+    // backlog of pending runs.
     let only_held = !wants(&[Pending]) && meta.running + meta.lost <= READS_PER_PAGE_MAX as u64;
     let mut found = if only_held && wants(&[Assigned, Running, Lost]) {
         scan_runs_held_by_worker(view, (oldest, below))?
@@ -213,7 +241,11 @@ fn scan_latest_runs(
     for (is_wanted, table, (prefix, end)) in [
         (wants(&[Finished]), Table::Ended, keys::Ended::with(RunOutcome::Finished).all()),
         (wants(&[Failed, Terminated]), Table::Ended, keys::Ended::with(RunOutcome::Failed).all()),
-        (wants(&[Pending, Assigned, Running, Lost]) && !only_held, Table::Running, keys::Unfinished::all()),
+        (
+            wants(&[Pending, Assigned, Running, Lost]) && !only_held,
+            Table::Running,
+            keys::Unfinished::all(),
+        ),
     ] {
         if !is_wanted {
             continue;
@@ -221,7 +253,8 @@ fn scan_latest_runs(
         let to = if below.is_empty() { end } else { [&prefix, below].concat() };
         for (key, _) in view.scan_back(table, &[&prefix, oldest].concat(), &to, limit)? {
             let position = key.get(prefix.len()..prefix.len() + POSITION_BYTES);
-            let position = position.ok_or_else(|| StorageFault::Inconsistent("key of a run in a list".into()))?;
+            let position = position
+                .ok_or_else(|| StorageFault::Inconsistent("key of a run in a list".into()))?;
             found.push((position.to_vec(), decode_run_id(position)?));
         }
     }
@@ -230,8 +263,8 @@ fn scan_latest_runs(
     Ok(found)
 }
 
-/// Returns the runs that are assigned to a worker or were lost with their worker, and the parents of such runs. Only runs between the list
-/// positions `oldest` and `below` are included.
+/// Returns the runs that are assigned to a worker or were lost with their worker, and the parents
+/// of such runs. Only runs between the list positions `oldest` and `below` are included.
 fn scan_runs_held_by_worker(
     view: &impl View,
     (oldest, below): (&[u8], &[u8]),
@@ -242,8 +275,11 @@ fn scan_runs_held_by_worker(
         for (key, _) in view.scan(Table::Running, &from, &to, READS_PER_PAGE_MAX)? {
             let id = decode_run_id(&key)?;
             if let Some(run) = state::read_run(view, id)? {
-                let position = Key::Unfinished(run.scheduled_at, id).encode().split_off(prefix.len());
-                if position.as_slice() >= oldest && (below.is_empty() || position.as_slice() < below) {
+                let position =
+                    Key::Unfinished(run.scheduled_at, id).encode().split_off(prefix.len());
+                if position.as_slice() >= oldest
+                    && (below.is_empty() || position.as_slice() < below)
+                {
                     found.push((position, id));
                 }
             }
@@ -252,7 +288,10 @@ fn scan_runs_held_by_worker(
     Ok(found)
 }
 
-pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<ListRunsReply, ApiError> {
+pub(crate) async fn list_runs(
+    api: &CallerApi,
+    call: ListRunsRequest,
+) -> Result<ListRunsReply, ApiError> {
     let limit = page_size(call.limit)?;
     let states = parse_enums("states", &call.states, "a run state")?;
     let task = optional_task(call.task)?;
@@ -263,7 +302,9 @@ pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<
     let calls = call.calls.filter(|calls| *calls != v1::CallFilter::default());
     let filter = RunFilter {
         states,
-        calls: calls.map(|calls| from_wire::call_filter(Some(calls), CallStage::ALL.into())).transpose()?,
+        calls: calls
+            .map(|calls| from_wire::call_filter(Some(calls), CallStage::ALL.into()))
+            .transpose()?,
         since: parse_optional_instant("since", call.since_unix_ms)?,
         until: parse_optional_instant("until", call.until_unix_ms)?,
         tasks: Filter::new(call.namespace, call.labels, "")?,
@@ -279,7 +320,9 @@ pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<
     let task = task.map(|task| resolve_task(&view, &access, &task)).transpose()?;
     let parent = filter.parent.map(|id| find_run(&view, &access, id)).transpose()?;
     if parent.as_ref().zip(task).is_some_and(|(parent, task)| parent.id.task != task) {
-        return Err(status::invalid_field("parent", "is a run of another task; omit the task").into());
+        return Err(
+            status::invalid_field("parent", "is a run of another task; omit the task").into()
+        );
     }
     let term = api.leadership.term();
     let sessions = api.replica.view();
@@ -299,7 +342,8 @@ pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<
     offload(move || -> Result<_, ApiError> {
         let mut lister = RunLister::new(&view, &filter, limit, &shown);
         if context.key.is_some() {
-            let Some(Reply::Runs(runs)) = context.stored_reply(&view).map(|stored| stored.reply) else {
+            let Some(Reply::Runs(runs)) = context.stored_reply(&view).map(|stored| stored.reply)
+            else {
                 return Ok(ListRunsReply::default());
             };
             if let Some(id) = runs.first().filter(|id| task.is_none_or(|task| task == id.task)) {
@@ -307,17 +351,29 @@ pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<
             }
             return Ok(lister.into_reply(String::new()));
         }
-        let job =
-            task.and_then(|id| state::read_task_status(&view, id).or_stop()).filter(|status| status.job.is_some());
+        let job = task
+            .and_then(|id| state::read_task_status(&view, id).or_stop())
+            .filter(|status| status.job.is_some());
         let page = match (parent, task, job) {
-            (Some(parent), ..) => lister.list_children(&parent, parse_numeric_cursor(&call.cursor)?.unwrap_or(0)),
+            (Some(parent), ..) => {
+                lister.list_children(&parent, parse_numeric_cursor(&call.cursor)?.unwrap_or(0))
+            }
             (_, Some(id), Some(job)) if filter.calls.is_some() || !filter.states.is_empty() => {
-                lister.list_job_runs((id, &job), parse_job_cursor(&call.cursor).ok_or_else(bad_cursor)?)
+                lister.list_job_runs(
+                    (id, &job),
+                    parse_job_cursor(&call.cursor).ok_or_else(bad_cursor)?,
+                )
             }
             _ if filter.calls.is_some() => {
-                return Err(status::invalid_field("task", "expected a job, because the filter is for calls").into());
+                return Err(status::invalid_field(
+                    "task",
+                    "expected a job, because the filter is for calls",
+                )
+                .into());
             }
-            (_, Some(id), _) => lister.list_task_runs(id, parse_numeric_cursor(&call.cursor)?.unwrap_or(u64::MAX)),
+            (_, Some(id), _) => {
+                lister.list_task_runs(id, parse_numeric_cursor(&call.cursor)?.unwrap_or(u64::MAX))
+            }
             (_, None, _) => lister.list_all_runs(decode_cursor(&call.cursor)?),
         };
         Ok(page.or_stop())
@@ -325,8 +381,9 @@ pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<
     .await?
 }
 
-/// The sections of a job's list, as the stages of their calls and the states that those calls can have. One section is read after the
-/// other, so that millions of waiting or cancelled calls do not bury the others. Section 0 has the [`leading_runs`].
+/// The sections of a job's list, as the stages of their calls and the states that those calls can
+/// have. One section is read after the other, so that millions of waiting or cancelled calls do not
+/// bury the others. Section 0 has the [`leading_runs`].
 const JOB_SECTIONS: [(&[CallStage], &[RunState]); 6] = [
     (&[], &[]),
     (&[CallStage::Running], &[RunState::Assigned, RunState::Running]),
@@ -340,15 +397,17 @@ const JOB_SECTIONS: [(&[CallStage], &[RunState]); 6] = [
 fn parse_job_cursor(cursor: &str) -> Option<(usize, CallPosition)> {
     match Vec::from_iter(cursor.split('.'))[..] {
         [""] => Some((0, ALL_POSITIONS.end)),
-        [section, ms, number] => {
-            Some((section.parse().ok()?, (Timestamp::from_millis(ms.parse().ok()?), number.parse().ok()?)))
-        }
+        [section, ms, number] => Some((
+            section.parse().ok()?,
+            (Timestamp::from_millis(ms.parse().ok()?), number.parse().ok()?),
+        )),
         _ => None,
     }
 }
 
-/// Returns the numbers of the runs that a job lists first. With a filter for calls, these are the current calls with its key. Otherwise
-/// they are the job's scheduled and manual runs, among them the newest `limit` ended ones whose numbers are less than `below`.
+/// Returns the numbers of the runs that a job lists first. With a filter for calls, these are the
+/// current calls with its key. Otherwise they are the job's scheduled and manual runs, among them
+/// the newest `limit` ended ones whose numbers are less than `below`.
 fn leading_runs(
     view: &impl View,
     (task, status): (TaskId, &TaskStatus),
@@ -360,13 +419,16 @@ fn leading_runs(
         let runs = calls.key.as_ref().map(|key| calls_with_key(view, task, key)).transpose()?;
         return Ok(runs.iter().flatten().map(|run| run.id.number).collect());
     }
-    let mut numbers = BTreeSet::from_iter(status.live.iter().chain(&status.deferred).chain(&status.lost).copied());
+    let mut numbers = BTreeSet::from_iter(
+        status.live.iter().chain(&status.deferred).chain(&status.lost).copied(),
+    );
     for (outcome, states) in [
         (RunOutcome::Finished, &[RunState::Finished][..]),
         (RunOutcome::Failed, &[RunState::Failed, RunState::Terminated]),
     ] {
         if filter.allows_any(states) {
-            let [from, to] = [0, below].map(|number| Key::EndedOfTask(task, outcome, number).encode());
+            let [from, to] =
+                [0, below].map(|number| Key::EndedOfTask(task, outcome, number).encode());
             numbers.extend(
                 view.scan_back(Table::Ended, &from, &to, limit)?
                     .iter()
@@ -398,8 +460,10 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
         let run = state::read_run(self.view, id)?;
         if let Some(run) = &run
             && self.filter.matches(run)
-            && let Some(task) =
-                self.tasks.entry(id.task).or_insert_with(|| task_info(self.view, id.task, &self.filter.tasks).or_stop())
+            && let Some(task) = self
+                .tasks
+                .entry(id.task)
+                .or_insert_with(|| task_info(self.view, id.task, &self.filter.tasks).or_stop())
             && let Some(shown) = (self.shown)(run, task)
         {
             self.page.push(shown);
@@ -413,7 +477,9 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
 
     /// Lists the children of a run in ascending order, starting at the run number `first`.
     fn list_children(mut self, parent: &Run, first: u64) -> Result<ListRunsReply, StorageFault> {
-        for number in parent.children.unwrap_or_default().numbers().filter(|number| *number >= first) {
+        for number in
+            parent.children.unwrap_or_default().numbers().filter(|number| *number >= first)
+        {
             if self.page.is_full() {
                 return Ok(self.into_reply(number.to_string()));
             }
@@ -422,8 +488,13 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
         Ok(self.into_reply(String::new()))
     }
 
-    /// Lists one task's runs by descending run number. Only run numbers less than `below` are included.
-    fn list_task_runs(mut self, task: TaskId, mut below: u64) -> Result<ListRunsReply, StorageFault> {
+    /// Lists one task's runs by descending run number. Only run numbers less than `below` are
+    /// included.
+    fn list_task_runs(
+        mut self,
+        task: TaskId,
+        mut below: u64,
+    ) -> Result<ListRunsReply, StorageFault> {
         let from = Key::Run(RunId::new(task, 0)).encode();
         'scans: loop {
             let to = Key::Run(RunId::new(task, below)).encode();
@@ -436,7 +507,8 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
                 below = id.number;
                 if let Some(parent) = self.add(id)?.and_then(|run| run.parent())
                     && !self.filter.includes_children()
-                    && let Some(children) = state::read_run(self.view, parent)?.and_then(|parent| parent.children)
+                    && let Some(children) =
+                        state::read_run(self.view, parent)?.and_then(|parent| parent.children)
                 {
                     below = children.first;
                     continue 'scans;
@@ -462,10 +534,14 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
         while let Some((stages, states)) = JOB_SECTIONS.get(section) {
             let leading = leading_runs(view, job, filter, below.1, limit + 1)?;
             let found = match stages.first() {
-                None => {
-                    leading.range(..below.1).rev().take(limit + 1).map(|number| (Timestamp::MIN, *number)).collect()
-                }
-                // Skip the sections that cannot have a match. All unfinished calls with a key are among the leading runs.
+                None => leading
+                    .range(..below.1)
+                    .rev()
+                    .take(limit + 1)
+                    .map(|number| (Timestamp::MIN, *number))
+                    .collect(),
+                // Skip the sections that cannot have a match. All unfinished calls with a key are
+                // among the leading runs.
                 Some(stage)
                     if !filter.allows_any(states)
                         || calls.cause.is_some() && *stage != CallStage::Failed
@@ -474,11 +550,22 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
                 {
                     Vec::new()
                 }
-                _ => scan_calls(view, task, stages, ALL_POSITIONS.start..below, Order::NewestFirst, limit + 1)?,
+                _ => scan_calls(
+                    view,
+                    task,
+                    stages,
+                    ALL_POSITIONS.start..below,
+                    Order::NewestFirst,
+                    limit + 1,
+                )?,
             };
             for position in &found {
                 if self.page.is_full() {
-                    return Ok(self.into_reply(format!("{section}.{}.{}", below.0.as_millis(), below.1)));
+                    return Ok(self.into_reply(format!(
+                        "{section}.{}.{}",
+                        below.0.as_millis(),
+                        below.1
+                    )));
                 }
                 below = *position;
                 if section == 0 || !leading.contains(&below.1) {
@@ -492,14 +579,17 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
         Ok(self.into_reply(String::new()))
     }
 
-    /// Lists runs across all tasks, latest due time first. It continues below the position `below`, unless that is empty.
+    /// Lists runs across all tasks, latest due time first. It continues below the position `below`,
+    /// unless that is empty.
     fn list_all_runs(mut self, mut below: Position) -> Result<ListRunsReply, StorageFault> {
-        let [oldest, end] = [self.filter.since, self.filter.until].map(|at| at.map(position_at).unwrap_or_default());
+        let [oldest, end] = [self.filter.since, self.filter.until]
+            .map(|at| at.map(position_at).unwrap_or_default());
         if below.is_empty() {
             below = end;
         }
         loop {
-            let found = scan_latest_runs(self.view, self.filter, (&oldest, &below), self.page.limit + 1)?;
+            let found =
+                scan_latest_runs(self.view, self.filter, (&oldest, &below), self.page.limit + 1)?;
             let is_last = found.len() <= self.page.limit;
             for (position, id) in found {
                 if self.page.is_full() {
@@ -515,25 +605,40 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
     }
 }
 
-/// Returns the details of a task that are shown with its runs, or `None` if the filter excludes the task. A deleted task has empty details.
-fn task_info(view: &impl View, id: TaskId, filter: &Filter) -> Result<Option<RunTaskInfo>, StorageFault> {
+/// Returns the details of a task that are shown with its runs, or `None` if the filter excludes the
+/// task. A deleted task has empty details.
+fn task_info(
+    view: &impl View,
+    id: TaskId,
+    filter: &Filter,
+) -> Result<Option<RunTaskInfo>, StorageFault> {
     Ok(match state::task(view, id)? {
         Some(task) if !filter.matches(&task) => None,
-        Some(task) => state::read_task_status(view, id)?.map(|status| RunTaskInfo::new(&task, &status)),
+        Some(task) => {
+            state::read_task_status(view, id)?.map(|status| RunTaskInfo::new(&task, &status))
+        }
         None => filter.matches_all().then(RunTaskInfo::default),
     })
 }
 
 // ---- spool ----
 
-pub(crate) async fn show_spool(api: &CallerApi, call: ShowSpoolRequest) -> Result<ShowSpoolReply, Status> {
+pub(crate) async fn show_spool(
+    api: &CallerApi,
+    call: ShowSpoolRequest,
+) -> Result<ShowSpoolReply, Status> {
     let limit = page_size(call.limit)?;
     let first = parse_numeric_cursor(&call.cursor)?.unwrap_or(0);
     let (view, access) = api.read(Call::ShowSpool).await?;
     offload(move || spool_page(&view, &access, first, limit).or_stop()).await
 }
 
-fn spool_page(view: &impl View, access: &Access, first: u64, limit: usize) -> Result<ShowSpoolReply, StorageFault> {
+fn spool_page(
+    view: &impl View,
+    access: &Access,
+    first: u64,
+    limit: usize,
+) -> Result<ShowSpoolReply, StorageFault> {
     let meta = state::read_counters_and_flags(view)?;
     let mut page: Page<v1::SpoolOp> = Page::new(limit);
     for seq in first.max(meta.spool_head)..meta.spool_tail {
@@ -545,7 +650,8 @@ fn spool_page(view: &impl View, access: &Access, first: u64, limit: usize) -> Re
             continue;
         };
         let spec = state::task(view, op.action.task())?.map(|task| task.spec);
-        // If the task was deleted, its namespace is unknown, so only callers with access to all namespaces see the operation.
+        // If the task was deleted, its namespace is unknown, so only callers with access to all
+        // namespaces see the operation.
         if spec.as_ref().map_or(access.rights.namespaces.is_any(), |spec| {
             access.can_access_task(view, &spec.namespace, op.action.task()).or_stop()
         }) {
@@ -558,8 +664,6 @@ fn spool_page(view: &impl View, access: &Access, first: u64, limit: usize) -> Re
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::*;
-    use crate::testing::session_open_command;
     use sched_core::access::{AllowList, Principal, Rights, Role};
     use sched_core::command::{AssignItem, Command};
     use sched_core::ids::TaskRef;
@@ -568,6 +672,9 @@ pub(crate) mod tests {
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
     use sched_core::{AttemptToken, CommandWithOrigin, SessionId, Timestamp};
+
+    use super::*;
+    use crate::testing::session_open_command;
 
     /// Returns a search limit whose deadline has already passed.
     pub(in crate::api) fn expired_search_limit() -> SearchLimit {
@@ -586,7 +693,9 @@ pub(crate) mod tests {
     /// Applies a log entry that contains only this command.
     pub(crate) fn apply(tables: &mut MemTables, index: u64, second: i64, command: Command) {
         let now = Timestamp::from_millis(second * 1000);
-        for outcome in tables.apply(index, now, vec![CommandWithOrigin::from_leader(command)]).unwrap() {
+        for outcome in
+            tables.apply(index, now, vec![CommandWithOrigin::from_leader(command)]).unwrap()
+        {
             outcome.reply.unwrap();
         }
     }
@@ -613,12 +722,20 @@ pub(crate) mod tests {
         RunId::new(TaskId(task), 1)
     }
 
-    /// Returns tables with a paused job, task 1, in queue `mail`. Its 300 calls have arrived at second 2, and have their numbers as keys.
-    /// Calls 1 and 2 have expired, 3 to 5 were cancelled, and run 301 is a manual one.
+    /// Returns tables with a paused job, task 1, in queue `mail`. Its 300 calls have arrived at
+    /// second 2, and have their numbers as keys. Calls 1 and 2 have expired, 3 to 5 were cancelled,
+    /// and run 301 is a manual one.
     pub(crate) fn paused_job() -> MemTables {
-        let action = EncodedAction { queue: Some("mail".into()), is_job: true, ..EncodedAction::default() };
-        let policy = PolicySpec::parse([("priority", "7"), ("heartbeat_url", "https://example.org/canary")]).unwrap();
-        let spec = TaskSpec { name: Some("shop.send".into()), policy, ..TaskSpec::new(Schedule::Manual, action) };
+        let action =
+            EncodedAction { queue: Some("mail".into()), is_job: true, ..EncodedAction::default() };
+        let policy =
+            PolicySpec::parse([("priority", "7"), ("heartbeat_url", "https://example.org/canary")])
+                .unwrap();
+        let spec = TaskSpec {
+            name: Some("shop.send".into()),
+            policy,
+            ..TaskSpec::new(Schedule::Manual, action)
+        };
         let call = |number: u64| NewCall {
             job: "shop.send".into(),
             arguments: b"canary".to_vec(),
@@ -633,7 +750,12 @@ pub(crate) mod tests {
         let calls = (1..=300).map(call).collect();
         let commands = [
             submit(spec),
-            Command::Enqueue { namespace: "default".into(), calls, new_jobs: Vec::new(), default_quota: u64::MAX },
+            Command::Enqueue {
+                namespace: "default".into(),
+                calls,
+                new_jobs: Vec::new(),
+                default_quota: u64::MAX,
+            },
             Command::Due { runs: vec![run(1), run(2)] },
             Command::Cancel { run: run(3) },
             Command::Cancel { run: run(4) },
@@ -666,7 +788,10 @@ pub(crate) mod tests {
         for (filter, expected) in [
             (state_filter(&[Failed]), vec![2, 1]),
             (state_filter(&[Running]), vec![]),
-            (state_filter(&[Pending, Failed, Terminated]), [301, 2, 1].into_iter().chain((3..=300).rev()).collect()),
+            (
+                state_filter(&[Pending, Failed, Terminated]),
+                [301, 2, 1].into_iter().chain((3..=300).rev()).collect(),
+            ),
             (calls(Some("200"), None, None), vec![200]),
             (calls(Some("1"), None, None), vec![1]),
             (calls(None, Some("expired"), None), vec![2, 1]),
@@ -681,7 +806,11 @@ pub(crate) mod tests {
                     numbers.extend(page.runs.iter().map(|run| run.id.unwrap().number));
                     cursor = Some(page.cursor).filter(|cursor| !cursor.is_empty());
                 }
-                assert_eq!(numbers, expected, "{:?} {:?}, {limit} a page", filter.states, filter.calls);
+                assert_eq!(
+                    numbers, expected,
+                    "{:?} {:?}, {limit} a page",
+                    filter.states, filter.calls
+                );
             }
         }
     }
@@ -691,18 +820,25 @@ pub(crate) mod tests {
         let tables = paused_job();
         let run = state::read_run(&tables, RunId::new(TaskId(1), 300)).unwrap().unwrap();
         let shown = crate::api::reads::run_to_wire(&tables, &access(AllowList::ANY), &run);
-        assert_eq!((shown.queue(), shown.priority, shown.pending()), ("mail", 7, v1::Pending::Paused));
+        assert_eq!(
+            (shown.queue(), shown.priority, shown.pending()),
+            ("mail", 7, v1::Pending::Paused)
+        );
         assert!(!format!("{shown:?}").contains("canary"), "{shown:?}");
         let text = sched_core::explain::explain_run(&tables, run.id).unwrap().unwrap().join("\n");
-        for part in
-            ["\"shop.send\", and has used 0 of", "is paused", "295 waiting", "2 × expired", "No worker has published"]
-        {
+        for part in [
+            "\"shop.send\", and has used 0 of",
+            "is paused",
+            "295 waiting",
+            "2 × expired",
+            "No worker has published",
+        ] {
             assert!(text.contains(part), "{part}: {text}");
         }
     }
 
-    /// A LOST run appears in two indexes: the index of lost runs, and the waiting queue. It stays in the waiting queue for as long as it
-    /// counts towards limits.
+    /// A LOST run appears in two indexes: the index of lost runs, and the waiting queue. It stays
+    /// in the waiting queue for as long as it counts towards limits.
     #[test]
     fn a_run_in_two_indexes_is_listed_once() {
         let spec = TaskSpec {
@@ -724,8 +860,8 @@ pub(crate) mod tests {
             apply(&mut tables, index, 5, command);
         }
         for states in [&[][..], &[RunState::Lost], &[RunState::Pending, RunState::Lost]] {
-            let listed =
-                RunLister::new(&tables, &state_filter(states), 10, show_unredacted).list_all_runs(Position::new());
+            let listed = RunLister::new(&tables, &state_filter(states), 10, show_unredacted)
+                .list_all_runs(Position::new());
             let listed = listed.unwrap().runs;
             let listed: Vec<_> = listed.iter().map(v1::Run::state).collect();
             assert_eq!(listed, [RunState::Lost], "{states:?}");
@@ -740,16 +876,23 @@ pub(crate) mod tests {
         for bad in ["z00", "e0", "e0é", "\u{1F600}", &"0".repeat(49), &"é".repeat(24)] {
             assert!(decode_cursor(bad).is_err(), "{bad}");
         }
-        assert!(parse_numeric_cursor("12").unwrap() == Some(12) && parse_numeric_cursor("-1").is_err());
+        assert!(
+            parse_numeric_cursor("12").unwrap() == Some(12) && parse_numeric_cursor("-1").is_err()
+        );
         assert!(page_size(1001).is_err() && page_size(0).unwrap() == 100);
     }
 
     /// Reads runs page by page, and cancels a run after the first page.
-    fn list_all_pages(tables: &mut MemTables, states: &[RunState], cancel: Option<u64>) -> Vec<u64> {
+    fn list_all_pages(
+        tables: &mut MemTables,
+        states: &[RunState],
+        cancel: Option<u64>,
+    ) -> Vec<u64> {
         let (mut below, mut tasks) = (Position::new(), Vec::new());
         loop {
-            let page =
-                RunLister::new(&*tables, &state_filter(states), 1, show_unredacted).list_all_runs(below).unwrap();
+            let page = RunLister::new(&*tables, &state_filter(states), 1, show_unredacted)
+                .list_all_runs(below)
+                .unwrap();
             tasks.extend(page.runs.iter().map(|run| run.id.unwrap().task));
             if let (Some(task), 1) = (cancel, tasks.len()) {
                 let run = first_run_id(task);
@@ -781,12 +924,18 @@ pub(crate) mod tests {
             "each once, though one has ended meanwhile"
         );
         let at = |second: i64| Some(Timestamp::from_millis(second * 1000));
-        for (since, until, expected) in
-            [(at(20), at(50), &[1, 5, 2][..]), (at(21), None, &[3, 1, 5]), (None, at(20), &[4]), (at(50), at(20), &[])]
-        {
+        for (since, until, expected) in [
+            (at(20), at(50), &[1, 5, 2][..]),
+            (at(21), None, &[3, 1, 5]),
+            (None, at(20), &[4]),
+            (at(50), at(20), &[]),
+        ] {
             let filter = RunFilter { since, until, ..RunFilter::default() };
             let below = until.map(position_at).unwrap_or_default();
-            let runs = RunLister::new(&tables, &filter, 10, show_unredacted).list_all_runs(below).unwrap().runs;
+            let runs = RunLister::new(&tables, &filter, 10, show_unredacted)
+                .list_all_runs(below)
+                .unwrap()
+                .runs;
             let tasks: Vec<_> = runs.iter().map(|run| run.id.unwrap().task).collect();
             assert_eq!(tasks, expected, "{since:?} {until:?}");
         }

@@ -1,12 +1,9 @@
-//! Streams the output of runs. The leader fetches the output from the worker that stores it, only as fast as the client reads.
+//! Streams the output of runs. The leader fetches the output from the worker that stores it, only
+//! as fast as the client reads.
 
-use super::CallerApi;
-use super::lists::check_at_most;
-use super::reads::find_run;
-use crate::leader::OutputError;
-use crate::shared::StopOnFault;
-use crate::shared::shares::Permit;
-use crate::{state, status};
+use std::collections::VecDeque;
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::Stream;
 use sched_core::access::Access;
@@ -18,12 +15,18 @@ use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::LOGS_CHUNK_BYTES_MAX;
 use sched_proto::v1::{FailureKind, LogsChunk, LogsRequest};
 use sched_proto::worker::{OutputChunk, OutputRequest, OutputStatus};
-use std::collections::VecDeque;
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
+
+use super::CallerApi;
+use super::lists::check_at_most;
+use super::reads::find_run;
+use crate::leader::OutputError;
+use crate::shared::StopOnFault;
+use crate::shared::shares::Permit;
+use crate::{state, status};
 
 /// How long a worker waits for more output before it answers.
 const NEW_OUTPUT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,18 +34,19 @@ const NEW_OUTPUT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a busy or absent worker is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// If a worker disconnects while a reader is following an attempt's output, the reader waits this long for the worker to reconnect. This
-/// timeout is longer than the worker's lease.
+/// If a worker disconnects while a reader is following an attempt's output, the reader waits this
+/// long for the worker to reconnect. This timeout is longer than the worker's lease.
 const WORKER_RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum number of bytes that a caller can request from the end of the output (`LogsRequest.tail`). These bytes are kept in memory while
-/// the output is read.
+/// Maximum number of bytes that a caller can request from the end of the output
+/// (`LogsRequest.tail`). These bytes are kept in memory while the output is read.
 const TAIL_BYTES_MAX: u64 = 1024 * 1024;
 /// Buffered chunks per reader.
 const BUFFERED_CHUNKS_MAX: usize = 4;
 
 type Sender = mpsc::Sender<Result<LogsChunk, Status>>;
 
-/// Reads the output of an attempt. `permit` is held until the reader disconnects or the output ends.
+/// Reads the output of an attempt. `permit` is held until the reader disconnects or the output
+/// ends.
 pub(crate) async fn stream_attempt_output(
     api: CallerApi,
     call: LogsRequest,
@@ -55,18 +59,23 @@ pub(crate) async fn stream_attempt_output(
     drop(view);
     if run.is_parent() && run.attempts_count == 0 {
         let problem = format!(
-            "{id} has a child on each worker, and only those have output; name a child, or use `schedcli logs {id} --worker NAME`"
+            "{id} has a child on each worker, and only those have output; name a child, or use \
+             `schedcli logs {id} --worker NAME`"
         );
         return Err(status::invalid_field("run", problem));
     }
     if call.attempt > run.attempts_count {
-        let text = format!("attempt {} of run {id} (the newest is attempt {})", call.attempt, run.attempts_count);
+        let text = format!(
+            "attempt {} of run {id} (the newest is attempt {})",
+            call.attempt, run.attempts_count
+        );
         return Err(status::not_found(text));
     }
     let (tx, rx) = mpsc::channel(BUFFERED_CHUNKS_MAX);
     tokio::spawn(async move {
         let _held = permit;
-        let reader = Reader { api, access, id, attempt: call.attempt, follow: call.follow, tx: tx.clone() };
+        let reader =
+            Reader { api, access, id, attempt: call.attempt, follow: call.follow, tx: tx.clone() };
         let read = async {
             let attempt = reader.wait_for_attempt().await?;
             match call.tail {
@@ -87,7 +96,8 @@ pub(crate) async fn stream_attempt_output(
 
 struct Reader {
     api: CallerApi,
-    /// The caller's access rights. The authenticator ends the stream if the caller loses the right to read the output.
+    /// The caller's access rights. The authenticator ends the stream if the caller loses the right
+    /// to read the output.
     access: Access,
     id: RunId,
     /// Attempt number; 0 means the newest.
@@ -99,7 +109,8 @@ struct Reader {
 /// A chunk of output, from the worker or from the run's record.
 enum OutputPiece {
     Chunk(OutputChunk),
-    /// The output stored in the run's record. It is used if the worker has no output or is unreachable.
+    /// The output stored in the run's record. It is used if the worker has no output or is
+    /// unreachable.
     Record(LogsChunk),
     /// No output yet.
     Nothing,
@@ -126,28 +137,42 @@ impl Reader {
                 }
                 OutputPiece::Record(record) => {
                     let size = record.data.len();
-                    let from = if record.tail_only && offset > 0 { size } else { offset.min(size as u64) as usize };
-                    return self.send(LogsChunk { attempt, offset, data: record.data.slice(from..), ..record }).await;
+                    let from = if record.tail_only && offset > 0 {
+                        size
+                    } else {
+                        offset.min(size as u64) as usize
+                    };
+                    return self
+                        .send(LogsChunk {
+                            attempt,
+                            offset,
+                            data: record.data.slice(from..),
+                            ..record
+                        })
+                        .await;
                 }
                 OutputPiece::Nothing if self.follow => {}
                 OutputPiece::Nothing => {
-                    return self.send(LogsChunk { attempt, offset, end: true, ..Default::default() }).await;
+                    return self
+                        .send(LogsChunk { attempt, offset, end: true, ..Default::default() })
+                        .await;
                 }
             }
         }
     }
 
-    /// Sends the last `bytes` bytes of the output, then keeps sending new output if `follow` is set. If the worker reports the output's
-    /// size, earlier bytes are skipped. If the worker reports no size, the whole output is read. Reading it all is cheap, because workers
-    /// that report no size keep little output.
+    /// Sends the last `bytes` bytes of the output, then keeps sending new output if `follow` is
+    /// set. If the worker reports the output's size, earlier bytes are skipped. If the worker
+    /// reports no size, the whole output is read. Reading it all is cheap, because workers that
+    /// report no size keep little output.
     async fn send_tail(&self, attempt: u32, bytes: u64) -> Result<(), Status> {
         let (mut offset, mut kept, mut ended) = (0, VecDeque::new(), attempt == 0);
         let mut first_size = None;
         while !ended {
             match self.read(attempt, offset, false).await? {
                 OutputPiece::Chunk(chunk) => {
-                    // Use the output size that the first chunk reports, and ignore later growth. Otherwise this loop would never catch up
-                    // with a run that writes fast.
+                    // Use the output size that the first chunk reports, and ignore later growth.
+                    // Otherwise this loop would never catch up with a run that writes fast.
                     let size = *first_size.get_or_insert(chunk.size);
                     let end = chunk.offset.max(offset).saturating_add(chunk.data.len() as u64);
                     offset = chunk.next_offset.max(end).max(size.saturating_sub(bytes));
@@ -164,7 +189,14 @@ impl Reader {
                 OutputPiece::Record(record) => {
                     let from = record.data.len().saturating_sub(bytes as usize);
                     let offset = if record.tail_only { 0 } else { from as u64 };
-                    return self.send(LogsChunk { attempt, offset, data: record.data.slice(from..), ..record }).await;
+                    return self
+                        .send(LogsChunk {
+                            attempt,
+                            offset,
+                            data: record.data.slice(from..),
+                            ..record
+                        })
+                        .await;
                 }
                 OutputPiece::Nothing => break,
             }
@@ -198,8 +230,8 @@ impl Reader {
         find_run(&self.api.replica.view(), &self.access, self.id)
     }
 
-    /// Returns the number of the attempt to read. If the run has no attempt yet and `follow` is set, this waits for the first attempt.
-    /// Returns 0 if there is no attempt to read.
+    /// Returns the number of the attempt to read. If the run has no attempt yet and `follow` is
+    /// set, this waits for the first attempt. Returns 0 if there is no attempt to read.
     async fn wait_for_attempt(&self) -> Result<u32, Status> {
         let watch = self.api.watchers.watch_run(&self.load_run()?);
         loop {
@@ -244,13 +276,18 @@ impl Reader {
                     OutputStatus::NotFound => return Ok(record()),
                     OutputStatus::Busy => sleep(RETRY_DELAY).await,
                     OutputStatus::Failed | OutputStatus::Unspecified => {
-                        let text = format!("the worker cannot read the output of run {}: {}", self.id, chunk.reason);
+                        let text = format!(
+                            "the worker cannot read the output of run {}: {}",
+                            self.id, chunk.reason
+                        );
                         return Err(status::failure(FailureKind::WorkerUnreachable, text));
                     }
                 },
                 Err(OutputError::Busy) => sleep(RETRY_DELAY).await,
                 Err(OutputError::Unreachable) if !live && is_in_record => return Ok(record()),
-                Err(OutputError::Unreachable) if live && wait && absent < WORKER_RECONNECT_TIMEOUT => {
+                Err(OutputError::Unreachable)
+                    if live && wait && absent < WORKER_RECONNECT_TIMEOUT =>
+                {
                     sleep(RETRY_DELAY).await;
                     absent += RETRY_DELAY;
                 }
@@ -271,7 +308,9 @@ impl Reader {
             Some(Attempt { worker, .. }) => format!("worker {worker:?} has left the cluster"),
             None => "its worker is no longer known".to_owned(),
         };
-        let text = format!("{output} is gone: {cause}, and the run keeps only the output of its newest attempt");
+        let text = format!(
+            "{output} is gone: {cause}, and the run keeps only the output of its newest attempt"
+        );
         status::failure(FailureKind::NotFound, text)
     }
 
@@ -293,11 +332,17 @@ impl Reader {
     ) -> Result<OutputChunk, OutputError> {
         let session = find_session_with_output(&self.api.replica.view(), run, attempt);
         let term = self.api.leadership.term().ok_or(OutputError::Unreachable)?;
-        let link = session.and_then(|id| term.registry.session_link(id)).ok_or(OutputError::Unreachable)?;
+        let link = session
+            .and_then(|id| term.registry.session_link(id))
+            .ok_or(OutputError::Unreachable)?;
         let wait = if wait { NEW_OUTPUT_WAIT_TIMEOUT } else { Duration::ZERO };
-        let is_offline = find_attempt(run, attempt).is_some_and(|attempt| attempt.token.is_offline());
-        let (id, attempt_number) =
-            if is_offline { (RunId::provisional(run.id.task, run.scheduled_at), 1) } else { (self.id, attempt) };
+        let is_offline =
+            find_attempt(run, attempt).is_some_and(|attempt| attempt.token.is_offline());
+        let (id, attempt_number) = if is_offline {
+            (RunId::provisional(run.id.task, run.scheduled_at), 1)
+        } else {
+            (self.id, attempt)
+        };
         let request = OutputRequest {
             request: 0,
             run: Some(to_wire::run_id(id)),
@@ -306,9 +351,11 @@ impl Reader {
             limit: u32::try_from(LOGS_CHUNK_BYTES_MAX).unwrap_or(u32::MAX),
             wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
         };
-        let answer = timeout(wait + ANSWER_TIMEOUT, link.request_output(&run.namespace, request)).await;
+        let answer =
+            timeout(wait + ANSWER_TIMEOUT, link.request_output(&run.namespace, request)).await;
         let mut chunk = answer.map_err(|_| OutputError::Unreachable)??;
-        // Truncate the chunk if the worker sent more than was requested. This limits the size of the messages that are sent to the client.
+        // Truncate the chunk if the worker sent more than was requested. This limits the size of
+        // the messages that are sent to the client.
         if chunk.data.len() > LOGS_CHUNK_BYTES_MAX {
             chunk.data.truncate(LOGS_CHUNK_BYTES_MAX);
             chunk.next_offset = chunk.offset + chunk.data.len() as u64;
@@ -334,8 +381,8 @@ fn drop_output_before(chunks: &mut VecDeque<OutputChunk>, offset: u64) {
     }
 }
 
-/// Returns the worker session whose journal contains the attempt. The lookup does not use the worker's name, because a worker with a
-/// different access token may be using that name by now.
+/// Returns the worker session whose journal contains the attempt. The lookup does not use the
+/// worker's name, because a worker with a different access token may be using that name by now.
 fn find_session_with_output(view: &impl View, run: &Run, attempt: u32) -> Option<SessionId> {
     let journal = Key::Journal(find_attempt(run, attempt)?.journal);
     let id = read_record(view, &journal).or_stop()?;
@@ -350,18 +397,26 @@ fn find_attempt(run: &Run, attempt: u32) -> Option<&Attempt> {
     run.attempts.get(at)
 }
 
-/// Returns the output stored in the run's record. The record holds only the last part of the output, or the whole output if it is short.
-/// It comes from the newest attempt, or from all attempts if the run has steps.
+/// Returns the output stored in the run's record. The record holds only the last part of the
+/// output, or the whole output if it is short. It comes from the newest attempt, or from all
+/// attempts if the run has steps.
 fn piece_from_record(tail: Option<Vec<u8>>, bytes_max: usize, all_attempts: bool) -> OutputPiece {
     let data = Bytes::from(tail.unwrap_or_default());
     let tail_only = data.is_empty() || data.len() >= bytes_max;
-    OutputPiece::Record(LogsChunk { data, tail_only, all_attempts, end: true, ..Default::default() })
+    OutputPiece::Record(LogsChunk {
+        data,
+        tail_only,
+        all_attempts,
+        end: true,
+        ..Default::default()
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
+
+    use super::*;
 
     #[test]
     fn a_short_output_in_the_record_is_complete() {
@@ -373,7 +428,8 @@ mod tests {
             (None, true),
         ] {
             let len = tail.as_ref().map_or(0, Vec::len);
-            let OutputPiece::Record(record) = piece_from_record(tail, OUTPUT_TAIL_BYTES_MAX, false) else {
+            let OutputPiece::Record(record) = piece_from_record(tail, OUTPUT_TAIL_BYTES_MAX, false)
+            else {
                 panic!("{len} bytes are not from the record")
             };
             assert_eq!((record.data.len(), record.tail_only), (len, expected));

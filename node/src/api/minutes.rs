@@ -1,6 +1,21 @@
-//! Per-minute statistics: totals for past minutes, and the expected number of run starts for future minutes.
+//! Per-minute statistics: totals for past minutes, and the expected number of run starts for future
+//! minutes.
 //!
-//! Each past minute has a small stored record. The forecast is computed from the schedules on request and cached for a minute.
+//! Each past minute has a small stored record. The forecast is computed from the schedules on
+//! request and cached for a minute.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use sched_core::call::Call;
+use sched_core::history::minute::{MINUTE_MS, MinuteTotals, RETENTION_MS, start_of_minute};
+use sched_core::ids::TaskId;
+use sched_core::tables::{Key, Table, View, decode_record, keys};
+use sched_core::task::{NextRun, TaskStatus};
+use sched_core::{StorageFault, Timestamp};
+use sched_proto::v1::{self, MinutesReply, MinutesRequest};
+use tokio::sync::Mutex;
+use tonic::Status;
 
 use super::timeline::{parse_range, upcoming_occurrences};
 use super::{ApiContext, CallerApi};
@@ -9,17 +24,6 @@ use crate::schedules::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY};
 use crate::zones::SystemZones;
-use sched_core::call::Call;
-use sched_core::history::minute::{MINUTE_MS, MinuteTotals, RETENTION_MS, start_of_minute};
-use sched_core::ids::TaskId;
-use sched_core::tables::{Key, Table, View, decode_record, keys};
-use sched_core::task::{NextRun, TaskStatus};
-use sched_core::{StorageFault, Timestamp};
-use sched_proto::v1::{self, MinutesReply, MinutesRequest};
-use std::collections::BTreeMap;
-use std::time::Duration;
-use tokio::sync::Mutex;
-use tonic::Status;
 
 /// Maximum number of stored records of past minutes.
 const PAST_MINUTES_MAX: usize = (RETENTION_MS / MINUTE_MS) as usize + 2;
@@ -27,14 +31,18 @@ const PAST_MINUTES_MAX: usize = (RETENTION_MS / MINUTE_MS) as usize + 2;
 const FULL_SCAN_TASKS_MAX: u64 = 10_000;
 /// Number of tasks that the forecast samples if there are more than `FULL_SCAN_TASKS_MAX` tasks.
 const SAMPLE_SIZE: u64 = 2000;
-/// Tasks are read in this many interleaved passes, so that the sample stays evenly distributed if time runs out.
+/// Tasks are read in this many interleaved passes, so that the sample stays evenly distributed if
+/// time runs out.
 const SAMPLE_PASSES: usize = 16;
-/// Time limit for reading tasks for the forecast. For tasks that were not read in time, the number of starts is estimated.
+/// Time limit for reading tasks for the forecast. For tasks that were not read in time, the number
+/// of starts is estimated.
 const FORECAST_TIME_MAX: Duration = Duration::from_millis(200);
-/// In a small cluster, the forecast reads every task instead of a sample. It then ignores the time limit `FORECAST_TIME_MAX` until it has
-/// counted this many run starts, so that the figures are exact even on a busy machine.
+/// In a small cluster, the forecast reads every task instead of a sample. It then ignores the time
+/// limit `FORECAST_TIME_MAX` until it has counted this many run starts, so that the figures are
+/// exact even on a busy machine.
 const COUNTED_STARTS_MIN: usize = 200_000;
-/// Maximum number of run starts that are counted individually for one task. Any further starts are extrapolated at the same rate.
+/// Maximum number of run starts that are counted individually for one task. Any further starts are
+/// extrapolated at the same rate.
 const COUNTED_STARTS_PER_TASK_MAX: usize = 1500;
 /// How long the forecast is cached.
 const FORECAST_TTL: Duration = Duration::from_secs(60);
@@ -58,12 +66,19 @@ struct ExpectedStarts {
 }
 
 /// Handles `Minutes`.
-pub(crate) async fn list_minute_totals(api: &CallerApi, call: MinutesRequest) -> Result<MinutesReply, Status> {
+pub(crate) async fn list_minute_totals(
+    api: &CallerApi,
+    call: MinutesRequest,
+) -> Result<MinutesReply, Status> {
     let (from, to) = parse_range(call.from_unix_ms, call.to_unix_ms)?;
     let (view, _) = api.read(Call::Minutes).await?;
     let past = read_past_minutes(&view, from, to).or_stop();
     let now = api.clock.now();
-    let ahead = if to > now { cached_expected_starts(api, now, to).await? } else { ExpectedStarts::default() };
+    let ahead = if to > now {
+        cached_expected_starts(api, now, to).await?
+    } else {
+        ExpectedStarts::default()
+    };
     let starts = ahead.starts.range(start_of_minute(from.max(now))..to);
     Ok(MinutesReply {
         past,
@@ -79,7 +94,11 @@ pub(crate) async fn list_minute_totals(api: &CallerApi, call: MinutesRequest) ->
 }
 
 /// Returns the totals for each minute in the time range, up to and including the current minute.
-fn read_past_minutes(view: &impl View, from: Timestamp, to: Timestamp) -> Result<Vec<v1::Minute>, StorageFault> {
+fn read_past_minutes(
+    view: &impl View,
+    from: Timestamp,
+    to: Timestamp,
+) -> Result<Vec<v1::Minute>, StorageFault> {
     let (first, end) = Key::minutes_range(start_of_minute(from), to);
     let mut minutes = Vec::new();
     for (key, value) in view.scan(Table::Meta, &first, &end, PAST_MINUTES_MAX)? {
@@ -94,19 +113,32 @@ fn read_past_minutes(view: &impl View, from: Timestamp, to: Timestamp) -> Result
 }
 
 fn minute_to_wire(begins: Timestamp, minute: &MinuteTotals) -> v1::Minute {
-    v1::Minute { expected: 0, begins_unix_ms: begins.as_millis(), started: minute.started, failed: minute.failed }
+    v1::Minute {
+        expected: 0,
+        begins_unix_ms: begins.as_millis(),
+        started: minute.started,
+        failed: minute.failed,
+    }
 }
 
-/// Returns the forecast of run starts, which is cached for up to a minute. While one caller computes the forecast, other callers wait for
-/// the result.
-async fn cached_expected_starts(api: &ApiContext, now: Timestamp, to: Timestamp) -> Result<ExpectedStarts, Status> {
+/// Returns the forecast of run starts, which is cached for up to a minute. While one caller
+/// computes the forecast, other callers wait for the result.
+async fn cached_expected_starts(
+    api: &ApiContext,
+    now: Timestamp,
+    to: Timestamp,
+) -> Result<ExpectedStarts, Status> {
     let mut kept = api.forecast.0.lock().await;
     let boot = api.clock.since_boot();
-    if let Some(kept) = kept.as_ref().filter(|kept| kept.until >= to && boot < kept.at + FORECAST_TTL) {
+    if let Some(kept) =
+        kept.as_ref().filter(|kept| kept.until >= to && boot < kept.at + FORECAST_TTL)
+    {
         return Ok(kept.ahead.clone());
     }
     let (view, zones, clock) = (api.replica.view(), api.zones.clone(), api.clock.clone());
-    let ahead = offload(move || compute_expected_starts(&view, &zones, &clock, (now, to)).or_stop()).await?;
+    let ahead =
+        offload(move || compute_expected_starts(&view, &zones, &clock, (now, to)).or_stop())
+            .await?;
     *kept = Some(CachedForecast { at: boot, until: to, ahead: ahead.clone() });
     Ok(ahead)
 }
@@ -124,18 +156,27 @@ fn compute_expected_starts(
     let (mut starts, mut seen, mut counted) = (BTreeMap::new(), 0u64, 0);
     for pass in 0..SAMPLE_PASSES {
         for (id, status) in tasks.iter().skip(pass).step_by(SAMPLE_PASSES) {
-            if (all > FULL_SCAN_TASKS_MAX || counted >= COUNTED_STARTS_MIN) && clock.since_boot() > look_until {
+            if (all > FULL_SCAN_TASKS_MAX || counted >= COUNTED_STARTS_MIN)
+                && clock.since_boot() > look_until
+            {
                 break;
             }
             seen += 1;
-            // Skip tasks that are not due within the time range. This avoids reading the definitions of most tasks.
+            // Skip tasks that are not due within the time range. This avoids reading the
+            // definitions of most tasks.
             if status.pause.is_none() && !matches!(status.next, NextRun::At(at) if at < to) {
                 continue;
             }
             let Some(task) = state::task(view, *id)? else { continue };
             let closed = calendars.for_task(view, zones, status)?;
-            let (found, more) =
-                upcoming_occurrences(zones, &closed, &task, status, (now, to), COUNTED_STARTS_PER_TASK_MAX);
+            let (found, more) = upcoming_occurrences(
+                zones,
+                &closed,
+                &task,
+                status,
+                (now, to),
+                COUNTED_STARTS_PER_TASK_MAX,
+            );
             counted += found.len();
             for at in &found {
                 *starts.entry(start_of_minute(*at)).or_default() += 1;
@@ -152,11 +193,17 @@ fn compute_expected_starts(
     })
 }
 
-/// Estimates the run starts of a frequent schedule between `last` and `to`, and adds them to `starts`. It assumes the same rate as between
-/// `now` and `last`.
-fn extrapolate_starts(starts: &mut BTreeMap<Timestamp, u64>, now: Timestamp, last: Timestamp, to: Timestamp) {
+/// Estimates the run starts of a frequent schedule between `last` and `to`, and adds them to
+/// `starts`. It assumes the same rate as between `now` and `last`.
+fn extrapolate_starts(
+    starts: &mut BTreeMap<Timestamp, u64>,
+    now: Timestamp,
+    last: Timestamp,
+    to: Timestamp,
+) {
     let counted_ms = last.millis_since(now).max(1);
-    let per_minute = (COUNTED_STARTS_PER_TASK_MAX as i64 * MINUTE_MS / counted_ms).max(1).unsigned_abs();
+    let per_minute =
+        (COUNTED_STARTS_PER_TASK_MAX as i64 * MINUTE_MS / counted_ms).max(1).unsigned_abs();
     let mut begins = start_of_minute(last).plus_millis(MINUTE_MS);
     while begins < to {
         *starts.entry(begins).or_default() += per_minute;
@@ -164,7 +211,8 @@ fn extrapolate_starts(starts: &mut BTreeMap<Timestamp, u64>, now: Timestamp, las
     }
 }
 
-/// Returns all tasks. If there are too many, returns a sample that is spread evenly over the task ids.
+/// Returns all tasks. If there are too many, returns a sample that is spread evenly over the task
+/// ids.
 fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>, StorageFault> {
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
         let id = keys::Task::parts(key)?;
@@ -179,7 +227,8 @@ fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>,
     let mut tasks: Vec<(TaskId, TaskStatus)> = Vec::new();
     for n in 0..SAMPLE_SIZE {
         let after = tasks.last().map_or(0, |(id, _)| id.0 + 1);
-        // A restore leaves a gap in the task ids. Once sampling reaches the ids above the gap, add the size of the gap to each sampled id.
+        // A restore leaves a gap in the task ids. Once sampling reaches the ids above the gap, add
+        // the size of the gap to each sampled id.
         let skipped = if after > used + 1 { meta.skipped_task_ids } else { 0 };
         // Task ids are far below 2^53, so `used * n` cannot overflow.
         let first = TaskId((skipped + used * n / SAMPLE_SIZE).max(after));
@@ -191,13 +240,15 @@ fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>,
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::api::lists::tests::{apply, submit};
+    use std::sync::atomic::{AtomicU64, Ordering};
+
     use sched_core::command::Command;
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, TaskSpec};
-    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use super::*;
+    use crate::api::lists::tests::{apply, submit};
 
     fn minute(n: i64) -> Timestamp {
         Timestamp::from_millis(n * MINUTE_MS)
@@ -227,8 +278,12 @@ mod tests {
         let zones = SystemZones::open();
         // On this busy machine, a second passes between any two looks at the clock.
         let looks = AtomicU64::new(0);
-        let clock = Clock::new(move || Duration::from_secs(looks.fetch_add(1, Ordering::Relaxed)), || minute(0));
-        let ahead = compute_expected_starts(&tables, &zones, &clock, (minute(0), minute(30))).unwrap();
+        let clock = Clock::new(
+            move || Duration::from_secs(looks.fetch_add(1, Ordering::Relaxed)),
+            || minute(0),
+        );
+        let ahead =
+            compute_expected_starts(&tables, &zones, &clock, (minute(0), minute(30))).unwrap();
         assert!(!ahead.estimated);
         assert_eq!(ahead.starts, BTreeMap::from([(minute(10), 2)]));
         let mut starts = BTreeMap::new();

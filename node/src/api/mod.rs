@@ -1,8 +1,9 @@
 //! The gRPC API: one file of handlers for each resource, and leader forwarding.
 //!
-//! A handler that reads waits until this node is up to date, and then reads one view of the tables. A handler that changes something runs
-//! on the leader: it validates, computes what depends on clocks or time zones, and proposes a command. HTTP and the dashboard make the same
-//! calls, so each rule exists once. Whether a command takes effect is not decided here, but in `apply`.
+//! A handler that reads waits until this node is up to date, and then reads one view of the tables.
+//! A handler that changes something runs on the leader: it validates, computes what depends on
+//! clocks or time zones, and proposes a command. HTTP and the dashboard make the same calls, so
+//! each rule exists once. Whether a command takes effect is not decided here, but in `apply`.
 
 mod access;
 mod calendars;
@@ -23,14 +24,12 @@ pub(crate) mod tasks;
 mod timeline;
 mod watch;
 
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::Arc;
+
 pub(crate) use forwarding::has_one_message;
 pub(crate) use grpc::{AuthMode, GrpcServices, Service};
-
-use crate::auth::{Authenticator, Caller};
-use crate::leader::Leadership;
-use crate::leader::cluster::disk_guard;
-use crate::shared::SharedNodeState;
-use crate::status;
 use idempotency::RequestContext;
 use sched_core::Rejection;
 use sched_core::access::Access;
@@ -41,11 +40,14 @@ use sched_proto::metadata::UNCONFIRMED_READ;
 use sched_proto::rpc::Rpc;
 use sched_proto::v1::{ApplyAppReply, ApplyAppRequest};
 use sched_storage::StateView;
-use std::collections::BTreeMap;
-use std::ops::Deref;
-use std::sync::Arc;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
+
+use crate::auth::{Authenticator, Caller};
+use crate::leader::Leadership;
+use crate::leader::cluster::disk_guard;
+use crate::shared::SharedNodeState;
+use crate::status;
 
 /// The state that call handlers use. It dereferences to the node state that all layers share.
 pub(crate) struct ApiContext {
@@ -54,7 +56,8 @@ pub(crate) struct ApiContext {
     pub(crate) leadership: Arc<Leadership>,
     /// Cached forecast of run starts per minute, used for charts.
     forecast: minutes::Forecast,
-    /// Lets the workers of a namespace publish their jobs one after the other. A hash of the namespace selects the lock.
+    /// Lets the workers of a namespace publish their jobs one after the other. A hash of the
+    /// namespace selects the lock.
     publishing: [tokio::sync::Mutex<()>; 32],
     /// Publications that wait for other workers to leave, by release.
     held_back: parking_lot::Mutex<BTreeMap<ReleaseId, Arc<HeldBackPublication>>>,
@@ -70,7 +73,8 @@ struct HeldBackPublication {
     waiting_for: Vec<String>,
 }
 
-/// A publication that has changed nothing. Repeating it gives the same reply until the next log entry is applied.
+/// A publication that has changed nothing. Repeating it gives the same reply until the next log
+/// entry is applied.
 struct SettledPublication {
     applied_index: u64,
     call: Arc<ApplyAppRequest>,
@@ -99,7 +103,8 @@ impl Deref for ApiContext {
     }
 }
 
-/// The API context together with the authenticated caller of one call. It dereferences to the [`ApiContext`].
+/// The API context together with the authenticated caller of one call. It dereferences to the
+/// [`ApiContext`].
 #[derive(Clone)]
 pub(crate) struct CallerApi {
     api: Arc<ApiContext>,
@@ -117,8 +122,8 @@ impl Deref for CallerApi {
 }
 
 impl CallerApi {
-    /// Waits until this node has applied every change that was acknowledged before the call. Returns at once if the caller accepts stale
-    /// data.
+    /// Waits until this node has applied every change that was acknowledged before the call.
+    /// Returns at once if the caller accepts stale data.
     async fn read_barrier(&self) -> Result<(), Status> {
         if self.headers.contains_key(UNCONFIRMED_READ) {
             return Ok(());
@@ -126,7 +131,8 @@ impl CallerApi {
         self.replica.read_barrier().await.map_err(|e| status::no_quorum(&e))
     }
 
-    /// Begins a linearizable read. Returns up-to-date tables, and the caller's rights according to those tables.
+    /// Begins a linearizable read. Returns up-to-date tables, and the caller's rights according to
+    /// those tables.
     async fn read(&self, call: Call) -> Result<(StateView, Access), Status> {
         self.read_barrier().await?;
         let view = self.replica.view();
@@ -135,16 +141,21 @@ impl CallerApi {
     }
 
     /// Runs expensive work on another thread. Callers take turns, so the work may have to wait.
-    async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
         self.auth.effort.run(self.caller.principal, work).await
     }
 
-    /// Removes the request key from a message, and returns the context for proposing the requested change.
+    /// Removes the request key from a message, and returns the context for proposing the requested
+    /// change.
     fn take_request_key(&self, request: &mut impl Rpc) -> Result<RequestContext, Rejection> {
         RequestContext::from_request(&self.caller, request)
     }
 
-    /// Rejects new work while the disks are low. A repeated request passes, so that its caller learns that it was accepted.
+    /// Rejects new work while the disks are low. A repeated request passes, so that its caller
+    /// learns that it was accepted.
     fn check_disk_space(&self, key: Option<&RequestKey>) -> Result<(), Rejection> {
         disk_guard::reject_if_disks_low(&self.leadership).or_else(|full| {
             let mut context = RequestContext::without_key(&self.caller);

@@ -1,12 +1,7 @@
 //! Lists [queues](sched_core::run::queue).
 
-use super::CallerApi;
-use super::jobs::figures::{available_workers, oldest_waiting_call};
-use super::lists::page_size;
-use super::tasks::task_filter::Filter;
-use super::tasks::task_lists::{decode_cursor, encode_cursor};
-use crate::shared::{StopOnFault, offload};
-use crate::state;
+use std::collections::BTreeMap;
+
 use sched_core::StorageFault;
 use sched_core::call::Call;
 use sched_core::ids::DEFAULT_NAMESPACE;
@@ -15,25 +10,37 @@ use sched_core::run::queue::{QueueCounts, is_application_queue};
 use sched_core::tables::{Key, Table, View, decode_record, keys};
 use sched_core::workers::session::Session;
 use sched_proto::v1::{ListQueuesReply, ListQueuesRequest, Queue};
-use std::collections::BTreeMap;
 use tonic::Status;
+
+use super::CallerApi;
+use super::jobs::figures::{available_workers, oldest_waiting_call};
+use super::lists::page_size;
+use super::tasks::task_filter::Filter;
+use super::tasks::task_lists::{decode_cursor, encode_cursor};
+use crate::shared::{StopOnFault, offload};
+use crate::state;
 
 /// Maximum number of jobs that are searched for the oldest waiting call of a queue.
 const JOBS_PER_QUEUE_MAX: usize = 1000;
 
 /// Handles `ListQueues`.
-pub(crate) async fn list(api: &CallerApi, call: ListQueuesRequest) -> Result<ListQueuesReply, Status> {
+pub(crate) async fn list(
+    api: &CallerApi,
+    call: ListQueuesRequest,
+) -> Result<ListQueuesReply, Status> {
     let (limit, (_, after)) = (page_size(call.limit)?, decode_cursor(&call.cursor)?);
     let filter = Filter::new(call.namespace, BTreeMap::new(), "")?;
     let (view, access) = api.read(Call::ListQueues).await?;
     filter.check_access(&access, Call::ListQueues)?;
     let mut namespaces = filter.namespaces_to_read(&access);
-    // Require access to the whole namespace, so that a token limited to certain tasks learns nothing about other tasks.
+    // Require access to the whole namespace, so that a token limited to certain tasks learns
+    // nothing about other tasks.
     namespaces.retain(|name| access.can_access_namespace(name.as_deref().unwrap_or_default()));
     offload(move || read_page(&view, &namespaces, &after, limit).or_stop()).await
 }
 
-/// Returns one page of queues, starting after the key `after`. A `None` in `namespaces` means all namespaces.
+/// Returns one page of queues, starting after the key `after`. A `None` in `namespaces` means all
+/// namespaces.
 fn read_page(
     view: &impl View,
     namespaces: &[Option<String>],
@@ -56,36 +63,40 @@ fn read_page(
     }
     let last = found.keys().nth(limit - 1).filter(|_| found.len() > limit);
     let cursor = last.map(|key| encode_cursor(&(0, key.clone()))).unwrap_or_default();
-    let queues = found.into_iter().take(limit).map(|(key, [scheduled, waiting, running, failed])| {
-        let (namespace, name) = keys::Queue::decode(&key).unwrap_or_default();
-        let serves = |worker: &&Session| {
-            worker.queues.contains(name)
-                && worker.namespaces.allows(namespace)
-                && worker.labels.get(NAMESPACE_LABEL).is_none_or(|own| own == namespace)
-        };
-        // A paused job has no ready or blocked runs, so look into the backlogs too.
-        let mut due = Vec::from_iter(oldest.get(&key).copied());
-        if waiting > 0 {
-            for (job, _) in keys::Job::with(namespace).with(name).scan(view, JOBS_PER_QUEUE_MAX)? {
-                due.extend(oldest_waiting_call(view, keys::Job::parts(&job)?.2)?);
+    let queues =
+        found.into_iter().take(limit).map(|(key, [scheduled, waiting, running, failed])| {
+            let (namespace, name) = keys::Queue::decode(&key).unwrap_or_default();
+            let serves = |worker: &&Session| {
+                worker.queues.contains(name)
+                    && worker.namespaces.allows(namespace)
+                    && worker.labels.get(NAMESPACE_LABEL).is_none_or(|own| own == namespace)
+            };
+            // A paused job has no ready or blocked runs, so look into the backlogs too.
+            let mut due = Vec::from_iter(oldest.get(&key).copied());
+            if waiting > 0 {
+                for (job, _) in
+                    keys::Job::with(namespace).with(name).scan(view, JOBS_PER_QUEUE_MAX)?
+                {
+                    due.extend(oldest_waiting_call(view, keys::Job::parts(&job)?.2)?);
+                }
             }
-        }
-        Ok(Queue {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-            scheduled,
-            waiting,
-            running,
-            failed,
-            oldest_unix_ms: due.into_iter().min(),
-            workers: workers.iter().filter(serves).count() as u32,
-        })
-    });
+            Ok(Queue {
+                namespace: namespace.to_owned(),
+                name: name.to_owned(),
+                scheduled,
+                waiting,
+                running,
+                failed,
+                oldest_unix_ms: due.into_iter().min(),
+                workers: workers.iter().filter(serves).count() as u32,
+            })
+        });
     Ok(ListQueuesReply { queues: queues.collect::<Result<_, StorageFault>>()?, cursor })
 }
 
-/// Returns the table keys of the queues that a worker serves. They are in the namespace of its application, or else in its first
-/// namespace. The queue list includes these queues even if they are empty.
+/// Returns the table keys of the queues that a worker serves. They are in the namespace of its
+/// application, or else in its first namespace. The queue list includes these queues even if they
+/// are empty.
 fn served_queues(worker: &Session) -> impl Iterator<Item = Vec<u8>> {
     let first = worker.namespaces.names().and_then(|names| names.first());
     let own = worker.labels.get(NAMESPACE_LABEL).filter(|own| worker.namespaces.allows(own));
@@ -94,8 +105,8 @@ fn served_queues(worker: &Session) -> impl Iterator<Item = Vec<u8>> {
     queues.map(move |name| Key::Queue(namespace, name).encode())
 }
 
-/// Maps each queue's key to the due time of its oldest ready or blocked run. The map is computed on demand, because an index by queue would
-/// add two writes per job.
+/// Maps each queue's key to the due time of its oldest ready or blocked run. The map is computed on
+/// demand, because an index by queue would add two writes per job.
 fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageFault> {
     let mut oldest = BTreeMap::new();
     for run in state::first_waiting_runs(view)? {
@@ -109,11 +120,12 @@ fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageF
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::api::lists::tests::{apply, submit};
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, TaskSpec};
+
+    use super::*;
+    use crate::api::lists::tests::{apply, submit};
 
     #[test]
     fn queues_are_listed_page_by_page_with_their_oldest_run() {
@@ -132,7 +144,13 @@ mod tests {
             apply(&mut tables, second as u64, second, submit(spec));
         }
         let page = |cursor: &str| {
-            let page = read_page(&tables, &[Some("shop".to_owned())], &decode_cursor(cursor).unwrap().1, 1).unwrap();
+            let page = read_page(
+                &tables,
+                &[Some("shop".to_owned())],
+                &decode_cursor(cursor).unwrap().1,
+                1,
+            )
+            .unwrap();
             let [queue] = &page.queues[..] else { panic!("{page:?}") };
             (format!("{} {} {}", queue.name, queue.waiting, queue.oldest_unix_ms()), page.cursor)
         };

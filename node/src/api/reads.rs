@@ -1,19 +1,12 @@
-//! Handlers that read a single task or run, or wait for it to end. Reads are linearizable: a quorum first confirms that this node is up to
-//! date.
+//! Handlers that read a single task or run, or wait for it to end. Reads are linearizable: a quorum
+//! first confirms that this node is up to date.
 //!
-//! A handler uses the same view of the tables to check the caller's rights and to build the reply. Tasks and runs outside the caller's
-//! namespaces are reported as not found.
+//! A handler uses the same view of the tables to check the caller's rights and to build the reply.
+//! Tasks and runs outside the caller's namespaces are reported as not found.
 
-use super::jobs::figures::JobReader;
-use super::lists::check_at_most;
-use super::tasks::warnings;
-use super::{ApiContext, CallerApi, redact};
-use crate::auth::{Caller, wait_for_revocation};
-use crate::leader::LeaderTerm;
-use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
-use crate::shared::{StopOnFault, offload};
-use crate::status::ApiError;
-use crate::{state, status};
+use std::pin::pin;
+use std::time::Duration;
+
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::dependencies::needs::needed_runs;
@@ -32,10 +25,19 @@ use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::WAIT_MS_MAX;
 use sched_proto::show::Condition;
 use sched_proto::v1;
-use std::pin::pin;
-use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
+
+use super::jobs::figures::JobReader;
+use super::lists::check_at_most;
+use super::tasks::warnings;
+use super::{ApiContext, CallerApi, redact};
+use crate::auth::{Caller, wait_for_revocation};
+use crate::leader::LeaderTerm;
+use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
+use crate::shared::{StopOnFault, offload};
+use crate::status::ApiError;
+use crate::{state, status};
 
 /// Maximum number of live runs whose progress is shown when a task is explained.
 const EXPLAINED_RUNS_MAX: usize = 10;
@@ -43,7 +45,11 @@ const EXPLAINED_RUNS_MAX: usize = 10;
 const DEQUEUED_TASKS_SEARCHED: usize = 100;
 
 /// Returns the id of an existing task that is given by id or name.
-pub(crate) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) -> Result<TaskId, Status> {
+pub(crate) fn resolve_task(
+    view: &impl View,
+    access: &Access,
+    task: &TaskRef,
+) -> Result<TaskId, Status> {
     if let TaskRef::Name { namespace, .. } = task {
         access.check_call(Call::GetTask, Some(namespace)).map_err(|e| status::from_reject(&e))?;
     }
@@ -62,7 +68,9 @@ pub(crate) fn find_dequeued(view: &impl View, access: &Access, task: &TaskRef) -
     let newest = view.scan_back(Table::Lists, &from, &to, DEQUEUED_TASKS_SEARCHED).or_stop();
     newest.iter().filter_map(|(key, _)| decode_trailing_task_id(key)).find(|id| {
         access.can_access_task(view, namespace, *id).or_stop()
-            && state::task(view, *id).or_stop().is_some_and(|task| task.spec.name.as_ref() == Some(name))
+            && state::task(view, *id)
+                .or_stop()
+                .is_some_and(|task| task.spec.name.as_ref() == Some(name))
     })
 }
 
@@ -72,8 +80,8 @@ pub(crate) fn task_and_status(view: &impl View, id: TaskId) -> Result<(Task, Tas
     task.zip(status).ok_or_else(|| status::not_found(format!("task {id}")))
 }
 
-/// Converts a task to wire form, and redacts what the caller may not see. Sets `waiting` if the task is RUNNING but none of its runs is
-/// assigned to a worker.
+/// Converts a task to wire form, and redacts what the caller may not see. Sets `waiting` if the
+/// task is RUNNING but none of its runs is assigned to a worker.
 pub(crate) fn task_to_wire(
     view: &impl View,
     access: &Access,
@@ -94,18 +102,28 @@ pub(crate) fn find_run(view: &impl View, access: &Access, id: RunId) -> Result<R
 }
 
 pub(crate) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::Run {
-    let task = task_and_status(view, run.id.task).map(|(task, status)| RunTaskInfo::new(&task, &status));
-    redact::redact_run(access, &run.namespace, run_with_contact_note(view, run, &task.unwrap_or_default()))
+    let task =
+        task_and_status(view, run.id.task).map(|(task, status)| RunTaskInfo::new(&task, &status));
+    redact::redact_run(
+        access,
+        &run.namespace,
+        run_with_contact_note(view, run, &task.unwrap_or_default()),
+    )
 }
 
-/// Converts a run to wire form, and adds the ids of the upstream runs that it depends on. If the run's worker is not responding or is
-/// absent, the `reason` field says when contact was lost.
+/// Converts a run to wire form, and adds the ids of the upstream runs that it depends on. If the
+/// run's worker is not responding or is absent, the `reason` field says when contact was lost.
 pub(crate) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskInfo) -> v1::Run {
     let mut shown = to_wire::run(run, task);
     shown.needs = needed_runs(view, run).or_stop().into_iter().map(to_wire::run_id).collect();
-    let session = run.state.current_attempt_and_session().and_then(|(_, id)| state::session(view, id).or_stop());
+    let session = run
+        .state
+        .current_attempt_and_session()
+        .and_then(|(_, id)| state::session(view, id).or_stop());
     let note = match run.state {
-        RunState::Pending(Absent { .. }) => find_worker_absence(view, run).or_stop().map(|absence| absence.to_string()),
+        RunState::Pending(Absent { .. }) => {
+            find_worker_absence(view, run).or_stop().map(|absence| absence.to_string())
+        }
         _ => session.and_then(|session| session.no_contact_message()),
     };
     if let Some(no_contact) = note {
@@ -121,7 +139,10 @@ pub(crate) fn progress(term: Option<&LeaderTerm>, run: &Run) -> Option<v1::Progr
     term?.registry.progress(run.id, token, session)
 }
 
-pub(crate) async fn get_task(api: &CallerApi, call: v1::GetTaskRequest) -> Result<v1::GetTaskReply, ApiError> {
+pub(crate) async fn get_task(
+    api: &CallerApi,
+    call: v1::GetTaskRequest,
+) -> Result<v1::GetTaskReply, ApiError> {
     let task = from_wire::task_ref(call.task)?;
     let (view, access) = api.read(Call::GetTask).await?;
     let id = resolve_task(&view, &access, &task)?;
@@ -159,16 +180,23 @@ pub(crate) async fn list_outcomes(
     })
 }
 
-pub(crate) async fn get_run(api: &CallerApi, call: v1::GetRunRequest) -> Result<v1::GetRunReply, ApiError> {
+pub(crate) async fn get_run(
+    api: &CallerApi,
+    call: v1::GetRunRequest,
+) -> Result<v1::GetRunReply, ApiError> {
     let id = from_wire::run_id(call.run)?;
     let (view, access) = api.read(Call::GetRun).await?;
     let run = find_run(&view, &access, id)?;
     let progress = progress(api.leadership.term().as_deref(), &run);
-    let args = run.read_arguments(&view).or_stop().filter(|_| access.rights.can_read_sensitive_values(&run.namespace));
+    let args = run
+        .read_arguments(&view)
+        .or_stop()
+        .filter(|_| access.rights.can_read_sensitive_values(&run.namespace));
     Ok(v1::GetRunReply {
         run: Some(v1::Run { progress, ..run_to_wire(&view, &access, &run) }),
         args: args.unwrap_or_default().into(),
-        result: redact::redact_result(&access, &run.namespace, run.read_result(&view).or_stop()).into(),
+        result: redact::redact_result(&access, &run.namespace, run.read_result(&view).or_stop())
+            .into(),
         output_tail: run.output_tail.into(),
     })
 }
@@ -185,16 +213,22 @@ pub(crate) async fn explain_task_or_run(
                 .or_else(|error| find_dequeued(&view, &access, &task).ok_or(error))?;
             let ahead = load_next_occurrence(api, id).await?;
             let (task, status) = task_and_status(&view, id)?;
-            let job = JobReader::new(api.clock.now()).read(&view, &access, id, &task, &status).or_stop();
-            let listed = v1::Task { job, ..task_to_wire(&view, &access, id, &task, &status).or_stop() };
-            let lines = explain::explain_task(&view, id, &Condition::of(&listed).to_string(), &ahead).or_stop();
+            let job =
+                JobReader::new(api.clock.now()).read(&view, &access, id, &task, &status).or_stop();
+            let listed =
+                v1::Task { job, ..task_to_wire(&view, &access, id, &task, &status).or_stop() };
+            let lines =
+                explain::explain_task(&view, id, &Condition::of(&listed).to_string(), &ahead)
+                    .or_stop();
             let mut lines = lines.ok_or_else(|| status::not_found(format!("task {id}")))?;
             let warnings = warnings::for_task(api, &view, id).or_stop();
             lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}.")));
             lines.extend(crate::leader::workers::local_tasks::explain(&view, &task.spec, &status));
             if status.job.is_some() && status.state.is_ended() {
                 lines.push(
-                    "A deployment dequeues a job that is no longer in the code, and creates a new task if it comes back.".into(),
+                    "A deployment dequeues a job that is no longer in the code, and creates a \
+                     new task if it comes back."
+                        .into(),
                 );
             }
             let shown = status.live.iter().take(EXPLAINED_RUNS_MAX);
@@ -206,7 +240,11 @@ pub(crate) async fn explain_task_or_run(
             let lines = explain::explain_run(&view, id).or_stop();
             (lines.ok_or_else(|| status::not_found(format!("run {id}")))?, vec![id])
         }
-        None => return Err(status::invalid_field("subject", "is absent; expected a task or a run").into()),
+        None => {
+            return Err(
+                status::invalid_field("subject", "is absent; expected a task or a run").into()
+            );
+        }
     };
     let term = api.leadership.term();
     lines.extend(runs.into_iter().filter_map(|id| {
@@ -216,23 +254,31 @@ pub(crate) async fn explain_task_or_run(
     Ok(v1::ExplainReply { lines })
 }
 
-/// Reads a task and computes its next occurrence, taking the task's pause and calendars into account. This function blocks while it
-/// searches the schedule.
+/// Reads a task and computes its next occurrence, taking the task's pause and calendars into
+/// account. This function blocks while it searches the schedule.
 pub(crate) fn read_task_with_next_occurrence(
     api: &CallerApi,
     view: &impl View,
     id: TaskId,
 ) -> Result<v1::Task, Status> {
     let (task, status) = task_and_status(view, id)?;
-    let ahead = compute_next_occurrence(view, &api.zones, &mut CalendarCache::default(), &task, &status).or_stop();
-    Ok(with_next_occurrence(task_to_wire(view, &api.caller.access, id, &task, &status).or_stop(), ahead))
+    let ahead =
+        compute_next_occurrence(view, &api.zones, &mut CalendarCache::default(), &task, &status)
+            .or_stop();
+    Ok(with_next_occurrence(
+        task_to_wire(view, &api.caller.access, id, &task, &status).or_stop(),
+        ahead,
+    ))
 }
 
 async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextOccurrenceFacts, Status> {
     let (view, zones) = (api.replica.view(), api.zones.clone());
     let (task, status) = task_and_status(&view, id)?;
-    offload(move || compute_next_occurrence(&view, &zones, &mut CalendarCache::default(), &task, &status).or_stop())
-        .await
+    offload(move || {
+        compute_next_occurrence(&view, &zones, &mut CalendarCache::default(), &task, &status)
+            .or_stop()
+    })
+    .await
 }
 
 /// Fills in the fields that show how the task's pause and calendars affect its next occurrence.
@@ -249,11 +295,15 @@ pub(crate) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFact
     task
 }
 
-/// Adds details to the reply for a call that changed a task: the task's time zone, and how a pause or a calendar affects its next run.
+/// Adds details to the reply for a call that changed a task: the task's time zone, and how a pause
+/// or a calendar affects its next run.
 pub(crate) async fn complete_task_reply(api: &CallerApi, reply: v1::TaskReply) -> v1::TaskReply {
     let (api, id) = (api.clone(), TaskId(reply.id));
-    // If the task has been deleted meanwhile, return the reply as it is, because the change itself succeeded.
-    let Ok(Ok(task)) = offload(move || read_task_with_next_occurrence(&api, &api.replica.view(), id)).await else {
+    // If the task has been deleted meanwhile, return the reply as it is, because the change itself
+    // succeeded.
+    let Ok(Ok(task)) =
+        offload(move || read_task_with_next_occurrence(&api, &api.replica.view(), id)).await
+    else {
         return reply;
     };
     let v1::TaskReply { state, warnings, dependents, .. } = reply;
@@ -267,7 +317,10 @@ enum WaitTarget {
     Run(RunId),
 }
 
-pub(crate) async fn wait_for_task_or_run(api: &CallerApi, call: v1::WaitRequest) -> Result<v1::WaitReply, ApiError> {
+pub(crate) async fn wait_for_task_or_run(
+    api: &CallerApi,
+    call: v1::WaitRequest,
+) -> Result<v1::WaitReply, ApiError> {
     check_at_most("timeout_ms", call.timeout_ms, WAIT_MS_MAX)?;
     let until = Instant::now() + Duration::from_millis(call.timeout_ms);
     api.replica.note_watcher();
@@ -281,10 +334,15 @@ pub(crate) async fn wait_for_task_or_run(api: &CallerApi, call: v1::WaitRequest)
             let run = find_run(&view, &access, from_wire::run_id(Some(run))?)?;
             (WaitTarget::Run(run.id), api.watchers.watch_run(&run))
         }
-        None => return Err(status::invalid_field("subject", "is absent; expected a task or a run").into()),
+        None => {
+            return Err(
+                status::invalid_field("subject", "is absent; expected a task or a run").into()
+            );
+        }
     };
     drop(view);
-    // The leader may already have the run's result, but be waiting to propose it to the log. So flush the delayed proposals now.
+    // The leader may already have the run's result, but be waiting to propose it to the log. So
+    // flush the delayed proposals now.
     api.replica.flush_delayed_proposals();
     let mut timer = pin!(sleep_until(until));
     let mut refused = pin!(wait_for_revocation(api, api.caller.principal, Call::Wait));
@@ -304,7 +362,11 @@ pub(crate) async fn wait_for_task_or_run(api: &CallerApi, call: v1::WaitRequest)
     }
 }
 
-fn build_wait_reply(view: &impl View, caller: &Caller, subject: WaitTarget) -> Result<v1::WaitReply, Status> {
+fn build_wait_reply(
+    view: &impl View,
+    caller: &Caller,
+    subject: WaitTarget,
+) -> Result<v1::WaitReply, Status> {
     let access = caller.authorize(view, Call::Wait)?;
     match subject {
         WaitTarget::Run(id) => {

@@ -18,26 +18,37 @@ pub(crate) fn redact_spec(access: &Access, mut spec: v1::TaskSpec) -> v1::TaskSp
     spec
 }
 
-/// Hides a run's parameter values and arguments unless the caller may read them. Like a task's other inputs, they can contain secrets.
+/// Hides a run's parameter values and arguments unless the caller may read them. Like a task's
+/// other inputs, they can contain secrets.
 pub(crate) fn redact_run(access: &Access, namespace: &str, mut run: v1::Run) -> v1::Run {
     if !access.rights.has_role(Role::Runner, namespace, run.task_name.as_deref()) {
         run.params.iter_mut().for_each(|param| redact_text(&mut param.value));
     }
-    if let Some(call) = run.call.as_mut().filter(|_| !access.rights.can_read_sensitive_values(namespace)) {
+    if let Some(call) =
+        run.call.as_mut().filter(|_| !access.rights.can_read_sensitive_values(namespace))
+    {
         redact_text(&mut call.args_preview);
     }
     run
 }
 
-/// Returns the result of a run as the caller may see it. A result becomes the input of downstream runs, so it is hidden from callers who
-/// may not see inputs.
+/// Returns the result of a run as the caller may see it. A result becomes the input of downstream
+/// runs, so it is hidden from callers who may not see inputs.
 pub(crate) fn redact_result(access: &Access, namespace: &str, result: Vec<u8>) -> Vec<u8> {
-    if result.is_empty() || access.rights.can_read_sensitive_values(namespace) { result } else { REDACTED_VALUE.into() }
+    if result.is_empty() || access.rights.can_read_sensitive_values(namespace) {
+        result
+    } else {
+        REDACTED_VALUE.into()
+    }
 }
 
-/// Hides the URL of a calendar source unless the caller may read sensitive values. Anyone who knows the URL of a private calendar can read
-/// that calendar.
-pub(crate) fn redact_source(access: &Access, namespace: &str, mut source: v1::CalendarSource) -> v1::CalendarSource {
+/// Hides the URL of a calendar source unless the caller may read sensitive values. Anyone who knows
+/// the URL of a private calendar can read that calendar.
+pub(crate) fn redact_source(
+    access: &Access,
+    namespace: &str,
+    mut source: v1::CalendarSource,
+) -> v1::CalendarSource {
     if !access.rights.can_read_sensitive_values(namespace) {
         redact_text(&mut source.url);
     }
@@ -46,12 +57,14 @@ pub(crate) fn redact_source(access: &Access, namespace: &str, mut source: v1::Ca
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::access::{Principal, Rights};
     use sched_core::task::PolicySpec;
     use sched_proto::action::{
-        Action, CommandAction, ContainerAction, Header, HttpAction, KubernetesAction, SampleAction, WorkerAction,
+        Action, CommandAction, ContainerAction, Header, HttpAction, KubernetesAction, SampleAction,
+        WorkerAction,
     };
+
+    use super::*;
 
     fn task_with_spec(spec: v1::TaskSpec) -> v1::Task {
         v1::Task { spec: Some(spec), ..v1::Task::default() }
@@ -88,8 +101,10 @@ mod tests {
                 is_exchange_only: false,
             };
             for action in &actions {
-                let spec =
-                    v1::TaskSpec { action: Some(v1::Action { kind: Some(action.clone()) }), ..v1::TaskSpec::default() };
+                let spec = v1::TaskSpec {
+                    action: Some(v1::Action { kind: Some(action.clone()) }),
+                    ..v1::TaskSpec::default()
+                };
                 let shown = redact_task(&access, task_with_spec(spec));
                 let text = format!("{shown:?}");
                 assert_eq!(text.contains("canary"), role == Role::Submitter, "{text}");
@@ -106,10 +121,16 @@ mod tests {
             };
             let shown = redact_task(&access, task_with_spec(spec));
             let shown = shown.spec.unwrap().policy;
-            assert_eq!(format!("{shown:?}").contains("canary"), role == Role::Submitter, "{shown:?}");
+            assert_eq!(
+                format!("{shown:?}").contains("canary"),
+                role == Role::Submitter,
+                "{shown:?}"
+            );
             assert_eq!(shown[1].value, policy[1].1);
             // A viewer's command line reads it like any other.
-            assert!(PolicySpec::parse(shown.iter().map(|param| (&param.key, &param.value))).is_ok());
+            assert!(
+                PolicySpec::parse(shown.iter().map(|param| (&param.key, &param.value))).is_ok()
+            );
             let params = vec![v1::Param::new("key", "canary")];
             let shown = redact_run(&access, "default", v1::Run { params, ..v1::Run::default() });
             assert_eq!(shown.params[0].value == "canary", role == Role::Submitter);

@@ -1,31 +1,38 @@
-//! The gRPC services for clients and workers. Each call delegates to a function in a neighbouring module.
+//! The gRPC services for clients and workers. Each call delegates to a function in a neighbouring
+//! module.
 
-use super::cluster::{channels, check, overview, problems, workers};
-use super::jobs::{enqueue, publish, steps, sweeps};
-use super::tasks::{apply, changes, definitions, submit, task_lists};
-use super::{ApiContext, CallerApi, calendars, change_runs, lists, logs, minutes, queues, reads, timeline, watch};
-use crate::auth::{end_stream_on_revocation, origin, split_request};
-use crate::leader::serve_stream;
-use crate::leader::workers::polls;
-use crate::shared::shares::{Permit, Pool, QuotaKey};
-use crate::status;
+use std::sync::Arc;
+
 use futures::stream::BoxStream;
 use sched_core::call::Call;
 use sched_proto::v1::scheduler_server::Scheduler;
 use sched_proto::v1::*;
 use sched_proto::worker::worker_gateway_server::WorkerGateway;
 use sched_proto::worker::{FromWorker, PollReply, PollRequest, ToWorker};
-use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
+
+use super::cluster::{channels, check, overview, problems, workers};
+use super::jobs::{enqueue, publish, steps, sweeps};
+use super::tasks::{apply, changes, definitions, submit, task_lists};
+use super::{
+    ApiContext, CallerApi, calendars, change_runs, lists, logs, minutes, queues, reads, timeline,
+    watch,
+};
+use crate::auth::{end_stream_on_revocation, origin, split_request};
+use crate::leader::serve_stream;
+use crate::leader::workers::polls;
+use crate::shared::shares::{Permit, Pool, QuotaKey};
+use crate::status;
 
 /// Implements the gRPC services for clients and workers. Calls arrive here after leader forwarding.
 pub(crate) struct Handlers {
     pub(crate) api: Arc<ApiContext>,
     /// Limits the number of concurrent long-lived calls, such as `Wait`, `Watch` and `Logs`.
     pub(crate) long: Pool,
-    /// Allows only one backup at a time, because a running backup prevents obsolete table files from being deleted.
+    /// Allows only one backup at a time, because a running backup prevents obsolete table files
+    /// from being deleted.
     pub(crate) backups: Arc<Semaphore>,
 }
 
@@ -37,23 +44,30 @@ impl Handlers {
         Ok((CallerApi { api: self.api.clone(), caller, headers }, message))
     }
 
-    /// Takes a permit for a long-lived call, such as `Wait`. Each token may use only a share of the permits.
+    /// Takes a permit for a long-lived call, such as `Wait`. Each token may use only a share of the
+    /// permits.
     pub(crate) fn admit_long_call(&self) -> Result<Permit, Status> {
         self.long.try_take(QuotaKey(origin::current().0)).ok_or_else(|| {
             self.api.counters.overloaded.add(1);
-            status::overloaded("too many waiting or streaming calls are in progress on this node", 1000)
+            status::overloaded(
+                "too many waiting or streaming calls are in progress on this node",
+                1000,
+            )
         })
     }
 }
 
 pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
-pub(crate) type RpcFuture<'a, R> = futures::future::BoxFuture<'a, RpcResult<<R as sched_proto::rpc::Rpc>::Reply>>;
+pub(crate) type RpcFuture<'a, R> =
+    futures::future::BoxFuture<'a, RpcResult<<R as sched_proto::rpc::Rpc>::Reply>>;
 
-/// Implements a gRPC service. Each row `call(Request) = function;` generates a method that delegates to `function`. With `, after first`,
-/// the method calls `first` before. All other methods are written out by hand after the rows.
+/// Implements a gRPC service. Each row `call(Request) = function;` generates a method that
+/// delegates to `function`. With `, after first`, the method calls `first` before. All other
+/// methods are written out by hand after the rows.
 ///
-/// Each future is boxed in an inner function without the bound `'a: 'f` that `async_trait` demands. Under such a bound, rustc 1.95 proves
-/// anew for each method that all types of the node are `Send`, which took half of the time to compile this crate.
+/// Each future is boxed in an inner function without the bound `'a: 'f` that `async_trait` demands.
+/// Under such a bound, rustc 1.95 proves anew for each method that all types of the node are
+/// `Send`, which took half of the time to compile this crate.
 macro_rules! serve {
     ($service:ident for $api:ident {
         $($call:ident($request:ident) = $($function:ident)::+ $(, after $first:path)?;)*
@@ -170,7 +184,10 @@ serve! {
 impl WorkerGateway for Handlers {
     type ConnectStream = ReceiverStream<Result<ToWorker, Status>>;
 
-    async fn connect(&self, request: Request<Streaming<FromWorker>>) -> RpcResult<Self::ConnectStream> {
+    async fn connect(
+        &self,
+        request: Request<Streaming<FromWorker>>,
+    ) -> RpcResult<Self::ConnectStream> {
         let (caller, inbound) = split_request(request)?;
         Ok(Response::new(serve_stream(self.api.leadership.clone(), caller, inbound)))
     }

@@ -1,5 +1,21 @@
-//! The timeline: past runs and upcoming occurrences of tasks in a time range. Past runs are decoded from index keys, without reading the
-//! run records.
+//! The timeline: past runs and upcoming occurrences of tasks in a time range. Past runs are decoded
+//! from index keys, without reading the run records.
+
+use std::collections::{HashMap, HashSet};
+
+use sched_core::access::Access;
+use sched_core::call::Call;
+use sched_core::ids::{RunId, TaskId};
+use sched_core::plan::next_after_pause;
+use sched_core::run::RunOutcome;
+use sched_core::schedule::{Calendars, NextOccurrence, Occurrences};
+use sched_core::tables::{
+    Key, Table, View, WaitingEntry, decode_waiting_queue_key, keys, scan_waiting_queue,
+};
+use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
+use sched_core::{StorageFault, Timestamp};
+use sched_proto::convert::from_wire;
+use sched_proto::v1::{RunState, TimelineReply, TimelineRequest, TimelineRun, TimelineTask};
 
 use super::CallerApi;
 use super::lists::{SearchLimit, page_size, position_at};
@@ -11,22 +27,11 @@ use crate::shared::{StopOnFault, offload};
 use crate::status;
 use crate::status::ApiError;
 use crate::zones::SystemZones;
-use sched_core::access::Access;
-use sched_core::call::Call;
-use sched_core::ids::{RunId, TaskId};
-use sched_core::plan::next_after_pause;
-use sched_core::run::RunOutcome;
-use sched_core::schedule::{Calendars, NextOccurrence, Occurrences};
-use sched_core::tables::{Key, Table, View, WaitingEntry, decode_waiting_queue_key, keys, scan_waiting_queue};
-use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
-use sched_core::{StorageFault, Timestamp};
-use sched_proto::convert::from_wire;
-use sched_proto::v1::{RunState, TimelineReply, TimelineRequest, TimelineRun, TimelineTask};
-use std::collections::{HashMap, HashSet};
 
 /// Longest range: a week back and a week ahead.
 const RANGE_MS_MAX: i64 = 14 * 86_400_000;
-/// Maximum number of entries that one request reads from each index of past runs. Each entry is only a short key.
+/// Maximum number of entries that one request reads from each index of past runs. Each entry is
+/// only a short key.
 const PAST_INDEX_ENTRIES_MAX: usize = 20_000;
 /// Maximum number of tasks read for one reply, including tasks that do not match the filter.
 const TASKS_READ_MAX: usize = 4000;
@@ -37,8 +42,12 @@ const RUNS_AND_OCCURRENCES_PER_TASK_MAX: usize = 60;
 ///
 /// # Errors
 /// Fails if the range is empty or too long.
-pub(crate) fn parse_range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timestamp, Timestamp), ApiError> {
-    let (from, to) = (from_wire::instant("from", from_unix_ms)?, from_wire::instant("to", to_unix_ms)?);
+pub(crate) fn parse_range(
+    from_unix_ms: i64,
+    to_unix_ms: i64,
+) -> Result<(Timestamp, Timestamp), ApiError> {
+    let (from, to) =
+        (from_wire::instant("from", from_unix_ms)?, from_wire::instant("to", to_unix_ms)?);
     match to.millis_since(from) {
         1..=RANGE_MS_MAX => Ok((from, to)),
         _ => Err(status::invalid_field(
@@ -50,7 +59,10 @@ pub(crate) fn parse_range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timesta
 }
 
 /// Handles `Timeline`.
-pub(crate) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Result<TimelineReply, ApiError> {
+pub(crate) async fn read_timeline(
+    api: &CallerApi,
+    call: TimelineRequest,
+) -> Result<TimelineReply, ApiError> {
     let range = parse_range(call.from_unix_ms, call.to_unix_ms)?;
     let limit = page_size(call.limit)?;
     let task = optional_task(call.task)?;
@@ -64,10 +76,13 @@ pub(crate) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Res
         let past = match task {
             Some(id) => TimelineRows::default().with_tasks_first(&[id]),
             None => {
-                let past = TimelineRows::read_all(&view, range, &search)?.with_due_tasks(&view, range.1)?;
+                let past = TimelineRows::read_all(&view, range, &search)?
+                    .with_due_tasks(&view, range.1)?;
                 match call.text.as_str() {
                     "" => past,
-                    text => past.with_tasks_first(&find_by_name_prefix(&view, &access, &filter, text, limit)?),
+                    text => past.with_tasks_first(&find_by_name_prefix(
+                        &view, &access, &filter, text, limit,
+                    )?),
                 }
             }
         };
@@ -79,8 +94,8 @@ pub(crate) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Res
 /// The runs in a time range, grouped by task, and the tasks that are due in that range.
 #[derive(Default)]
 struct TimelineRows {
-    /// The tasks, most important first, because the reply may not have room for all of them. Tasks with failures come first, then tasks
-    /// with the latest runs, then tasks that are due.
+    /// The tasks, most important first, because the reply may not have room for all of them. Tasks
+    /// with failures come first, then tasks with the latest runs, then tasks that are due.
     order: Vec<TaskId>,
     rows: HashMap<TaskId, Row>,
     /// Whether reading stopped at a limit, so that more runs or tasks may exist.
@@ -97,7 +112,13 @@ struct Row {
 }
 
 impl TimelineRows {
-    fn add_run(&mut self, run: RunId, due: Timestamp, ended_at: Option<Timestamp>, state: RunState) {
+    fn add_run(
+        &mut self,
+        run: RunId,
+        due: Timestamp,
+        ended_at: Option<Timestamp>,
+        state: RunState,
+    ) {
         let row = self.rows.entry(run.task).or_insert_with(|| {
             self.order.push(run.task);
             Row::default()
@@ -133,8 +154,11 @@ impl TimelineRows {
                 let is_last = keys.len() < INDEX_PAGE_SIZE;
                 for (key, _) in keys {
                     let (due, run, ended_at) = match state {
-                        RunState::Pending => keys::Unfinished::parts(&key).map(|(due, run)| (due, run, None)),
-                        _ => keys::Ended::parts(&key).map(|(_, due, run, ended)| (due, run, Some(ended))),
+                        RunState::Pending => {
+                            keys::Unfinished::parts(&key).map(|(due, run)| (due, run, None))
+                        }
+                        _ => keys::Ended::parts(&key)
+                            .map(|(_, due, run, ended)| (due, run, Some(ended))),
                     }?;
                     past.add_run(run, due, ended_at, state);
                     below = key;
@@ -149,15 +173,16 @@ impl TimelineRows {
             }
         }
         if past.order.len() > INDEX_PAGE_SIZE {
-            // There may be too many tasks to read. Move the tasks that have run only once to the end of the list, so that one-time tasks do
-            // not displace recurring tasks.
+            // There may be too many tasks to read. Move the tasks that have run only once to the
+            // end of the list, so that one-time tasks do not displace recurring tasks.
             past.order.sort_by_key(|id| past.rows[id].runs.iter().all(|run| run.number == 1));
         }
         past.merges_queues = true;
         Ok(past)
     }
 
-    /// Moves `tasks` to the front of `self.order`, so that the limit on tasks per reply does not cut them off.
+    /// Moves `tasks` to the front of `self.order`, so that the limit on tasks per reply does not
+    /// cut them off.
     fn with_tasks_first(mut self, tasks: &[TaskId]) -> Self {
         let first: HashSet<TaskId> = tasks.iter().copied().collect();
         let others = self.order.into_iter().filter(|id| !first.contains(id));
@@ -194,7 +219,8 @@ fn build_reply(
     let mut tasks: Vec<TimelineTask> = Vec::new();
     let mut rows_of_queues = HashMap::new();
     for (read, id) in past.order.into_iter().enumerate() {
-        if tasks.len() == limit || read == TASKS_READ_MAX || search.is_exceeded(read - tasks.len()) {
+        if tasks.len() == limit || read == TASKS_READ_MAX || search.is_exceeded(read - tasks.len())
+        {
             past.more = true;
             break;
         }
@@ -205,15 +231,23 @@ fn build_reply(
             continue;
         }
         let closed = calendars.for_task(view, zones, &status)?;
-        let (ahead, more_ahead) =
-            upcoming_occurrences(zones, &closed, &task, &status, range, RUNS_AND_OCCURRENCES_PER_TASK_MAX);
+        let (ahead, more_ahead) = upcoming_occurrences(
+            zones,
+            &closed,
+            &task,
+            &status,
+            range,
+            RUNS_AND_OCCURRENCES_PER_TASK_MAX,
+        );
         let row = past.rows.remove(&id).unwrap_or_default();
         if row.runs.is_empty() && ahead.is_empty() {
             continue;
         }
         let queue = status.one_shot_queue().filter(|_| past.merges_queues);
         let place = match queue {
-            Some(queue) => *rows_of_queues.entry((status.namespace.clone(), queue.to_owned())).or_insert(tasks.len()),
+            Some(queue) => *rows_of_queues
+                .entry((status.namespace.clone(), queue.to_owned()))
+                .or_insert(tasks.len()),
             None => tasks.len(),
         };
         if place == tasks.len() {
@@ -244,8 +278,9 @@ fn build_reply(
     Ok(TimelineReply { tasks, more: past.more })
 }
 
-/// Returns up to `most` occurrences of a task in a range, and whether more exist. Occurrences that a calendar excludes are left out. The
-/// list is empty if the schedule cannot be compiled, for example because its time zone is missing.
+/// Returns up to `most` occurrences of a task in a range, and whether more exist. Occurrences that
+/// a calendar excludes are left out. The list is empty if the schedule cannot be compiled, for
+/// example because its time zone is missing.
 pub(crate) fn upcoming_occurrences(
     zones: &SystemZones,
     calendars: &Calendars,
@@ -267,8 +302,11 @@ pub(crate) fn upcoming_occurrences(
             return is_within.then(|| (vec![first], false));
         }
         let left = status.bounds.count.map(|count| count.saturating_sub(status.occurrences));
-        // Occurrences before the range use up the count too. Counting them has its own step budget, to leave enough for the search below.
-        let left = left.map(|left| left - Occurrences::new(recurrence, calendars).count_in(first, from, left).0);
+        // Occurrences before the range use up the count too. Counting them has its own step budget,
+        // to leave enough for the search below.
+        let left = left.map(|left| {
+            left - Occurrences::new(recurrence, calendars).count_in(first, from, left).0
+        });
         let left = left.map_or(usize::MAX, |left| usize::try_from(left).unwrap_or(usize::MAX));
         let mut next = if is_open && first >= from {
             NextOccurrence::At(first)
@@ -293,15 +331,17 @@ pub(crate) fn upcoming_occurrences(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::api::lists::tests::{access, apply, expired_search_limit, submit};
-    use crate::testing::{fire_command, fire_item};
+    use std::collections::BTreeMap;
+
     use sched_core::access::AllowList;
     use sched_core::command::Command;
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, TaskSpec};
-    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::api::lists::tests::{access, apply, expired_search_limit, submit};
+    use crate::testing::{fire_command, fire_item};
 
     fn at_second(second: i64) -> Timestamp {
         Timestamp::from_millis(second * 1000)
@@ -315,7 +355,8 @@ mod tests {
         range: (Timestamp, Timestamp),
         limit: usize,
     ) -> TimelineReply {
-        let (zones, access, search) = (SystemZones::open(), access(AllowList::ANY), expired_search_limit());
+        let (zones, access, search) =
+            (SystemZones::open(), access(AllowList::ANY), expired_search_limit());
         build_reply(tables, &zones, past, (&access, filter), range, limit, &search).unwrap()
     }
 
@@ -326,9 +367,12 @@ mod tests {
             name: Some(name.to_owned()),
             ..TaskSpec::new(schedule, EncodedAction::default())
         };
-        let every = |seconds: u64| Schedule::Every { every_ms: seconds * 1000, anchor: Timestamp::EPOCH };
+        let every =
+            |seconds: u64| Schedule::Every { every_ms: seconds * 1000, anchor: Timestamp::EPOCH };
         let first = |command: Command, at: i64| match command {
-            Command::Submit { spec, policy, .. } => Command::Submit { spec, policy, first: NextRun::At(at_second(at)) },
+            Command::Submit { spec, policy, .. } => {
+                Command::Submit { spec, policy, first: NextRun::At(at_second(at)) }
+            }
             other => other,
         };
         apply(&mut tables, 1, 5, first(submit(spec("b", every(100))), 100));
@@ -350,7 +394,10 @@ mod tests {
         let b = &all.tasks[1];
         assert_eq!((b.ended, b.failed, b.runs.len()), (1, 1, 1));
         assert_eq!(b.ahead_unix_ms, [200_000, 300_000, 400_000]);
-        assert!(all.tasks[2].more_ahead && all.tasks[2].ahead_unix_ms.len() == RUNS_AND_OCCURRENCES_PER_TASK_MAX);
+        assert!(
+            all.tasks[2].more_ahead
+                && all.tasks[2].ahead_unix_ms.len() == RUNS_AND_OCCURRENCES_PER_TASK_MAX
+        );
         // The range begins after the next occurrence.
         let later = read((at_second(250), at_second(301)), 1);
         assert!(later.more && later.tasks.len() == 1, "{later:?}");
@@ -365,10 +412,18 @@ mod tests {
         spec.name = Some("thrice".to_owned());
         spec.bounds.count = Some(3);
         let Command::Submit { spec, policy, .. } = submit(spec) else { unreachable!() };
-        apply(&mut tables, 1, 5, Command::Submit { spec, policy, first: NextRun::At(at_second(100)) });
+        apply(
+            &mut tables,
+            1,
+            5,
+            Command::Submit { spec, policy, first: NextRun::At(at_second(100)) },
+        );
         let range = (at_second(250), at_second(1000));
         let past = TimelineRows::default().with_due_tasks(&tables, range.1).unwrap();
-        assert_eq!(build_page(&tables, past, &Filter::default(), range, 10).tasks[0].ahead_unix_ms, [300_000]);
+        assert_eq!(
+            build_page(&tables, past, &Filter::default(), range, 10).tasks[0].ahead_unix_ms,
+            [300_000]
+        );
     }
 
     #[test]
@@ -385,10 +440,16 @@ mod tests {
         let filter = Filter::new(None, BTreeMap::new(), "report").unwrap();
         let past = TimelineRows::read_all(&tables, range, &expired_search_limit()).unwrap();
         let past = past.with_due_tasks(&tables, range.1).unwrap();
-        let past = past.with_tasks_first(&find_by_name_prefix(&tables, &access, &filter, "report", 10).unwrap());
+        let past = past.with_tasks_first(
+            &find_by_name_prefix(&tables, &access, &filter, "report", 10).unwrap(),
+        );
         let found = build_page(&tables, past, &filter, range, 10);
         let ids: Vec<_> = found.tasks.iter().map(|task| task.id).collect();
-        assert_eq!((ids, found.more), (vec![600], true), "the search for other names has ended early");
+        assert_eq!(
+            (ids, found.more),
+            (vec![600], true),
+            "the search for other names has ended early"
+        );
     }
 
     #[test]

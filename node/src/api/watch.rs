@@ -1,17 +1,11 @@
 //! Streams changes to tasks and runs as they happen, using this node's own tables.
 //!
-//! An event only identifies the record that changed. The record is read when the event is sent. A watcher therefore always gets the newest
-//! state, and several events for one record may show the same state.
+//! An event only identifies the record that changed. The record is read when the event is sent. A
+//! watcher therefore always gets the newest state, and several events for one record may show the
+//! same state.
 
-use super::CallerApi;
-use super::lists::parse_enums;
-use super::reads::{find_run, optional_task, resolve_task, run_to_wire, task_and_status, task_to_wire};
-use super::tasks::task_filter;
-use crate::shared::StopOnFault;
-use crate::shared::events::{Change, EventId};
-use crate::shared::shares::Permit;
-use crate::status;
-use crate::status::ApiError;
+use std::time::Duration;
+
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::Access;
 use sched_core::call::Call;
@@ -22,15 +16,27 @@ use sched_core::text::truncate_for_message;
 use sched_proto::convert::to_wire;
 use sched_proto::v1::watch_event::Event;
 use sched_proto::v1::{WatchEvent, WatchGone, WatchKind, WatchMissed, WatchRequest, WatchReset};
-use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
+
+use super::CallerApi;
+use super::lists::parse_enums;
+use super::reads::{
+    find_run, optional_task, resolve_task, run_to_wire, task_and_status, task_to_wire,
+};
+use super::tasks::task_filter;
+use crate::shared::StopOnFault;
+use crate::shared::events::{Change, EventId};
+use crate::shared::shares::Permit;
+use crate::status;
+use crate::status::ApiError;
 
 /// Maximum number of events that are read in one batch.
 const EVENTS_PER_BATCH_MAX: usize = 256;
 /// An idle stream sends an empty event at this interval, because proxies close silent connections.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
-/// How long to wait for this node to catch up when a watcher resumes from an event that it received from another node.
+/// How long to wait for this node to catch up when a watcher resumes from an event that it received
+/// from another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct Watcher {
@@ -45,7 +51,8 @@ struct Watcher {
     _permit: Permit,
 }
 
-/// Streams the events that follow the event id `call.after`. `permit` is held until the stream ends.
+/// Streams the events that follow the event id `call.after`. `permit` is held until the stream
+/// ends.
 pub(crate) async fn stream_events(
     api: CallerApi,
     call: WatchRequest,
@@ -54,7 +61,10 @@ pub(crate) async fn stream_events(
     let place = match call.after.as_str() {
         "" => None,
         text => Some(text.parse::<EventId>().map_err(|_| {
-            let problem = format!("{:?} is not the id of an event; omit it to begin now", truncate_for_message(text));
+            let problem = format!(
+                "{:?} is not the id of an event; omit it to begin now",
+                truncate_for_message(text)
+            );
             status::invalid_field("after", problem)
         })?),
     };
@@ -62,11 +72,13 @@ pub(crate) async fn stream_events(
     let view = api.replica.view();
     let access = api.caller.authorize(&view, Call::Watch)?;
     tasks.check_access(&access, Call::Watch)?;
-    let task = optional_task(call.task)?.map(|task| resolve_task(&view, &access, &task)).transpose()?;
+    let task =
+        optional_task(call.task)?.map(|task| resolve_task(&view, &access, &task)).transpose()?;
     let kinds = parse_enums("kinds", &call.kinds, "a kind of event")?;
     if let Some(place) = place {
-        // Wait until this node has caught up to the requested event id. The wait needs a timeout, because the id may come from another
-        // cluster. If the wait times out, the watcher gets a reset event.
+        // Wait until this node has caught up to the requested event id. The wait needs a timeout,
+        // because the id may come from another cluster. If the wait times out, the watcher gets a
+        // reset event.
         let _ = timeout(CATCH_UP_TIMEOUT, api.events.wait_until_applied(place)).await;
     }
     let place = place.unwrap_or_else(|| api.events.newest_id());
@@ -78,12 +90,14 @@ pub(crate) async fn stream_events(
             Err(status) => Some((vec![Err(status)], None)),
         }
     });
-    // Begin with an empty event, so that the client has an id to resume from even if nothing happens for a long time.
+    // Begin with an empty event, so that the client has an id to resume from even if nothing
+    // happens for a long time.
     Ok(stream::iter([Ok(build_watch_event(place, None))]).chain(batches.flat_map(stream::iter)))
 }
 
 impl Watcher {
-    /// Waits for the next events and returns them. If the heartbeat interval passes first, returns an empty event.
+    /// Waits for the next events and returns them. If the heartbeat interval passes first, returns
+    /// an empty event.
     async fn next_events(&mut self) -> Result<Vec<WatchEvent>, Status> {
         let mut changes = self.api.events.subscribe();
         let mut heartbeat = std::pin::pin!(tokio::time::sleep(HEARTBEAT_INTERVAL));
@@ -105,7 +119,8 @@ impl Watcher {
                 return Ok(events);
             }
             if upto < newest {
-                // No event in this batch matched the filter, but more events are ready, so read on without waiting.
+                // No event in this batch matched the filter, but more events are ready, so read on
+                // without waiting.
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -138,7 +153,8 @@ impl Watcher {
             Change::Run(_) => WatchKind::Run,
             Change::Missed { .. } => WatchKind::Missed,
         };
-        (self.kinds.is_empty() || self.kinds.contains(&kind)) && self.task.is_none_or(|task| task == change.task())
+        (self.kinds.is_empty() || self.kinds.contains(&kind))
+            && self.task.is_none_or(|task| task == change.task())
     }
 
     /// Returns the event for a change, unless the caller did not ask for it or may not see it.
@@ -147,21 +163,28 @@ impl Watcher {
             return None;
         }
         let id = change.task();
-        let gone =
-            Event::Gone(WatchGone { task: id.0, run: if let Change::Run(run) = change { run.number } else { 0 } });
+        let gone = Event::Gone(WatchGone {
+            task: id.0,
+            run: if let Change::Run(run) = change { run.number } else { 0 },
+        });
         let Ok((task, status)) = task_and_status(view, id) else {
-            // The namespace and labels of a deleted task are unknown. Its events therefore go only to callers who may see all namespaces
-            // and do not filter by namespace or labels.
+            // The namespace and labels of a deleted task are unknown. Its events therefore go only
+            // to callers who may see all namespaces and do not filter by namespace or labels.
             return (access.rights.namespaces.is_any() && self.tasks.matches_all()).then_some(gone);
         };
-        if !access.can_access_task(view, &status.namespace, id).or_stop() || !self.tasks.matches(&task) {
+        if !access.can_access_task(view, &status.namespace, id).or_stop()
+            || !self.tasks.matches(&task)
+        {
             return None;
         }
         match change {
-            Change::Task(id) => Some(Event::Task(task_to_wire(view, access, id, &task, &status).or_stop())),
-            Change::Run(run) => {
-                Some(find_run(view, access, run).map_or(gone, |run| Event::Run(run_to_wire(view, access, &run))))
+            Change::Task(id) => {
+                Some(Event::Task(task_to_wire(view, access, id, &task, &status).or_stop()))
             }
+            Change::Run(run) => Some(
+                find_run(view, access, run)
+                    .map_or(gone, |run| Event::Run(run_to_wire(view, access, &run))),
+            ),
             Change::Missed { line, .. } => {
                 let line: Option<LedgerLine> = read_record(view, &Key::Ledger(id, line)).or_stop();
                 Some(Event::Missed(WatchMissed {

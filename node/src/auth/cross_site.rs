@@ -1,18 +1,22 @@
 //! Rejects requests that a browser sends on behalf of another site's page.
 //!
-//! A browser lets any page post a form to any address, including this machine's own. If an attacker's domain resolves to 127.0.0.1 (DNS
-//! rebinding), the attacker's pages can send any request to this node. Such requests have the attacker's domain as `Host` or `Origin`, and
-//! cannot use HTTP/2 without TLS. So the `Host` and `Origin` headers must name this node, and gRPC paths accept only gRPC calls. One
-//! exception: a link on another site's page may open a page of the dashboard.
+//! A browser lets any page post a form to any address, including this machine's own. If an
+//! attacker's domain resolves to 127.0.0.1 (DNS rebinding), the attacker's pages can send any
+//! request to this node. Such requests have the attacker's domain as `Host` or `Origin`, and cannot
+//! use HTTP/2 without TLS. So the `Host` and `Origin` headers must name this node, and gRPC paths
+//! accept only gRPC calls. One exception: a link on another site's page may open a page of the
+//! dashboard.
 
-use crate::config::Config;
+use std::net::IpAddr;
+
 use axum::http::header::{CONTENT_TYPE, HOST, ORIGIN};
 use axum::http::uri::{Authority, Uri};
 use axum::http::{HeaderMap, Method, StatusCode, Version, request};
 use axum::response::{IntoResponse, Response};
 use sched_proto::metadata::CLUSTER_HOST;
-use std::net::IpAddr;
 use tonic::Status;
+
+use crate::config::Config;
 
 /// Common prefix of the gRPC service paths.
 const GRPC_PATH_PREFIX: &str = "/sched.";
@@ -20,7 +24,8 @@ const GRPC_CONTENT_TYPE: &str = "application/grpc";
 /// Browser header that tells which site's page sent a request.
 const SEC_FETCH_SITE: &str = "sec-fetch-site";
 
-/// Host names under which a request may address this node, in addition to IP addresses and `localhost`.
+/// Host names under which a request may address this node, in addition to IP addresses and
+/// `localhost`.
 #[derive(Clone, Debug)]
 pub(crate) struct AllowedHosts(Vec<String>);
 
@@ -76,20 +81,26 @@ impl AllowedHosts {
         }
         if is_cross_site(&request.headers, host.as_ref()) && !is_page_navigation(request) {
             let origin = request.headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
-            let (origin, host) = (origin.unwrap_or("missing"), host.as_ref().map_or("missing", Authority::as_str));
+            let (origin, host) =
+                (origin.unwrap_or("missing"), host.as_ref().map_or("missing", Authority::as_str));
             let text = format!(
-                "the request comes from a page of another site: Origin is {origin:.200}, Host is {host:.200}; a reverse proxy must keep Host \
-                 with its port"
+                "the request comes from a page of another site: Origin is {origin:.200}, Host is \
+                 {host:.200}; a reverse proxy must keep Host with its port"
             );
             return Err((StatusCode::FORBIDDEN, text));
         }
         if !request.uri.path().starts_with(GRPC_PATH_PREFIX) {
             return Ok(());
         }
-        if is_grpc(&request.headers) && request.version == Version::HTTP_2 && request.method == Method::POST {
+        if is_grpc(&request.headers)
+            && request.version == Version::HTTP_2
+            && request.method == Method::POST
+        {
             return Ok(());
         }
-        let text = format!("this path accepts only gRPC calls: POST, HTTP/2, content type {GRPC_CONTENT_TYPE}");
+        let text = format!(
+            "this path accepts only gRPC calls: POST, HTTP/2, content type {GRPC_CONTENT_TYPE}"
+        );
         Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
     }
 
@@ -106,20 +117,26 @@ fn is_cross_site(headers: &HeaderMap, host: Option<&Authority>) -> bool {
     };
     let by_fetch = headers.get_all(SEC_FETCH_SITE).iter();
     headers.get_all(ORIGIN).iter().any(|value| !is_own(value.as_bytes()))
-        || by_fetch.map(|site| site.as_bytes()).any(|site| !matches!(site, b"same-origin" | b"none"))
+        || by_fetch
+            .map(|site| site.as_bytes())
+            .any(|site| !matches!(site, b"same-origin" | b"none"))
 }
 
-/// Whether the request is a browser navigating to a dashboard page. Other sites may cause such requests, so that links in notifications and
-/// chats work. This is safe because the request changes nothing and the other site cannot read the page. The redirect back from an identity
+/// Whether the request is a browser navigating to a dashboard page. Other sites may cause such
+/// requests, so that links in notifications and chats work. This is safe because the request
+/// changes nothing and the other site cannot read the page. The redirect back from an identity
 /// provider is protected separately, by its `state` parameter.
 fn is_page_navigation(request: &request::Parts) -> bool {
-    let has = |name: &str, value: &str| request.headers.get(name).is_some_and(|given| given == value);
+    let has =
+        |name: &str, value: &str| request.headers.get(name).is_some_and(|given| given == value);
     let path = request.uri.path();
     request.method == Method::GET
         && !request.headers.contains_key(ORIGIN)
         && has("sec-fetch-mode", "navigate")
         && has("sec-fetch-dest", "document")
-        && (["/", "/ui", "/login"].contains(&path) || path.starts_with("/ui/") || path.starts_with("/sign-on/"))
+        && (["/", "/ui", "/login"].contains(&path)
+            || path.starts_with("/ui/")
+            || path.starts_with("/sign-on/"))
 }
 
 /// Whether a gRPC client sent the request.
@@ -131,8 +148,9 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use axum::http::Request;
+
+    use super::*;
 
     const SUBMIT_PATH: &str = "/sched.v1.Scheduler/Submit";
 
@@ -169,7 +187,15 @@ mod tests {
                 "{version:?} {method} {kind:?}"
             );
         }
-        assert_eq!(response_status(Version::HTTP_2, "POST", "/sched.worker.v1.WorkerGateway/Work", &[grpc]), 200);
+        assert_eq!(
+            response_status(
+                Version::HTTP_2,
+                "POST",
+                "/sched.worker.v1.WorkerGateway/Work",
+                &[grpc]
+            ),
+            200
+        );
         assert_eq!(response_status(Version::HTTP_11, "GET", "/livez", &[]), 200);
     }
 
@@ -198,7 +224,11 @@ mod tests {
             ("", 421),
             ("a b", 421),
         ] {
-            assert_eq!(response_status(Version::HTTP_11, "GET", "/metrics", &[("host", host)]), status, "{host}");
+            assert_eq!(
+                response_status(Version::HTTP_11, "GET", "/metrics", &[("host", host)]),
+                status,
+                "{host}"
+            );
         }
         let grpc = ("content-type", "application/grpc");
         let call = |authority: &str, more: &[(&str, &str)]| {
@@ -208,14 +238,21 @@ mod tests {
         assert_eq!(call("sched.internal", &[]), 200);
         assert_eq!(call("example.org:7400", &[]), 421);
         assert_eq!(call("127.0.0.1:7400", &[("host", "example.org")]), 421);
-        assert_eq!(call("127.0.0.1:7400", &[("host", "127.0.0.1:7400"), ("host", "example.org")]), 421);
+        assert_eq!(
+            call("127.0.0.1:7400", &[("host", "127.0.0.1:7400"), ("host", "example.org")]),
+            421
+        );
     }
 
     #[test]
     fn cross_site_navigation_may_open_dashboard_pages_only() {
         let host = ("host", "127.0.0.1:7400");
-        let visit =
-            [host, ("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate"), ("sec-fetch-dest", "document")];
+        let visit = [
+            host,
+            ("sec-fetch-site", "cross-site"),
+            ("sec-fetch-mode", "navigate"),
+            ("sec-fetch-dest", "document"),
+        ];
         let framed = [visit[0], visit[1], visit[2], ("sec-fetch-dest", "iframe")];
         let fetched = [visit[0], visit[1], ("sec-fetch-mode", "no-cors"), visit[3]];
         for (method, path, headers, status) in [
@@ -257,7 +294,11 @@ mod tests {
             (&[("origin", "http://127.0.0.1:7400"), ("sec-fetch-site", "cross-site")], 403),
         ] {
             let all = [&[host], headers].concat();
-            assert_eq!(response_status(Version::HTTP_11, "GET", "/metrics", &all), status, "{headers:?}");
+            assert_eq!(
+                response_status(Version::HTTP_11, "GET", "/metrics", &all),
+                status,
+                "{headers:?}"
+            );
         }
     }
 }

@@ -1,24 +1,29 @@
-//! Limits work whose cost grows with the size of a request: parsing, regular expressions and schedules. This work runs on separate threads.
-//! Only a few computations run at a time, and callers take turns.
+//! Limits work whose cost grows with the size of a request: parsing, regular expressions and
+//! schedules. This work runs on separate threads. Only a few computations run at a time, and
+//! callers take turns.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sched_core::access::Principal;
+use sched_raft::CommandOrigin;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+use tonic::Status;
 
 use super::fair_semaphore::FairSemaphore;
 use crate::offload::offload;
 use crate::status;
-use sched_core::access::Principal;
-use sched_raft::CommandOrigin;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
-use tonic::Status;
 
 /// Maximum number of computations that run at the same time.
 const THREADS_MAX: usize = 4;
 /// How long one caller may work through a list of items before other callers get a turn.
 const TIME_SLICE: Duration = Duration::from_millis(20);
-/// Total memory budget for request bodies. A body counts while it is being parsed and until its request is answered.
+/// Total memory budget for request bodies. A body counts while it is being parsed and until its
+/// request is answered.
 const MEMORY_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Reservations below this size do not count against the memory budget, so that large requests cannot block small requests.
+/// Reservations below this size do not count against the memory budget, so that large requests
+/// cannot block small requests.
 const COUNTED_MEMORY_BYTES_MIN: usize = 64 * 1024;
 /// Retry delay for requests that are rejected because the memory budget is used up.
 const RETRY_AFTER_MS: u64 = 500;
@@ -31,7 +36,10 @@ pub(crate) struct WorkLimiter {
 
 impl Default for WorkLimiter {
     fn default() -> Self {
-        Self { threads: Arc::new(FairSemaphore::new(THREADS_MAX)), memory: Arc::new(Semaphore::new(MEMORY_BYTES_MAX)) }
+        Self {
+            threads: Arc::new(FairSemaphore::new(THREADS_MAX)),
+            memory: Arc::new(Semaphore::new(MEMORY_BYTES_MAX)),
+        }
     }
 }
 
@@ -51,14 +59,16 @@ impl WorkLimiter {
         };
         let permit = FairSemaphore::acquire_owned(self.threads.clone(), flow).await;
         offload(move || {
-            // Hold the permit inside the closure, because the work keeps running even if the call is cancelled.
+            // Hold the permit inside the closure, because the work keeps running even if the call
+            // is cancelled.
             let _held = permit;
             work()
         })
         .await
     }
 
-    /// Runs `work` on each item, and returns the results in order. Other callers get a turn after each time slice.
+    /// Runs `work` on each item, and returns the results in order. Other callers get a turn after
+    /// each time slice.
     ///
     /// # Errors
     /// Fails if `work` panics.
@@ -93,14 +103,17 @@ impl WorkLimiter {
         let counted = if bytes < COUNTED_MEMORY_BYTES_MIN { 0 } else { bytes };
         let counted = u32::try_from(counted).unwrap_or(u32::MAX);
         let reserved = self.memory.clone().try_acquire_many_owned(counted);
-        reserved.map_err(|_| status::overloaded("too many large requests are being answered", RETRY_AFTER_MS))
+        reserved.map_err(|_| {
+            status::overloaded("too many large requests are being answered", RETRY_AFTER_MS)
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use futures::poll;
+
+    use super::*;
 
     #[test]
     fn memory_limit_applies_to_large_requests_only() {

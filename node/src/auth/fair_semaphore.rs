@@ -1,18 +1,20 @@
 //! A semaphore that gives its permits to the waiting clients in turn.
 //!
-//! The async runtime executes its tasks in the order in which they arrive. If one client sent thousands of calls at once, other clients and
-//! workers would have to wait until all of these calls were authenticated, decoded and checked. To prevent that, only a few calls do this
-//! work at a time. The remaining calls wait for a permit, and waiting costs next to nothing.
+//! The async runtime executes its tasks in the order in which they arrive. If one client sent
+//! thousands of calls at once, other clients and workers would have to wait until all of these
+//! calls were authenticated, decoded and checked. To prevent that, only a few calls do this work at
+//! a time. The remaining calls wait for a permit, and waiting costs next to nothing.
 
-use parking_lot::Mutex;
-use sched_raft::{CommandOrigin, FairQueue, Ticket};
 use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::Pin;
+
+use parking_lot::Mutex;
+use sched_raft::{CommandOrigin, FairQueue, Ticket};
 use tokio::sync::oneshot;
 
-/// Number of calls that the authenticator processes concurrently. A small number is enough, because a call uses the CPU for only
-/// microseconds and then waits for the Raft log.
+/// Number of calls that the authenticator processes concurrently. A small number is enough, because
+/// a call uses the CPU for only microseconds and then waits for the Raft log.
 const PERMITS_DEFAULT: usize = 16;
 
 /// A semaphore that shares its permits fairly.
@@ -43,9 +45,12 @@ impl FairSemaphore {
         Self::acquire_owned(self, flow).await
     }
 
-    /// Waits for a permit. `this` is a reference or an `Arc` to the semaphore, and the permit holds on to it. Pass an `Arc` to get a permit
-    /// that does not borrow the semaphore.
-    pub(crate) async fn acquire_owned<S: Deref<Target = Self>>(this: S, flow: CommandOrigin) -> Permit<S> {
+    /// Waits for a permit. `this` is a reference or an `Arc` to the semaphore, and the permit holds
+    /// on to it. Pass an `Arc` to get a permit that does not borrow the semaphore.
+    pub(crate) async fn acquire_owned<S: Deref<Target = Self>>(
+        this: S,
+        flow: CommandOrigin,
+    ) -> Permit<S> {
         let (ticket, granted) = {
             let mut state = this.state.lock();
             if state.free > 0 {
@@ -56,9 +61,11 @@ impl FairSemaphore {
             let (grant, granted) = oneshot::channel();
             (state.waiting.push(flow, 1, grant), granted)
         };
-        // Create the permit before waiting, so that a cancelled call drops it and thereby leaves the queue.
+        // Create the permit before waiting, so that a cancelled call drops it and thereby leaves
+        // the queue.
         let permit = Permit { semaphore: this, ticket: Some(ticket) };
-        // The wait cannot fail, because the channel's sender stays in the queue until the permit is granted.
+        // The wait cannot fail, because the channel's sender stays in the queue until the permit is
+        // granted.
         let _ = granted.await;
         permit
     }
@@ -71,7 +78,8 @@ pub(crate) struct Permit<S: Deref<Target = FairSemaphore>> {
 }
 
 impl<S: Deref<Target = FairSemaphore>> Permit<S> {
-    /// Runs `call`, and releases the permit as soon as the call first has to wait, for example for the Raft log.
+    /// Runs `call`, and releases the permit as soon as the call first has to wait, for example for
+    /// the Raft log.
     pub(crate) async fn hold_for_first_poll<F: Future>(self, mut call: Pin<&mut F>) -> F::Output {
         let mut permit = Some(self);
         poll_fn(|cx| {
@@ -95,17 +103,19 @@ impl<S: Deref<Target = FairSemaphore>> Drop for Permit<S> {
             return;
         };
         drop(state);
-        // Ignore a send error, which means that the chosen waiter was just cancelled. When the cancelled waiter's `Permit` is dropped, it
-        // wakes the next waiter in line.
+        // Ignore a send error, which means that the chosen waiter was just cancelled. When the
+        // cancelled waiter's `Permit` is dropped, it wakes the next waiter in line.
         let _ = next.send(());
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use futures::poll;
     use std::future::pending;
+
+    use futures::poll;
+
+    use super::*;
 
     const FLOOD: CommandOrigin = CommandOrigin(1);
     const OTHER: CommandOrigin = CommandOrigin(2);

@@ -1,16 +1,20 @@
-//! The authenticator identifies the caller of each request on the client port, and rejects calls that the caller may not make.
+//! The authenticator identifies the caller of each request on the client port, and rejects calls
+//! that the caller may not make.
 //!
-//! The authenticator uses this node's own tables to reject forbidden calls early. The authoritative check comes later: `apply` authorizes
-//! each command at its position in the log, and each read is authorized against the tables that it reads ([`Caller::authorize`]). A
-//! revocation therefore takes effect as soon as it is acknowledged, even on a node that lags behind. Long-lived calls are rechecked
-//! regularly ([`wait_for_revocation`]).
+//! The authenticator uses this node's own tables to reject forbidden calls early. The authoritative
+//! check comes later: `apply` authorizes each command at its position in the log, and each read is
+//! authorized against the tables that it reads ([`Caller::authorize`]). A revocation therefore
+//! takes effect as soon as it is acknowledged, even on a node that lags behind. Long-lived calls
+//! are rechecked regularly ([`wait_for_revocation`]).
 //!
-//! A follower forwards a call with the caller's token, and the leader checks the forwarded call like any other call. The leader takes the
-//! caller's identity from the token, not from a separate header that could be forged. Headers that state a call's origin are trusted only
-//! on a connection from a cluster member.
+//! A follower forwards a call with the caller's token, and the leader checks the forwarded call
+//! like any other call. The leader takes the caller's identity from the token, not from a separate
+//! header that could be forged. Headers that state a call's origin are trusted only on a connection
+//! from a cluster member.
 //!
-//! A member's own calls need no valid token, because its node key already proves its identity. This exception matters when the cluster key
-//! changes, because members receive the new key at different times.
+//! A member's own calls need no valid token, because its node key already proves its identity. This
+//! exception matters when the cluster key changes, because members receive the new key at different
+//! times.
 
 pub(crate) mod cross_site;
 pub(crate) mod effort;
@@ -22,10 +26,12 @@ pub(crate) mod reporter;
 pub(crate) mod rules;
 mod usage;
 
-use crate::keys::Keys;
-use crate::shared::{SharedNodeState, StopOnFault};
-use crate::state;
-use crate::status::{self, ApiError};
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
 use axum::Router;
 use axum::extract::State;
 use axum::http::request::Parts;
@@ -47,22 +53,23 @@ use sched_core::task::trace::TraceContext;
 use sched_proto::metadata::{CLIENT_ADDRESS_KEY, CLIENT_ORIGIN_KEY, FORWARDED_FOR, TRACEPARENT};
 use sched_proto::v1::FailureKind;
 use sched_trust::{SecretHash, Token};
-use std::collections::HashMap;
-use std::net::IpAddr;
-use std::pin::pin;
-use std::sync::{Arc, Weak};
-use std::time::Duration;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use usage::UsageLog;
 
+use crate::keys::Keys;
+use crate::shared::{SharedNodeState, StopOnFault};
+use crate::state;
+use crate::status::{self, ApiError};
+
 /// Paths that need no token. They reveal nothing secret.
 const PUBLIC_PATHS: [&str; 3] = ["/livez", "/readyz", "/trust"];
 /// How long a follower waits to catch up with the leader before it rejects an unknown access token.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Interval at which the caller of a long-lived call is authorized again. Polling is needed because no notification is sent when a token
-/// expires or a snapshot replaces the tables. Calls end within 5 s of a revocation.
+/// Interval at which the caller of a long-lived call is authorized again. Polling is needed because
+/// no notification is sent when a token expires or a snapshot replaces the tables. Calls end within
+/// 5 s of a revocation.
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Unused entries are removed from `ConnectionsByToken` once it has this many entries.
 const TOKEN_CONNECTIONS_CLEANUP_THRESHOLD: usize = 1024;
@@ -89,11 +96,16 @@ impl Caller {
     /// # Errors
     /// Fails if the token was revoked or has expired since the call arrived.
     pub(crate) fn authorize(&self, view: &impl View, call: Call) -> Result<Access, Status> {
-        check_permission(view, self.principal, call).map_err(|refusal| status::from_reject(&refusal))
+        check_permission(view, self.principal, call)
+            .map_err(|refusal| status::from_reject(&refusal))
     }
 }
 
-fn check_permission(view: &impl View, principal: Principal, call: Call) -> Result<Access, Rejection> {
+fn check_permission(
+    view: &impl View,
+    principal: Principal,
+    call: Call,
+) -> Result<Access, Rejection> {
     let access = Access::read(view, principal).or_stop()?;
     access.check_call(call, None)?;
     Ok(access.for_call(call))
@@ -108,8 +120,8 @@ pub(crate) struct Authenticator {
     pub(crate) shared: Arc<SharedNodeState>,
     notes: Mutex<UsageLog>,
     rates: Mutex<RateLimiter>,
-    /// Rate limiter for HTTP API requests that change something. Every node counts the requests that it receives, even if they never lead
-    /// to a gRPC call.
+    /// Rate limiter for HTTP API requests that change something. Every node counts the requests
+    /// that it receives, even if they never lead to a gRPC call.
     requests: Mutex<RateLimiter>,
     pub(crate) effort: WorkLimiter,
     pub(crate) flows: ConnectionsByToken,
@@ -136,12 +148,14 @@ impl Authenticator {
     }
 }
 
-/// Maps each token id to a virtual connection, which counts the token's calls in progress across all real connections.
+/// Maps each token id to a virtual connection, which counts the token's calls in progress across
+/// all real connections.
 #[derive(Default)]
 pub(crate) struct ConnectionsByToken(Mutex<HashMap<u64, Weak<Connection>>>);
 
 impl ConnectionsByToken {
-    /// Returns the `Connection` that all calls with the caller's token share for fair queuing, or `None` for callers with the cluster key.
+    /// Returns the `Connection` that all calls with the caller's token share for fair queuing, or
+    /// `None` for callers with the cluster key.
     pub(crate) fn shared_connection_for_caller(&self, caller: &Caller) -> Option<Arc<Connection>> {
         let Principal::Token(id) = caller.principal else {
             return None;
@@ -166,22 +180,31 @@ struct Identity {
     token: Option<AccessToken>,
 }
 
-/// Authenticates the holder of a token. `bearer` is either the bare token or the value of an `authorization` header.
+/// Authenticates the holder of a token. `bearer` is either the bare token or the value of an
+/// `authorization` header.
 ///
 /// # Errors
 /// Fails if the token is malformed, unknown, revoked or expired.
-pub(crate) async fn authenticate(shared: &SharedNodeState, bearer: &str) -> Result<Access, ApiError> {
+pub(crate) async fn authenticate(
+    shared: &SharedNodeState,
+    bearer: &str,
+) -> Result<Access, ApiError> {
     Ok(identify_retrying_after_catch_up(shared, &parse_bearer(bearer)?, false).await?.access)
 }
 
-/// Authenticates a request to the HTTP API or the dashboard before its body is read, and returns the caller's rights. `calls` lists the
-/// calls that the request will make. Each call is also checked when it is made. A request that changes something needs permission for all
-/// `calls`, and counts against the token's rate limit.
+/// Authenticates a request to the HTTP API or the dashboard before its body is read, and returns
+/// the caller's rights. `calls` lists the calls that the request will make. Each call is also
+/// checked when it is made. A request that changes something needs permission for all `calls`, and
+/// counts against the token's rate limit.
 ///
 /// # Errors
-/// Fails if the token is missing, malformed, unknown, revoked or expired. Also fails if the token may not make the change or has exceeded
-/// its rate limit.
-pub(crate) async fn authenticate_http(auth: &Authenticator, request: &Parts, calls: &[Call]) -> Result<Access, Status> {
+/// Fails if the token is missing, malformed, unknown, revoked or expired. Also fails if the token
+/// may not make the change or has exceeded its rate limit.
+pub(crate) async fn authenticate_http(
+    auth: &Authenticator,
+    request: &Parts,
+    calls: &[Call],
+) -> Result<Access, Status> {
     let connection = request.extensions.get::<Arc<Connection>>();
     let address = connection.and_then(|connection| connection.address());
     let known = async {
@@ -194,7 +217,8 @@ pub(crate) async fn authenticate_http(auth: &Authenticator, request: &Parts, cal
         }
         status
     };
-    let Identity { access, token } = known.await.map_err(|refusal| refused(None, calls.first(), refusal))?;
+    let Identity { access, token } =
+        known.await.map_err(|refusal| refused(None, calls.first(), refusal))?;
     if request.method == Method::GET || calls.is_empty() {
         return Ok(access);
     }
@@ -202,7 +226,9 @@ pub(crate) async fn authenticate_http(auth: &Authenticator, request: &Parts, cal
         let allowed = access.check_call(*call, None);
         allowed.map_err(|refusal| refused(Some(access.principal), Some(call), refusal.into()))?;
     }
-    if let (Principal::Token(id), Some(most)) = (access.principal, token.and_then(|token| token.calls_per_second_max)) {
+    if let (Principal::Token(id), Some(most)) =
+        (access.principal, token.and_then(|token| token.calls_per_second_max))
+    {
         let counted = auth.requests.lock().try_acquire(id, most, auth.shared.clock.since_boot());
         counted.map_err(|refusal| status::from_reject(&refusal))?;
     }
@@ -219,7 +245,11 @@ fn bearer_token(headers: &HeaderMap) -> Result<Token, Rejection> {
 }
 
 fn parse_bearer(bearer: &str) -> Result<Token, Rejection> {
-    let token = if bearer.starts_with("sched_") { bearer.parse() } else { Token::from_authorization(bearer) };
+    let token = if bearer.starts_with("sched_") {
+        bearer.parse()
+    } else {
+        Token::from_authorization(bearer)
+    };
     token.map_err(|problem| unauthenticated(problem.to_string()))
 }
 
@@ -241,14 +271,16 @@ fn identify_token_holder(view: &impl View, token: &Token) -> Result<Identity, Re
     Ok(Identity { access, token: record })
 }
 
-/// Returns the principal that an admin token stands for. Anyone who has a valid cluster key can derive an admin token from it.
+/// Returns the principal that an admin token stands for. Anyone who has a valid cluster key can
+/// derive an admin token from it.
 fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Principal, Rejection> {
     let mut newest_first = keys.all_cluster_keys().into_iter().rev();
     let Some((_, key)) = newest_first.find(|(_, key)| key.is_admin_token(token)) else {
         let problem = "the admin token belongs to another cluster key; use the newest one";
         return Err(unauthenticated(problem));
     };
-    let (trust, fingerprint) = (state::read_cluster_key_record(view).or_stop(), key.fingerprint().0);
+    let (trust, fingerprint) =
+        (state::read_cluster_key_record(view).or_stop(), key.fingerprint().0);
     match trust.find_epoch(&fingerprint) {
         Some(epoch) => Ok(Principal::Key { epoch }),
         // The first leader has not recorded the key yet.
@@ -260,7 +292,8 @@ fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Princ
     }
 }
 
-/// Builds a request for a call that this node makes itself. The request carries the admin token, which is derived from the cluster key.
+/// Builds a request for a call that this node makes itself. The request carries the admin token,
+/// which is derived from the cluster key.
 pub(crate) fn internal_request<T>(shared: &SharedNodeState, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     let token = shared.keys.admin_token().to_authorization();
@@ -279,7 +312,8 @@ pub(crate) fn split_request<T>(request: tonic::Request<T>) -> Result<(Caller, T)
     Ok((caller, message))
 }
 
-/// Adds authentication to `routes`. Every route then needs an access token, except for [`PUBLIC_PATHS`].
+/// Adds authentication to `routes`. Every route then needs an access token, except for
+/// [`PUBLIC_PATHS`].
 pub(crate) fn require_authentication(auth: &Arc<Authenticator>, routes: Router) -> Router {
     async fn authentication_middleware(
         State(auth): State<Arc<Authenticator>>,
@@ -297,7 +331,8 @@ pub(crate) fn attach_internal_admin_caller(
     shared: &SharedNodeState,
     request: &mut Request<Body>,
 ) -> Result<(), Status> {
-    let (Some(call), Ok(caller)) = (call_for_path(request.uri().path()), internal_caller(shared)) else {
+    let (Some(call), Ok(caller)) = (call_for_path(request.uri().path()), internal_caller(shared))
+    else {
         return Err(Status::unimplemented("unknown method"));
     };
     request.extensions_mut().insert(call);
@@ -305,7 +340,8 @@ pub(crate) fn attach_internal_admin_caller(
     Ok(())
 }
 
-/// Returns a `Caller` that represents this node. It has the same rights as a holder of the cluster key.
+/// Returns a `Caller` that represents this node. It has the same rights as a holder of the cluster
+/// key.
 pub(crate) fn internal_caller(shared: &SharedNodeState) -> Result<Caller, Rejection> {
     let access = cluster_key_access(&shared.replica.shared_view())?;
     Ok(Caller::from_access(access))
@@ -332,7 +368,8 @@ pub(crate) async fn authenticate_request<B, F: Future<Output = Response<Body>>>(
     next: impl FnOnce(Request<B>) -> F,
 ) -> Response<Body> {
     if PUBLIC_PATHS.contains(&request.uri().path()) {
-        // Box this future, because storing it inline would enlarge the future of `authenticate_request` for every request.
+        // Box this future, because storing it inline would enlarge the future of
+        // `authenticate_request` for every request.
         return Box::pin(next(request)).await;
     }
     let Some(call) = call_for_path(request.uri().path()) else {
@@ -368,7 +405,8 @@ async fn admit_and_run<B, F: Future<Output = Response<Body>>>(
             (principal, Some(status), response)
         }
     };
-    // Check the final status, because an authenticated call can still be rejected later, by a namespace check or by `apply`.
+    // Check the final status, because an authenticated call can still be rejected later, by a
+    // namespace check or by `apply`.
     let is_refused = status.as_ref().is_some_and(is_refusal);
     // Skip forwarded calls, because the node that first received the call records the rejection.
     if is_refused && !sender.is_forwarded {
@@ -392,8 +430,8 @@ struct RequestSender {
     is_member: bool,
 }
 
-/// Determines where a request comes from, and writes the client's address into the request headers. Removes the forwarding headers unless a
-/// cluster member sent the request.
+/// Determines where a request comes from, and writes the client's address into the request headers.
+/// Removes the forwarding headers unless a cluster member sent the request.
 fn resolve_sender<B>(shared: &SharedNodeState, request: &mut Request<B>) -> RequestSender {
     let connection = request.extensions().get::<Arc<Connection>>().cloned();
     let on_member = connection.as_ref().is_some_and(|connection| connection.is_member(shared));
@@ -414,8 +452,8 @@ fn resolve_sender<B>(shared: &SharedNodeState, request: &mut Request<B>) -> Requ
     RequestSender { address, is_forwarded: headers.contains_key(FORWARDED_FOR), is_member }
 }
 
-/// Authenticates the caller and checks that it may make the call. If the token is valid but the call is rejected, the error includes the
-/// caller's principal.
+/// Authenticates the caller and checks that it may make the call. If the token is valid but the
+/// call is rejected, the error includes the caller's principal.
 async fn admit(
     auth: &Authenticator,
     headers: &HeaderMap,
@@ -423,9 +461,10 @@ async fn admit(
     sender: &RequestSender,
 ) -> Result<Caller, (Option<Principal>, ApiError)> {
     let token = bearer_token(headers).map_err(|refusal| (None, refusal.into()))?;
-    let Identity { access, token } = identify_retrying_after_catch_up(&auth.shared, &token, sender.is_member)
-        .await
-        .map_err(|error| (None, error))?;
+    let Identity { access, token } =
+        identify_retrying_after_catch_up(&auth.shared, &token, sender.is_member)
+            .await
+            .map_err(|error| (None, error))?;
     let principal = access.principal;
     let refused = |refusal: Rejection| (Some(principal), refusal.into());
     access.check_call(call, None).map_err(refused)?;
@@ -433,7 +472,10 @@ async fn admit(
         auth.usage().record_token_use(id, &token, auth.shared.clock.now());
         let is_limited = auth.shared.is_leading();
         if let Some(most) = token.calls_per_second_max.filter(|_| is_limited) {
-            auth.rates.lock().try_acquire(id, most, auth.shared.clock.since_boot()).map_err(refused)?;
+            auth.rates
+                .lock()
+                .try_acquire(id, most, auth.shared.clock.since_boot())
+                .map_err(refused)?;
         }
     }
     Ok(Caller {
@@ -445,8 +487,8 @@ async fn admit(
     })
 }
 
-/// Identifies the caller. If that fails on a follower, the follower catches up with the leader and tries again, because its tables may lack
-/// the newest tokens and keys.
+/// Identifies the caller. If that fails on a follower, the follower catches up with the leader and
+/// tries again, because its tables may lack the newest tokens and keys.
 async fn identify_retrying_after_catch_up(
     shared: &SharedNodeState,
     token: &Token,
@@ -461,10 +503,18 @@ async fn identify_retrying_after_catch_up(
     if first.is_ok() || shared.is_leading() {
         return Ok(first?);
     }
-    // The future is boxed so that it does not enlarge the enclosing future, which every call creates.
-    let is_current = matches!(Box::pin(timeout(CATCH_UP_TIMEOUT, shared.replica.read_barrier())).await, Ok(Ok(_)));
-    // Tokens are numbered in order. A node that is behind can still judge the tokens that it has seen, but a newer token may be valid.
-    if !is_current && token.id > SchedulerMetadata::read(&shared.replica.shared_view()).or_stop().last_access_token {
+    // The future is boxed so that it does not enlarge the enclosing future, which every call
+    // creates.
+    let is_current = matches!(
+        Box::pin(timeout(CATCH_UP_TIMEOUT, shared.replica.read_barrier())).await,
+        Ok(Ok(_))
+    );
+    // Tokens are numbered in order. A node that is behind can still judge the tokens that it has
+    // seen, but a newer token may be valid.
+    if !is_current
+        && token.id
+            > SchedulerMetadata::read(&shared.replica.shared_view()).or_stop().last_access_token
+    {
         let problem = "this node does not know the token yet, and reaches no quorum to ask";
         return Err(status::failure(FailureKind::NoQuorum, problem).into());
     }
@@ -487,9 +537,13 @@ fn refusal_response(status: &Status, is_grpc: bool) -> Response<Body> {
     (code, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response().map(Body::new)
 }
 
-/// Waits until the caller loses permission for a call, and returns the rejection. The permission is checked whenever access records change,
-/// and also every few seconds.
-pub(crate) async fn wait_for_revocation(shared: &SharedNodeState, principal: Principal, call: Call) -> Status {
+/// Waits until the caller loses permission for a call, and returns the rejection. The permission is
+/// checked whenever access records change, and also every few seconds.
+pub(crate) async fn wait_for_revocation(
+    shared: &SharedNodeState,
+    principal: Principal,
+    call: Call,
+) -> Status {
     let mut changes = shared.watchers.access_changes();
     loop {
         // Mark the changes as seen before the tables are read, so that no change is missed.
@@ -502,7 +556,8 @@ pub(crate) async fn wait_for_revocation(shared: &SharedNodeState, principal: Pri
     }
 }
 
-/// Wraps the reply stream of a long-lived call. If the caller loses permission for the call, the stream ends with an error.
+/// Wraps the reply stream of a long-lived call. If the caller loses permission for the call, the
+/// stream ends with an error.
 pub(crate) fn end_stream_on_revocation<T: Send + 'static>(
     shared: Arc<SharedNodeState>,
     principal: Principal,
@@ -512,7 +567,8 @@ pub(crate) fn end_stream_on_revocation<T: Send + 'static>(
     end_stream_on(answers, async move { wait_for_revocation(&shared, principal, call).await })
 }
 
-/// Yields the items of a stream until `end` completes, then yields the status from `end` as a final error.
+/// Yields the items of a stream until `end` completes, then yields the status from `end` as a final
+/// error.
 fn end_stream_on<T: Send + 'static>(
     items: impl Stream<Item = Result<T, Status>> + Send + 'static,
     end: impl Future<Output = Status> + Send + 'static,

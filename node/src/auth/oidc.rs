@@ -1,9 +1,13 @@
 //! The client side of OpenID Connect: discovery, and the code flow with PKCE.
 //!
-//! Nothing is cached. People sign on only about twice a day, so a node can fetch the provider's URLs and keys each time. Key rotation
-//! therefore needs no special handling. Error messages are meant for the person who is signing on.
+//! Nothing is cached. People sign on only about twice a day, so a node can fetch the provider's
+//! URLs and keys each time. Key rotation therefore needs no special handling. Error messages are
+//! meant for the person who is signing on.
 
 mod id_token;
+
+use std::sync::OnceLock;
+use std::time::Duration;
 
 use data_encoding::BASE64URL_NOPAD;
 use reqwest::{Client, Method, RequestBuilder, header, redirect};
@@ -14,8 +18,6 @@ use sched_core::text::{format_error_chain, shortened_to};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::sync::OnceLock;
-use std::time::Duration;
 use url::{Url, form_urlencoded};
 
 /// Time limit of one request to a provider.
@@ -35,7 +37,8 @@ pub(crate) struct Discovery {
     token_endpoint_auth_methods_supported: Option<Vec<String>>,
 }
 
-/// Values that are created when a sign-on starts, and are used to verify that the provider's callback belongs to that sign-on.
+/// Values that are created when a sign-on starts, and are used to verify that the provider's
+/// callback belongs to that sign-on.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Challenge {
     pub(crate) state: String,
@@ -46,7 +49,8 @@ pub(crate) struct Challenge {
 
 impl Challenge {
     pub(crate) fn new(redirect_url: String) -> Self {
-        let [state, nonce, verifier] = std::array::from_fn(|_| BASE64URL_NOPAD.encode(&rand::random::<[u8; 32]>()));
+        let [state, nonce, verifier] =
+            std::array::from_fn(|_| BASE64URL_NOPAD.encode(&rand::random::<[u8; 32]>()));
         Self { state, nonce, verifier, redirect_url }
     }
 }
@@ -85,14 +89,24 @@ pub(crate) async fn discover(issuer: &str) -> Result<Discovery, String> {
 
 impl Discovery {
     /// Returns the URL of the provider's login page, where a sign-on begins.
-    pub(crate) fn authorization_url(&self, provider: &Provider, challenge: &Challenge) -> Result<Url, String> {
-        // Leave out the standard scopes that the provider does not support, because some providers reject unknown scopes.
-        let usual = ["email", "profile", "groups"].into_iter().filter(|scope| match &self.scopes_supported {
-            Some(known) => known.iter().any(|known| known == scope),
-            None => *scope != "groups",
+    pub(crate) fn authorization_url(
+        &self,
+        provider: &Provider,
+        challenge: &Challenge,
+    ) -> Result<Url, String> {
+        // Leave out the standard scopes that the provider does not support, because some providers
+        // reject unknown scopes.
+        let usual = ["email", "profile", "groups"].into_iter().filter(|scope| {
+            match &self.scopes_supported {
+                Some(known) => known.iter().any(|known| known == scope),
+                None => *scope != "groups",
+            }
         });
-        let scopes: Vec<&str> =
-            ["openid"].into_iter().chain(usual).chain(provider.scopes.iter().map(String::as_str)).collect();
+        let scopes: Vec<&str> = ["openid"]
+            .into_iter()
+            .chain(usual)
+            .chain(provider.scopes.iter().map(String::as_str))
+            .collect();
         let mut url = secure_url(&self.authorization_endpoint)?;
         url.query_pairs_mut().extend_pairs([
             ("response_type", "code"),
@@ -101,7 +115,10 @@ impl Discovery {
             ("scope", &scopes.join(" ")),
             ("state", &challenge.state),
             ("nonce", &challenge.nonce),
-            ("code_challenge", &BASE64URL_NOPAD.encode(digest(&SHA256, challenge.verifier.as_bytes()).as_ref())),
+            (
+                "code_challenge",
+                &BASE64URL_NOPAD.encode(digest(&SHA256, challenge.verifier.as_bytes()).as_ref()),
+            ),
             ("code_challenge_method", "S256"),
         ]);
         Ok(url)
@@ -115,21 +132,32 @@ impl Discovery {
         code: &str,
         now: Timestamp,
     ) -> Result<Identity, String> {
-        let with_code = |request| self.add_code(request, (&provider.client_id, secret), challenge, code);
+        let with_code =
+            |request| self.add_code(request, (&provider.client_id, secret), challenge, code);
         let tokens: Tokens = fetch(Method::POST, &self.token_endpoint, with_code).await?;
         let keys = fetch(Method::GET, &self.jwks_uri, |request| request).await?;
         let claims = id_token::verify(&tokens.id_token, &keys, provider, &challenge.nonce, now)
             .map_err(|problem| format!("the ID token {problem}"))?;
-        let mut identity =
-            Identity { subject: claims["sub"].as_str().unwrap_or_default().to_owned(), ..Identity::default() };
+        let mut identity = Identity {
+            subject: claims["sub"].as_str().unwrap_or_default().to_owned(),
+            ..Identity::default()
+        };
         identity.add_claims(&claims, provider);
         if let Some(url) = &self.userinfo_endpoint {
-            // If the userinfo request fails, continue without its claims. This is safe because sign-on rules only add rights, so missing
-            // claims never grant more access.
-            match fetch::<Value>(Method::GET, url, |request| request.bearer_auth(&tokens.access_token)).await {
+            // If the userinfo request fails, continue without its claims. This is safe because
+            // sign-on rules only add rights, so missing claims never grant more access.
+            match fetch::<Value>(Method::GET, url, |request| {
+                request.bearer_auth(&tokens.access_token)
+            })
+            .await
+            {
                 Ok(more) if more["sub"] == claims["sub"] => identity.add_claims(&more, provider),
-                Ok(_) => identity.notes.push("The userinfo endpoint describes another subject.".to_owned()),
-                Err(problem) => identity.notes.push(format!("Further claims are missing: {problem}.")),
+                Ok(_) => identity
+                    .notes
+                    .push("The userinfo endpoint describes another subject.".to_owned()),
+                Err(problem) => {
+                    identity.notes.push(format!("Further claims are missing: {problem}."))
+                }
             }
         }
         Ok(identity)
@@ -149,15 +177,20 @@ impl Discovery {
             ("redirect_uri", &challenge.redirect_url),
             ("code_verifier", &challenge.verifier),
         ]);
-        // Prefer credentials in the body: providers disagree on whether the values in Basic authentication are URL-encoded.
+        // Prefer credentials in the body: providers disagree on whether the values in Basic
+        // authentication are URL-encoded.
         let mut methods = self.token_endpoint_auth_methods_supported.iter().flatten();
         if secret.is_none() || methods.any(|method| method == "client_secret_post") {
-            form.append_pair("client_id", id).extend_pairs(secret.map(|secret| ("client_secret", secret)));
+            form.append_pair("client_id", id)
+                .extend_pairs(secret.map(|secret| ("client_secret", secret)));
         } else {
-            let encode = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
+            let encode =
+                |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
             request = request.basic_auth(encode(id), secret.map(encode));
         }
-        request.header(header::CONTENT_TYPE, "application/x-www-form-urlencoded").body(form.finish())
+        request
+            .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
+            .body(form.finish())
     }
 }
 
@@ -167,28 +200,36 @@ impl Identity {
         for (name, value) in claims.as_object().into_iter().flatten() {
             match name.as_str() {
                 "email" if !is_verified && !provider.trust_email => {
-                    self.notes
-                        .push("The claim email counts only with email_verified, or with --trust-email.".to_owned());
+                    self.notes.push(
+                        "The claim email counts only with email_verified, or with --trust-email."
+                            .to_owned(),
+                    );
                 }
-                // Entra ID sends `_claim_names` instead of the groups if a person is in more than 200 groups.
-                "_claim_names" => self
-                    .notes
-                    .push("The provider has left out claims, probably because there are too many groups.".to_owned()),
+                // Entra ID sends `_claim_names` instead of the groups if a person is in more than
+                // 200 groups.
+                "_claim_names" => self.notes.push(
+                    "The provider has left out claims, probably because there are too many groups."
+                        .to_owned(),
+                ),
                 // These claims describe the token, not the person.
-                "_claim_sources" | "at_hash" | "auth_time" | "exp" | "iat" | "jti" | "nbf" | "nonce" | "sid" => {}
+                "_claim_sources" | "at_hash" | "auth_time" | "exp" | "iat" | "jti" | "nbf"
+                | "nonce" | "sid" => {}
                 _ => self.add_claim(name, value),
             }
         }
     }
 
-    /// Adds a claim, flattening arrays and objects. The JSON parser has already limited the depth of the recursion.
+    /// Adds a claim, flattening arrays and objects. The JSON parser has already limited the depth
+    /// of the recursion.
     fn add_claim(&mut self, name: &str, value: &Value) {
         match value {
             // Skip the claim, because its name is too long for any sign-on rule to refer to it.
             _ if name.len() > sched_core::limits::NAME_BYTES_MAX => {}
             Value::Null => {}
             Value::Array(items) => items.iter().for_each(|item| self.add_claim(name, item)),
-            Value::Object(parts) => parts.iter().for_each(|(key, part)| self.add_claim(&format!("{name}.{key}"), part)),
+            Value::Object(parts) => {
+                parts.iter().for_each(|(key, part)| self.add_claim(&format!("{name}.{key}"), part))
+            }
             Value::String(text) => drop(self.claims.insert((name.to_owned(), text.clone()))),
             other => drop(self.claims.insert((name.to_owned(), other.to_string()))),
         }
@@ -196,10 +237,14 @@ impl Identity {
 }
 
 fn secure_url(text: &str) -> Result<Url, String> {
-    let url =
-        Url::parse(text).ok().filter(|url| url.scheme() == "https" || (url.scheme() == "http" && is_loopback(url)));
+    let url = Url::parse(text)
+        .ok()
+        .filter(|url| url.scheme() == "https" || (url.scheme() == "http" && is_loopback(url)));
     url.ok_or_else(|| {
-        format!("{:?} is not an https address; expected for example https://id.example.org", shortened_to(text, 256))
+        format!(
+            "{:?} is not an https address; expected for example https://id.example.org",
+            shortened_to(text, 256)
+        )
     })
 }
 
@@ -207,8 +252,8 @@ fn is_loopback(url: &Url) -> bool {
     url.host_str().is_some_and(|host| sched_trust::is_loopback(&format!("{host}:0")))
 }
 
-/// Returns the HTTP client for a URL. The client uses the proxy from the environment variables, unless the URL points to a loopback
-/// address.
+/// Returns the HTTP client for a URL. The client uses the proxy from the environment variables,
+/// unless the URL points to a loopback address.
 fn client_for(url: &Url) -> Result<Client, String> {
     static CLIENTS: [OnceLock<Result<Client, String>>; 2] = [const { OnceLock::new() }; 2];
     let build = || {
@@ -230,8 +275,11 @@ async fn fetch<T: DeserializeOwned>(
     complete: impl FnOnce(RequestBuilder) -> RequestBuilder,
 ) -> Result<T, String> {
     let url = secure_url(url)?;
-    let failed = |error: reqwest::Error| format!("{url} does not answer: {}", format_error_chain(&error.without_url()));
-    let request = client_for(&url)?.request(method, url.clone()).header(header::ACCEPT, "application/json");
+    let failed = |error: reqwest::Error| {
+        format!("{url} does not answer: {}", format_error_chain(&error.without_url()))
+    };
+    let request =
+        client_for(&url)?.request(method, url.clone()).header(header::ACCEPT, "application/json");
     let mut response = complete(request).send().await.map_err(failed)?;
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(failed)? {
@@ -242,54 +290,82 @@ async fn fetch<T: DeserializeOwned>(
     }
     if !response.status().is_success() {
         let error: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let parts = ["error", "error_description"].into_iter().filter_map(|name| error[name].as_str());
+        let parts =
+            ["error", "error_description"].into_iter().filter_map(|name| error[name].as_str());
         let reason: String = parts.map(|part| format!(": {part:.300}")).collect();
         return Err(format!("{url} answers {}{reason}", response.status()));
     }
-    serde_json::from_slice(&body).map_err(|error| format!("{url} does not answer as OpenID Connect requires: {error}"))
+    serde_json::from_slice(&body)
+        .map_err(|error| format!("{url} does not answer as OpenID Connect requires: {error}"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::id_token::KeySet;
-    use super::*;
     use ring::rand::SystemRandom;
     use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
+
+    use super::id_token::KeySet;
+    use super::*;
 
     /// Returns the key pair of the corpus. Its private key is the number 1.
     fn key_pair(key_set: &str) -> EcdsaKeyPair {
         let set: Value = serde_json::from_str(key_set).unwrap();
-        let part = |name: &str| BASE64URL_NOPAD.decode(set["keys"][0][name].as_str().unwrap().as_bytes()).unwrap();
-        let (private, public) = ([vec![0_u8; 31], vec![1]].concat(), [vec![4], part("x"), part("y")].concat());
+        let part = |name: &str| {
+            BASE64URL_NOPAD.decode(set["keys"][0][name].as_str().unwrap().as_bytes()).unwrap()
+        };
+        let (private, public) =
+            ([vec![0_u8; 31], vec![1]].concat(), [vec![4], part("x"), part("y")].concat());
         let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
-        EcdsaKeyPair::from_private_key_and_public_key(algorithm, &private, &public, &SystemRandom::new()).unwrap()
+        EcdsaKeyPair::from_private_key_and_public_key(
+            algorithm,
+            &private,
+            &public,
+            &SystemRandom::new(),
+        )
+        .unwrap()
     }
 
-    /// An input is a discovery document, a key set, claims that the provider signs, or else an ID token.
+    /// An input is a discovery document, a key set, claims that the provider signs, or else an ID
+    /// token.
     // Tier: ci.
     #[test]
     fn fuzz_sign_on() {
-        let read = |name: &str| std::fs::read_to_string(sched_fuzz::corpus("sign_on").join(name)).unwrap();
+        let read =
+            |name: &str| std::fs::read_to_string(sched_fuzz::corpus("sign_on").join(name)).unwrap();
         let (token, pair) = (read("token"), key_pair(&read("keys")));
         let keys: KeySet = serde_json::from_str(&read("keys")).unwrap();
-        let provider =
-            Provider { issuer: "https://id.example.org".into(), client_id: "sched".into(), ..Provider::default() };
+        let provider = Provider {
+            issuer: "https://id.example.org".into(),
+            client_id: "sched".into(),
+            ..Provider::default()
+        };
         let challenge = Challenge::new("https://sched.example.org".to_owned());
-        let verify = |token: &str, keys: &KeySet| id_token::verify(token, keys, &provider, "n", Timestamp::EPOCH);
+        let verify = |token: &str, keys: &KeySet| {
+            id_token::verify(token, keys, &provider, "n", Timestamp::EPOCH)
+        };
         let genuine = verify(&token, &keys).unwrap();
-        let words = ["http://", "[::1]", "RSA", "null", "e300", "-", ".", "\"nbf\":99,", "\"azp\":[],"];
+        let words =
+            ["http://", "[::1]", "RSA", "null", "e300", "-", ".", "\"nbf\":99,", "\"azp\":[],"];
         sched_fuzz::run("sign_on", &[], &words, |input| {
             let outcome = if let Ok(discovery) = serde_json::from_slice::<Discovery>(input) {
                 discovery.authorization_url(&provider, &challenge).map(drop)
             } else if let Ok(keys) = serde_json::from_slice::<KeySet>(input) {
                 verify(&token, &keys).map(drop)
-            } else if serde_json::from_slice::<Value>(input).is_ok_and(|claims| claims.get("iss").is_some()) {
-                let text = format!("{}.{}", token.split_once('.').unwrap().0, BASE64URL_NOPAD.encode(input));
+            } else if serde_json::from_slice::<Value>(input)
+                .is_ok_and(|claims| claims.get("iss").is_some())
+            {
+                let text = format!(
+                    "{}.{}",
+                    token.split_once('.').unwrap().0,
+                    BASE64URL_NOPAD.encode(input)
+                );
                 let signature = pair.sign(&SystemRandom::new(), text.as_bytes()).unwrap();
                 let signed = format!("{text}.{}", BASE64URL_NOPAD.encode(signature.as_ref()));
-                verify(&signed, &keys).map(|claims| Identity::default().add_claims(&claims, &provider))
+                verify(&signed, &keys)
+                    .map(|claims| Identity::default().add_claims(&claims, &provider))
             } else {
-                verify(&String::from_utf8_lossy(input), &keys).map(|claims| assert_eq!(claims, genuine))
+                verify(&String::from_utf8_lossy(input), &keys)
+                    .map(|claims| assert_eq!(claims, genuine))
             };
             outcome.err().unwrap_or_default()
         });

@@ -1,20 +1,23 @@
 //! The origin of a call, used for fair queuing between clients.
 //!
-//! All calls with the same access token have the same origin, even on different connections. Callers with the cluster key are told apart by
-//! their connections. A forwarded call keeps the origin that the first node assigned to it.
+//! All calls with the same access token have the same origin, even on different connections.
+//! Callers with the cluster key are told apart by their connections. A forwarded call keeps the
+//! origin that the first node assigned to it.
 
-use crate::shared::SharedNodeState;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::task::Context;
+
 use futures::task::AtomicWaker;
 use http::{HeaderMap, HeaderValue};
 use sched_core::hash;
 use sched_proto::metadata::{CLIENT_ORIGIN_KEY, FORWARDED_FOR};
 use sched_raft::CommandOrigin;
 use sched_trust::Peer;
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::task::Context;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::shared::SharedNodeState;
 
 tokio::task_local! {
     static CURRENT_ORIGIN: CommandOrigin;
@@ -26,7 +29,10 @@ pub(crate) fn current() -> CommandOrigin {
 }
 
 /// Runs a call with `origin` as its current origin.
-pub(crate) fn with_origin<F: Future>(origin: CommandOrigin, call: F) -> impl Future<Output = F::Output> {
+pub(crate) fn with_origin<F: Future>(
+    origin: CommandOrigin,
+    call: F,
+) -> impl Future<Output = F::Output> {
     CURRENT_ORIGIN.scope(origin, call)
 }
 
@@ -36,7 +42,8 @@ pub(crate) struct Connection {
     origin: CommandOrigin,
     /// Address of the client.
     address: Option<IpAddr>,
-    /// Sequence number of the connection. It is unique in this process and increases with each new connection.
+    /// Sequence number of the connection. It is unique in this process and increases with each new
+    /// connection.
     number: u64,
     /// The client's identity, if it has presented the certificate of a node.
     peer: Option<Peer>,
@@ -49,8 +56,9 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Creates a connection. Fair queuing identifies the connection by its `origin`, which is the node id plus a sequence number. Node ids
-    /// are random, so origins from different nodes do not collide.
+    /// Creates a connection. Fair queuing identifies the connection by its `origin`, which is the
+    /// node id plus a sequence number. Node ids are random, so origins from different nodes do not
+    /// collide.
     pub(crate) fn new(shared: &SharedNodeState, peer: Option<Peer>, address: IpAddr) -> Arc<Self> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -63,8 +71,8 @@ impl Connection {
         })
     }
 
-    /// Returns a virtual connection that represents all connections that use one token. The virtual connection's origin (its key for fair
-    /// queuing) is the same on every node.
+    /// Returns a virtual connection that represents all connections that use one token. The virtual
+    /// connection's origin (its key for fair queuing) is the same on every node.
     pub(crate) fn for_token(id: u64) -> Self {
         Self { origin: CommandOrigin(hash::stable_hash(&id.to_be_bytes())), ..Self::default() }
     }
@@ -78,8 +86,8 @@ impl Connection {
         self.number
     }
 
-    /// Whether a member of the cluster has opened the connection. Headers that name the original client of a forwarded call are trusted
-    /// only on such connections.
+    /// Whether a member of the cluster has opened the connection. Headers that name the original
+    /// client of a forwarded call are trusted only on such connections.
     pub(crate) fn is_member(&self, shared: &SharedNodeState) -> bool {
         self.peer.is_some_and(|peer| shared.replica.is_member(&peer))
     }
@@ -100,7 +108,8 @@ impl Connection {
         self.reader.wake();
     }
 
-    /// Whether the connection was closed. Also registers the reading task to be woken if the connection is closed later.
+    /// Whether the connection was closed. Also registers the reading task to be woken if the
+    /// connection is closed later.
     pub(crate) fn poll_closed(&self, cx: &Context<'_>) -> bool {
         self.reader.register(cx.waker());
         self.is_ended.load(Ordering::Acquire)
@@ -138,12 +147,15 @@ impl CallSource {
     pub(crate) fn from_request(headers: &HeaderMap, connection: Option<&Arc<Connection>>) -> Self {
         let number = |value: &HeaderValue| value.to_str().ok()?.parse().ok();
         match headers.get(CLIENT_ORIGIN_KEY).and_then(number) {
-            Some(origin) if headers.contains_key(FORWARDED_FOR) => Self::Elsewhere(CommandOrigin(origin)),
+            Some(origin) if headers.contains_key(FORWARDED_FOR) => {
+                Self::Elsewhere(CommandOrigin(origin))
+            }
             _ => connection.cloned().map_or(Self::Nowhere, Self::Here),
         }
     }
 
-    /// Attributes the call to the caller's token instead of its network connection. `flow` is the token's virtual connection.
+    /// Attributes the call to the caller's token instead of its network connection. `flow` is the
+    /// token's virtual connection.
     pub(crate) fn with_token_connection(self, flow: Option<Arc<Connection>>) -> Self {
         match (self, flow) {
             (Self::Here(_), Some(flow)) => Self::Here(flow),
@@ -159,8 +171,8 @@ impl CallSource {
         }
     }
 
-    /// Takes a permit for a call. Rejects the call if its client already holds more permits than are still free. This leaves permits for
-    /// other clients.
+    /// Takes a permit for a call. Rejects the call if its client already holds more permits than
+    /// are still free. This leaves permits for other clients.
     pub(crate) fn admit(self, calls: &Arc<Semaphore>) -> Result<CallPermit, &'static str> {
         let permit = calls.clone().try_acquire_owned();
         let permit = permit.map_err(|_| "too many calls are in progress on this node")?;
@@ -208,7 +220,10 @@ mod tests {
         let mut held: Vec<_> = (0..200).filter_map(|_| admit(&flood).ok()).collect();
         assert_eq!(held.len(), 50);
         held.push(admit(&other).unwrap());
-        assert_eq!(admit(&flood).unwrap_err(), "too many calls of this client are in progress on this node");
+        assert_eq!(
+            admit(&flood).unwrap_err(),
+            "too many calls of this client are in progress on this node"
+        );
         held.clear();
         assert_eq!(flood.calls.load(Ordering::Relaxed), 0);
         assert!(admit(&flood).is_ok(), "its calls have ended");
@@ -226,10 +241,14 @@ mod tests {
     #[test]
     fn all_connections_of_a_token_share_one_origin() {
         let flow = || Some(Arc::new(Connection::for_token(7)));
-        let origin = |connection, flow| CallSource::Here(connection).with_token_connection(flow).origin();
+        let origin =
+            |connection, flow| CallSource::Here(connection).with_token_connection(flow).origin();
         assert_eq!(origin(connection(1), flow()), origin(connection(2), flow()));
         assert_ne!(origin(connection(1), None), origin(connection(2), None));
-        assert_eq!(CallSource::Elsewhere(CommandOrigin(9)).with_token_connection(flow()).origin(), CommandOrigin(9));
+        assert_eq!(
+            CallSource::Elsewhere(CommandOrigin(9)).with_token_connection(flow()).origin(),
+            CommandOrigin(9)
+        );
     }
 
     #[test]

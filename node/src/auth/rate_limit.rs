@@ -1,8 +1,10 @@
-//! Limits the number of calls per second for each token. The leader keeps the counts in memory, so a new leader starts from zero.
+//! Limits the number of calls per second for each token. The leader keeps the counts in memory, so
+//! a new leader starts from zero.
 
-use sched_core::Rejection;
 use std::collections::HashMap;
 use std::time::Duration;
+
+use sched_core::Rejection;
 
 /// Counts each token's calls in the current second.
 #[derive(Default)]
@@ -17,7 +19,12 @@ impl RateLimiter {
     ///
     /// # Errors
     /// Fails if the token has already made `most` calls in the current second.
-    pub(crate) fn try_acquire(&mut self, token: u64, most: u32, boot: Duration) -> Result<(), Rejection> {
+    pub(crate) fn try_acquire(
+        &mut self,
+        token: u64,
+        most: u32,
+        boot: Duration,
+    ) -> Result<(), Rejection> {
         if self.second != boot.as_secs() {
             self.second = boot.as_secs();
             self.calls.clear();

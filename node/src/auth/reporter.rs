@@ -1,11 +1,13 @@
-//! Sends this node's events to the leader: rejected calls and backups for the audit log, the tokens that were used, and which cluster key
-//! the node has stored.
+//! Sends this node's events to the leader: rejected calls and backups for the audit log, the tokens
+//! that were used, and which cluster key the node has stored.
 //!
-//! These reports are needed because only the leader can write to the log. Rejected calls are batched for a minute, so that a flood of calls
-//! produces few log entries. If a node stops, its unreported events are lost.
+//! These reports are needed because only the leader can write to the log. Rejected calls are
+//! batched for a minute, so that a flood of calls produces few log entries. If a node stops, its
+//! unreported events are lost.
 
-use crate::auth::{Authenticator, Caller, internal_request};
-use crate::shared::SharedNodeState;
+use std::sync::Arc;
+use std::time::Duration;
+
 use sched_core::NodeId;
 use sched_core::access::{Principal, Refusal};
 use sched_core::command::{AccessChange, CommandWithOrigin};
@@ -15,21 +17,25 @@ use sched_proto::convert::access::{refusal_from_wire, refusal_to_wire};
 use sched_proto::v1::access_client::AccessClient;
 use sched_proto::v1::{BackupRequest, ReportRequest, ReportedBackup};
 use sched_raft::ProposeError;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::{Instant, timeout};
+
+use crate::auth::{Authenticator, Caller, internal_request};
+use crate::shared::SharedNodeState;
 
 /// The calls that this node rejected, and the ids of the access tokens that callers used.
 type UsageReport = (Vec<Refusal>, Vec<u64>);
 
-/// Interval at which a node checks whether it has a new cluster key to report. A longer interval makes a key rotation take longer.
+/// Interval at which a node checks whether it has a new cluster key to report. A longer interval
+/// makes a key rotation take longer.
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between reports of rejected calls and used tokens. Rejected calls within one interval share a line in the audit log.
+/// Interval between reports of rejected calls and used tokens. Rejected calls within one interval
+/// share a line in the audit log.
 const USAGE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for the leader's reply.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reports this node's rejected calls, used tokens, watchers and new cluster keys to the current leader. Runs until it is aborted.
+/// Reports this node's rejected calls, used tokens, watchers and new cluster keys to the current
+/// leader. Runs until it is aborted.
 pub(crate) async fn run(auth: Arc<Authenticator>) {
     let shared = &auth.shared;
     let mut notes = UsageReport::default();
@@ -37,12 +43,13 @@ pub(crate) async fn run(auth: Arc<Authenticator>) {
     loop {
         shared.clock.tick(KEY_CHECK_INTERVAL).await;
         if !shared.watchers.is_empty() && !shared.is_leading() {
-            // A read tells the leader of the watchers. If it fails, they only see changes a little later.
+            // A read tells the leader of the watchers. If it fails, they only see changes a little
+            // later.
             shared.replica.note_watcher();
             let _ = shared.replica.read_barrier().await;
         }
-        // Start a new usage report only after the previous report was delivered, so that reports do not pile up while the leader is
-        // unreachable.
+        // Start a new usage report only after the previous report was delivered, so that reports do
+        // not pile up while the leader is unreachable.
         if notes == UsageReport::default() && Instant::now() >= notes_at {
             notes_at = Instant::now() + USAGE_REPORT_INTERVAL;
             notes = auth.usage().take();
@@ -66,10 +73,15 @@ pub(crate) async fn run(auth: Arc<Authenticator>) {
     }
 }
 
-/// Records in the audit log that a backup is being made, and waits for the write. The wait has a timeout, because backups must work without
-/// a quorum. After a timeout, the report is retried in the background for as long as this node runs. If a reply is lost, the backup may be
-/// recorded twice.
-pub(crate) async fn report_backup(shared: &Arc<SharedNodeState>, caller: &Caller, call: &BackupRequest) {
+/// Records in the audit log that a backup is being made, and waits for the write. The wait has a
+/// timeout, because backups must work without a quorum. After a timeout, the report is retried in
+/// the background for as long as this node runs. If a reply is lost, the backup may be recorded
+/// twice.
+pub(crate) async fn report_backup(
+    shared: &Arc<SharedNodeState>,
+    caller: &Caller,
+    call: &BackupRequest,
+) {
     let content = match (call.without_key, call.passphrase.is_empty()) {
         (true, _) => "state without cluster key",
         (false, true) => "state with cluster key",
@@ -86,7 +98,11 @@ pub(crate) async fn report_backup(shared: &Arc<SharedNodeState>, caller: &Caller
         Principal::Key { epoch } => backup.key_epoch = epoch,
         Principal::Leader => {}
     }
-    let report = ReportRequest { node: shared.replica.node().0, backup: Some(backup), ..ReportRequest::default() };
+    let report = ReportRequest {
+        node: shared.replica.node().0,
+        backup: Some(backup),
+        ..ReportRequest::default()
+    };
     let node = Arc::downgrade(shared);
     let delivery = tokio::spawn(async move {
         while let Some(shared) = node.upgrade() {
@@ -102,15 +118,20 @@ pub(crate) async fn report_backup(shared: &Arc<SharedNodeState>, caller: &Caller
     }
 }
 
-/// Returns the epoch of the newest cluster key, if this node has stored the key but is not yet recorded as having it.
+/// Returns the epoch of the newest cluster key, if this node has stored the key but is not yet
+/// recorded as having it.
 fn unreported_key_epoch(shared: &SharedNodeState) -> Option<u32> {
     let trust = shared.key_record();
     let (epoch, newest) = trust.keys.last_key_value()?;
-    let is_new = shared.keys.fingerprint().0 == *newest && !trust.stored_by.contains(&shared.replica.node());
+    let is_new =
+        shared.keys.fingerprint().0 == *newest && !trust.stored_by.contains(&shared.replica.node());
     is_new.then_some(*epoch)
 }
 
-async fn send_report_to_leader(shared: &SharedNodeState, report: ReportRequest) -> Result<(), String> {
+async fn send_report_to_leader(
+    shared: &SharedNodeState,
+    report: ReportRequest,
+) -> Result<(), String> {
     let is_leading = shared.is_leading();
     if is_leading {
         return record_node_report(shared, &report).await.map_err(|e| e.to_string());
@@ -130,15 +151,21 @@ async fn send_report_to_leader(shared: &SharedNodeState, report: ReportRequest) 
 ///
 /// # Errors
 /// Fails if this node is not the leader, or if the outcome of the proposal is unknown.
-pub(crate) async fn record_node_report(shared: &SharedNodeState, report: &ReportRequest) -> Result<(), ProposeError> {
-    let key = report.key_epoch.map(|epoch| AccessChange::KeyStored { node: NodeId(report.node), epoch });
+pub(crate) async fn record_node_report(
+    shared: &SharedNodeState,
+    report: &ReportRequest,
+) -> Result<(), ProposeError> {
+    let key =
+        report.key_epoch.map(|epoch| AccessChange::KeyStored { node: NodeId(report.node), epoch });
     let ids: Vec<u64> = report.tokens_used.iter().copied().take(ITEMS_PER_COMMAND_MAX).collect();
     let used = (!ids.is_empty()).then_some(AccessChange::TokensUsed { ids });
     let refused = report.refused.iter().take(ITEMS_PER_COMMAND_MAX);
     let refused: Vec<_> = refused.filter_map(refusal_from_wire).collect();
     let refused = (!refused.is_empty()).then_some(AccessChange::CallsRefused(refused));
     let backup = report.backup.as_ref().map(|backup| AccessChange::BackupMade {
-        principal: backup.token.map_or(Principal::Key { epoch: backup.key_epoch }, Principal::Token),
+        principal: backup
+            .token
+            .map_or(Principal::Key { epoch: backup.key_epoch }, Principal::Token),
         name: truncate_for_message(&backup.name),
         address: backup.address.parse().ok(),
         content: truncate_for_message(&backup.content),

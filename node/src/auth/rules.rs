@@ -1,7 +1,7 @@
 //! Checks tasks and their notifications against namespace rules.
 //!
-//! The leader checks a task when it is submitted or updated. It checks again whenever a run starts, because the rules may have changed.
-//! Each notification is checked when it is sent.
+//! The leader checks a task when it is submitted or updated. It checks again whenever a run starts,
+//! because the rules may have changed. Each notification is checked when it is sent.
 
 use reqwest::Url;
 use sched_core::Rejection;
@@ -13,9 +13,14 @@ use sched_proto::{params, redact};
 /// Checks a task before it is accepted.
 ///
 /// # Errors
-/// Fails if the task breaks a namespace rule. The error names the rule and what it allows. Also fails if the task contains a redaction
-/// placeholder instead of a real value. Such placeholders appear when a task is shown to a user with the viewer role.
-pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Policy) -> Result<(), Rejection> {
+/// Fails if the task breaks a namespace rule. The error names the rule and what it allows. Also
+/// fails if the task contains a redaction placeholder instead of a real value. Such placeholders
+/// appear when a task is shown to a user with the viewer role.
+pub(crate) fn check_task(
+    rules: &NamespaceRules,
+    spec: &TaskSpec,
+    policy: &Policy,
+) -> Result<(), Rejection> {
     let action = Action::decode(&spec.action.bytes)?;
     redact::check_not_redacted(&action, &spec.policy)?;
     params::check_declarations(spec)?;
@@ -28,8 +33,8 @@ pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Polic
     policy.heartbeat_url.iter().try_for_each(|url| check_url(rules, url))
 }
 
-/// Checks the recipient of a notification against the namespace rules. For a webhook, the host's IP addresses are also checked later, when
-/// connecting.
+/// Checks the recipient of a notification against the namespace rules. For a webhook, the host's IP
+/// addresses are also checked later, when connecting.
 ///
 /// # Errors
 /// Fails if a rule forbids the recipient. The error names the rule and what it allows.
@@ -41,19 +46,20 @@ pub(crate) fn check_recipient(rules: &NamespaceRules, address: &str) -> Result<(
 }
 
 fn check_url(rules: &NamespaceRules, url: &str) -> Result<(), Rejection> {
-    // Use the same URL parser as the HTTP client, so that a URL like `http://0x7f.1` is checked as the address that the client would
-    // connect to.
+    // Use the same URL parser as the HTTP client, so that a URL like `http://0x7f.1` is checked as
+    // the address that the client would connect to.
     let url = Url::parse(url).ok();
     rules.check_host(url.as_ref().and_then(Url::host_str).unwrap_or_default())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::access::AllowList;
     use sched_core::schedule::Schedule;
     use sched_core::task::PolicySpec;
     use sched_proto::action::{CommandAction, SampleAction};
+
+    use super::*;
 
     fn refusal(rules: &NamespaceRules, action: Action, notify: &str) -> Option<String> {
         let spec = TaskSpec {
@@ -71,7 +77,10 @@ mod tests {
             mail_domains: AllowList::from_names(["example.org"]),
             ..NamespaceRules::default()
         };
-        let command = Action::Command(CommandAction { argv: vec!["/bin/true".to_owned()], ..CommandAction::default() });
+        let command = Action::Command(CommandAction {
+            argv: vec!["/bin/true".to_owned()],
+            ..CommandAction::default()
+        });
         let sample = || Action::Sample(SampleAction::default());
         for (action, notify, expected) in [
             (sample(), "end=https://example.org/hook", None),
@@ -84,7 +93,9 @@ mod tests {
             let found = refusal(&rules, action, notify);
             match expected {
                 None => assert_eq!(found, None, "{notify}"),
-                Some(part) => assert!(found.as_ref().is_some_and(|found| found.contains(part)), "{found:?}"),
+                Some(part) => {
+                    assert!(found.as_ref().is_some_and(|found| found.contains(part)), "{found:?}")
+                }
             }
         }
     }

@@ -1,9 +1,10 @@
-use super::*;
 use sched_core::access::{AllowList, NewToken, Rights, Role};
 use sched_core::command::{AccessChange, Command, CommandWithOrigin, Reply};
 use sched_core::tables::MemTables;
 use sched_core::{NodeId, Timestamp};
 use sched_trust::{ClusterKey, Fingerprint, Secret};
+
+use super::*;
 
 /// The state of a cluster, with the time in milliseconds.
 #[derive(Default)]
@@ -68,7 +69,10 @@ fn only_the_holder_of_a_valid_token_is_authenticated() {
     // Somebody who guesses a secret learns nothing about the token.
     for id in [valid.id, expiring.id] {
         let guessed = Token::new(valid.cluster, id, Secret::generate().unwrap());
-        assert_eq!(state.refusal_message(&guessed), "the token's secret is wrong; copy the token again");
+        assert_eq!(
+            state.refusal_message(&guessed),
+            "the token's secret is wrong; copy the token again"
+        );
     }
 }
 
@@ -80,7 +84,8 @@ fn each_valid_cluster_key_has_an_admin_token() {
     let mut state = State::default();
     let keys = Keys::in_memory(old, NodeId(1)).unwrap();
     let principal = |state: &State, token| admin_principal(&state.tables, &keys, token);
-    let add_key = |fingerprint, alone| AccessChange::AddKey { fingerprint, alone, revoke_tokens: false };
+    let add_key =
+        |fingerprint, alone| AccessChange::AddKey { fingerprint, alone, revoke_tokens: false };
     let epoch = |epoch| Ok(Principal::Key { epoch });
     assert_eq!(principal(&state, &of_old), epoch(0), "before it is recorded");
     state.apply_change(add_key(old_is, false));
@@ -100,7 +105,10 @@ fn each_valid_cluster_key_has_an_admin_token() {
 #[test]
 fn malformed_authorization_headers_are_refused() {
     for bearer in ["", "Bearer", "Bearer x", "Basic eDp5", "sched_", "Bearer sched_x_1_y"] {
-        assert!(matches!(parse_bearer(bearer), Err(Rejection::Unauthenticated { .. })), "{bearer:?}");
+        assert!(
+            matches!(parse_bearer(bearer), Err(Rejection::Unauthenticated { .. })),
+            "{bearer:?}"
+        );
     }
     let token = Token::new(Fingerprint([1; 16]), 7, Secret::generate().unwrap());
     let text = token.to_text();
@@ -129,13 +137,18 @@ fn request_path_maps_to_its_call() {
 fn reads_are_authorized_against_current_tables_after_revocation() {
     let mut state = State::default();
     for role in [Role::Viewer, Role::Runner, Role::Submitter, Role::Operator, Role::Worker] {
-        let rights = Rights { namespaces: AllowList::from_names(["shop"]), ..Rights::from_role(role) };
+        let rights =
+            Rights { namespaces: AllowList::from_names(["shop"]), ..Rights::from_role(role) };
         let token = state.create_token(rights, None);
         let access = identify_token_holder(&state.tables, &token).unwrap().access;
         let caller = Caller::from_access(access);
         for call in Call::ALL {
             let expected = caller.access.check_call(*call, None).is_ok();
-            assert_eq!(caller.authorize(&state.tables, *call).is_ok(), expected, "{call:?} by {role}");
+            assert_eq!(
+                caller.authorize(&state.tables, *call).is_ok(),
+                expected,
+                "{call:?} by {role}"
+            );
         }
         state.apply_change(AccessChange::RevokeToken { id: token.id });
         for call in Call::ALL {

@@ -1,16 +1,18 @@
 //! Collects rejected calls and token uses on a node until they are reported to the leader.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
 use sched_core::Timestamp;
 use sched_core::access::{AccessToken, Principal, Refusal, RefusalCounter};
 use sched_core::call::Call;
 use sched_core::command::AccessChange;
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 const DAY_MS: i64 = 86_400_000;
 
-/// The calls that were rejected and the access tokens that were used since the last report to the leader.
+/// The calls that were rejected and the access tokens that were used since the last report to the
+/// leader.
 #[derive(Default)]
 pub(crate) struct UsageLog {
     refusals: RefusalCounter,
@@ -19,19 +21,28 @@ pub(crate) struct UsageLog {
 
 impl UsageLog {
     /// Counts a rejected call.
-    pub(crate) fn record_refusal(&mut self, principal: Option<Principal>, address: Option<IpAddr>, call: Call) {
+    pub(crate) fn record_refusal(
+        &mut self,
+        principal: Option<Principal>,
+        address: Option<IpAddr>,
+        call: Call,
+    ) {
         self.refusals.record(principal, address, call);
     }
 
-    /// Records that a token was used, unless its last recorded use is from today. This limits each token to one write per day.
+    /// Records that a token was used, unless its last recorded use is from today. This limits each
+    /// token to one write per day.
     pub(crate) fn record_token_use(&mut self, id: u64, token: &AccessToken, now: Timestamp) {
         let day = |at: Timestamp| at.as_millis().div_euclid(DAY_MS);
-        if token.last_used.map(day) != Some(day(now)) && self.tokens_used.len() < ITEMS_PER_COMMAND_MAX {
+        if token.last_used.map(day) != Some(day(now))
+            && self.tokens_used.len() < ITEMS_PER_COMMAND_MAX
+        {
             self.tokens_used.insert(id);
         }
     }
 
-    /// Returns the rejected calls and the ids of the used tokens, and clears both for the next report.
+    /// Returns the rejected calls and the ids of the used tokens, and clears both for the next
+    /// report.
     pub(crate) fn take(&mut self) -> (Vec<Refusal>, Vec<u64>) {
         let refusals = match self.refusals.take() {
             Some(AccessChange::CallsRefused(refusals)) => refusals,

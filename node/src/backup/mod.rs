@@ -1,4 +1,5 @@
-//! A backup is a single file with a consistent copy of the state. [`restore`](crate::restore) creates a new cluster from this file.
+//! A backup is a single file with a consistent copy of the state. [`restore`](crate::restore)
+//! creates a new cluster from this file.
 //!
 //! ```text
 //! "sched backup 1\n"
@@ -7,15 +8,16 @@
 //! files                  in the order of the manifest: the tables, as in a snapshot
 //! ```
 //!
-//! The copy is a snapshot, so making it only requires flushing the tables and hashing their files. If a follower is up to date, that
-//! follower makes the copy and the leader only relays it. A node makes one copy at a time, and sends it at a limited rate.
+//! The copy is a snapshot, so making it only requires flushing the tables and hashing their files.
+//! If a follower is up to date, that follower makes the copy and the leader only relays it. A node
+//! makes one copy at a time, and sends it at a limited rate.
 
 pub(crate) mod store;
 pub(crate) mod task;
 
-use crate::auth::{Caller, reporter};
-use crate::shared::{SharedNodeState, offload};
-use crate::status;
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use sched_core::Timestamp;
@@ -26,20 +28,23 @@ use sched_raft::Member;
 use sched_storage::{Manifest, RateLimiter, SnapshotReader};
 use sched_trust::EncryptedValue;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Request, Status};
 
+use crate::auth::{Caller, reporter};
+use crate::shared::{SharedNodeState, offload};
+use crate::status;
+
 /// First bytes of a backup. The number is the version of the format.
 pub(crate) const MAGIC: &[u8] = b"sched backup 1\n";
-/// Size of the chunks in which a backup is read and sent. Chunks are small, because other calls wait while a chunk is encrypted or passed
-/// on.
+/// Size of the chunks in which a backup is read and sent. Chunks are small, because other calls
+/// wait while a chunk is encrypted or passed on.
 pub(crate) const CHUNK_BYTES: usize = 256 * 1024;
-/// Maximum transfer rate of a backup, limited so that the backup does not delay other calls. At this rate, backing up a million tasks
-/// (about 330 MiB) takes 5 s.
+/// Maximum transfer rate of a backup, limited so that the backup does not delay other calls. At
+/// this rate, backing up a million tasks (about 330 MiB) takes 5 s.
 const BYTES_PER_SECOND: u32 = 64 << 20;
-/// The leader asks a follower to make a backup only if the follower is at most this many log entries behind.
+/// The leader asks a follower to make a backup only if the follower is at most this many log
+/// entries behind.
 const LAG_ENTRIES_MAX: u64 = 1000;
 /// How long the leader waits for a follower to start replying to a backup request.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,7 +54,8 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct BackupHeader {
     /// Version of the release that wrote the backup.
     pub(crate) release: String,
-    /// Feature level of the cluster. Releases that do not support this level cannot read the backup.
+    /// Feature level of the cluster. Releases that do not support this level cannot read the
+    /// backup.
     pub(crate) level: u32,
     /// The state machine's time when the backup was made.
     pub(crate) at: Timestamp,
@@ -59,7 +65,8 @@ pub(crate) struct BackupHeader {
     pub(crate) keys: StoredKeys,
 }
 
-/// The cluster keys in a backup, encoded as a JSON list of (epoch, PEM string) pairs. Without `Debug`, they reach no log.
+/// The cluster keys in a backup, encoded as a JSON list of (epoch, PEM string) pairs. Without
+/// `Debug`, they reach no log.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum StoredKeys {
     /// The backup contains no keys.
@@ -78,8 +85,9 @@ fn backup_error(problem: impl std::fmt::Display) -> Status {
     status::failure(FailureKind::Internal, text)
 }
 
-/// Starts a backup and returns its stream of chunks. The leader delegates the backup to a follower if possible, unless the call was already
-/// forwarded. The node that makes the backup reports it to the audit log before sending the first byte.
+/// Starts a backup and returns its stream of chunks. The leader delegates the backup to a follower
+/// if possible, unless the call was already forwarded. The node that makes the backup reports it to
+/// the audit log before sending the first byte.
 pub(crate) async fn open_backup_stream(
     shared: &Arc<SharedNodeState>,
     caller: Caller,
@@ -94,7 +102,8 @@ pub(crate) async fn open_backup_stream(
     }
     let message = call.into_inner();
     let shared = shared.clone();
-    // Copy the state only when the stream is first polled, so that the reply can start before the copy is ready.
+    // Copy the state only when the stream is first polled, so that the reply can start before the
+    // copy is ready.
     let copy = stream::once(async move {
         reporter::report_backup(&shared, &caller, &message).await;
         copy_state(&shared, &message).await
@@ -102,8 +111,12 @@ pub(crate) async fn open_backup_stream(
     Ok(Box::pin(copy.try_flatten()))
 }
 
-/// Asks each up-to-date follower in turn to make the backup, and returns the stream from the first that accepts.
-async fn request_from_follower(shared: &SharedNodeState, call: &Request<BackupRequest>) -> Option<ChunkStream> {
+/// Asks each up-to-date follower in turn to make the backup, and returns the stream from the first
+/// that accepts.
+async fn request_from_follower(
+    shared: &SharedNodeState,
+    call: &Request<BackupRequest>,
+) -> Option<ChunkStream> {
     let this = shared.replica.node();
     let is_fit = |member: &Member| {
         let is_near = member.lag_entries.is_some_and(|lag| lag <= LAG_ENTRIES_MAX);
@@ -119,7 +132,9 @@ async fn request_from_follower(shared: &SharedNodeState, call: &Request<BackupRe
         let mut client = MaintenanceClient::new(channel);
         match timeout(BEGIN_TIMEOUT, client.backup(request)).await {
             Ok(Ok(answer)) => return Some(Box::pin(answer.into_inner())),
-            Ok(Err(status)) => tracing::info!(node = %member.node, %status, "no backup from another node"),
+            Ok(Err(status)) => {
+                tracing::info!(node = %member.node, %status, "no backup from another node")
+            }
             Err(_) => tracing::info!(node = %member.node, "no backup from another node in time"),
         }
     }
@@ -128,8 +143,8 @@ async fn request_from_follower(shared: &SharedNodeState, call: &Request<BackupRe
 
 /// Makes a consistent copy of this node's state, and returns its chunks.
 async fn copy_state(shared: &SharedNodeState, call: &BackupRequest) -> Result<ChunkStream, Status> {
-    // Try to catch up, so that the copy contains everything acknowledged before the call. If there is no quorum, copy this node's
-    // current state instead.
+    // Try to catch up, so that the copy contains everything acknowledged before the call. If there
+    // is no quorum, copy this node's current state instead.
     if let Err(error) = shared.replica.read_barrier().await {
         tracing::warn!(%error, "backup without a quorum: it can lack the newest changes");
     }
@@ -157,10 +172,14 @@ fn stream_chunks(preamble: Bytes, reader: Arc<dyn SnapshotReader>, end: BackupEn
     let rest = stream::try_unfold(start, move |(reader, mut pace, position)| async move {
         let Some((number, offset)) = position else { return Ok(None) };
         let Some(file) = reader.manifest().files.get(number) else {
-            return Ok(Some((BackupChunk { data: Bytes::new(), end: Some(end) }, (reader, pace, None))));
+            return Ok(Some((
+                BackupChunk { data: Bytes::new(), end: Some(end) },
+                (reader, pace, None),
+            )));
         };
         let (owned, name, size) = (reader.clone(), file.name.clone(), file.size);
-        let data = offload(move || owned.read(&name, offset, CHUNK_BYTES)).await?.map_err(backup_error)?;
+        let data =
+            offload(move || owned.read(&name, offset, CHUNK_BYTES)).await?.map_err(backup_error)?;
         let offset = offset + data.len() as u64;
         if data.is_empty() && offset < size {
             return Err(backup_error("a file of the copy ends early"));
@@ -184,7 +203,8 @@ pub(crate) fn encode_preamble(head: &BackupHeader, manifest: &Manifest) -> Vec<u
     bytes
 }
 
-/// Returns the cluster keys in the requested form: omitted, unencrypted, or encrypted with a passphrase.
+/// Returns the cluster keys in the requested form: omitted, unencrypted, or encrypted with a
+/// passphrase.
 async fn export_keys(shared: &SharedNodeState, call: &BackupRequest) -> Result<StoredKeys, Status> {
     if call.without_key {
         return Ok(StoredKeys::None);

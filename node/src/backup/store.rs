@@ -1,14 +1,15 @@
 //! Where scheduled backups are kept: a folder, or a bucket of an S3-compatible store.
 
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::TryStreamExt;
 use object_store::aws::AmazonS3Builder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, WriteMultipart};
-use std::collections::BTreeMap;
-use std::io::Write;
-use std::sync::Arc;
 use tower::BoxError;
 
 /// URL prefix that identifies an S3 bucket.
@@ -17,7 +18,8 @@ pub(crate) const S3_URL_PREFIX: &str = "s3://";
 const FILE_SUFFIX: &str = ".backup";
 /// Maximum number of parts of a multipart upload that are sent concurrently.
 const CONCURRENT_PARTS_MAX: usize = 4;
-/// Size of one part of a multipart upload. S3 allows 10,000 parts, so a backup can be up to 156 GiB.
+/// Size of one part of a multipart upload. S3 allows 10,000 parts, so a backup can be up to
+/// 156 GiB.
 const PART_BYTES: usize = 16 * 1024 * 1024;
 
 /// The folder or bucket that stores one cluster's backups.
@@ -35,22 +37,26 @@ pub(super) struct Upload {
 }
 
 impl Store {
-    /// Opens `/folder` or `s3://bucket/folder`. A bucket's credentials, region and endpoint come from the standard `AWS_…` environment
-    /// variables, or from the machine's instance metadata.
+    /// Opens `/folder` or `s3://bucket/folder`. A bucket's credentials, region and endpoint come
+    /// from the standard `AWS_…` environment variables, or from the machine's instance metadata.
     ///
     /// # Errors
-    /// Fails if `to` is neither an absolute path nor an S3 URL, or if the bucket's settings are incomplete.
+    /// Fails if `to` is neither an absolute path nor an S3 URL, or if the bucket's settings are
+    /// incomplete.
     pub(super) fn open(to: &str, cluster: &str) -> Result<Self, BoxError> {
         let prefix = format!("sched-{}-", cluster.get(..8).unwrap_or(cluster));
-        let (store, folder): (Arc<dyn ObjectStore>, Path) = if let Some(place) = to.strip_prefix(S3_URL_PREFIX) {
-            open_bucket(place)?
-        } else if to.starts_with('/') {
-            std::fs::create_dir_all(to).map_err(|e| format!("{to}: {e}"))?;
-            let store = LocalFileSystem::new_with_prefix(to)?;
-            (Arc::new(store.with_fsync(true)), Path::default())
-        } else {
-            return Err(format!("{to:?} is neither an absolute folder nor s3://BUCKET/FOLDER").into());
-        };
+        let (store, folder): (Arc<dyn ObjectStore>, Path) =
+            if let Some(place) = to.strip_prefix(S3_URL_PREFIX) {
+                open_bucket(place)?
+            } else if to.starts_with('/') {
+                std::fs::create_dir_all(to).map_err(|e| format!("{to}: {e}"))?;
+                let store = LocalFileSystem::new_with_prefix(to)?;
+                (Arc::new(store.with_fsync(true)), Path::default())
+            } else {
+                return Err(
+                    format!("{to:?} is neither an absolute folder nor s3://BUCKET/FOLDER").into()
+                );
+            };
         Ok(Self { store, folder, prefix })
     }
 
@@ -69,15 +75,17 @@ impl Store {
         Ok(Upload { parts: Some(parts) })
     }
 
-    /// Keeps this cluster's newest `keep` backups and deletes the rest. Returns the names of the deleted files.
+    /// Keeps this cluster's newest `keep` backups and deletes the rest. Returns the names of the
+    /// deleted files.
     ///
-    /// `written` is the name of the backup that was just written. Backups whose names sort after it were made while a clock was ahead. They
-    /// are not deleted and do not count towards `keep`.
+    /// `written` is the name of the backup that was just written. Backups whose names sort after it
+    /// were made while a clock was ahead. They are not deleted and do not count towards `keep`.
     ///
     /// # Errors
     /// Fails if the backups cannot be listed or deleted.
     pub(super) async fn prune(&self, written: &str, keep: usize) -> Result<Vec<String>, BoxError> {
-        // Do not list subfolders. They may contain copies of backups, or be unreadable, like `lost+found`.
+        // Do not list subfolders. They may contain copies of backups, or be unreadable, like
+        // `lost+found`.
         let objects = self.store.list_with_delimiter(Some(&self.folder)).await?.objects;
         let names = objects.iter().filter_map(|object| object.location.filename());
         let names = names.filter(|name| *name <= written);
@@ -141,12 +149,12 @@ fn open_bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), BoxError> {
     Ok((Arc::new(store), path))
 }
 
-/// Downloads a backup into the writer `to`. `place` is either `BUCKET/FILE`, or `BUCKET/FOLDER` for the newest backup in that folder. The
-/// writes block the thread.
+/// Downloads a backup into the writer `to`. `place` is either `BUCKET/FILE`, or `BUCKET/FOLDER` for
+/// the newest backup in that folder. The writes block the thread.
 ///
 /// # Errors
-/// Fails if the store rejects the request or the copy cannot be written. Also fails if the folder contains no backup, or contains backups
-/// from several clusters.
+/// Fails if the store rejects the request or the copy cannot be written. Also fails if the folder
+/// contains no backup, or contains backups from several clusters.
 pub(crate) async fn download(place: &str, to: &mut impl Write) -> Result<(), BoxError> {
     let (store, mut path) = open_bucket(place)?;
     if !place.ends_with(FILE_SUFFIX) {
@@ -161,7 +169,8 @@ pub(crate) async fn download(place: &str, to: &mut impl Write) -> Result<(), Box
     Ok(())
 }
 
-/// Picks the newest scheduled backup from a folder's file names. Fails if there is no backup, or if the backups come from several clusters.
+/// Picks the newest scheduled backup from a folder's file names. Fails if there is no backup, or if
+/// the backups come from several clusters.
 fn newest_backup<'a>(names: impl Iterator<Item = &'a str>) -> Result<&'a str, String> {
     let mut by_cluster = BTreeMap::new();
     for name in names.filter(|name| name.starts_with("sched-") && name.ends_with(FILE_SUFFIX)) {
@@ -172,9 +181,10 @@ fn newest_backup<'a>(names: impl Iterator<Item = &'a str>) -> Result<&'a str, St
     match by_cluster.into_values().collect::<Vec<_>>()[..] {
         [] => Err("the folder has no backup".to_owned()),
         [name] => Ok(name),
-        ref names => {
-            Err(format!("the folder has backups of several clusters; add the name of one: {}", names.join(", ")))
-        }
+        ref names => Err(format!(
+            "the folder has backups of several clusters; add the name of one: {}",
+            names.join(", ")
+        )),
     }
 }
 
@@ -220,7 +230,13 @@ mod tests {
 
     #[test]
     fn only_the_oldest_backups_of_this_cluster_are_deleted() {
-        let names = ["sched-a-3.backup", "sched-a-1.backup", "sched-b-0.backup", "sched-a-2.backup", "sched-a-0.txt"];
+        let names = [
+            "sched-a-3.backup",
+            "sched-a-1.backup",
+            "sched-b-0.backup",
+            "sched-a-2.backup",
+            "sched-a-0.txt",
+        ];
         let excess = |keep| excess_backups(names.map(str::to_owned).to_vec(), "sched-a-", keep);
         assert_eq!(excess(1), ["sched-a-1.backup", "sched-a-2.backup"]);
         assert!(excess(3).is_empty() && excess(9).is_empty());
@@ -262,7 +278,10 @@ mod tests {
         let archive = folder.path().join("archive");
         std::fs::create_dir(&archive).unwrap();
         std::fs::write(archive.join(store.backup_name(0)), "state").unwrap();
-        assert_eq!(store.prune(&store.backup_name(3), 1).await.unwrap(), ["sched-01234567-00000000000001.backup"]);
+        assert_eq!(
+            store.prune(&store.backup_name(3), 1).await.unwrap(),
+            ["sched-01234567-00000000000001.backup"]
+        );
         let left: Vec<_> = std::fs::read_dir(folder.path()).unwrap().collect();
         assert_eq!(left.len(), 2, "{left:?}");
         assert!(Store::open("backups", "0").is_err() && Store::open("ftp://x", "0").is_err());

@@ -6,10 +6,9 @@
 //!
 //! Like any other task, a backup task has a schedule, retries, notifications and a history.
 
-use super::store::Store;
-use super::{ChunkStream, open_backup_stream};
-use crate::auth::{internal_caller, internal_request};
-use crate::shared::{SharedNodeState, offload};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use sched_client::worker::stop::StopSignal;
@@ -20,9 +19,12 @@ use sched_proto::v1::{BackupEnd, BackupRequest};
 use sched_worker::executors::{Executor, Outcome};
 use sched_worker::output::OutputWriter;
 use serde::Deserialize;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
 use tower::BoxError;
+
+use super::store::Store;
+use super::{ChunkStream, open_backup_stream};
+use crate::auth::{internal_caller, internal_request};
+use crate::shared::{SharedNodeState, offload};
 
 /// Number of backups to keep if the task's payload does not set `keep`.
 const KEEP_DEFAULT: usize = 7;
@@ -38,12 +40,13 @@ struct BackupPayload {
     /// Leaves out the cluster key.
     #[serde(default)]
     without_key: bool,
-    /// Path of a file that contains the passphrase for encrypting the cluster key. The file must exist on every node.
+    /// Path of a file that contains the passphrase for encrypting the cluster key. The file must
+    /// exist on every node.
     passphrase_file: Option<PathBuf>,
 }
 
-/// Executes the cluster's own tasks, that is, scheduled backups. The reference is weak to avoid a cycle, because the node's services own
-/// the worker.
+/// Executes the cluster's own tasks, that is, scheduled backups. The reference is weak to avoid a
+/// cycle, because the node's services own the worker.
 pub(crate) struct ClusterTaskExecutor(pub(crate) Weak<SharedNodeState>);
 
 impl Executor for ClusterTaskExecutor {
@@ -57,14 +60,16 @@ impl Executor for ClusterTaskExecutor {
             let (Some(shared), Action::Worker(work)) = (self.0.upgrade(), &job.action) else {
                 return Outcome::failure("the node is stopping");
             };
-            // A backup contains the cluster key, so accept jobs only from the node queue, to which only admins can submit.
+            // A backup contains the cluster key, so accept jobs only from the node queue, to which
+            // only admins can submit.
             if work.queue != NODE_QUEUE {
                 return Outcome::failure(format!("a node serves only the queue {NODE_QUEUE}"));
             }
             let order = match serde_json::from_slice::<BackupPayload>(&work.payload) {
                 Ok(order) => order,
                 Err(error) => {
-                    let example = r#"expected for example {"backup": "/var/backups/sched", "keep": 7}"#;
+                    let example =
+                        r#"expected for example {"backup": "/var/backups/sched", "keep": 7}"#;
                     return Outcome::failure(format!("payload: {error}; {example}"));
                 }
             };
@@ -90,16 +95,20 @@ async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result
         passphrase: read_passphrase(order.passphrase_file.as_deref()).await?.into(),
     };
     let (to, cluster) = (order.backup.clone(), shared.cluster_id());
-    // Open the store on another thread, because the call blocks if the folder is on an unresponsive file server.
+    // Open the store on another thread, because the call blocks if the folder is on an unresponsive
+    // file server.
     let store = offload(move || Store::open(&to, &cluster)).await;
     let store = store.map_err(message)??;
-    // Use the cluster's time in the backup's name, because pruning relies on the time in the name and this node's clock may be wrong. If
-    // there is no quorum, the read barrier fails and the time may be slightly behind.
+    // Use the cluster's time in the backup's name, because pruning relies on the time in the name
+    // and this node's clock may be wrong. If there is no quorum, the read barrier fails and the
+    // time may be slightly behind.
     let _ = shared.replica.read_barrier().await;
     let now = shared.metadata().now;
     let name = store.backup_name(now.as_millis());
     let caller = internal_caller(shared)?;
-    let chunks = open_backup_stream(shared, caller, internal_request(shared, request), false).await.map_err(message)?;
+    let chunks = open_backup_stream(shared, caller, internal_request(shared, request), false)
+        .await
+        .map_err(message)?;
     let end = upload_backup(&store, &name, chunks).await?;
     let gone = store.prune(&name, order.keep.unwrap_or(KEEP_DEFAULT).max(1)).await?;
     let mut text = format!("{}/{name}: {} bytes\n", order.backup.trim_end_matches('/'), end.bytes);
@@ -119,13 +128,18 @@ async fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, String> {
     let read = tokio::fs::read(file).await;
     let read = read.map_err(|e| format!("{}: {e}", file.display()))?;
     match read.trim_ascii_end() {
-        // Reject an empty file, because an empty passphrase would leave the cluster key unencrypted.
+        // Reject an empty file, because an empty passphrase would leave the cluster key
+        // unencrypted.
         [] => Err(format!("{} is empty; expected a passphrase", file.display())),
         passphrase => Ok(passphrase.to_vec()),
     }
 }
 
-async fn upload_backup(store: &Store, name: &str, mut chunks: ChunkStream) -> Result<BackupEnd, BoxError> {
+async fn upload_backup(
+    store: &Store,
+    name: &str,
+    mut chunks: ChunkStream,
+) -> Result<BackupEnd, BoxError> {
     let mut upload = store.begin_upload(name).await?;
 
     while let Some(chunk) = chunks.next().await {
@@ -146,7 +160,9 @@ mod tests {
     async fn an_empty_passphrase_file_is_refused() {
         let file = tempfile::NamedTempFile::new().unwrap();
         assert_eq!(read_passphrase(None).await, Ok(Vec::new()));
-        for (text, expected) in [("", None), (" \n", None), ("correct horse\n", Some("correct horse"))] {
+        for (text, expected) in
+            [("", None), (" \n", None), ("correct horse\n", Some("correct horse"))]
+        {
             std::fs::write(file.path(), text).unwrap();
             let read = read_passphrase(Some(file.path())).await;
             assert_eq!(read.ok(), expected.map(|text| text.as_bytes().to_vec()), "{text:?}");

@@ -1,8 +1,9 @@
 //! The type of the `token` setting, with which a new node joins a cluster.
 
+use std::fmt;
+
 use sched_trust::{Token, TokenError};
 use serde::Deserialize;
-use std::fmt;
 
 /// Text of a join token. It is never printed.
 #[derive(Clone, PartialEq, Eq, Default, Deserialize)]

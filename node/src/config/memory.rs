@@ -1,13 +1,15 @@
 //! The `memory` setting, which limits the size of a node's caches and write buffers.
 
-use super::{ConfigError, invalid_setting};
-use sched_storage::StorageOptions;
-use serde::Serializer;
 use std::fs;
 use std::path::Path;
 
-/// By default, the `memory` setting is an eighth of the available memory. This leaves room for other nodes on the machine, and for the
-/// processes that runs start.
+use sched_storage::StorageOptions;
+use serde::Serializer;
+
+use super::{ConfigError, invalid_setting};
+
+/// By default, the `memory` setting is an eighth of the available memory. This leaves room for
+/// other nodes on the machine, and for the processes that runs start.
 const DEFAULT_SHARE_DIVISOR: u64 = 8;
 /// Upper bound for the `memory` setting, in MiB. It is more than any node can use.
 const MIB_MAX: u64 = 1 << 20;
@@ -22,8 +24,9 @@ pub(super) fn resolve_memory_bytes(value: Option<String>) -> Result<u64, ConfigE
         let share = available_memory().map_or(most, |bytes| bytes / DEFAULT_SHARE_DIVISOR);
         return Ok(round_down_to_mib(share.clamp(least, most)));
     };
-    let bytes = sched_document::parse_size(&value)
-        .map_err(|_| invalid_setting("memory", &value, "is not a size; expected for example 512M or 2G"))?;
+    let bytes = sched_document::parse_size(&value).map_err(|_| {
+        invalid_setting("memory", &value, "is not a size; expected for example 512M or 2G")
+    })?;
     if !(least..=MIB_MAX << 20).contains(&bytes) {
         let problem = format!("must be from {}M to {MIB_MAX}M", least >> 20);
         return Err(invalid_setting("memory", &value, problem));
@@ -50,8 +53,9 @@ fn available_memory() -> Option<u64> {
     Some(limit.unwrap_or(u64::MAX).min(kib << 10))
 }
 
-/// Returns the lowest memory limit among the cgroups (v1 or v2) that contain this process. `memberships` is the text of
-/// `/proc/self/cgroup`, and `mounted` is the mount point of the cgroup file system.
+/// Returns the lowest memory limit among the cgroups (v1 or v2) that contain this process.
+/// `memberships` is the text of `/proc/self/cgroup`, and `mounted` is the mount point of the cgroup
+/// file system.
 fn cgroup_memory_limit(memberships: &str, mounted: &Path) -> Option<u64> {
     let limits = memberships.lines().filter_map(|line| {
         let (_, rest) = line.split_once(':')?;
@@ -63,8 +67,9 @@ fn cgroup_memory_limit(memberships: &str, mounted: &Path) -> Option<u64> {
             }
             _ => return None,
         };
-        // Check every ancestor, because a cgroup's limit also applies to its descendants. Inside a container, the path may refer to the
-        // host's hierarchy, in which case only the root folder exists.
+        // Check every ancestor, because a cgroup's limit also applies to its descendants. Inside a
+        // container, the path may refer to the host's hierarchy, in which case only the root folder
+        // exists.
         let path = Path::new(path.trim_start_matches('/'));
         let limit = |folder: &Path| -> Option<u64> {
             let text = fs::read_to_string(top.join(folder).join(file)).ok()?;
@@ -82,8 +87,15 @@ mod tests {
     #[test]
     fn default_memory_is_a_bounded_share_of_available_memory() {
         let bytes = resolve_memory_bytes(None).unwrap();
-        assert!((StorageOptions::MEMORY_BYTES_MIN..=StorageOptions::MEMORY_BYTES_DEFAULT).contains(&bytes));
-        assert_eq!(resolve_memory_bytes(Some(String::new())).unwrap(), bytes, "a variable can be set but empty");
+        assert!(
+            (StorageOptions::MEMORY_BYTES_MIN..=StorageOptions::MEMORY_BYTES_DEFAULT)
+                .contains(&bytes)
+        );
+        assert_eq!(
+            resolve_memory_bytes(Some(String::new())).unwrap(),
+            bytes,
+            "a variable can be set but empty"
+        );
         assert_eq!(resolve_memory_bytes(Some("1G".into())).unwrap(), 1 << 30);
     }
 
@@ -102,7 +114,11 @@ mod tests {
         assert_eq!(limit("0::/box/node\n"), Some(700));
         assert_eq!(limit("0::/\n"), None);
         write("memory/memory.limit_in_bytes", "500\n");
-        assert_eq!(limit("4:cpu,memory:/docker/1234\n0::/\n"), Some(500), "the path is that of the host");
+        assert_eq!(
+            limit("4:cpu,memory:/docker/1234\n0::/\n"),
+            Some(500),
+            "the path is that of the host"
+        );
         assert_eq!(limit("4:cpu:/docker/1234\n"), None);
     }
 }

@@ -1,32 +1,33 @@
-//! A node's configuration comes from three sources. Flags override environment variables, which override the file. The configuration is
-//! printed at startup.
+//! A node's configuration comes from three sources. Flags override environment variables, which
+//! override the file. The configuration is printed at startup.
 //!
-//! [`Settings`] holds the values of one source. [`Config`] is the result of all sources, checked and with every default filled in.
+//! [`Settings`] holds the values of one source. [`Config`] is the result of all sources, checked
+//! and with every default filled in.
 
 mod join_token;
 mod memory;
 mod settings;
 pub mod setup;
 
-pub use join_token::JoinToken;
-pub use sched_worker::config::{CommonSettings, ConfigError, LogFormat, read_toml};
-pub use settings::Settings;
-
-use clap::Args as _;
-use sched_core::limits::WORKER_SLOTS_MAX;
-use sched_core::text::is_http_url;
-use sched_trust::{WebCertificateFiles, is_loopback};
-use sched_worker::config::{
-    ADDRESS_BYTES_MAX, MailConfig, OwnerRules, SLOTS_DEFAULT, check_at_most, check_http_url, check_log_filter,
-    check_member_address, check_member_addresses, check_name, check_nonzero, invalid_setting, parse_duration_within,
-    parse_labels, print,
-};
-use sched_worker::supervisor_client::ProcessContainment;
-use serde::Serialize;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
+
+use clap::Args as _;
+pub use join_token::JoinToken;
+use sched_core::limits::WORKER_SLOTS_MAX;
+use sched_core::text::is_http_url;
+use sched_trust::{WebCertificateFiles, is_loopback};
+use sched_worker::config::{
+    ADDRESS_BYTES_MAX, MailConfig, OwnerRules, SLOTS_DEFAULT, check_at_most, check_http_url,
+    check_log_filter, check_member_address, check_member_addresses, check_name, check_nonzero,
+    invalid_setting, parse_duration_within, parse_labels, print,
+};
+pub use sched_worker::config::{CommonSettings, ConfigError, LogFormat, read_toml};
+use sched_worker::supervisor_client::ProcessContainment;
+use serde::Serialize;
+pub use settings::Settings;
 
 /// Default port for clients.
 pub(crate) const PORT_DEFAULT: u16 = 7400;
@@ -34,18 +35,19 @@ pub(crate) const PORT_DEFAULT: u16 = 7400;
 pub(crate) const PEER_PORT_DEFAULT: u16 = 7500;
 /// Default limit on the number of connections. Each connection uses a few tens of KiB.
 const CONNECTION_LIMIT_DEFAULT: u32 = 16_384;
-/// Default limit on concurrent calls. It is lower than the capacity of the proposer's queue. Each call keeps a few copies of its payload in
-/// memory, and a payload can be up to 64 KiB.
+/// Default limit on concurrent calls. It is lower than the capacity of the proposer's queue. Each
+/// call keeps a few copies of its payload in memory, and a payload can be up to 64 KiB.
 const CONCURRENT_CALL_LIMIT_DEFAULT: u32 = 4096;
-/// Default amount of disk space to keep free. It is enough to flush a few write buffers for the log and the tables, compact tables with a
-/// million tasks, and store a day's ended runs.
+/// Default amount of disk space to keep free. It is enough to flush a few write buffers for the log
+/// and the tables, compact tables with a million tasks, and store a day's ended runs.
 const DISK_RESERVE_DEFAULT: &str = "512M";
 /// Upper bound of the disk reserve: more than any disk has.
 const DISK_RESERVE_BYTES_MAX: u64 = 1 << 60;
-/// Allowed range for the election timeout. With a shorter timeout, heartbeats would keep a node busy. With a longer timeout, a failover
-/// would take minutes.
+/// Allowed range for the election timeout. With a shorter timeout, heartbeats would keep a node
+/// busy. With a longer timeout, a failover would take minutes.
 const ELECTION_TIMEOUT_MS: RangeInclusive<u64> = 50..=30_000;
-/// Default log filter. Without it, the consensus library logs every step of every election, and the database logs its whole configuration.
+/// Default log filter. Without it, the consensus library logs every step of every election, and the
+/// database logs its whole configuration.
 const LOG_FILTER_DEFAULT: &str = "info,openraft=error,sched_storage::rocks=error";
 /// The effective configuration.
 #[derive(Clone, Debug, Serialize, PartialEq)]
@@ -112,8 +114,8 @@ pub struct Config {
     /// See [`CommonSettings::smtp_relay`] and the other mail settings.
     #[serde(flatten)]
     pub mail: MailConfig,
-    /// See [`Settings::heartbeat_url`]; empty if not set. The URL is never printed, because anyone who knows it could send fake heartbeats
-    /// and so silence the alarm.
+    /// See [`Settings::heartbeat_url`]; empty if not set. The URL is never printed, because anyone
+    /// who knows it could send fake heartbeats and so silence the alarm.
     #[serde(skip)]
     pub heartbeat_url: String,
     /// See [`CommonSettings::otlp_endpoint`]; empty if not set.
@@ -128,7 +130,8 @@ fn settings_command() -> clap::Command {
     Settings::augment_args(clap::Command::new("schednode"))
 }
 
-/// Formats the configuration as a valid TOML settings file, with a documentation comment above each setting.
+/// Formats the configuration as a valid TOML settings file, with a documentation comment above each
+/// setting.
 pub fn to_toml(config: &Config) -> String {
     print::to_documented_toml(&settings_command(), config)
 }
@@ -138,7 +141,8 @@ pub fn to_json(config: &Config) -> String {
     serde_json::to_string(config).unwrap_or_default()
 }
 
-/// Returns the environment variables that look like settings but match no setting, so that typos can be reported.
+/// Returns the environment variables that look like settings but match no setting, so that typos
+/// can be reported.
 pub fn unknown_variables(names: impl Iterator<Item = String>) -> Vec<String> {
     print::find_unknown_variables(&settings_command(), names)
 }
@@ -147,17 +151,21 @@ impl Config {
     /// Checks settings and fills in defaults.
     ///
     /// # Errors
-    /// Fails at the first missing or invalid setting. The error names the setting and says which values are valid.
+    /// Fails at the first missing or invalid setting. The error names the setting and says which
+    /// values are valid.
     pub fn resolve(settings: Settings) -> Result<Self, ConfigError> {
         let common = settings.common;
         let mail = MailConfig::resolve(&common)?;
-        let data_dir = settings.data_dir.filter(|d| !d.as_os_str().is_empty()).ok_or(ConfigError::Missing {
-            setting: "data_dir",
-            hint: "give --data-dir FOLDER, or set SCHED_DATA_DIR",
-        })?;
+        let data_dir = settings.data_dir.filter(|d| !d.as_os_str().is_empty()).ok_or(
+            ConfigError::Missing {
+                setting: "data_dir",
+                hint: "give --data-dir FOLDER, or set SCHED_DATA_DIR",
+            },
+        )?;
         let join = check_member_addresses("join", settings.join)?;
         let listen = bind_address("listen", settings.listen, &join, PORT_DEFAULT)?;
-        let peer_listen = bind_address("peer_listen", settings.peer_listen, &join, PEER_PORT_DEFAULT)?;
+        let peer_listen =
+            bind_address("peer_listen", settings.peer_listen, &join, PEER_PORT_DEFAULT)?;
         if listen == peer_listen && listen.port() != 0 {
             return Err(invalid_setting(
                 "peer_listen",
@@ -166,18 +174,25 @@ impl Config {
             ));
         }
         let advertise = resolve_advertise_address("advertise", settings.advertise, listen)?;
-        let peer_advertise = resolve_advertise_address("peer_advertise", settings.peer_advertise, peer_listen)?;
+        let peer_advertise =
+            resolve_advertise_address("peer_advertise", settings.peer_advertise, peer_listen)?;
         let initial_cluster = check_member_addresses("initial_cluster", settings.initial_cluster)?;
         if !initial_cluster.is_empty() && !join.is_empty() {
-            let problem = "excludes initial_cluster: a new node either forms a cluster or joins one";
+            let problem =
+                "excludes initial_cluster: a new node either forms a cluster or joins one";
             return Err(invalid_setting("join", &join.join(","), problem));
         }
-        if !initial_cluster.is_empty() && peer_listen.port() != 0 && !initial_cluster.contains(&peer_advertise) {
-            let problem = format!("does not contain this node, which is {peer_advertise} (peer_advertise)");
+        if !initial_cluster.is_empty()
+            && peer_listen.port() != 0
+            && !initial_cluster.contains(&peer_advertise)
+        {
+            let problem =
+                format!("does not contain this node, which is {peer_advertise} (peer_advertise)");
             return Err(invalid_setting("initial_cluster", &initial_cluster.join(","), problem));
         }
         let (tls_cert, tls_key) = tls_files(settings.tls_cert, settings.tls_key)?;
-        let name = settings.name.filter(|name| !name.is_empty()).unwrap_or_else(|| advertise.clone());
+        let name =
+            settings.name.filter(|name| !name.is_empty()).unwrap_or_else(|| advertise.clone());
         check_name(&name)?;
         let config = Self {
             name,
@@ -195,23 +210,34 @@ impl Config {
             token: join_token(settings.token)?,
             tls_cert,
             tls_key,
-            slots: check_at_most("slots", settings.slots.unwrap_or(SLOTS_DEFAULT), WORKER_SLOTS_MAX)?,
+            slots: check_at_most(
+                "slots",
+                settings.slots.unwrap_or(SLOTS_DEFAULT),
+                WORKER_SLOTS_MAX,
+            )?,
             labels: parse_labels(settings.labels.unwrap_or_default())?,
             containment: common.containment.unwrap_or_default(),
             drain_ms: common.drain_ms()?,
             owner: OwnerRules::resolve(common.clone())?,
             election_timeout_ms: match &settings.election_timeout {
-                Some(value) => parse_duration_within("election_timeout", value, ELECTION_TIMEOUT_MS)?,
+                Some(value) => {
+                    parse_duration_within("election_timeout", value, ELECTION_TIMEOUT_MS)?
+                }
                 None => sched_raft::ELECTION_TIMEOUT_MS_DEFAULT.start,
             },
             snapshot_entries: settings.snapshot_entries.unwrap_or(20_000),
-            disk_reserve: parse_disk_reserve(settings.disk_reserve.as_deref().unwrap_or(DISK_RESERVE_DEFAULT))?,
+            disk_reserve: parse_disk_reserve(
+                settings.disk_reserve.as_deref().unwrap_or(DISK_RESERVE_DEFAULT),
+            )?,
             memory: memory::resolve_memory_bytes(settings.memory)?,
             connections_max: check_nonzero(
                 "connections_max",
                 settings.connections_max.unwrap_or(CONNECTION_LIMIT_DEFAULT),
             )?,
-            calls_max: check_nonzero("calls_max", settings.calls_max.unwrap_or(CONCURRENT_CALL_LIMIT_DEFAULT))?,
+            calls_max: check_nonzero(
+                "calls_max",
+                settings.calls_max.unwrap_or(CONCURRENT_CALL_LIMIT_DEFAULT),
+            )?,
             mail,
             heartbeat_url: check_http_url("heartbeat_url", settings.heartbeat_url)?,
             otlp_endpoint: check_http_url("otlp_endpoint", common.otlp_endpoint)?,
@@ -242,11 +268,13 @@ impl Config {
     pub fn is_local(&self) -> bool {
         let addresses = [&self.advertise, &self.peer_advertise].into_iter();
         let mut all = addresses.chain(&self.initial_cluster).chain(&self.join);
-        self.listen.ip().is_loopback() && self.peer_listen.ip().is_loopback() && all.all(|address| is_loopback(address))
+        self.listen.ip().is_loopback()
+            && self.peer_listen.ip().is_loopback()
+            && all.all(|address| is_loopback(address))
     }
 
-    /// Whether the cluster is used only from this machine. The web host names are checked too, because a reverse proxy can expose a cluster
-    /// whose own addresses are all local.
+    /// Whether the cluster is used only from this machine. The web host names are checked too,
+    /// because a reverse proxy can expose a cluster whose own addresses are all local.
     pub fn is_private(&self) -> bool {
         let host = |url: reqwest::Url| url.host_str().map(str::to_owned);
         let of_url = reqwest::Url::parse(&self.web_url).ok().and_then(host);
@@ -254,8 +282,8 @@ impl Config {
         self.is_local() && hosts.all(|host| is_loopback(&format!("{host}:0")))
     }
 
-    /// Prevents task commands from running under the node's user id. The restriction does not apply if the cluster was started by
-    /// `schednode dev`, or is used only from this machine.
+    /// Prevents task commands from running under the node's user id. The restriction does not apply
+    /// if the cluster was started by `schednode dev`, or is used only from this machine.
     ///
     /// # Errors
     /// Fails if the settings allow commands that a node must not run.
@@ -264,7 +292,8 @@ impl Config {
         self.owner.restrict_to_node(rustix::process::geteuid().is_root(), is_own)
     }
 
-    /// Returns the built-in worker's name. If it only makes backups, a suffix leaves the node's name free for a `schedworker`.
+    /// Returns the built-in worker's name. If it only makes backups, a suffix leaves the node's
+    /// name free for a `schedworker`.
     pub(crate) fn worker_name(&self) -> String {
         self.name.clone() + if self.runs_tasks() { "" } else { ".node" }
     }
@@ -276,8 +305,10 @@ impl Config {
 
     /// Returns the operator's own certificate for browsers, if one is set.
     pub fn web_certificate_files(&self) -> Option<WebCertificateFiles> {
-        (!self.tls_cert.as_os_str().is_empty())
-            .then(|| WebCertificateFiles { certificate: self.tls_cert.clone(), key: self.tls_key.clone() })
+        (!self.tls_cert.as_os_str().is_empty()).then(|| WebCertificateFiles {
+            certificate: self.tls_cert.clone(),
+            key: self.tls_key.clone(),
+        })
     }
 
     /// Replaces each configured port 0 with the port that the operating system chose.
@@ -297,8 +328,8 @@ impl Config {
     }
 }
 
-/// Returns the address to listen on. If `value` is `None`, it uses the port `port_default`, and picks a local IP address that the nodes in
-/// `join` can reach.
+/// Returns the address to listen on. If `value` is `None`, it uses the port `port_default`, and
+/// picks a local IP address that the nodes in `join` can reach.
 fn bind_address(
     setting: &'static str,
     value: Option<String>,
@@ -309,13 +340,17 @@ fn bind_address(
         return Ok(SocketAddr::new(local_ip_towards(join), port_default));
     };
     let expected = "expected host:port, for example 127.0.0.1:7400";
-    let found =
-        value.to_socket_addrs().map_err(|e| invalid_setting(setting, &value, format!("{e}; {expected}")))?.next();
-    found.ok_or_else(|| invalid_setting(setting, &value, format!("resolves to no address; {expected}")))
+    let found = value
+        .to_socket_addrs()
+        .map_err(|e| invalid_setting(setting, &value, format!("{e}; {expected}")))?
+        .next();
+    found.ok_or_else(|| {
+        invalid_setting(setting, &value, format!("resolves to no address; {expected}"))
+    })
 }
 
-/// Returns the local IP address that this machine uses to reach the first node in `join`. Falls back to the loopback address. No packet is
-/// sent.
+/// Returns the local IP address that this machine uses to reach the first node in `join`. Falls
+/// back to the loopback address. No packet is sent.
 fn local_ip_towards(join: &[String]) -> IpAddr {
     let route = || {
         let to = join.first()?.to_socket_addrs().ok()?.next()?;
@@ -339,7 +374,10 @@ fn join_token(value: Option<JoinToken>) -> Result<Option<JoinToken>, ConfigError
     }
 }
 
-fn tls_files(certificate: Option<PathBuf>, key: Option<PathBuf>) -> Result<(PathBuf, PathBuf), ConfigError> {
+fn tls_files(
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
+) -> Result<(PathBuf, PathBuf), ConfigError> {
     let files = (certificate.unwrap_or_default(), key.unwrap_or_default());
     if files.0.as_os_str().is_empty() == files.1.as_os_str().is_empty() {
         return Ok(files);
@@ -357,7 +395,8 @@ fn resolve_advertise_address(
         Some(value) => check_member_address(setting, value),
         None if bound.ip().is_unspecified() => Err(ConfigError::Missing {
             setting,
-            hint: "the node listens on every address, so it cannot know by which name the others reach it; give host:port",
+            hint: "the node listens on every address, so it cannot know by which name the others \
+                   reach it; give host:port",
         }),
         None => Ok(bound.to_string()),
     }
@@ -365,7 +404,8 @@ fn resolve_advertise_address(
 
 fn parse_web_host_names(values: Vec<String>) -> Result<Vec<String>, ConfigError> {
     let is_name = |name: &str| {
-        name.len() <= ADDRESS_BYTES_MAX && name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c))
+        name.len() <= ADDRESS_BYTES_MAX
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c))
     };
     let values = values.into_iter().map(|value| value.trim().to_ascii_lowercase());
     let given = values.filter(|value| !value.is_empty());
@@ -373,7 +413,11 @@ fn parse_web_host_names(values: Vec<String>) -> Result<Vec<String>, ConfigError>
         if is_name(&name) {
             Ok(name)
         } else {
-            Err(invalid_setting("web_names", &name, "expected a name without a port, for example sched.example.org"))
+            Err(invalid_setting(
+                "web_names",
+                &name,
+                "expected a name without a port, for example sched.example.org",
+            ))
         }
     });
     checked.collect()
@@ -381,26 +425,29 @@ fn parse_web_host_names(values: Vec<String>) -> Result<Vec<String>, ConfigError>
 
 fn web_url(value: String) -> Result<String, ConfigError> {
     let url = value.trim().trim_end_matches('/');
-    // Reject semicolons, because the URL's path is used as a cookie's `Path` attribute, which a semicolon would cut short.
+    // Reject semicolons, because the URL's path is used as a cookie's `Path` attribute, which a
+    // semicolon would cut short.
     if url.is_empty() || (is_http_url(url) && !url.contains(['?', '#', ';'])) {
         return Ok(url.to_owned());
     }
     Err(invalid_setting("web_url", &value, "expected an address such as https://sched.example.org"))
 }
 
-/// Parses the `disk_reserve` setting. Only whole MiB are accepted, because a value with a forgotten unit, such as `512`, would in effect
-/// disable the reserve.
+/// Parses the `disk_reserve` setting. Only whole MiB are accepted, because a value with a forgotten
+/// unit, such as `512`, would in effect disable the reserve.
 fn parse_disk_reserve(value: &str) -> Result<u64, ConfigError> {
     let bytes = sched_document::parse_size(value).ok();
     let bytes = bytes.filter(|bytes| bytes % (1 << 20) == 0 && *bytes <= DISK_RESERVE_BYTES_MAX);
-    bytes.ok_or_else(|| invalid_setting("disk_reserve", &value, "expected whole MiB, for example 512M or 2G"))
+    bytes.ok_or_else(|| {
+        invalid_setting("disk_reserve", &value, "expected whole MiB, for example 512M or 2G")
+    })
 }
 
 #[cfg(test)]
 mod tests;
 
-/// Extracts the number from the name of a pod in the StatefulSet `set`. For example, if `set` is `sched`, the name `sched-2` gives 2.
-/// Returns `None` if `name` does not have this form.
+/// Extracts the number from the name of a pod in the StatefulSet `set`. For example, if `set` is
+/// `sched`, the name `sched-2` gives 2. Returns `None` if `name` does not have this form.
 pub(crate) fn ordinal(set: &str, name: &str) -> Option<u64> {
     let digits = name.strip_prefix(set)?.strip_prefix('-')?;
     digits.parse().ok().filter(|number: &u64| number.to_string() == digits)

@@ -1,7 +1,9 @@
-use super::*;
+use std::path::Path;
+
 use sched_worker::config::{WorkerConfig, WorkerSettings};
 use sched_worker::executors::SmtpTls;
-use std::path::Path;
+
+use super::*;
 
 fn base_settings() -> Settings {
     Settings { data_dir: Some("/tmp/d".into()), ..Settings::default() }
@@ -12,13 +14,20 @@ fn defaults_use_loopback_and_only_data_dir_is_required() {
     let config = Config::resolve(base_settings()).unwrap();
     assert_eq!(config.listen.to_string(), "127.0.0.1:7400");
     assert_eq!(config.peer_listen.to_string(), "127.0.0.1:7500");
-    assert_eq!((config.advertise.as_str(), config.peer_advertise.as_str()), ("127.0.0.1:7400", "127.0.0.1:7500"));
+    assert_eq!(
+        (config.advertise.as_str(), config.peer_advertise.as_str()),
+        ("127.0.0.1:7400", "127.0.0.1:7500")
+    );
     assert_eq!(config.name, config.advertise);
     assert!(config.is_local());
-    assert!(matches!(Config::resolve(Settings::default()), Err(ConfigError::Missing { setting: "data_dir", .. })));
+    assert!(matches!(
+        Config::resolve(Settings::default()),
+        Err(ConfigError::Missing { setting: "data_dir", .. })
+    ));
 }
 
-/// Asserts that the changed settings are rejected with a message that begins with `setting` and contains `part`.
+/// Asserts that the changed settings are rejected with a message that begins with `setting` and
+/// contains `part`.
 #[track_caller]
 fn assert_rejected(setting: &str, part: &str, change: impl FnOnce(&mut Settings)) {
     let mut settings = base_settings();
@@ -27,7 +36,10 @@ fn assert_rejected(setting: &str, part: &str, change: impl FnOnce(&mut Settings)
         Err(e) => e.to_string(),
         Ok(_) => panic!("accepted: {settings:?}"),
     };
-    assert!(text.starts_with(setting) && text.contains(part), "{text:?} should name {setting} and say {part:?}");
+    assert!(
+        text.starts_with(setting) && text.contains(part),
+        "{text:?} should name {setting} and say {part:?}"
+    );
 }
 
 #[test]
@@ -113,7 +125,9 @@ fn invalid_setting_is_rejected_with_its_name() {
         settings.common.smtp_ca = Some("/etc/hostname".into());
     });
     for value in ["10ms", "250", "1m"] {
-        assert_rejected("election_timeout", "from 50ms to 30s", |settings| settings.election_timeout = s(value));
+        assert_rejected("election_timeout", "from 50ms to 30s", |settings| {
+            settings.election_timeout = s(value)
+        });
     }
     assert_rejected("disk_reserve", "512M", |settings| settings.disk_reserve = s("512"));
     assert_rejected("memory", "512M", |settings| settings.memory = s("much"));
@@ -157,7 +171,8 @@ fn cluster_is_local_only_if_all_addresses_are_loopback() {
         Config::resolve(settings).unwrap().is_private()
     };
     assert!(local(|settings| {
-        settings.initial_cluster = Some(vec!["127.0.0.1:7500".into(), "localhost:7501".into(), "[::1]:7502".into()]);
+        settings.initial_cluster =
+            Some(vec!["127.0.0.1:7500".into(), "localhost:7501".into(), "[::1]:7502".into()]);
     }));
     assert!(local(|settings| settings.join = Some(vec!["127.0.0.1:7501".into()])));
     assert!(!local(|settings| settings.advertise = Some("n1:7400".into())));
@@ -191,7 +206,10 @@ fn the_ports_that_the_system_chose_are_advertised() {
     };
     let mut config = Config::resolve(settings).unwrap();
     config.set_bound_addresses("127.0.0.1:41".parse().unwrap(), "127.0.0.1:42".parse().unwrap());
-    assert_eq!((config.advertise.as_str(), config.peer_advertise.as_str()), ("127.0.0.1:41", "n1:7500"));
+    assert_eq!(
+        (config.advertise.as_str(), config.peer_advertise.as_str()),
+        ("127.0.0.1:41", "n1:7500")
+    );
     assert_eq!((config.name.as_str(), config.peer_listen.port()), ("127.0.0.1:41", 42));
 }
 
@@ -200,7 +218,10 @@ fn files_with_unknown_keys_or_other_types_are_refused_with_their_line() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
     for (text, part) in [
-        ("data_dir = '/d'\nlistn = 'x'", "line 2: listn: there is no such setting; did you mean listen?"),
+        (
+            "data_dir = '/d'\nlistn = 'x'",
+            "line 2: listn: there is no such setting; did you mean listen?",
+        ),
         ("slots = 1\nsmtp_tls = 'x'", "line 2: smtp_tls"),
         ("slots = 'many'", "line 1"),
         ("slots = -1", "line 1"),
@@ -271,13 +292,15 @@ fn misspelled_environment_variables_are_reported() {
     assert_eq!(unknown_variables(names.into_iter().map(str::to_owned)), ["SCHED_LISTN"]);
 }
 
-/// Returns a row for each setting of a program. Some texts say what the default is, because it depends on other settings.
+/// Returns a row for each setting of a program. Some texts say what the default is, because it
+/// depends on other settings.
 fn settings_table_rows(command: &clap::Command, defaults: &toml::Table) -> Vec<String> {
     let row = |arg: &clap::Arg| {
         let help = arg.get_long_help().or(arg.get_help());
         let help = help.map(ToString::to_string).unwrap_or_default();
         let default = defaults.get(arg.get_id().as_str());
-        let default = default.filter(|_| !help.contains("Default:") && !help.contains("no default"));
+        let default =
+            default.filter(|_| !help.contains("Default:") && !help.contains("no default"));
         let default = default.map(|value| value.to_string().replace(['"', '[', ']'], ""));
         let default = default.filter(|value| !value.is_empty());
         let default = default.map(|value| format!("`{value}`")).unwrap_or_default();
@@ -302,12 +325,21 @@ fn settings_doc_page_lists_every_setting() {
     let mut worker = toml::Table::try_from(WorkerConfig::resolve(settings).unwrap()).unwrap();
     // It has no default.
     worker.remove("join");
-    let worker = settings_table_rows(&WorkerSettings::augment_args(clap::Command::new("schedworker")), &worker);
+    let worker = settings_table_rows(
+        &WorkerSettings::augment_args(clap::Command::new("schedworker")),
+        &worker,
+    );
     let (shared, own): (Vec<_>, Vec<_>) = worker.into_iter().partition(|row| node.contains(row));
-    let shared: Vec<&str> =
-        shared.iter().filter_map(|row| row.split(['`', ' ']).find(|word| word.starts_with("--"))).collect();
+    let shared: Vec<&str> = shared
+        .iter()
+        .filter_map(|row| row.split(['`', ' ']).find(|word| word.starts_with("--")))
+        .collect();
     let listed = format!(
-        "## Nodes\n\n{HEAD}{}\n## Stand-alone workers\n\nThese are as for nodes: `{}`. The others:\n\n{HEAD}{}",
+        "## Nodes\n\n\
+         {HEAD}{}\n\
+         ## Stand-alone workers\n\n\
+         These are as for nodes: `{}`. The others:\n\n\
+         {HEAD}{}",
         node.concat(),
         shared.join("`, `"),
         own.concat()

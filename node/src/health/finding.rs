@@ -1,15 +1,17 @@
-//! Health findings, and the table that gives each kind of finding a severity and decides where it is reported.
+//! Health findings, and the table that gives each kind of finding a severity and decides where it
+//! is reported.
+
+use std::time::Duration;
 
 use sched_core::access::Access;
 use sched_core::alerts::problem::{ProblemId, ProblemKind};
 use sched_proto::v1::{self, Severity};
-use std::time::Duration;
 
-/// How long a fault must last before it raises an alarm. This longer period applies to faults that are normal while a node restarts or
-/// receives its first copy of the state.
+/// How long a fault must last before it raises an alarm. This longer period applies to faults that
+/// are normal while a node restarts or receives its first copy of the state.
 const LONG_GRACE_PERIOD: Duration = Duration::from_secs(300);
-/// How long a fault must last before it raises an alarm. This shorter period applies to faults that either clear within seconds or need an
-/// operator.
+/// How long a fault must last before it raises an alarm. This shorter period applies to faults that
+/// either clear within seconds or need an operator.
 const SHORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The kinds of cluster faults that the health checks detect.
@@ -63,16 +65,17 @@ impl FindingKind {
         use Reach::{Alarm, Check, Status};
         use Severity::{Error, Note, Warning};
         let (name, area, severity, reach) = match self {
-            // This finding raises no ordinary alarm, because storing an alarm needs a quorum. Instead, the nodes send a notification
-            // directly.
+            // This finding raises no ordinary alarm, because storing an alarm needs a quorum.
+            // Instead, the nodes send a notification directly.
             Self::NoQuorum => ("quorum", "quorum", Error, Status),
             Self::Shutdown => ("shutdown", "scheduler", Note, Status),
             Self::ClocksDisagree => ("clocks", "clock", Error, Alarm(SHORT_GRACE_PERIOD)),
             Self::Overdue => ("overdue", "scheduler", Warning, Check),
-            // This finding raises no alarm, because each disk with little free space already raises its own alarm.
+            // This finding raises no alarm, because each disk with little free space already raises
+            // its own alarm.
             Self::WorkRejected => ("disks", "disk", Error, Status),
-            // This finding raises no alarm, because workers may be scaled to zero on purpose. If a run waits for a worker, a problem is
-            // opened for its task instead.
+            // This finding raises no alarm, because workers may be scaled to zero on purpose. If a
+            // run waits for a worker, a problem is opened for its task instead.
             Self::NoWorkers => ("workers", "workers", Error, Status),
             Self::SlotsFull => ("slots", "workers", Warning, Check),
             Self::NodeDown => ("down", "nodes", Error, Alarm(LONG_GRACE_PERIOD)),
@@ -86,8 +89,11 @@ impl FindingKind {
             Self::ZoneData => ("zones", "zones", Warning, Check),
             Self::ReplicasDiffer => ("replicas", "cluster", Error, Alarm(Duration::ZERO)),
             Self::CalendarSource => ("calendar", "calendars", Warning, Alarm(Duration::ZERO)),
-            // The grace period covers an undo, which switches an original on a moment before the worker hears of the dequeue.
-            Self::ActiveOriginals => ("originals", "workers", Error, Alarm(Duration::from_secs(10))),
+            // The grace period covers an undo, which switches an original on a moment before the
+            // worker hears of the dequeue.
+            Self::ActiveOriginals => {
+                ("originals", "workers", Error, Alarm(Duration::from_secs(10)))
+            }
             Self::RequestKeys => ("request_keys", "cluster", Error, Alarm(Duration::ZERO)),
         };
         KindRules { name, area, severity, reach }
@@ -98,9 +104,11 @@ impl FindingKind {
 #[derive(Debug)]
 pub(crate) struct Finding {
     pub(super) kind: FindingKind,
-    /// The node, namespace or calendar that has the fault. The string is empty if the fault concerns the whole cluster.
+    /// The node, namespace or calendar that has the fault. The string is empty if the fault
+    /// concerns the whole cluster.
     pub(super) subject: String,
-    /// If this is set, the finding reveals data from this namespace, and only callers with access to the namespace may see it.
+    /// If this is set, the finding reveals data from this namespace, and only callers with access
+    /// to the namespace may see it.
     pub(super) namespace: Option<String>,
     pub(crate) text: String,
     pub(crate) advice: &'static str,
@@ -114,7 +122,11 @@ impl Finding {
     /// Returns the problem id that identifies this finding in `schedcli status` and in alarms.
     pub(crate) fn id(&self) -> ProblemId {
         let separator = if self.subject.is_empty() { "" } else { ":" };
-        ProblemId::new(ProblemKind::Cluster, "", [self.kind.rules().name, separator, &self.subject].concat())
+        ProblemId::new(
+            ProblemKind::Cluster,
+            "",
+            [self.kind.rules().name, separator, &self.subject].concat(),
+        )
     }
 
     pub(crate) fn is_visible_to(&self, access: &Access) -> bool {
@@ -132,7 +144,8 @@ impl Finding {
         }
     }
 
-    /// Converts the finding to a problem for `schedcli status`. Returns `None` for early warnings, which only `schedcli check` shows.
+    /// Converts the finding to a problem for `schedcli status`. Returns `None` for early warnings,
+    /// which only `schedcli check` shows.
     pub(crate) fn for_status(&self) -> Option<v1::Problem> {
         (self.kind.rules().reach != Reach::Check).then(|| v1::Problem {
             id: self.id().to_string(),
@@ -143,7 +156,8 @@ impl Finding {
         })
     }
 
-    /// Returns how long the finding must last before it raises an alarm, or `None` if it never raises an alarm.
+    /// Returns how long the finding must last before it raises an alarm, or `None` if it never
+    /// raises an alarm.
     pub(crate) fn grace_period(&self) -> Option<Duration> {
         match self.kind.rules().reach {
             Reach::Alarm(period) => Some(period),
@@ -151,7 +165,8 @@ impl Finding {
         }
     }
 
-    /// Whether this finding means that due tasks are not being started. If so, the leader stops pinging the monitoring service.
+    /// Whether this finding means that due tasks are not being started. If so, the leader stops
+    /// pinging the monitoring service.
     pub(crate) fn stops_ping(&self) -> bool {
         use FindingKind::{ClocksDisagree, NoQuorum, Overdue, Shutdown};
         matches!(self.kind, NoQuorum | Shutdown | ClocksDisagree | Overdue)

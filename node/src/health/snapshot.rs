@@ -1,29 +1,32 @@
 //! What a node knows about the cluster at one moment.
 
+use std::collections::BTreeMap;
+
 use sched_core::Timestamp;
 use sched_core::calendar::SourceStatus;
 use sched_core::tables::SchedulerMetadata;
 use sched_proto::v1::{ComparePoint, WorkerFault};
 use sched_raft::{BootstrapState, Member};
-use std::collections::BTreeMap;
 
-/// The input to the health checks. Fields that this node does not know keep their default values, which never cause a finding.
+/// The input to the health checks. Fields that this node does not know keep their default values,
+/// which never cause a finding.
 #[derive(Default)]
 pub(crate) struct Snapshot {
     pub(crate) now: Timestamp,
     pub(crate) meta: SchedulerMetadata,
     pub(crate) bootstrap: Option<BootstrapState>,
-    /// The error from the quorum check, if the check failed. Each caller that takes a snapshot sets this field itself, because the callers
-    /// use different timeouts for the check.
+    /// The error from the quorum check, if the check failed. Each caller that takes a snapshot sets
+    /// this field itself, because the callers use different timeouts for the check.
     pub(crate) quorum_error: Option<String>,
-    /// Whether a task has been due for too long. Only `schedcli check` and the monitoring ping set this field, because it requires a scan
-    /// that can be slow.
+    /// Whether a task has been due for too long. Only `schedcli check` and the monitoring ping set
+    /// this field, because it requires a scan that can be slow.
     pub(crate) is_overdue: bool,
     pub(crate) clocks_disagree: bool,
     pub(crate) rejects_work: bool,
     pub(crate) are_slots_full: bool,
     pub(crate) members: Vec<MemberHealth>,
-    /// Each replica's state hashes at certain log indexes, keyed by node id. This node's own hashes have the key 0.
+    /// Each replica's state hashes at certain log indexes, keyed by node id. This node's own hashes
+    /// have the key 0.
     pub(crate) replica_hashes: BTreeMap<u64, Vec<ComparePoint>>,
     /// Namespace, name and fetch status of each calendar that is imported from a URL.
     pub(crate) calendar_sources: Vec<(String, String, SourceStatus)>,
@@ -34,12 +37,14 @@ pub(crate) struct Snapshot {
     pub(crate) active_originals: Vec<(String, String)>,
 }
 
-/// The health of one cluster member. A follower knows only its own health, while the leader knows the health of all members.
+/// The health of one cluster member. A follower knows only its own health, while the leader knows
+/// the health of all members.
 pub(crate) struct MemberHealth {
     pub(crate) member: Member,
     pub(crate) disk_low: bool,
     pub(crate) worker_fault: Option<WorkerFault>,
-    /// How far the member's clock is ahead of leader time. The value is negative if the clock is behind.
+    /// How far the member's clock is ahead of leader time. The value is negative if the clock is
+    /// behind.
     pub(crate) clock_ahead_ms: Option<i64>,
     /// Version and source of the member's time zone data, such as `2026b (system)`.
     pub(crate) zone_data: Option<String>,
@@ -48,6 +53,10 @@ pub(crate) struct MemberHealth {
 impl MemberHealth {
     /// Returns the member's name, or its id while the name is unknown.
     pub(super) fn name(&self) -> String {
-        if self.member.name.is_empty() { self.member.node.to_string() } else { self.member.name.clone() }
+        if self.member.name.is_empty() {
+            self.member.node.to_string()
+        } else {
+            self.member.name.clone()
+        }
     }
 }

@@ -1,15 +1,19 @@
-use super::*;
-use crate::testing::healthy_voter;
 use sched_core::Timestamp;
 use sched_core::calendar::SourceStatus;
 use sched_core::tables::SchedulerMetadata;
 use sched_proto::v1::Severity::{self, Error, Note, Warning};
 use sched_raft::Member;
 
+use super::*;
+use crate::testing::healthy_voter;
+
 /// Returns a cluster in which each figure is at the last value that is healthy.
 fn healthy_cluster() -> Snapshot {
     let member = |id| MemberHealth {
-        member: Member { lag_entries: Some(LAG_ENTRIES_MAX), ..healthy_voter(id, &format!("n{id}")) },
+        member: Member {
+            lag_entries: Some(LAG_ENTRIES_MAX),
+            ..healthy_voter(id, &format!("n{id}"))
+        },
         disk_low: false,
         worker_fault: None,
         clock_ahead_ms: Some(SKEW_WARNING_MS),
@@ -19,7 +23,11 @@ fn healthy_cluster() -> Snapshot {
         meta: SchedulerMetadata { slots: 1, ready: 1, ..Default::default() },
         members: (1..=3).map(member).collect(),
         replica_hashes: [(0, points(&[(1, 7)]))].into(),
-        calendar_sources: vec![("shop".into(), "days".into(), SourceStatus::after_success(Timestamp::EPOCH))],
+        calendar_sources: vec![(
+            "shop".into(),
+            "days".into(),
+            SourceStatus::after_success(Timestamp::EPOCH),
+        )],
         request_keys: vec![("shop".into(), 79)],
         request_keys_max: 100,
         ..Snapshot::default()
@@ -28,8 +36,10 @@ fn healthy_cluster() -> Snapshot {
 
 #[test]
 fn each_fault_reaches_check_status_alarms_and_ping_as_documented() {
-    /// A fault, words of its finding, its severity in `check`, its id in `status`, the seconds until its alarm, and whether the ping stops.
-    type Case = (fn(&mut Snapshot), &'static str, Severity, Option<&'static str>, Option<u64>, bool);
+    /// A fault, words of its finding, its severity in `check`, its id in `status`, the seconds
+    /// until its alarm, and whether the ping stops.
+    type Case =
+        (fn(&mut Snapshot), &'static str, Severity, Option<&'static str>, Option<u64>, bool);
     #[rustfmt::skip]
     let cases: &[Case] = &[
         (|s| s.quorum_error = Some("timeout".into()), "no quorum", Error, Some("quorum"), None, true),
@@ -62,14 +72,19 @@ fn each_fault_reaches_check_status_alarms_and_ping_as_documented() {
         let [finding] = &found[..] else { panic!("{words}: {found:?}") };
         assert!(finding.text.contains(words), "{words}: {finding:?}");
         assert_eq!(finding.for_check().severity(), severity, "{words}");
-        assert_eq!(finding.for_status().map(|problem| problem.id), id.map(|id| format!("cluster:{id}")), "{words}");
+        assert_eq!(
+            finding.for_status().map(|problem| problem.id),
+            id.map(|id| format!("cluster:{id}")),
+            "{words}"
+        );
         assert_eq!(finding.grace_period().map(|period| period.as_secs()), alarm_after_s, "{words}");
         assert_eq!(finding.stops_ping(), stops_ping, "{words}");
     }
 }
 
 fn points(list: &[(u64, u64)]) -> Vec<ComparePoint> {
-    let point = |(log_index, hash): &(u64, u64)| ComparePoint { log_index: *log_index, hash: *hash };
+    let point =
+        |(log_index, hash): &(u64, u64)| ComparePoint { log_index: *log_index, hash: *hash };
     list.iter().map(point).collect()
 }
 
@@ -89,10 +104,13 @@ fn replicas_are_compared_at_the_newest_common_index() {
     ];
     for (lists, expected) in cases {
         let replicas = (0..).zip(lists.iter().map(|list| points(list))).collect();
-        let found = find_diverged_replicas(&replicas, |node| format!("n{node}")).map(|problem| problem.text);
+        let found = find_diverged_replicas(&replicas, |node| format!("n{node}"))
+            .map(|problem| problem.text);
         match expected {
             None => assert_eq!(found, None),
-            Some(part) => assert!(found.as_ref().is_some_and(|found| found.contains(part)), "{found:?}"),
+            Some(part) => {
+                assert!(found.as_ref().is_some_and(|found| found.contains(part)), "{found:?}")
+            }
         }
     }
 }

@@ -7,14 +7,16 @@
 //! | `cluster-FINGERPRINT.key` | an older one that is still valid |
 //! | `members` | addresses and keys of the other members, who give this node the cluster key if it is lost |
 
-use super::KeysByEpoch;
-use sched_trust::{ClusterKey, KeyHash, NodeKey, TrustError, paths};
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use sched_trust::{ClusterKey, KeyHash, NodeKey, TrustError, paths};
+
+use super::KeysByEpoch;
 
 const MEMBERS_FILE: &str = "members";
 
@@ -34,7 +36,8 @@ impl KeyFolder {
         NodeKey::read_or_create(&paths::node_key_path(&self.data))
     }
 
-    /// Reads the cluster keys, with the newest key last. The result is empty on the node's first start, or if the key files were lost.
+    /// Reads the cluster keys, with the newest key last. The result is empty on the node's first
+    /// start, or if the key files were lost.
     pub(super) fn cluster_keys(&self) -> Result<KeysByEpoch, TrustError> {
         let mut keys = Vec::new();
         for path in self.older_key_files().map_err(|source| self.io_error("list", source))? {
@@ -44,18 +47,21 @@ impl KeyFolder {
         Ok((0..).zip(keys.into_iter().map(Arc::new)).collect())
     }
 
-    /// Stores the given cluster keys and deletes all other cluster key files. A crash partway through can leave a mix of old and new keys.
+    /// Stores the given cluster keys and deletes all other cluster key files. A crash partway
+    /// through can leave a mix of old and new keys.
     pub(super) fn store(&self, keys: &KeysByEpoch) -> Result<(), TrustError> {
         let mut keys: Vec<&ClusterKey> = keys.values().map(|key| &**key).collect();
         let Some(newest) = keys.pop() else { return Ok(()) };
-        let older: BTreeMap<PathBuf, &ClusterKey> = keys.into_iter().map(|key| (self.key_path(key), key)).collect();
+        let older: BTreeMap<PathBuf, &ClusterKey> =
+            keys.into_iter().map(|key| (self.key_path(key), key)).collect();
         for (path, key) in &older {
             key.save(path)?;
         }
         self.store_newest(newest)?;
         for path in self.older_key_files().map_err(|source| self.io_error("list", source))? {
             if !older.contains_key(&path) {
-                fs::remove_file(&path).map_err(|source| self.io_error("delete an old key", source))?;
+                fs::remove_file(&path)
+                    .map_err(|source| self.io_error("delete an old key", source))?;
             }
         }
         Ok(())
@@ -67,7 +73,8 @@ impl KeyFolder {
         if ClusterKey::read(&path)?.is_none_or(|old| old.fingerprint() != key.fingerprint()) {
             let new = self.key_path(key);
             key.save(&new)?;
-            fs::rename(&new, &path).map_err(|source| self.io_error("replace the cluster key", source))?;
+            fs::rename(&new, &path)
+                .map_err(|source| self.io_error("replace the cluster key", source))?;
         }
         Ok(())
     }
@@ -91,7 +98,8 @@ impl KeyFolder {
         Ok(found)
     }
 
-    /// Returns the addresses and key hashes of the other members. The list is empty if the file is missing or unreadable.
+    /// Returns the addresses and key hashes of the other members. The list is empty if the file is
+    /// missing or unreadable.
     pub(super) fn members(&self) -> Vec<(String, KeyHash)> {
         let text = fs::read(self.path.join(MEMBERS_FILE)).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()

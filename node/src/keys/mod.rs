@@ -1,31 +1,33 @@
 //! A node's keys: its own node key, and the cluster keys.
 //!
-//! A node holds the newest cluster key. After a key rotation, it also holds the older keys that are still valid. The replicated state
-//! records which keys are valid, and `key_upkeep.rs` updates this node's keys to match. The keys themselves are stored only in files
-//! (`keys/files.rs`).
+//! A node holds the newest cluster key. After a key rotation, it also holds the older keys that are
+//! still valid. The replicated state records which keys are valid, and `key_upkeep.rs` updates this
+//! node's keys to match. The keys themselves are stored only in files (`keys/files.rs`).
 
 mod files;
 mod obtain;
 pub(crate) mod secrets;
 
-pub use obtain::KeyError;
-
-use crate::config::Config;
-use files::KeyFolder;
-use parking_lot::RwLock;
-use sched_core::NodeId;
-use sched_core::access::ClusterKeyRecord;
-use sched_raft::Identity;
-use sched_trust::{
-    ClusterKey, Fingerprint, KeyHash, NodeCertificate, NodeKey, ServerTls, Token, TrustAnchor, TrustError,
-};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Creates the node's own key in a restored data folder, and stores the cluster keys, which are given as (epoch, PEM string) pairs. Returns
-/// the hash of the node's key.
+use files::KeyFolder;
+pub use obtain::KeyError;
+use parking_lot::RwLock;
+use sched_core::NodeId;
+use sched_core::access::ClusterKeyRecord;
+use sched_raft::Identity;
+use sched_trust::{
+    ClusterKey, Fingerprint, KeyHash, NodeCertificate, NodeKey, ServerTls, Token, TrustAnchor,
+    TrustError,
+};
+
+use crate::config::Config;
+
+/// Creates the node's own key in a restored data folder, and stores the cluster keys, which are
+/// given as (epoch, PEM string) pairs. Returns the hash of the node's key.
 ///
 /// # Errors
 /// Fails if a cluster key is invalid, or a file cannot be written.
@@ -36,7 +38,8 @@ pub(crate) fn restore(data: &Path, keys: &[(u32, String)]) -> Result<KeyHash, Tr
     Ok(own.hash())
 }
 
-/// Cluster keys by epoch. Until a key is recorded in the replicated state, its epoch is provisional and only serves to order the keys.
+/// Cluster keys by epoch. Until a key is recorded in the replicated state, its epoch is provisional
+/// and only serves to order the keys.
 type KeysByEpoch = BTreeMap<u32, Arc<ClusterKey>>;
 
 /// The keys of a node.
@@ -59,8 +62,8 @@ struct KeyRing {
     /// The cluster key that signs this node's certificate.
     issuer: Arc<ClusterKey>,
     certificate: Arc<NodeCertificate>,
-    /// Fingerprint of the oldest valid key, which nodes use to authenticate each other. They cannot use the newest key, because during a
-    /// rotation some nodes do not have it yet.
+    /// Fingerprint of the oldest valid key, which nodes use to authenticate each other. They cannot
+    /// use the newest key, because during a rotation some nodes do not have it yet.
     trusted: Fingerprint,
 }
 
@@ -69,8 +72,9 @@ impl KeyRing {
         let (Some(oldest), Some(newest)) = (keys.values().next(), keys.values().next_back()) else {
             return Err(TrustError::Key("the node would have no cluster key".to_owned()));
         };
-        // Choose the key that signs this node's certificate. Clients trust the oldest valid key, so take the newest key whose certificate
-        // chain leads to the oldest key. A key from an emergency rotation has no such chain.
+        // Choose the key that signs this node's certificate. Clients trust the oldest valid key, so
+        // take the newest key whose certificate chain leads to the oldest key. A key from an
+        // emergency rotation has no such chain.
         let known = oldest.certificates();
         let mut newest_first = keys.values().rev();
         let issuer = newest_first.find(|key| key.certificates().ends_with(&known));
@@ -86,16 +90,27 @@ impl KeyRing {
 }
 
 impl Keys {
-    /// Reads the keys in the data folder. A new node creates its own key, and gets the cluster key as configured.
+    /// Reads the keys in the data folder. A new node creates its own key, and gets the cluster key
+    /// as configured.
     ///
     /// # Errors
     /// Fails if no cluster key is available, or a file cannot be used.
-    pub(crate) async fn load(config: &Config, node: NodeId, is_member: bool) -> Result<Self, KeyError> {
+    pub(crate) async fn load(
+        config: &Config,
+        node: NodeId,
+        is_member: bool,
+    ) -> Result<Self, KeyError> {
         let folder = KeyFolder::new(&config.data_dir);
         let own = folder.node_key()?;
         let mut keys = folder.cluster_keys()?;
         if keys.is_empty() {
-            keys = obtain::cluster_keys(config, &folder, &own.self_signed_certificate(node.0)?, is_member).await?;
+            keys = obtain::cluster_keys(
+                config,
+                &folder,
+                &own.self_signed_certificate(node.0)?,
+                is_member,
+            )
+            .await?;
             folder.store(&keys)?;
         }
         Ok(Self::new(Some(folder), node, own, keys)?)
@@ -110,12 +125,22 @@ impl Keys {
         Self::new(None, node, NodeKey::generate()?, keys)
     }
 
-    fn new(folder: Option<KeyFolder>, node: NodeId, own: NodeKey, keys: KeysByEpoch) -> Result<Self, TrustError> {
+    fn new(
+        folder: Option<KeyFolder>,
+        node: NodeId,
+        own: NodeKey,
+        keys: KeysByEpoch,
+    ) -> Result<Self, TrustError> {
         let ring = KeyRing::new(keys, &own, node.0)?;
         Ok(Self {
             folder,
             node: node.0,
-            identity: Identity::new(own.hash(), ring.certificate.clone(), &ring.issuer, ring.trusted)?,
+            identity: Identity::new(
+                own.hash(),
+                ring.certificate.clone(),
+                &ring.issuer,
+                ring.trusted,
+            )?,
             tls: ServerTls::new(&ring.certificate)?,
             own,
             ring: RwLock::new(ring),
@@ -142,14 +167,14 @@ impl Keys {
         self.ring.read().certificate.clone()
     }
 
-    /// Returns the trust anchor for verifying that a server is a node of this cluster. The anchor is the oldest valid cluster key, because
-    /// some nodes still use that key during a rotation.
+    /// Returns the trust anchor for verifying that a server is a node of this cluster. The anchor
+    /// is the oldest valid cluster key, because some nodes still use that key during a rotation.
     pub(crate) fn trusted_servers(&self) -> TrustAnchor {
         TrustAnchor::Cluster(self.ring.read().trusted)
     }
 
-    /// Returns the admin token. The token carries the fingerprint of the oldest valid cluster key. A client with this token therefore
-    /// accepts all [`trusted`](Self::trusted_servers) servers.
+    /// Returns the admin token. The token carries the fingerprint of the oldest valid cluster key.
+    /// A client with this token therefore accepts all [`trusted`](Self::trusted_servers) servers.
     pub(crate) fn admin_token(&self) -> Token {
         let ring = self.ring.read();
         let mut token = ring.newest.admin_token();
@@ -165,7 +190,12 @@ impl Keys {
 
     /// Returns all cluster keys as PEM, by epoch.
     pub(crate) fn to_pem(&self) -> Vec<(u32, String)> {
-        self.ring.read().keys.iter().map(|(epoch, key)| (*epoch, key.to_pem().to_string())).collect()
+        self.ring
+            .read()
+            .keys
+            .iter()
+            .map(|(epoch, key)| (*epoch, key.to_pem().to_string()))
+            .collect()
     }
 
     /// Adds a cluster key and stores it. Blocks while it writes.
@@ -179,8 +209,9 @@ impl Keys {
         })
     }
 
-    /// Updates this node's keys to match the replicated record of valid keys. It gives each key the epoch (sequence number) from that
-    /// record, and drops keys that are no longer valid. Returns whether this node lacks the newest key. Blocks while it writes.
+    /// Updates this node's keys to match the replicated record of valid keys. It gives each key the
+    /// epoch (sequence number) from that record, and drops keys that are no longer valid. Returns
+    /// whether this node lacks the newest key. Blocks while it writes.
     ///
     /// # Errors
     /// Fails in the same cases as [`add`](Self::add).
@@ -221,11 +252,12 @@ impl Keys {
 
 /// Renumbers the keys with the epochs that are recorded in `trust`.
 ///
-/// A key that is missing from `trust` is either invalid or about to be recorded. Such a key is kept if its epoch is above all recorded
-/// epochs, or if this node lacks the newest recorded key.
+/// A key that is missing from `trust` is either invalid or about to be recorded. Such a key is kept
+/// if its epoch is above all recorded epochs, or if this node lacks the newest recorded key.
 fn assign_recorded_epochs(keys: &KeysByEpoch, trust: &ClusterKeyRecord) -> KeysByEpoch {
     let recorded = |key: &ClusterKey| trust.find_epoch(&key.fingerprint().0);
-    let mut sorted: KeysByEpoch = keys.values().filter_map(|key| Some((recorded(key)?, key.clone()))).collect();
+    let mut sorted: KeysByEpoch =
+        keys.values().filter_map(|key| Some((recorded(key)?, key.clone()))).collect();
     let newest = trust.epoch();
     let has_newest = sorted.contains_key(&newest);
     for (epoch, key) in keys.iter().filter(|(_, key)| recorded(key).is_none()) {

@@ -1,21 +1,25 @@
 //! Obtains the cluster key for a node that does not have it.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use sched_raft::{EnrollError, enroll};
+use sched_trust::{ClusterKey, NodeCertificate, Token, TokenError, TrustAnchor, TrustError, paths};
+use tokio::time::sleep;
+
 use super::KeysByEpoch;
 use super::files::KeyFolder;
 use crate::config::Config;
 use crate::stateful_set::StatefulSet;
-use sched_raft::{EnrollError, enroll};
-use sched_trust::{ClusterKey, NodeCertificate, Token, TokenError, TrustAnchor, TrustError, paths};
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::sleep;
 
 /// Pause before the members are asked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Number of retries between two logged warnings while this node waits for a member to provide the cluster key.
+/// Number of retries between two logged warnings while this node waits for a member to provide the
+/// cluster key.
 const RETRIES_PER_LOG_LINE: u32 = 10;
-/// After this many retries, a node that has lost the cluster key stops asking the other members, and tries other ways to get the key. The
-/// other members may have lost the key too, if they all run on this machine.
+/// After this many retries, a node that has lost the cluster key stops asking the other members,
+/// and tries other ways to get the key. The other members may have lost the key too, if they all
+/// run on this machine.
 const RETRIES_BEFORE_FALLBACK: u32 = 5;
 
 /// Why a node has no keys.
@@ -23,15 +27,17 @@ const RETRIES_BEFORE_FALLBACK: u32 = 5;
 pub enum KeyError {
     /// No source of the cluster key is configured.
     #[error(
-        "this node has no cluster key, and not all of its addresses are on this machine. For a new cluster, run `schednode key > cluster.key` \
-         once, copy the file to each node, and start it with --cluster-key-file cluster.key. For a new node of an existing cluster, run \
-         `schedcli token create NAME --role node` there, and start the node with the command that it prints"
+        "this node has no cluster key, and not all of its addresses are on this machine. For a \
+         new cluster, run `schednode key > cluster.key` once, copy the file to each node, and \
+         start it with --cluster-key-file cluster.key. For a new node of an existing cluster, \
+         run `schedcli token create NAME --role node` there, and start the node with the command \
+         that it prints"
     )]
     Missing,
     /// The user's shared cluster key cannot be located, because no home or state folder is set.
     #[error(
-        "neither HOME nor XDG_STATE_HOME is set, so the nodes on this machine have no common cluster key; set one of them, or use \
-         --cluster-key-file"
+        "neither HOME nor XDG_STATE_HOME is set, so the nodes on this machine have no common \
+         cluster key; set one of them, or use --cluster-key-file"
     )]
     NoHome,
     /// `stateful_set` is set, but the node is not running in a Kubernetes pod.
@@ -48,8 +54,9 @@ pub enum KeyError {
     Trust(#[from] TrustError),
 }
 
-/// Gets the cluster keys from the first available source, in this order: the key file, the StatefulSet's Secret, the other members (if this
-/// node is a member that lost its key), the members in `join`, and the user's own key. The argument `itself` is a self-signed certificate,
+/// Gets the cluster keys from the first available source, in this order: the key file, the
+/// StatefulSet's Secret, the other members (if this node is a member that lost its key), the
+/// members in `join`, and the user's own key. The argument `itself` is a self-signed certificate,
 /// which proves that this node holds its node key.
 pub(super) async fn cluster_keys(
     config: &Config,
@@ -67,7 +74,9 @@ pub(super) async fn cluster_keys(
         return Ok(keys);
     }
     match &config.token {
-        Some(token) if !config.join.is_empty() => from_join_token(config, &token.parse()?, itself).await,
+        Some(token) if !config.join.is_empty() => {
+            from_join_token(config, &token.parse()?, itself).await
+        }
         _ if config.is_local() => Ok(single_key_map(load_user_key(config)?)),
         _ => Err(KeyError::Missing),
     }
@@ -85,8 +94,8 @@ fn from_file(config: &Config) -> Result<ClusterKey, TrustError> {
     })
 }
 
-/// Asks the other members for the cluster keys after this node has lost them. The members recognize this node by its node key. Returns
-/// `None` if the caller should try another source.
+/// Asks the other members for the cluster keys after this node has lost them. The members recognize
+/// this node by its node key. Returns `None` if the caller should try another source.
 async fn from_members(
     config: &Config,
     folder: &KeyFolder,
@@ -116,8 +125,13 @@ async fn from_members(
     }
 }
 
-/// Exchanges the join token for the keys. The token contains the fingerprint that identifies the cluster.
-async fn from_join_token(config: &Config, token: &Token, itself: &NodeCertificate) -> Result<KeysByEpoch, KeyError> {
+/// Exchanges the join token for the keys. The token contains the fingerprint that identifies the
+/// cluster.
+async fn from_join_token(
+    config: &Config,
+    token: &Token,
+    itself: &NodeCertificate,
+) -> Result<KeysByEpoch, KeyError> {
     let (trusted, text) = (TrustAnchor::Cluster(token.cluster), token.to_text());
     let mut round = 0;
     loop {
@@ -139,18 +153,25 @@ pub(super) fn parse_pem_keys(keys: &[(u32, String)]) -> Result<KeysByEpoch, Trus
 
 fn log_waiting(round: u32, error: &EnrollError) {
     if round.is_multiple_of(RETRIES_PER_LOG_LINE) {
-        tracing::warn!(%error, "waiting for the cluster key; --cluster-key-file FILE can also provide it");
+        tracing::warn!(
+            %error,
+            "waiting for the cluster key; --cluster-key-file FILE can also provide it"
+        );
     }
 }
 
-/// Returns the cluster key that all of this user's nodes and clients on this machine share. If there is no home folder, a single-node
-/// cluster generates its own key instead.
+/// Returns the cluster key that all of this user's nodes and clients on this machine share. If
+/// there is no home folder, a single-node cluster generates its own key instead.
 fn load_user_key(config: &Config) -> Result<ClusterKey, KeyError> {
     let is_alone = config.join.is_empty() && config.initial_cluster.len() <= 1;
     match paths::user_cluster_key_path(&|name| std::env::var_os(name)) {
         Some(path) => match ClusterKey::read_or_create(&path) {
             Err(error) if is_alone && !path.exists() => {
-                tracing::warn!(%error, "no cluster key for this user, the node gets one of its own; clients need SCHED_DATA_DIR");
+                tracing::warn!(
+                    %error,
+                    "no cluster key for this user, the node gets one of its own; clients need \
+                     SCHED_DATA_DIR"
+                );
                 Ok(ClusterKey::generate()?)
             }
             read => Ok(read?),

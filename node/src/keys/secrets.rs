@@ -1,18 +1,22 @@
 //! Encrypts and decrypts secrets with AES-256-GCM, using a separate key for each value.
 //!
-//! A value's key is derived from the cluster key, a random salt, and the secret's namespace, name and version. As a result, no key is used
-//! for two values, and a ciphertext can be decrypted only under its original id. The leader sends a secret to a worker only for an attempt
-//! that is assigned to that worker.
+//! A value's key is derived from the cluster key, a random salt, and the secret's namespace, name
+//! and version. As a result, no key is used for two values, and a ciphertext can be decrypted only
+//! under its original id. The leader sends a secret to a worker only for an attempt that is
+//! assigned to that worker.
 
-use crate::keys::Keys;
+use std::sync::Arc;
+
 use reqwest::Url;
 use sched_core::Rejection;
 use sched_core::access::{AllowList, ClusterKeyRecord, EncryptedValue, Provider};
 use sched_trust::{ClusterKey, SingleUseKey};
-use std::sync::Arc;
 use zeroize::Zeroizing;
 
-/// Identifies one version of a secret. A value can be decrypted only under the id that it was encrypted for.
+use crate::keys::Keys;
+
+/// Identifies one version of a secret. A value can be decrypted only under the id that it was
+/// encrypted for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SecretId<'a> {
     pub(crate) namespace: &'a str,
@@ -27,13 +31,14 @@ impl<'a> SecretId<'a> {
     }
 
     fn derive_key(self, cluster: &ClusterKey, salt: &[u8]) -> Option<SingleUseKey> {
-        let key = cluster.derive_secret_encryption_key(salt, self.namespace, self.name, self.version);
+        let key =
+            cluster.derive_secret_encryption_key(salt, self.namespace, self.name, self.version);
         SingleUseKey::new(&key[..])
     }
 }
 
-/// Encrypts a value with a cluster key, and records the key's epoch in the result. Returns `None` only if the value is too large for the
-/// cipher.
+/// Encrypts a value with a cluster key, and records the key's epoch in the result. Returns `None`
+/// only if the value is too large for the cipher.
 pub(crate) fn encrypt(
     (epoch, cluster): (u32, &ClusterKey),
     place: SecretId<'_>,
@@ -44,7 +49,8 @@ pub(crate) fn encrypt(
     Some(EncryptedValue { epoch, salt, ciphertext })
 }
 
-/// Decrypts a secret's value. Returns `None` if the value was encrypted with a different cluster key, or for a different `SecretId`.
+/// Decrypts a secret's value. Returns `None` if the value was encrypted with a different cluster
+/// key, or for a different `SecretId`.
 pub(crate) fn decrypt(
     cluster: &ClusterKey,
     place: SecretId<'_>,
@@ -53,42 +59,57 @@ pub(crate) fn decrypt(
     place.derive_key(cluster, &sealed.salt)?.decrypt(&sealed.ciphertext)
 }
 
-/// Returns the cluster key for an epoch, if this node has that key. The replicated record `trust` decides which key belongs to the epoch,
-/// because this node's own numbering of its keys may briefly differ from the cluster's.
-pub(crate) fn key_for_epoch(keys: &Keys, trust: &ClusterKeyRecord, epoch: u32) -> Option<Arc<ClusterKey>> {
+/// Returns the cluster key for an epoch, if this node has that key. The replicated record `trust`
+/// decides which key belongs to the epoch, because this node's own numbering of its keys may
+/// briefly differ from the cluster's.
+pub(crate) fn key_for_epoch(
+    keys: &Keys,
+    trust: &ClusterKeyRecord,
+    epoch: u32,
+) -> Option<Arc<ClusterKey>> {
     let fingerprint = trust.keys.get(&epoch)?;
-    keys.all_cluster_keys().into_iter().map(|(_, key)| key).find(|key| key.fingerprint().0 == *fingerprint)
+    keys.all_cluster_keys()
+        .into_iter()
+        .map(|(_, key)| key)
+        .find(|key| key.fingerprint().0 == *fingerprint)
 }
 
 /// Returns the newest cluster key and its epoch, for encrypting new values.
 ///
 /// # Errors
 /// Fails if this node has not received that key yet.
-pub(crate) fn newest_key(keys: &Keys, trust: &ClusterKeyRecord) -> Result<(u32, Arc<ClusterKey>), Rejection> {
+pub(crate) fn newest_key(
+    keys: &Keys,
+    trust: &ClusterKeyRecord,
+) -> Result<(u32, Arc<ClusterKey>), Rejection> {
     let epoch = trust.epoch();
-    key_for_epoch(keys, trust, epoch)
-        .map(|key| (epoch, key))
-        .ok_or_else(|| Rejection::overloaded(
-            "the leader does not have the newest cluster key yet; if a node was lost with it, run `schedcli cluster rotate-key`",
+    key_for_epoch(keys, trust, epoch).map(|key| (epoch, key)).ok_or_else(|| {
+        Rejection::overloaded(
+            "the leader does not have the newest cluster key yet; if a node was lost with it, \
+             run `schedcli cluster rotate-key`",
             1000,
-        ))
+        )
+    })
 }
 
-/// Parses one entry in the list of hosts that a secret may be sent to. `HOST` and `HOST:PORT` mean HTTPS. For plain HTTP, the entry must
-/// start with `http://`.
+/// Parses one entry in the list of hosts that a secret may be sent to. `HOST` and `HOST:PORT` mean
+/// HTTPS. For plain HTTP, the entry must start with `http://`.
 pub(crate) fn parse_host(entry: &str) -> Result<Url, Rejection> {
     let scheme = if entry.contains("://") { "" } else { "https://" };
-    let is_origin =
-        |url: &Url| url.scheme().starts_with("http") && url.as_str() == url.origin().ascii_serialization() + "/";
+    let is_origin = |url: &Url| {
+        url.scheme().starts_with("http") && url.as_str() == url.origin().ascii_serialization() + "/"
+    };
     let url = Url::parse(&format!("{scheme}{entry}")).ok().filter(is_origin);
     url.filter(|_| !entry.contains('*')).ok_or_else(|| {
-        let expected = "expected for example api.example.org, api.example.org:8443 or http://10.0.0.7:8080";
+        let expected =
+            "expected for example api.example.org, api.example.org:8443 or http://10.0.0.7:8080";
         Rejection::invalid("hosts", format!("{entry:?} is not a host; {expected}"))
     })
 }
 
-/// Whether a secret that is restricted to `hosts` may be sent to the URL `address`. The scheme must match, because an eavesdropper can read
-/// plain HTTP. The port must also match, because any user of an allowed host could run a server on another port.
+/// Whether a secret that is restricted to `hosts` may be sent to the URL `address`. The scheme must
+/// match, because an eavesdropper can read plain HTTP. The port must also match, because any user
+/// of an allowed host could run a server on another port.
 pub(crate) fn may_send_to(hosts: &AllowList, address: &str) -> bool {
     let Some(entries) = hosts.names() else { return true };
     let mut allowed = entries.iter().filter_map(|entry| parse_host(entry).ok());
@@ -97,8 +118,9 @@ pub(crate) fn may_send_to(hosts: &AllowList, address: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::NodeId;
+
+    use super::*;
 
     #[test]
     fn only_recorded_keys_are_used() {

@@ -1,8 +1,10 @@
-use super::*;
-use crate::config::Settings;
 use std::collections::BTreeSet;
 use std::fs;
+
 use tempfile::TempDir;
+
+use super::*;
+use crate::config::Settings;
 
 const NODE: NodeId = NodeId(7);
 
@@ -25,8 +27,11 @@ fn trust(keys: &[(u32, &ClusterKey)]) -> ClusterKeyRecord {
 fn config(dir: &TempDir, key: &ClusterKey) -> Config {
     let file = dir.path().join("given.key");
     key.save(&file).unwrap();
-    let settings =
-        Settings { data_dir: Some(dir.path().join("data")), cluster_key_file: Some(file), ..Settings::default() };
+    let settings = Settings {
+        data_dir: Some(dir.path().join("data")),
+        cluster_key_file: Some(file),
+        ..Settings::default()
+    };
     Config::resolve(settings).unwrap()
 }
 
@@ -70,9 +75,12 @@ async fn non_local_node_does_not_start_without_a_key() {
     let config = Config::resolve(settings).unwrap();
     for is_member in [false, true] {
         let error = Keys::load(&config, NODE, is_member).await.err().unwrap().to_string();
-        for remedy in
-            ["schednode key > cluster.key", "--cluster-key-file", "schedcli token create", "the command that it prints"]
-        {
+        for remedy in [
+            "schednode key > cluster.key",
+            "--cluster-key-file",
+            "schedcli token create",
+            "the command that it prints",
+        ] {
             assert!(error.contains(remedy), "{error}");
         }
     }
@@ -132,8 +140,13 @@ fn keys_are_synced_with_the_trust_record() {
         for (epoch, key) in *has {
             keys.add(*epoch, copy(key)).unwrap();
         }
-        assert_eq!(keys.sync_with_valid_keys_record(&trust(record)).unwrap(), *lacks_newest, "{what}");
-        let expected: Vec<_> = expected.iter().map(|(epoch, key)| (*epoch, key.fingerprint())).collect();
+        assert_eq!(
+            keys.sync_with_valid_keys_record(&trust(record)).unwrap(),
+            *lacks_newest,
+            "{what}"
+        );
+        let expected: Vec<_> =
+            expected.iter().map(|(epoch, key)| (*epoch, key.fingerprint())).collect();
         assert_eq!(epochs(&keys), expected, "{what}");
     }
 }
@@ -148,7 +161,9 @@ fn interrupted_replacement_leaves_usable_keys() {
     let path = dir.path().join("keys").join(format!("cluster-{}.key", new.fingerprint()));
     new.save(&path).unwrap();
     assert_eq!(folder.cluster_keys().unwrap().len(), 2);
-    folder.store(&KeysByEpoch::from([(0, Arc::new(copy(&old))), (1, Arc::new(copy(&new)))])).unwrap();
+    folder
+        .store(&KeysByEpoch::from([(0, Arc::new(copy(&old))), (1, Arc::new(copy(&new)))]))
+        .unwrap();
     let found = folder.cluster_keys().unwrap();
     assert_eq!(found[&1].fingerprint(), new.fingerprint());
     assert_eq!(found.len(), 2);

@@ -1,10 +1,9 @@
-//! Acts on the effects of applied commands. It wakes the leader's other duties, and tells workers to start or kill attempts.
+//! Acts on the effects of applied commands. It wakes the leader's other duties, and tells workers
+//! to start or kill attempts.
 
-use super::LeaderTerm;
-use super::workers::link::Link;
-use super::workers::starts::{AssignedAttempt, LastTask};
-use crate::shared::StopOnFault;
-use crate::state;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use prost::Message as _;
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::run::{PARENT_CLASS, RunState};
@@ -12,11 +11,16 @@ use sched_core::tables::View;
 use sched_core::{LeaderHint, StorageFault};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker::ToWorker;
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
-/// Maximum total size of the start requests in one message to a worker. It is far below the message size limit of 16 MiB.
+use super::LeaderTerm;
+use super::workers::link::Link;
+use super::workers::starts::{AssignedAttempt, LastTask};
+use crate::shared::StopOnFault;
+use crate::state;
+
+/// Maximum total size of the start requests in one message to a worker. It is far below the message
+/// size limit of 16 MiB.
 const MESSAGE_PART_BYTES_MAX: usize = 1024 * 1024;
 
 /// Forwards effects until the term ends.
@@ -25,7 +29,11 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
         match effects.recv().await {
             Ok(batch) => forward_effects(&term, &batch).or_stop(),
             Err(RecvError::Lagged(missed)) => {
-                tracing::debug!(missed, term = term.number, "effects missed, rescanning all duties");
+                tracing::debug!(
+                    missed,
+                    term = term.number,
+                    "effects missed, rescanning all duties"
+                );
                 term.ticker.request_full_scan();
                 term.drain.notify_one();
                 term.expand.notify_one();
@@ -34,7 +42,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
                 term.notify.notify_one();
                 resend_assigned_runs(&term).or_stop();
             }
-            // The replica has stopped. Just wait, because all leader duties, including this loop, will be stopped soon.
+            // The replica has stopped. Just wait, because all leader duties, including this loop,
+            // will be stopped soon.
             Err(RecvError::Closed) => std::future::pending().await,
         }
     }
@@ -59,10 +68,12 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
                 if let Some(start) = assigned.build_start_message(term, view, &last)? {
                     if start.attempt_number == 1 {
                         let late = term.clock.now().as_millis() - start.scheduled_at_ms;
-                        // A backfill run is due in the past on purpose, so it does not count as late. Checking `late` first avoids reading
-                        // the run's record in most cases.
+                        // A backfill run is due in the past on purpose, so it does not count as
+                        // late. Checking `late` first avoids reading the run's record in most
+                        // cases.
                         let is_backfill = late > sched_core::limits::MISSED_THRESHOLD_MS
-                            && crate::state::read_run(&*view, *run)?.is_some_and(|run| run.origin.is_backfill());
+                            && crate::state::read_run(&*view, *run)?
+                                .is_some_and(|run| run.origin.is_backfill());
                         let late = if is_backfill { 0 } else { late };
                         term.counters.lateness.observe(u64::try_from(late).unwrap_or(0));
                     }
@@ -82,11 +93,13 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
                 _ => {}
             },
             LeaderHint::LineAdvanced(line) => drop(term.advanced_lines.lock().insert(*line)),
-            LeaderHint::SessionEnded { session } => term.registry.remove(*session, "the session was closed"),
-            LeaderHint::WakeNotifier => term.notify.notify_one(),
-            LeaderHint::LocalTaskChanged | LeaderHint::AccessChanged | LeaderHint::WorkerDrained { .. } => {
-                term.local_tasks.notify_one()
+            LeaderHint::SessionEnded { session } => {
+                term.registry.remove(*session, "the session was closed")
             }
+            LeaderHint::WakeNotifier => term.notify.notify_one(),
+            LeaderHint::LocalTaskChanged
+            | LeaderHint::AccessChanged
+            | LeaderHint::WorkerDrained { .. } => term.local_tasks.notify_one(),
             // Handled by watchers, `dispatcher`, `events`, `monitor_pings` and `traces`.
             LeaderHint::RunReady(_)
             | LeaderHint::AttemptEnded { .. }
@@ -105,8 +118,8 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
     Ok(())
 }
 
-/// Sends starts, kills and recalls to a worker. They are split into several messages if needed, so that each message stays far below the
-/// size limit.
+/// Sends starts, kills and recalls to a worker. They are split into several messages if needed, so
+/// that each message stays far below the size limit.
 pub(crate) fn send_in_parts(link: &Link, message: ToWorker) {
     let ToWorker { runs, kills, recalls, .. } = message;
     let (mut part, mut bytes) = (ToWorker::default(), 0);
@@ -119,7 +132,8 @@ pub(crate) fn send_in_parts(link: &Link, message: ToWorker) {
         bytes += size;
         part.runs.push(run);
     }
-    // Send the kill requests last, because a worker ignores a request to kill an attempt that it has not received yet.
+    // Send the kill requests last, because a worker ignores a request to kill an attempt that it
+    // has not received yet.
     part.kills = kills;
     part.recalls = recalls;
     if part != ToWorker::default() {
@@ -127,7 +141,8 @@ pub(crate) fn send_in_parts(link: &Link, message: ToWorker) {
     }
 }
 
-/// Resends all assigned runs to the connected workers. This is safe because a worker never starts the same attempt twice.
+/// Resends all assigned runs to the connected workers. This is safe because a worker never starts
+/// the same attempt twice.
 fn resend_assigned_runs(term: &LeaderTerm) -> Result<(), StorageFault> {
     let view = term.replica.view();
     for (session, link) in term.registry.connected_sessions() {
@@ -137,8 +152,9 @@ fn resend_assigned_runs(term: &LeaderTerm) -> Result<(), StorageFault> {
     Ok(())
 }
 
-/// Builds a message with a start request for each run assigned to `session`, and a kill request for each run that is being stopped.
-/// Attempts for which `knows` returns true get neither. The message also recalls all calls that were prefetched before their job changed.
+/// Builds a message with a start request for each run assigned to `session`, and a kill request for
+/// each run that is being stopped. Attempts for which `knows` returns true get neither. The message
+/// also recalls all calls that were prefetched before their job changed.
 pub(crate) fn assigned_runs_message(
     term: &LeaderTerm,
     view: &impl View,
@@ -153,7 +169,9 @@ pub(crate) fn assigned_runs_message(
         let Some((token, _)) = run.state.current_attempt_and_session() else {
             continue;
         };
-        if state::read_task_status(view, id.task)?.is_some_and(|status| run.must_be_recalled(&status)) {
+        if state::read_task_status(view, id.task)?
+            .is_some_and(|status| run.must_be_recalled(&status))
+        {
             message.recalls.push(attempt_to_wire(id, token));
         }
         if knows(id, token) {

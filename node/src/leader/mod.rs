@@ -1,9 +1,9 @@
-//! The leader's duties, which are its background tasks. They start once this node is the leader and its tables are up to date, and stop
-//! when it loses leadership.
+//! The leader's duties, which are its background tasks. They start once this node is the leader and
+//! its tables are up to date, and stop when it loses leadership.
 //!
-//! [`supervise_leader_jobs`] owns all duties. It stops the old term's duties before it starts the duties for a new term. A duty keeps its
-//! state in the [`LeaderTerm`], so late work from an old term cannot affect a newer term. A new leader can rebuild all this state from the
-//! tables.
+//! [`supervise_leader_jobs`] owns all duties. It stops the old term's duties before it starts the
+//! duties for a new term. A duty keeps its state in the [`LeaderTerm`], so late work from an old
+//! term cannot affect a newer term. A new leader can rebuild all this state from the tables.
 
 pub(crate) mod alerts;
 pub(crate) mod cluster;
@@ -12,14 +12,14 @@ pub(crate) mod scheduling;
 mod traces;
 pub(crate) mod workers;
 
-pub(crate) use cluster::keys::reencrypt_secrets;
-pub(crate) use workers::link::OutputError;
-pub(crate) use workers::sessions::serve_stream;
-pub(crate) use workers::starts::{find_secret, may_use_secret};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use crate::auth::{Authenticator, reporter};
-use crate::shared::{SharedNodeState, StopOnFault, offload};
 use alerts::{monitor_pings, notify, problems, quorum};
+pub(crate) use cluster::keys::reencrypt_secrets;
 use cluster::{clocks, disk_guard, keys, membership, upgrade};
 use parking_lot::Mutex;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
@@ -28,36 +28,40 @@ use sched_proto::v1::{ReplicaState, WorkerFault};
 use sched_raft::ProposeError;
 use sched_storage::StateView;
 use scheduling::{
-    calendar_sync, dispatcher, expander, janitor, minute_tick, refresh, releaser, spool_release, sweeper, ticker,
+    calendar_sync, dispatcher, expander, janitor, minute_tick, refresh, releaser, spool_release,
+    sweeper, ticker,
 };
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Deref;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+pub(crate) use workers::link::OutputError;
 use workers::registry::WorkerRegistry;
+pub(crate) use workers::sessions::serve_stream;
+pub(crate) use workers::starts::{find_secret, may_use_secret};
 use workers::{leases, local_tasks, polls, reports};
+
+use crate::auth::{Authenticator, reporter};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
 
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a duty repeats a failed proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Minimum time between two rounds of the ticker. A run's result also waits up to this long, so that it can share a log entry with other
-/// commands. Batching pays off under load, because the overhead of one log entry costs as much as processing several runs.
+/// Minimum time between two rounds of the ticker. A run's result also waits up to this long, so
+/// that it can share a log entry with other commands. Batching pays off under load, because the
+/// overhead of one log entry costs as much as processing several runs.
 const BATCH_INTERVAL: Duration = Duration::from_millis(30);
 
-/// The state for one term in which this node is the leader. It dereferences to the node state that all layers share.
+/// The state for one term in which this node is the leader. It dereferences to the node state that
+/// all layers share.
 pub(crate) struct LeaderTerm {
     shared: Arc<SharedNodeState>,
     pub(crate) number: u64,
-    /// Leader time at the start of the term. A task with an earlier due time became due under a previous leader, or while there was no
-    /// leader.
+    /// Leader time at the start of the term. A task with an earlier due time became due under a
+    /// previous leader, or while there was no leader.
     pub(crate) since: Timestamp,
     pub(crate) began: Instant,
     pub(crate) registry: WorkerRegistry,
@@ -70,13 +74,14 @@ pub(crate) struct LeaderTerm {
     notify: Notify,
     reports: reports::Queue,
     pollers: polls::Pollers,
-    /// Ids of the queues and groups in which a run has ended since the last check for stalled queues.
+    /// Ids of the queues and groups in which a run has ended since the last check for stalled
+    /// queues.
     advanced_lines: Mutex<BTreeSet<u64>>,
-    /// Set while this node's clock, or the time in the replicated state, differs too much from a majority of the clocks. No due task is
-    /// started while this flag is set.
+    /// Set while this node's clock, or the time in the replicated state, differs too much from a
+    /// majority of the clocks. No due task is started while this flag is set.
     clock_apart: AtomicBool,
-    /// Set while a majority of the nodes agree with the leader's clock, but the time in the replicated state is too far ahead of that
-    /// clock.
+    /// Set while a majority of the nodes agree with the leader's clock, but the time in the
+    /// replicated state is too far ahead of that clock.
     state_ahead: AtomicBool,
     /// Set while too few voters have enough free disk space. The disk guard then rejects new work.
     refusing_work: AtomicBool,
@@ -110,7 +115,8 @@ impl LeaderTerm {
         offload(move || read(&shared.replica.view(), &shared).or_stop()).await.ok()
     }
 
-    /// Proposes the commands together, and returns whether all were applied. Otherwise it logs the message `failure`.
+    /// Proposes the commands together, and returns whether all were applied. Otherwise it logs the
+    /// message `failure`.
     pub(crate) async fn try_propose(&self, commands: Vec<Command>, failure: &str) -> bool {
         let items = commands.into_iter().map(CommandWithOrigin::from_leader).collect();
         let error = self.replica.propose_internal(items).await.into_iter().find_map(Result::err);
@@ -152,8 +158,9 @@ impl Leadership {
     }
 }
 
-/// Starts the leader's duties whenever this node gains leadership, and stops them whenever the node loses leadership. Also runs the
-/// background task that sends this node's reports to the current leader. Returns when `stop` is cancelled.
+/// Starts the leader's duties whenever this node gains leadership, and stops them whenever the node
+/// loses leadership. Also runs the background task that sends this node's reports to the current
+/// leader. Returns when `stop` is cancelled.
 pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: CancellationToken) {
     let shared = &leadership.auth.shared;
     let _reporter = AbortOnDropHandle::new(tokio::spawn(reporter::run(leadership.auth.clone())));
@@ -168,14 +175,19 @@ pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: Can
             () = stop.cancelled() => {}
             _ = roles.wait_for(|role| !role.leading || role.term != number) => {}
             ended = duties.join_next() => {
-                // A duty has ended. Duties never return, so it must have panicked. Exit, because a leader that does not perform all its
-                // duties is worse than no leader.
-                tracing::error!(?ended, term = number, "leader duty failed; stopping this node so that another one leads");
+                // A duty has ended. Duties never return, so it must have panicked. Exit, because a
+                // leader that does not perform all its duties is worse than no leader.
+                tracing::error!(
+                    ?ended,
+                    term = number,
+                    "leader duty failed; stopping this node so that another one leads"
+                );
                 std::process::exit(sched_raft::FATAL_EXIT_CODE);
             }
         }
         *leadership.term.lock() = None;
-        // Each duty is cancelled at an await point, so its last proposal may or may not commit. The next leader sees the outcome in the tables.
+        // Each duty is cancelled at an await point, so its last proposal may or may not commit. The
+        // next leader sees the outcome in the tables.
         duties.shutdown().await;
         term.registry.close(shared.remote_leader_address().unwrap_or_default());
         shared.clock.end_term();
@@ -185,7 +197,8 @@ pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: Can
 
 fn start_duties(shared: &Arc<SharedNodeState>, number: u64) -> (Arc<LeaderTerm>, JoinSet<()>) {
     // Subscribe to effects before reading the tables, so that no effect is missed.
-    let [effects, dispatch, signals, closed] = [(); 4].map(|()| shared.replica.subscribe_to_effects());
+    let [effects, dispatch, signals, closed] =
+        [(); 4].map(|()| shared.replica.subscribe_to_effects());
     let (reports, queue) = reports::new_queue();
     let term = Arc::new(LeaderTerm {
         shared: shared.clone(),
@@ -202,8 +215,8 @@ fn start_duties(shared: &Arc<SharedNodeState>, number: u64) -> (Arc<LeaderTerm>,
         notify: Notify::new(),
         reports,
         pollers: polls::Pollers::new(shared.config.connections_max),
-        // Assume at first that the clocks disagree, so that no due task starts until the leader has compared clocks with a majority of
-        // the nodes.
+        // Assume at first that the clocks disagree, so that no due task starts until the leader has
+        // compared clocks with a majority of the nodes.
         clock_apart: AtomicBool::new(true),
         refusing_work: AtomicBool::new(false),
         low_disks: Mutex::default(),
@@ -214,7 +227,12 @@ fn start_duties(shared: &Arc<SharedNodeState>, number: u64) -> (Arc<LeaderTerm>,
         replicas: Mutex::default(),
         state_ahead: AtomicBool::new(false),
     });
-    tracing::info!(node = %shared.replica.node(), term = number, workers = term.registry.len(), "leading");
+    tracing::info!(
+        node = %shared.replica.node(),
+        term = number,
+        workers = term.registry.len(),
+        "leading"
+    );
     let mut tasks = JoinSet::new();
     tasks.spawn(effects::run(term.clone(), effects));
     tasks.spawn(notify::run(term.clone()));
@@ -248,9 +266,12 @@ async fn propose_one(shared: &SharedNodeState, command: Command) -> Result<Reply
     propose_item(shared, CommandWithOrigin::from_leader(command)).await
 }
 
-/// Proposes a command repeatedly until it is fully applied or rejected. The command must be safe to repeat. There is no retry limit,
-/// because the calling duty is cancelled when the term ends.
-async fn propose_until_complete(shared: &SharedNodeState, command: Command) -> Result<(), ProposeError> {
+/// Proposes a command repeatedly until it is fully applied or rejected. The command must be safe to
+/// repeat. There is no retry limit, because the calling duty is cancelled when the term ends.
+async fn propose_until_complete(
+    shared: &SharedNodeState,
+    command: Command,
+) -> Result<(), ProposeError> {
     loop {
         match propose_one(shared, command.clone()).await {
             Ok(Reply::Count { more: true, .. }) => {}
@@ -265,7 +286,10 @@ async fn propose_until_complete(shared: &SharedNodeState, command: Command) -> R
 }
 
 /// Proposes a command from the leader or a worker, with priority over client commands.
-async fn propose_item(shared: &SharedNodeState, item: CommandWithOrigin) -> Result<Reply, ProposeError> {
+async fn propose_item(
+    shared: &SharedNodeState,
+    item: CommandWithOrigin,
+) -> Result<Reply, ProposeError> {
     let mut replies = shared.replica.propose_internal(vec![item]).await;
     replies.pop().unwrap_or(Err(ProposeError::Stopped))
 }

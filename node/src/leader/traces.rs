@@ -1,20 +1,23 @@
-//! Tracing of runs. Each run gets a span. One child span covers the wait for a worker, and the workers record a child span for each
-//! attempt.
+//! Tracing of runs. Each run gets a span. One child span covers the wait for a worker, and the
+//! workers record a child span for each attempt.
 //!
-//! The ids of a run's span are derived from the run, so every leader computes the same ids and nothing has to be stored. Tracing is best
-//! effort: a run gets no span if no leader observes its end.
+//! The ids of a run's span are derived from the run, so every leader computes the same ids and
+//! nothing has to be stored. Tracing is best effort: a run gets no span if no leader observes its
+//! end.
 
-use super::LeaderTerm;
-use crate::shared::{SharedNodeState, StopOnFault};
-use crate::state;
+use std::sync::Arc;
+
 use sched_core::ids::RunId;
 use sched_core::run::{Run, RunState};
 use sched_core::task::trace::TraceContext;
 use sched_core::task::{ScheduleKind, Task};
 use sched_core::{LeaderHint, StorageFault};
 use sched_worker::traces::{KeyValue, Span, SpanKind};
-use std::sync::Arc;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
+
+use super::LeaderTerm;
+use crate::shared::{SharedNodeState, StopOnFault};
+use crate::state;
 
 /// The trace context of a run's span, and the contexts of related spans.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -22,29 +25,42 @@ struct SpanContexts {
     own: TraceContext,
     /// Trace context of the call that requested the run. It is the span's parent.
     parent: Option<TraceContext>,
-    /// Trace context of the call that submitted the recurring task. This context is not the parent of the run's span, because a trace that
-    /// contained every run of the task would never end.
+    /// Trace context of the call that submitted the recurring task. This context is not the parent
+    /// of the run's span, because a trace that contained every run of the task would never end.
     cause: Option<TraceContext>,
 }
 
-/// Returns the trace context of the call that requested this run, if any. For a one-time task, this is the call that submitted the task.
+/// Returns the trace context of the call that requested this run, if any. For a one-time task, this
+/// is the call that submitted the task.
 fn caller_trace(run: &Run, task: &Task) -> Option<TraceContext> {
-    let is_only_run =
-        ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot && run.origin.is_scheduled();
+    let is_only_run = ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot
+        && run.origin.is_scheduled();
     run.trace.or(task.trace.filter(|_| is_only_run))
 }
 
 fn span_contexts(cluster: &str, run: &Run, task: &Task) -> SpanContexts {
-    // Include `tries_before` in the seed, so that a run gets a new span when an operator retries it.
+    // Include `tries_before` in the seed, so that a run gets a new span when an operator retries
+    // it.
     let seed = format!("{cluster} {} {}", run.id, run.tries_before.unwrap_or(0));
     match caller_trace(run, task) {
-        Some(parent) => SpanContexts { own: parent.child(seed.as_bytes()), parent: Some(parent), cause: None },
-        None => SpanContexts { own: TraceContext::new(seed.as_bytes(), true), parent: None, cause: task.trace },
+        Some(parent) => {
+            SpanContexts { own: parent.child(seed.as_bytes()), parent: Some(parent), cause: None }
+        }
+        None => SpanContexts {
+            own: TraceContext::new(seed.as_bytes(), true),
+            parent: None,
+            cause: task.trace,
+        },
     }
 }
 
-/// Returns the trace context for the attempts of a run. If no trace collector is configured, the caller's context is passed on unchanged.
-pub(crate) fn attempt_trace_context(shared: &SharedNodeState, run: &Run, task: &Task) -> Option<TraceContext> {
+/// Returns the trace context for the attempts of a run. If no trace collector is configured, the
+/// caller's context is passed on unchanged.
+pub(crate) fn attempt_trace_context(
+    shared: &SharedNodeState,
+    run: &Run,
+    task: &Task,
+) -> Option<TraceContext> {
     if shared.tracer.is_enabled() {
         Some(span_contexts(&shared.cluster_id(), run, task).own)
     } else {
@@ -64,7 +80,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
             Err(RecvError::Lagged(lost)) => {
                 tracing::debug!(lost, term = term.number, "effects missed, some runs have no span");
             }
-            // The replica has stopped. Just wait, because all leader duties, including this loop, will be stopped soon.
+            // The replica has stopped. Just wait, because all leader duties, including this loop,
+            // will be stopped soon.
             Err(RecvError::Closed) => std::future::pending().await,
         }
     }
@@ -74,9 +91,11 @@ fn record_spans(shared: &SharedNodeState, batch: &[LeaderHint]) -> Result<(), St
     let mut source = None;
     for effect in batch {
         let LeaderHint::RunClosed { run: id, .. } = *effect else { continue };
-        let (view, cluster) = &*source.get_or_insert_with(|| (shared.replica.view(), shared.cluster_id()));
+        let (view, cluster) =
+            &*source.get_or_insert_with(|| (shared.replica.view(), shared.cluster_id()));
         // Skip the run if it has been deleted or retried since it ended.
-        let (Some(run), Some(task)) = (state::read_run(view, id)?, state::task(view, id.task)?) else {
+        let (Some(run), Some(task)) = (state::read_run(view, id)?, state::task(view, id.task)?)
+        else {
             continue;
         };
         if run.state.is_terminal() {
@@ -88,7 +107,8 @@ fn record_spans(shared: &SharedNodeState, batch: &[LeaderHint]) -> Result<(), St
     Ok(())
 }
 
-/// Returns two spans for an ended run: a span for the whole run, and a child span for the time that it waited for a worker.
+/// Returns two spans for an ended run: a span for the whole run, and a child span for the time that
+/// it waited for a worker.
 fn build_spans(cluster: &str, run: &Run, task: &Task) -> Vec<Span> {
     let SpanContexts { own, parent, cause } = span_contexts(cluster, run, task);
     let ended_at = run.ended_at.unwrap_or(run.scheduled_at);
@@ -134,14 +154,15 @@ fn span_attributes(run: RunId, task: &Task) -> Vec<KeyValue> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::testing::submit_command;
     use sched_core::Timestamp;
     use sched_core::command::{Command, CommandWithOrigin};
     use sched_core::ids::{TaskId, TaskRef};
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, NextRun, Policy, TaskSpec};
+
+    use super::*;
+    use crate::testing::submit_command;
 
     /// Submits a task, triggers it if it does not run by itself, and cancels its run.
     fn cancelled_run(
@@ -170,7 +191,8 @@ mod tests {
 
     #[test]
     fn a_run_belongs_to_the_trace_of_the_call_that_asked_for_it() {
-        let [submitted, triggered] = [b"submit", b"runnow"].map(|seed| TraceContext::new(seed, true));
+        let [submitted, triggered] =
+            [b"submit", b"runnow"].map(|seed| TraceContext::new(seed, true));
         for (schedule, of_task, of_run, parent, cause) in [
             (Schedule::Now, Some(submitted), None, Some(submitted), None),
             (Schedule::Manual, Some(submitted), Some(triggered), Some(triggered), None),
@@ -180,7 +202,10 @@ mod tests {
             let (run, task) = cancelled_run(schedule, of_task, of_run);
             let found = span_contexts("c", &run, &task);
             assert_eq!((found.parent, found.cause), (parent, cause));
-            assert_eq!(Some(found.own.trace) == parent.map(|parent| parent.trace), parent.is_some());
+            assert_eq!(
+                Some(found.own.trace) == parent.map(|parent| parent.trace),
+                parent.is_some()
+            );
             assert_eq!(found, span_contexts("c", &run, &task), "each leader finds the same");
             let [whole, wait] = build_spans("c", &run, &task).try_into().unwrap();
             assert_eq!((whole.context, wait.parent), (found.own, Some(found.own)));

@@ -1,14 +1,16 @@
 //! The metrics page for Prometheus.
 //!
-//! The page is built for each scrape from existing counters, so its cost does not depend on the number of tasks. Task and run counts come
-//! from this node's tables. Every node reports these counts, but they are outdated on a node that has lost contact with the cluster. Most
-//! other metrics describe this node, or its work as the leader.
+//! The page is built for each scrape from existing counters, so its cost does not depend on the
+//! number of tasks. Task and run counts come from this node's tables. Every node reports these
+//! counts, but they are outdated on a node that has lost contact with the cluster. Most other
+//! metrics describe this node, or its work as the leader.
 
 mod text;
 
-use crate::leader::LeaderTerm;
-use crate::shared::{SharedNodeState, StopOnFault, offload};
-use crate::state;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use prometheus_client::encoding::{EncodeGaugeValue, EncodeMetric, MetricEncoder};
@@ -19,10 +21,11 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 use sched_core::alerts::problem::{Problem, ProblemKind};
 use sched_core::tables::keys;
-use std::fmt;
-use std::sync::Arc;
-use std::time::Duration;
 use text::TextFormat;
+
+use crate::leader::LeaderTerm;
+use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::state;
 
 /// Maximum number of problems per kind that are exported as individual time series.
 const PROBLEM_SERIES_MAX: usize = 500;
@@ -38,7 +41,8 @@ pub(crate) async fn handle_scrape(
 ) -> Response {
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     let form = TextFormat::from_accept_header(accepted.unwrap_or_default());
-    // Collect the metrics off the async threads, because this reads tasks and can block on the disk.
+    // Collect the metrics off the async threads, because this reads tasks and can block on the
+    // disk.
     match offload(move || form.render(&collect_metrics(&shared, term.as_deref()))).await {
         Ok(text) => ([(header::CONTENT_TYPE, form.content_type())], text).into_response(),
         Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, "see the log of the node\n").into_response(),
@@ -52,8 +56,16 @@ fn collect_metrics(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Regis
     add_cluster_metrics(shared, &mut page);
     add_replica_metrics(shared, &mut page);
     shared.counters.register(&mut page.0);
-    page.counter("spans_exported", "Spans of traces that the collector accepted", shared.tracer.exported_count());
-    page.counter("spans_dropped", "Spans of traces that were dropped", shared.tracer.dropped_count());
+    page.counter(
+        "spans_exported",
+        "Spans of traces that the collector accepted",
+        shared.tracer.exported_count(),
+    );
+    page.counter(
+        "spans_dropped",
+        "Spans of traces that were dropped",
+        shared.tracer.dropped_count(),
+    );
     if let Some(term) = term {
         add_leader_metrics(term, &mut page);
     }
@@ -61,7 +73,8 @@ fn collect_metrics(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Regis
     page.0
 }
 
-/// A page of metrics under construction. Pass help texts without a final full stop, because the metrics library adds it.
+/// A page of metrics under construction. Pass help texts without a final full stop, because the
+/// metrics library adds it.
 struct MetricsPage(Registry);
 
 impl MetricsPage {
@@ -114,8 +127,10 @@ impl<N: EncodeGaugeValue> EncodeMetric for Series<N> {
 }
 
 fn add_node_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
-    let identity: Labels =
-        vec![("node", shared.replica.node().to_string()), ("version", env!("CARGO_PKG_VERSION").to_owned())];
+    let identity: Labels = vec![
+        ("node", shared.replica.node().to_string()),
+        ("version", env!("CARGO_PKG_VERSION").to_owned()),
+    ];
     page.0.register("node", "Identity and version of this node", Info::new(identity));
     let role = shared.role();
     page.gauge("leader", "1 while this node leads", role.leading);
@@ -128,7 +143,8 @@ fn add_node_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     page.gauge("disk_low", "1 while free disk space is below the reserve", shared.disk.is_low());
     page.gauge(
         "worker_faulty",
-        "1 while this node's own worker takes no runs because its journal cannot be read or written",
+        "1 while this node's own worker takes no runs because its journal cannot be read or \
+         written",
         shared.worker_fault.get().is_some(),
     );
 }
@@ -137,8 +153,13 @@ fn add_node_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
 fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let view = shared.replica.view();
     let meta = state::read_counters_and_flags(&view).or_stop();
-    // Export only 32 bits of the hash, because a metric's value is a floating-point number and cannot hold all 64 bits exactly.
-    page.gauge("state_hash", "Hash of all changes of the tables; equal at equal log positions", meta.history >> 32);
+    // Export only 32 bits of the hash, because a metric's value is a floating-point number and
+    // cannot hold all 64 bits exactly.
+    page.gauge(
+        "state_hash",
+        "Hash of all changes of the tables; equal at equal log positions",
+        meta.history >> 32,
+    );
     page.gauge("tasks", "Tasks kept", meta.tasks);
     page.gauge("tasks_ended", "Ended tasks kept", meta.ended_tasks + meta.named_ended_tasks);
     page.gauge("replies", "Replies kept for repeated calls of the clients", meta.requests);
@@ -149,7 +170,11 @@ fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     page.gauge("request_keys_max", "Request keys that each namespace may have", most);
     page.gauge("tasks_waiting", "Tasks that wait for their time or for a trigger", meta.waiting);
     page.gauge("spool_operations", "Operations in the spool", meta.spool_len());
-    page.gauge("scheduler_shut_down", "1 while the scheduler is shut down", meta.shutdown.is_some());
+    page.gauge(
+        "scheduler_shut_down",
+        "1 while the scheduler is shut down",
+        meta.shutdown.is_some(),
+    );
     let runs = [
         ("ready", meta.ready),
         ("running", meta.running),
@@ -159,17 +184,21 @@ fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
         ("failed", meta.failed),
     ];
     let runs = runs.map(|(state, runs)| (vec![("state", state.to_owned())], runs));
-    let help = "Runs kept: ready for a worker, running, waiting for a delay or another run, with unknown outcome, finished, failed";
+    let help = "Runs kept: ready for a worker, running, waiting for a delay or another run, with \
+                unknown outcome, finished, failed";
     page.add_labeled_gauges("runs", help, runs.into());
 }
 
 fn add_problem_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let view = shared.replica.view();
     let (mut counts, mut open) = (Vec::new(), Vec::new());
-    for (kind, count) in ProblemKind::ALL.into_iter().zip(state::read_counters_and_flags(&view).or_stop().problems) {
+    for (kind, count) in
+        ProblemKind::ALL.into_iter().zip(state::read_counters_and_flags(&view).or_stop().problems)
+    {
         let label = ("kind", kind.as_str().to_owned());
         for Problem { id, report, since, .. } in
-            Problem::scan(&view, keys::Problem::with(kind as u8).all(), PROBLEM_SERIES_MAX).or_stop()
+            Problem::scan(&view, keys::Problem::with(kind as u8).all(), PROBLEM_SERIES_MAX)
+                .or_stop()
         {
             let labels = vec![
                 label.clone(),
@@ -202,7 +231,9 @@ fn add_leader_metrics(term: &LeaderTerm, page: &mut MetricsPage) {
     page.gauge("worker_slots", "Slots of the connected workers", slots);
     page.gauge("worker_slots_free", "Free slots of the connected workers", free);
     let clocks = term.clocks.lock();
-    let ahead = clocks.iter().map(|clock| (vec![("node", clock.node.to_string())], clock.ahead_ms as f64 / 1000.0));
+    let ahead = clocks
+        .iter()
+        .map(|clock| (vec![("node", clock.node.to_string())], clock.ahead_ms as f64 / 1000.0));
     let help = "How far a voter's clock is ahead of leader time, negative when behind";
     page.add_labeled_gauges("voter_clock_ahead_seconds", help, ahead.collect());
 }
@@ -222,21 +253,42 @@ fn add_replica_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     for (name, help, value) in [
         ("proposed_commands", "Commands taken by the proposer", m.proposed_items),
         ("proposed_entries", "Log entries proposed for these commands", m.proposed_entries),
-        ("proposals_overloaded", "Calls rejected because the proposer's queue was full", m.overloaded),
+        (
+            "proposals_overloaded",
+            "Calls rejected because the proposer's queue was full",
+            m.overloaded,
+        ),
         ("proposals_unknown", "Commands with unknown outcome", m.unknown),
         ("elections_won", "Elections this node has won", m.elections_won),
-        ("consensus_delays", "Times that consensus ran too late, usually because the machine is busy", m.delays),
+        (
+            "consensus_delays",
+            "Times that consensus ran too late, usually because the machine is busy",
+            m.delays,
+        ),
         ("snapshots_built", "Snapshots built", m.snapshots_built),
         ("snapshots_installed", "Snapshots installed from others", m.snapshots_installed),
         ("peer_messages_refused", "Peer messages refused by this node", m.peer_refused),
         (
             "refused_by_peers",
-            "Messages of this node that peers refused, because of another cluster or a wrong recipient",
+            "Messages of this node that peers refused, because of another cluster or a wrong \
+             recipient",
             m.refused_by_peers,
         ),
-        ("appends_sent", "Messages to followers with entries, or only with a commit index", m.appends_sent),
-        ("peer_heartbeats_sent", "Heartbeats sent to followers; a quorum round sends one to each", m.heartbeats_sent),
-        ("quorum_rounds", "Rounds in which a quorum was asked to confirm this leader", m.quorum_rounds),
+        (
+            "appends_sent",
+            "Messages to followers with entries, or only with a commit index",
+            m.appends_sent,
+        ),
+        (
+            "peer_heartbeats_sent",
+            "Heartbeats sent to followers; a quorum round sends one to each",
+            m.heartbeats_sent,
+        ),
+        (
+            "quorum_rounds",
+            "Rounds in which a quorum was asked to confirm this leader",
+            m.quorum_rounds,
+        ),
         ("log_syncs", "Synced writes of the log", m.log_syncs),
     ] {
         page.counter(name, help, value);
@@ -253,5 +305,10 @@ fn add_replica_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
         page.counter("consensus_stalls", help, holds.stalls());
     }
     let synced = ConstCounter::new(m.log_sync_ns as f64 / 1e9);
-    page.0.register_with_unit("log_sync", "Time spent in synced writes of the log", Unit::Seconds, synced);
+    page.0.register_with_unit(
+        "log_sync",
+        "Time spent in synced writes of the log",
+        Unit::Seconds,
+        synced,
+    );
 }

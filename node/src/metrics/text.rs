@@ -1,4 +1,5 @@
-//! Formats of the metrics page. Prometheus asks for `OpenMetrics`, while `curl` and `promtool` get the older text format.
+//! Formats of the metrics page. Prometheus asks for `OpenMetrics`, while `curl` and `promtool` get
+//! the older text format.
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
@@ -15,7 +16,11 @@ pub(super) enum TextFormat {
 impl TextFormat {
     /// Chooses the format from the value of the `Accept` header.
     pub(super) fn from_accept_header(accepted: &str) -> Self {
-        if accepted.contains("application/openmetrics-text") { TextFormat::Open } else { TextFormat::Plain }
+        if accepted.contains("application/openmetrics-text") {
+            TextFormat::Open
+        } else {
+            TextFormat::Plain
+        }
     }
 
     pub(super) fn content_type(self) -> &'static str {
@@ -36,14 +41,17 @@ impl TextFormat {
     }
 }
 
-/// Translates `OpenMetrics` into the older Prometheus text format. In the older format, the `HELP` and `TYPE` lines of a counter include
-/// the suffix `_total`, and there are no info metrics and no units.
+/// Translates `OpenMetrics` into the older Prometheus text format. In the older format, the `HELP`
+/// and `TYPE` lines of a counter include the suffix `_total`, and there are no info metrics and no
+/// units.
 fn to_prometheus_text(open: &str) -> String {
     let (mut text, mut help) = (String::with_capacity(open.len()), "");
     for line in open.lines() {
         if let Some(described) = line.strip_prefix("# HELP ") {
             help = described.split_once(' ').map_or("", |(_, help)| help);
-        } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ')) {
+        } else if let Some((name, kind)) =
+            line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' '))
+        {
             let (suffix, kind) = match kind {
                 "counter" => ("_total", kind),
                 "info" => ("_info", "gauge"),
@@ -60,11 +68,12 @@ fn to_prometheus_text(open: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use prometheus_client::metrics::counter::ConstCounter;
     use prometheus_client::metrics::gauge::ConstGauge;
     use prometheus_client::metrics::info::Info;
     use prometheus_client::registry::Unit;
+
+    use super::*;
 
     #[test]
     fn openmetrics_and_prometheus_text_have_the_same_series() {
@@ -72,15 +81,31 @@ mod tests {
         page.register("node", "Identity", Info::new(vec![("node", "a\"b".to_owned())]));
         page.register("tasks", "Tasks kept", ConstGauge::new(3u64));
         page.register_with_unit("log_sync", "Time", Unit::Seconds, ConstCounter::new(0.5));
-        let open = "# HELP sched_node Identity.\n# TYPE sched_node info\nsched_node_info{node=\"a\\\"b\"} 1\n\
-            # HELP sched_tasks Tasks kept.\n# TYPE sched_tasks gauge\nsched_tasks 3\n\
-            # HELP sched_log_sync_seconds Time.\n# TYPE sched_log_sync_seconds counter\n\
-            # UNIT sched_log_sync_seconds seconds\nsched_log_sync_seconds_total 0.5\n# EOF\n";
-        assert_eq!(TextFormat::from_accept_header("application/openmetrics-text;version=1.0.0").render(&page), open);
-        let plain = "# HELP sched_node_info Identity.\n# TYPE sched_node_info gauge\nsched_node_info{node=\"a\\\"b\"} 1\n\
-            # HELP sched_tasks Tasks kept.\n# TYPE sched_tasks gauge\nsched_tasks 3\n\
-            # HELP sched_log_sync_seconds_total Time.\n# TYPE sched_log_sync_seconds_total counter\n\
-            sched_log_sync_seconds_total 0.5\n";
+        let open = "# HELP sched_node Identity.\n\
+                    # TYPE sched_node info\n\
+                    sched_node_info{node=\"a\\\"b\"} 1\n\
+                    # HELP sched_tasks Tasks kept.\n\
+                    # TYPE sched_tasks gauge\n\
+                    sched_tasks 3\n\
+                    # HELP sched_log_sync_seconds Time.\n\
+                    # TYPE sched_log_sync_seconds counter\n\
+                    # UNIT sched_log_sync_seconds seconds\n\
+                    sched_log_sync_seconds_total 0.5\n\
+                    # EOF\n";
+        assert_eq!(
+            TextFormat::from_accept_header("application/openmetrics-text;version=1.0.0")
+                .render(&page),
+            open
+        );
+        let plain = "# HELP sched_node_info Identity.\n\
+                     # TYPE sched_node_info gauge\n\
+                     sched_node_info{node=\"a\\\"b\"} 1\n\
+                     # HELP sched_tasks Tasks kept.\n\
+                     # TYPE sched_tasks gauge\n\
+                     sched_tasks 3\n\
+                     # HELP sched_log_sync_seconds_total Time.\n\
+                     # TYPE sched_log_sync_seconds_total counter\n\
+                     sched_log_sync_seconds_total 0.5\n";
         assert_eq!(TextFormat::from_accept_header("*/*").render(&page), plain);
     }
 }

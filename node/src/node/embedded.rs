@@ -1,18 +1,22 @@
 //! The worker that is embedded in this node.
 //!
-//! It opens a stream to the current leader just as a remote worker does, so the leader needs no special case for it. This module only
-//! configures the worker and tells it the leader's address. `sched-worker` executes the runs.
+//! It opens a stream to the current leader just as a remote worker does, so the leader needs no
+//! special case for it. This module only configures the worker and tells it the leader's address.
+//! `sched-worker` executes the runs.
 
-use crate::shared::SharedNodeState;
-use crate::{backup, clock};
-use sched_storage::DataDir;
-use sched_worker::{
-    TaskOptions, Worker, WorkerClock, WorkerCredentials, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus,
-};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+
+use sched_storage::DataDir;
+use sched_worker::{
+    TaskOptions, Worker, WorkerClock, WorkerCredentials, WorkerError, WorkerHandle, WorkerOptions,
+    WorkerStatus,
+};
 use tokio::sync::watch;
+
+use crate::shared::SharedNodeState;
+use crate::{backup, clock};
 
 /// Starts the worker. `nodes` has the address of the leader.
 pub(crate) fn start(
@@ -44,24 +48,34 @@ pub(crate) fn start(
         node_tasks: Some(Arc::new(backup::task::ClusterTaskExecutor(Arc::downgrade(shared)))),
     };
     let keys = shared.keys.clone();
-    let credentials = WorkerCredentials::Node(Arc::new(move || (keys.admin_token(), keys.certificate())));
+    let credentials =
+        WorkerCredentials::Node(Arc::new(move || (keys.admin_token(), keys.certificate())));
     let handle = Worker::start(options, credentials)?;
     tokio::spawn(watch_journal_failure(shared.clone(), handle.status()));
     Ok(handle)
 }
 
-/// Keeps the worker informed of the leader's address. If this node is the leader, the worker gets the node's local address instead of the
-/// advertised address.
-pub(crate) async fn keep_leader_address_updated(shared: Arc<SharedNodeState>, to: watch::Sender<Vec<String>>) {
+/// Keeps the worker informed of the leader's address. If this node is the leader, the worker gets
+/// the node's local address instead of the advertised address.
+pub(crate) async fn keep_leader_address_updated(
+    shared: Arc<SharedNodeState>,
+    to: watch::Sender<Vec<String>>,
+) {
     let this = shared.replica.node();
     let own = own_address(shared.config.listen);
     let mut roles = shared.replica.watch_role();
     loop {
-        // Ignore a leader without an address. A new member can learn who leads before it receives the member list, which contains the
-        // addresses.
-        let leader = roles.borrow_and_update().leader.clone().filter(|leader| !leader.client_address.is_empty());
+        // Ignore a leader without an address. A new member can learn who leads before it receives
+        // the member list, which contains the addresses.
+        let leader = roles
+            .borrow_and_update()
+            .leader
+            .clone()
+            .filter(|leader| !leader.client_address.is_empty());
         let address =
-            Vec::from_iter(leader.map(|leader| if leader.node == this { own.clone() } else { leader.client_address }));
+            Vec::from_iter(leader.map(|leader| {
+                if leader.node == this { own.clone() } else { leader.client_address }
+            }));
         if *to.borrow() != address {
             to.send_replace(address);
         }
@@ -72,11 +86,17 @@ pub(crate) async fn keep_leader_address_updated(shared: Arc<SharedNodeState>, to
 }
 
 /// Records a fault when the journal can no longer be written.
-async fn watch_journal_failure(shared: Arc<SharedNodeState>, mut status: watch::Receiver<WorkerStatus>) {
+async fn watch_journal_failure(
+    shared: Arc<SharedNodeState>,
+    mut status: watch::Receiver<WorkerStatus>,
+) {
     let failed = status.wait_for(|status| status.journal_failure.is_some() || status.gone).await;
     if let Some(reason) = failed.ok().and_then(|status| status.journal_failure.clone()) {
-        let advice = "the worker takes no more runs: repair or replace the disk, and start the node again";
-        shared.worker_fault.get_or_init(|| format!("the worker's journal cannot be written: {reason}; {advice}"));
+        let advice =
+            "the worker takes no more runs: repair or replace the disk, and start the node again";
+        shared
+            .worker_fault
+            .get_or_init(|| format!("the worker's journal cannot be written: {reason}; {advice}"));
     }
 }
 

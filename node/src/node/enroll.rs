@@ -1,31 +1,35 @@
 //! Gives the cluster key to new nodes that present a join token.
 //!
-//! The token is redeemed through the Raft log, so the token's limits apply no matter which member the new node asks. The transport is in
-//! `sched-raft`, and the code for the new node is in `keys/obtain.rs`.
+//! The token is redeemed through the Raft log, so the token's limits apply no matter which member
+//! the new node asks. The transport is in `sched-raft`, and the code for the new node is in
+//! `keys/obtain.rs`.
 
-use crate::auth::authenticate;
-use crate::keys::Keys;
-use crate::shared::SharedNodeState;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock, Weak};
+
 use sched_core::NodeId;
 use sched_core::command::{AccessChange, CommandWithOrigin};
 use sched_core::ids::RequestKey;
 use sched_proto::convert;
 use sched_raft::{CommandOrigin, KeyHolder, ProposeError};
 use sched_trust::Peer;
-use std::net::IpAddr;
-use std::sync::{Arc, OnceLock, Weak};
 use tonic::Status;
+
+use crate::auth::authenticate;
+use crate::keys::Keys;
+use crate::shared::SharedNodeState;
 
 /// Hands out the cluster keys to other nodes.
 pub(crate) struct EnrollmentService {
     keys: Arc<Keys>,
-    /// Set once the node's services are running. The reference is weak to avoid a cycle: the services own the replica, which owns this
-    /// struct.
+    /// Set once the node's services are running. The reference is weak to avoid a cycle: the
+    /// services own the replica, which owns this struct.
     shared: OnceLock<Weak<SharedNodeState>>,
 }
 
 impl EnrollmentService {
-    /// Creates the service while this node is still starting. Existing members can already fetch the keys, but new nodes have to wait.
+    /// Creates the service while this node is still starting. Existing members can already fetch
+    /// the keys, but new nodes have to wait.
     pub(crate) fn new(keys: Arc<Keys>) -> Self {
         Self { keys, shared: OnceLock::new() }
     }
@@ -39,13 +43,22 @@ impl EnrollmentService {
 
 #[tonic::async_trait]
 impl KeyHolder for EnrollmentService {
-    async fn redeem_join_token(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status> {
+    async fn redeem_join_token(
+        &self,
+        token: &str,
+        node: Peer,
+        address: Option<IpAddr>,
+    ) -> Result<(), Status> {
         let shared = self.shared.get().and_then(Weak::upgrade);
-        let shared = shared.ok_or_else(|| Status::unavailable("the node is starting or stopping"))?;
+        let shared =
+            shared.ok_or_else(|| Status::unavailable("the node is starting or stopping"))?;
         let access = authenticate(&shared, token).await?;
-        // A joining node gets the same request key on every try, so it can safely retry if a reply was lost. `apply` decides whether the
-        // token allows joining.
-        let request = RequestKey::Caller { namespace: String::new(), key: format!("enter {} {}", node.node, node.key) };
+        // A joining node gets the same request key on every try, so it can safely retry if a reply
+        // was lost. `apply` decides whether the token allows joining.
+        let request = RequestKey::Caller {
+            namespace: String::new(),
+            key: format!("enter {} {}", node.node, node.key),
+        };
         let change = AccessChange::Enter { node: NodeId(node.node) };
         let item = CommandWithOrigin {
             request: Some(request),

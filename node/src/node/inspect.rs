@@ -1,12 +1,14 @@
 //! `schednode check`: checks the data folder of a stopped node.
 //!
-//! It reads every record, which a running leader cannot afford in a large cluster. It reports broken invariants, and repairs nothing.
+//! It reads every record, which a running leader cannot afford in a large cluster. It reports
+//! broken invariants, and repairs nothing.
+
+use std::fmt::Write;
+use std::path::Path;
 
 use sched_core::check::{check, check_audit};
 use sched_core::text::hex;
 use sched_storage::{DataDir, Storage, StorageError};
-use std::fmt::Write;
-use std::path::Path;
 
 /// Result of a check.
 pub struct Report {
@@ -30,19 +32,30 @@ pub fn inspect_data_folder(path: &Path) -> Result<Report, StorageError> {
     let _ = writeln!(text, "cluster      {}", cluster.as_deref().unwrap_or("none yet"));
     let group = data.open_raft_group()?;
     let view = group.state.view();
-    let findings =
-        [check(&view), check_audit(&view)].map(|found| found.unwrap_or_else(|fault| vec![fault.to_string()])).concat();
+    let findings = [check(&view), check_audit(&view)]
+        .map(|found| found.unwrap_or_else(|fault| vec![fault.to_string()]))
+        .concat();
     if let Ok(meta) = crate::state::read_counters_and_flags(&view) {
         let _ = writeln!(text, "time         {}", meta.now);
         let _ = writeln!(text, "tasks        {} ({} waiting)", meta.tasks, meta.waiting);
-        let live =
-            format!("{} ready, {} running, {} delayed, {} lost", meta.ready, meta.running, meta.delayed, meta.lost);
-        let _ = writeln!(text, "runs         {live}, {} finished, {} failed or cancelled", meta.finished, meta.failed);
+        let live = format!(
+            "{} ready, {} running, {} delayed, {} lost",
+            meta.ready, meta.running, meta.delayed, meta.lost
+        );
+        let _ = writeln!(
+            text,
+            "runs         {live}, {} finished, {} failed or cancelled",
+            meta.finished, meta.failed
+        );
         let _ = writeln!(text, "spool        {} operations", meta.spool_len());
     }
     for finding in &findings {
         let _ = writeln!(text, "broken       {finding}");
     }
-    let _ = writeln!(text, "{}", if findings.is_empty() { "sound: every invariant holds" } else { "not sound" });
+    let _ = writeln!(
+        text,
+        "{}",
+        if findings.is_empty() { "sound: every invariant holds" } else { "not sound" }
+    );
     Ok(Report { text, sound: findings.is_empty() })
 }

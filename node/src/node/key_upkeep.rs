@@ -1,31 +1,41 @@
-//! Background maintenance of the cluster keys, the stored member list, and the certificate for browsers.
+//! Background maintenance of the cluster keys, the stored member list, and the certificate for
+//! browsers.
 //!
-//! The Raft log records which keys are valid, but never contains the keys themselves. Each node therefore compares its key files with the
-//! recorded list of valid keys, and fetches a missing key from the leader. Key rotations are started in the API, not here.
+//! The Raft log records which keys are valid, but never contains the keys themselves. Each node
+//! therefore compares its key files with the recorded list of valid keys, and fetches a missing key
+//! from the leader. Key rotations are started in the API, not here.
 
-use crate::clock;
-use crate::shared::{SharedNodeState, offload};
-use sched_raft::enroll;
-use sched_trust::{ClusterKey, KeyHash, PlaintextHandler, TrustAnchor, WebCertificate};
 use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+
+use sched_raft::enroll;
+use sched_trust::{ClusterKey, KeyHash, PlaintextHandler, TrustAnchor, WebCertificate};
 use tokio::time::{Instant, timeout};
 
-/// Interval between two complete checks. If the set of valid keys changes, the next check starts at once.
+use crate::clock;
+use crate::shared::{SharedNodeState, offload};
+
+/// Interval between two complete checks. If the set of valid keys changes, the next check starts at
+/// once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the node checks the certificate files that it uses for browsers.
 const WEB_CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between two requests for a missing key.
 const FETCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Keeps this node's keys up to date, until the tokio task is aborted. Also updates the cluster certificate that `plain` shows to clients
-/// that connect without TLS.
-pub(crate) async fn maintain_keys(shared: Arc<SharedNodeState>, web: Arc<WebCertificate>, plain: PlaintextHandler) {
+/// Keeps this node's keys up to date, until the tokio task is aborted. Also updates the cluster
+/// certificate that `plain` shows to clients that connect without TLS.
+pub(crate) async fn maintain_keys(
+    shared: Arc<SharedNodeState>,
+    web: Arc<WebCertificate>,
+    plain: PlaintextHandler,
+) {
     let mut changes = shared.watchers.access_changes();
     let (mut web_from, mut fetch_from) = (Instant::now(), Instant::now());
-    let (mut web_problem, mut key_problem, mut members) = (LogOnce::default(), LogOnce::default(), Vec::new());
+    let (mut web_problem, mut key_problem, mut members) =
+        (LogOnce::default(), LogOnce::default(), Vec::new());
     let mut in_use = (shared.keys.trusted_servers(), shared.keys.issuer().fingerprint());
     loop {
         // Mark the notification as seen before reading the tables, so that no change is missed.
@@ -60,9 +70,13 @@ pub(crate) async fn maintain_keys(shared: Arc<SharedNodeState>, web: Arc<WebCert
 struct LogOnce(Option<String>);
 
 impl LogOnce {
-    /// Returns the value if `outcome` is a success. Logs an inner error, unless it is the same as the previous error. An outer error means
-    /// a panic, which is logged elsewhere.
-    fn log_if_new<T, E: Display, P>(&mut self, what: &str, outcome: Result<Result<T, E>, P>) -> Option<T> {
+    /// Returns the value if `outcome` is a success. Logs an inner error, unless it is the same as
+    /// the previous error. An outer error means a panic, which is logged elsewhere.
+    fn log_if_new<T, E: Display, P>(
+        &mut self,
+        what: &str,
+        outcome: Result<Result<T, E>, P>,
+    ) -> Option<T> {
         match outcome.ok()? {
             Ok(result) => {
                 self.0 = None;
@@ -97,15 +111,17 @@ async fn fetch_keys_from_leader(shared: &Arc<SharedNodeState>) {
     let owner = shared.clone();
     let added = offload(move || {
         let mut keys = keys.into_iter();
-        keys.try_for_each(|(epoch, pem)| owner.keys.add(epoch, ClusterKey::from_pem(&pem).map_err(io::Error::other)?))
+        keys.try_for_each(|(epoch, pem)| {
+            owner.keys.add(epoch, ClusterKey::from_pem(&pem).map_err(io::Error::other)?)
+        })
     });
     if let Ok(Err(error)) = added.await {
         tracing::error!(%error, "the leader's cluster keys were not stored");
     }
 }
 
-/// Stores the addresses and keys of the other members if they differ from `known`. Returns the new list if it was stored, and `known`
-/// otherwise.
+/// Stores the addresses and keys of the other members if they differ from `known`. Returns the new
+/// list if it was stored, and `known` otherwise.
 async fn store_members_if_changed(
     shared: &Arc<SharedNodeState>,
     known: Vec<(String, KeyHash)>,

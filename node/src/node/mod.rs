@@ -1,14 +1,34 @@
 //! Starts and stops a node.
 //!
-//! This module creates the files, sockets and threads, and hands them to the services. The simulation can therefore run the same services
-//! without real files, sockets or threads. The order of stopping matters: the worker leaves and leadership is handed over before the ports
-//! and the log close. Signals and exit codes are left to `main`.
+//! This module creates the files, sockets and threads, and hands them to the services. The
+//! simulation can therefore run the same services without real files, sockets or threads. The order
+//! of stopping matters: the worker leaves and leadership is handed over before the ports and the
+//! log close. Signals and exit codes are left to `main`.
 
 pub(crate) mod embedded;
 pub(crate) mod enroll;
 pub mod inspect;
 pub(crate) mod key_upkeep;
 pub mod open_files;
+
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::FutureExt;
+use sched_core::NodeId;
+use sched_raft::{BootstrapState, Options, RaftError, Replica, Tcp};
+use sched_storage::{DataDir, Storage, StorageError, StorageOptions};
+use sched_trust::{Listener, TrustError, WebCertificate};
+use sched_worker::journal::JournalError;
+use sched_worker::{WorkerError, WorkerHandle, supervisor_client};
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use crate::clock::{self, Clock};
 use crate::config::Config;
@@ -22,29 +42,14 @@ use crate::shared::consensus::ConsensusThread;
 use crate::shared::{SharedNodeState, connection_pool, disk};
 use crate::stateful_set::StatefulSet;
 use crate::zones::SystemZones;
-use futures::FutureExt;
-use sched_core::NodeId;
-use sched_raft::{BootstrapState, Options, RaftError, Replica, Tcp};
-use sched_storage::{DataDir, Storage, StorageError, StorageOptions};
-use sched_trust::{Listener, TrustError, WebCertificate};
-use sched_worker::journal::JournalError;
-use sched_worker::{WorkerError, WorkerHandle, supervisor_client};
-use std::io;
-use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use tokio::sync::{oneshot, watch};
-use tokio::task::JoinHandle;
-use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
-/// How long a stopping node waits for its own worker to leave before the node hands over leadership. If the worker needs longer to finish
-/// its runs, it sends its goodbye message to the next leader.
+/// How long a stopping node waits for its own worker to leave before the node hands over
+/// leadership. If the worker needs longer to finish its runs, it sends its goodbye message to the
+/// next leader.
 const WORKER_STOP_TIMEOUT: Duration = Duration::from_millis(500);
-/// When a node is removed from the cluster or its terminal is closed, the node waits up to this long for its runs to finish. Without this
-/// timeout, a run that has no time limit could go on forever.
+/// When a node is removed from the cluster or its terminal is closed, the node waits up to this
+/// long for its runs to finish. Without this timeout, a run that has no time limit could go on
+/// forever.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,7 +62,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// An address could not be bound.
-    #[error("{setting} = {address}: {source}; is another node running there? Stop it, or choose another port")]
+    #[error(
+        "{setting} = {address}: {source}; is another node running there? Stop it, or choose \
+         another port"
+    )]
     Bind {
         /// Name of the setting.
         setting: &'static str,
@@ -77,8 +85,9 @@ pub enum StartError {
     Raft(#[from] RaftError),
     /// A new node has no cluster to bootstrap or join.
     #[error(
-        "{data_dir} belongs to no cluster yet, and neither initial_cluster nor join is set: give every initial member the same \
-         --initial-cluster HOST:PORT,… (a single node: its own peer address), or --join HOST:PORT for an existing cluster"
+        "{data_dir} belongs to no cluster yet, and neither initial_cluster nor join is set: give \
+         every initial member the same --initial-cluster HOST:PORT,… (a single node: its own \
+         peer address), or --join HOST:PORT for an existing cluster"
     )]
     NoCluster {
         /// The data folder.
@@ -100,30 +109,42 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// Binds the client port and the peer port. If a port is configured as 0, writes the port that the system chose to `config`.
+    /// Binds the client port and the peer port. If a port is configured as 0, writes the port that
+    /// the system chose to `config`.
     ///
     /// # Errors
     /// Fails if a port is in use, or an address does not belong to this machine.
     pub fn bind(config: &mut Config) -> Result<Self, StartError> {
         let bind = |setting, address| {
-            TcpListener::bind(address).map_err(|source| StartError::Bind { setting, address, source })
+            TcpListener::bind(address).map_err(|source| StartError::Bind {
+                setting,
+                address,
+                source,
+            })
         };
         let client = bind("listen", config.listen)?;
         let peers = bind("peer_listen", config.peer_listen)?;
         Self::from_sockets(config, client, peers)
     }
 
-    /// Uses sockets that the caller has already bound. This helps if a node's address must be known before the node is configured. The
-    /// sockets' addresses replace `listen` and `peer_listen` in `config`.
+    /// Uses sockets that the caller has already bound. This helps if a node's address must be known
+    /// before the node is configured. The sockets' addresses replace `listen` and `peer_listen` in
+    /// `config`.
     ///
     /// # Errors
     /// Fails if the local address of a socket cannot be read.
-    pub fn from_sockets(config: &mut Config, client: TcpListener, peers: TcpListener) -> Result<Self, StartError> {
+    pub fn from_sockets(
+        config: &mut Config,
+        client: TcpListener,
+        peers: TcpListener,
+    ) -> Result<Self, StartError> {
         let address = |setting, listener: &TcpListener, address| {
             listener.local_addr().map_err(|source| StartError::Bind { setting, address, source })
         };
-        let (bound, peers_bound) =
-            (address("listen", &client, config.listen)?, address("peer_listen", &peers, config.peer_listen)?);
+        let (bound, peers_bound) = (
+            address("listen", &client, config.listen)?,
+            address("peer_listen", &peers, config.peer_listen)?,
+        );
         config.set_bound_addresses(bound, peers_bound);
         Ok(Self { client, peers })
     }
@@ -143,25 +164,33 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens the data folder and starts serving. The node joins or bootstraps the cluster in the background, so this function does not wait
-    /// for a leader. It does wait if the cluster key must first be fetched from other nodes.
+    /// Opens the data folder and starts serving. The node joins or bootstraps the cluster in the
+    /// background, so this function does not wait for a leader. It does wait if the cluster key
+    /// must first be fetched from other nodes.
     ///
     /// # Errors
-    /// Fails if the configuration, the data folder or an address cannot be used. The error message says what to do.
+    /// Fails if the configuration, the data folder or an address cannot be used. The error message
+    /// says what to do.
     pub async fn start(config: Config, listeners: Listeners) -> Result<Self, StartError> {
         Self::start_with(config, listeners, supervisor_client::supervisor_program_path()).await
     }
 
-    /// Like [`start`](Self::start), but for a node that is embedded in a program other than `schednode`. `supervisor` is the program that
-    /// supervises the processes of runs.
+    /// Like [`start`](Self::start), but for a node that is embedded in a program other than
+    /// `schednode`. `supervisor` is the program that supervises the processes of runs.
     ///
     /// # Errors
     /// See [`start`](Self::start).
-    pub async fn start_with(mut config: Config, listeners: Listeners, supervisor: PathBuf) -> Result<Self, StartError> {
+    pub async fn start_with(
+        mut config: Config,
+        listeners: Listeners,
+        supervisor: PathBuf,
+    ) -> Result<Self, StartError> {
         let sockets = SocketLimits::from_rlimit(config.connections_max);
         config.connections_max = sockets.connections_max;
-        let storage =
-            StorageOptions { disk_reserve_bytes: config.disk_reserve, ..StorageOptions::for_memory(config.memory) };
+        let storage = StorageOptions {
+            disk_reserve_bytes: config.disk_reserve,
+            ..StorageOptions::for_memory(config.memory)
+        };
         let data = DataDir::open_with(&config.data_dir, storage)?;
         let set = StatefulSet::from_config(&config).map_err(KeyError::Kubernetes)?;
         let is_new = data.identity().cluster.is_none();
@@ -179,12 +208,16 @@ impl Node {
         let clock = Arc::new(Clock::default());
         let consensus = ConsensusThread::start().map_err(StartError::Thread)?;
         let peers = {
-            // Enter the consensus runtime, because a socket is driven by the runtime in which it is registered.
+            // Enter the consensus runtime, because a socket is driven by the runtime in which it is
+            // registered.
             let _within = consensus.handle.enter();
             Tcp::new(listeners.peers, keys.identity.clone())
         };
-        let peers =
-            peers.map_err(|source| StartError::Bind { setting: "peer_listen", address: config.peer_listen, source })?;
+        let peers = peers.map_err(|source| StartError::Bind {
+            setting: "peer_listen",
+            address: config.peer_listen,
+            source,
+        })?;
         let entrance = Arc::new(EnrollmentService::new(keys.clone()));
         let mut options = raft_options(&config, peers, clock.clone());
         options.key_holder = Some(entrance.clone());
@@ -207,13 +240,22 @@ impl Node {
         entrance.start_admitting_nodes(shared);
         let plain = server::plaintext_responder(shared);
         let tls = shared.keys.tls.clone().with_web_certificate(web.clone());
-        let listener = Listener::with_handshake_limit(sockets.handshakes_max as usize, listener, tls, plain.clone());
+        let listener = Listener::with_handshake_limit(
+            sockets.handshakes_max as usize,
+            listener,
+            tls,
+            plain.clone(),
+        );
         let server_stop = CancellationToken::new();
         let folder = &shared.config.data_dir;
         let (leader_address, nodes) = watch::channel(Vec::new());
         let background = [
             tokio::spawn(embedded::keep_leader_address_updated(shared.clone(), leader_address)),
-            tokio::spawn(disk::monitor_free_space(shared.clock.clone(), shared.disk.clone(), folder.clone())),
+            tokio::spawn(disk::monitor_free_space(
+                shared.clock.clone(),
+                shared.disk.clone(),
+                folder.clone(),
+            )),
             tokio::spawn(disk::reclaim_space(
                 shared.clock.clone(),
                 shared.disk.clone(),
@@ -232,16 +274,28 @@ impl Node {
                 }
             }
         });
-        let worker = match (shared.config.slots > 0).then(|| embedded::start(shared, &data, supervisor, nodes)) {
+        let worker = match (shared.config.slots > 0)
+            .then(|| embedded::start(shared, &data, supervisor, nodes))
+        {
             // The cluster still relies on the node's vote and its copy of the data.
-            Some(Err(WorkerError::Journal(error @ (JournalError::Damaged { .. } | JournalError::Io { .. })))) => {
+            Some(Err(WorkerError::Journal(
+                error @ (JournalError::Damaged { .. } | JournalError::Io { .. }),
+            ))) => {
                 tracing::error!(%error, "worker not started; the node runs without it");
                 shared.worker_fault.get_or_init(|| error.to_string());
                 None
             }
             started => started.transpose()?,
         };
-        Ok(Self { services, worker, server, server_stop, background, released, _consensus: consensus })
+        Ok(Self {
+            services,
+            worker,
+            server,
+            server_stop,
+            background,
+            released,
+            _consensus: consensus,
+        })
     }
 
     /// Returns this node's id, which was created with its data folder.
@@ -275,7 +329,8 @@ impl Node {
         let _ = self.services.api.replica.watch_role().wait_for(|role| role.leader.is_some()).await;
     }
 
-    /// Waits until joining or bootstrapping a cluster has failed for good. Returns a message with the reason and the remedy.
+    /// Waits until joining or bootstrapping a cluster has failed for good. Returns a message with
+    /// the reason and the remedy.
     pub async fn wait_until_refused(&self) -> String {
         let mut bootstrap = self.services.api.replica.watch_bootstrap_state();
         loop {
@@ -287,8 +342,8 @@ impl Node {
         }
     }
 
-    /// Waits until this node has been removed from the cluster and its worker's runs have ended. The node then has nothing left to do, so
-    /// the caller should [`stop`](Self::stop) it.
+    /// Waits until this node has been removed from the cluster and its worker's runs have ended.
+    /// The node then has nothing left to do, so the caller should [`stop`](Self::stop) it.
     pub async fn wait_until_removed(&self) {
         self.services.api.replica.wait_removed().await;
         self.drain_worker().await;
@@ -299,8 +354,8 @@ impl Node {
         self.services.api.replica.wait_removed().now_or_never().is_some()
     }
 
-    /// If the StatefulSet was scaled down and no longer includes this pod, waits a few seconds for the cluster to remove this node. Call
-    /// this before [`stop`](Self::stop).
+    /// If the StatefulSet was scaled down and no longer includes this pod, waits a few seconds for
+    /// the cluster to remove this node. Call this before [`stop`](Self::stop).
     pub async fn leave_if_scaled_down(&self) {
         if let Some(set) = self.services.api.stateful_set.get() {
             set.leave_if_scaled_down(&self.services.api.replica).await;
@@ -314,7 +369,8 @@ impl Node {
         }
     }
 
-    /// Terminates the runs of the node's worker, and stops it from accepting new runs. Returns the number of terminated runs.
+    /// Terminates the runs of the node's worker, and stops it from accepting new runs. Returns the
+    /// number of terminated runs.
     pub async fn end_runs(&self) -> usize {
         let Some(worker) = &self.worker else { return 0 };
         let running = worker.status().borrow().engine.running;
@@ -322,15 +378,18 @@ impl Node {
         running
     }
 
-    /// Shuts down cleanly: stops the worker and transfers leadership, then stops the servers and closes the log. Where possible, the
-    /// worker's commands and containers keep running after the shutdown.
+    /// Shuts down cleanly: stops the worker and transfers leadership, then stops the servers and
+    /// closes the log. Where possible, the worker's commands and containers keep running after the
+    /// shutdown.
     pub async fn stop(self) {
         let shared = self.services.api.shared.clone();
         shared.stopping.cancel();
         let drain_timeout = Duration::from_millis(shared.config.drain_ms);
-        let mut worker = self.worker.map(|worker| tokio::spawn(async move { worker.stop(drain_timeout).await }));
-        // Stop the worker before transferring leadership, because its goodbye message would be lost during the transfer. The cluster could
-        // then still assign runs to the worker, and those runs would wait until its lease expires.
+        let mut worker =
+            self.worker.map(|worker| tokio::spawn(async move { worker.stop(drain_timeout).await }));
+        // Stop the worker before transferring leadership, because its goodbye message would be lost
+        // during the transfer. The cluster could then still assign runs to the worker, and those
+        // runs would wait until its lease expires.
         if let Some(leaving) = &mut worker
             && timeout(WORKER_STOP_TIMEOUT, leaving).await.is_ok()
         {
@@ -342,7 +401,10 @@ impl Node {
             match shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
                 Ok(()) => tracing::info!("leadership handed over"),
                 Err(e) => {
-                    tracing::warn!(error = %e, "leadership not handed over, the other voters will elect a leader")
+                    tracing::warn!(
+                        error = %e,
+                        "leadership not handed over, the other voters will elect a leader"
+                    )
                 }
             }
         }
@@ -361,7 +423,8 @@ impl Node {
         self.background.iter().for_each(JoinHandle::abort);
         let node = shared.replica.node();
         drop((shared, self.services.api));
-        // Wait until the data folder is released, so that the next node to open it does not find it in use.
+        // Wait until the data folder is released, so that the next node to open it does not find it
+        // in use.
         if timeout(CLOSE_TIMEOUT, self.released).await.is_err() {
             tracing::warn!("data folder not released in time");
         }
@@ -377,7 +440,8 @@ async fn wait_caught_up_and_ensure_key_secret(shared: Arc<SharedNodeState>) {
     }
 }
 
-/// Returns the certificate that this node presents to browsers and monitoring tools. It covers all names that they use to reach this node.
+/// Returns the certificate that this node presents to browsers and monitoring tools. It covers all
+/// names that they use to reach this node.
 fn web_certificate(config: &Config, keys: &Keys) -> Result<WebCertificate, TrustError> {
     let host = config.advertise.rsplit_once(':').map_or("", |(host, _)| host);
     let host = host.trim_matches(['[', ']']);
@@ -385,7 +449,12 @@ fn web_certificate(config: &Config, keys: &Keys) -> Result<WebCertificate, Trust
     names.extend(config.web_names.iter().cloned());
     names.sort();
     names.dedup();
-    WebCertificate::new(keys.issuer(), names, config.web_certificate_files(), clock::unix_seconds_now())
+    WebCertificate::new(
+        keys.issuer(),
+        names,
+        config.web_certificate_files(),
+        clock::unix_seconds_now(),
+    )
 }
 
 /// Waits for a tokio task to end, and aborts it if that takes longer than `within`.
@@ -398,12 +467,15 @@ async fn join_or_abort(what: &str, within: Duration, mut task: JoinHandle<()>) {
 
 fn raft_options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
     let now = Arc::new(move || clock.entry_timestamp());
-    let mut options = Options::new(peers, config.peer_advertise.clone(), config.advertise.clone(), now);
+    let mut options =
+        Options::new(peers, config.peer_advertise.clone(), config.advertise.clone(), now);
     options.name.clone_from(&config.name);
     options.initial_cluster.clone_from(&config.initial_cluster);
     options.join.clone_from(&config.join);
-    // Scale the heartbeat interval and both election timeouts by the same factor, to keep their default ratios.
-    let scale = |ms| ms * config.election_timeout_ms / sched_raft::ELECTION_TIMEOUT_MS_DEFAULT.start;
+    // Scale the heartbeat interval and both election timeouts by the same factor, to keep their
+    // default ratios.
+    let scale =
+        |ms| ms * config.election_timeout_ms / sched_raft::ELECTION_TIMEOUT_MS_DEFAULT.start;
     options.heartbeat_ms = scale(options.heartbeat_ms);
     options.election_timeout_ms_min = scale(options.election_timeout_ms_min);
     options.election_timeout_ms_max = scale(options.election_timeout_ms_max);
@@ -411,13 +483,20 @@ fn raft_options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
     options
 }
 
-fn async_listener(config: &Config, listener: TcpListener) -> Result<tokio::net::TcpListener, StartError> {
+fn async_listener(
+    config: &Config,
+    listener: TcpListener,
+) -> Result<tokio::net::TcpListener, StartError> {
     let convert = || {
-        // Ask for the largest possible backlog, because all workers connect at once after a failover. The kernel caps the value at its own
-        // limit.
+        // Ask for the largest possible backlog, because all workers connect at once after a
+        // failover. The kernel caps the value at its own limit.
         rustix::net::listen(&listener, i32::MAX)?;
         listener.set_nonblocking(true)?;
         tokio::net::TcpListener::from_std(listener)
     };
-    convert().map_err(|source| StartError::Bind { setting: "listen", address: config.listen, source })
+    convert().map_err(|source| StartError::Bind {
+        setting: "listen",
+        address: config.listen,
+        source,
+    })
 }

@@ -1,17 +1,21 @@
 //! Manages the limit on open files.
 //!
-//! Client sockets must not use up all file descriptors, because a node stops if it cannot open a database file. The node therefore raises
-//! the limit at startup, reserves some descriptors for files, and derives the connection limit from the rest.
+//! Client sockets must not use up all file descriptors, because a node stops if it cannot open a
+//! database file. The node therefore raises the limit at startup, reserves some descriptors for
+//! files, and derives the connection limit from the rest.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Soft limit on open files that a node asks for. Its systemd unit sets the same value. The limit is not higher because commands inherit
-/// it, and some commands try to close every possible descriptor.
+/// Soft limit on open files that a node asks for. Its systemd unit sets the same value. The limit
+/// is not higher because commands inherit it, and some commands try to close every possible
+/// descriptor.
 const SOFT_LIMIT_TARGET: u64 = 65_536;
-/// Number of file descriptors reserved for the log, tables, peers and runs. At most half of the open-file limit is reserved.
+/// Number of file descriptors reserved for the log, tables, peers and runs. At most half of the
+/// open-file limit is reserved.
 const RESERVED_FILES: u64 = 2048;
 
-/// Raises this process's soft limit on open files, within the hard limit. In shells and containers, the soft limit is often only 1,024.
+/// Raises this process's soft limit on open files, within the hard limit. In shells and containers,
+/// the soft limit is often only 1,024.
 pub fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.map_or(SOFT_LIMIT_TARGET, |maximum| maximum.min(SOFT_LIMIT_TARGET));
@@ -30,8 +34,8 @@ pub(crate) struct SocketLimits {
 }
 
 impl SocketLimits {
-    /// Derives the socket limits from the setting `connections_max` and the open-file limit. Warns if fewer connections are possible than
-    /// configured.
+    /// Derives the socket limits from the setting `connections_max` and the open-file limit. Warns
+    /// if fewer connections are possible than configured.
     pub(crate) fn from_rlimit(connections_max: u32) -> Self {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let sockets = Self::from_file_limit(files, connections_max);
@@ -45,8 +49,8 @@ impl SocketLimits {
         sockets
     }
 
-    /// Divides up the unreserved file descriptors: 4/6 for connections, 1/6 for handshakes, and 1/6 for the streams that a follower
-    /// forwards to the leader.
+    /// Divides up the unreserved file descriptors: 4/6 for connections, 1/6 for handshakes, and 1/6
+    /// for the streams that a follower forwards to the leader.
     fn from_file_limit(files: u64, connections_max: u32) -> Self {
         let spare = files - RESERVED_FILES.min(files / 2);
         let sixth = u32::try_from(spare / 6).unwrap_or(u32::MAX).max(1);

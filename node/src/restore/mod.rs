@@ -1,12 +1,14 @@
 //! `schednode restore`: makes a new cluster from a backup.
 //!
-//! The whole file is verified before anything is written. The new cluster has one node and starts with its scheduler shut down, so that no
-//! task runs twice if the old cluster is still alive. Runs that were in progress at the time of the backup are not continued. Depending on
-//! its policy, each such run is marked as lost or becomes due again.
+//! The whole file is verified before anything is written. The new cluster has one node and starts
+//! with its scheduler shut down, so that no task runs twice if the old cluster is still alive. Runs
+//! that were in progress at the time of the backup are not continued. Depending on its policy, each
+//! such run is marked as lost or becomes due again.
 
-use crate::backup::{BackupHeader, CHUNK_BYTES, MAGIC, StoredKeys, store};
-use crate::clock::wall_clock_now;
-use crate::{keys, state};
+use std::fs::File;
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+
 use ring::digest::{Context, SHA256};
 use sched_core::apply::{self, apply_entry};
 use sched_core::command::{AccessChange, Command, CommandWithOrigin, Entry, Reply};
@@ -15,17 +17,20 @@ use sched_core::tables::codec::{self, DecodeError, Kind};
 use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::tables::{self, StagedView};
 use sched_core::{NodeId, StorageFault, Timestamp};
-use sched_storage::{DataDir, Manifest, ManifestFile, RaftGroupStorage, Storage, StorageError, describe_other_format};
+use sched_storage::{
+    DataDir, Manifest, ManifestFile, RaftGroupStorage, Storage, StorageError, describe_other_format,
+};
 use sched_trust::TrustError;
-use std::fs::File;
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
-use std::path::{Path, PathBuf};
 use tokio::sync::oneshot;
+
+use crate::backup::{BackupHeader, CHUNK_BYTES, MAGIC, StoredKeys, store};
+use crate::clock::wall_clock_now;
+use crate::{keys, state};
 
 /// Every backup file starts with these bytes, whichever release wrote it.
 const MAGIC_PREFIX: &[u8] = b"sched backup ";
-/// Upper bound on the number of task ids or token ids that a cluster issues per second. Even after a century at this rate, ids still fit
-/// into a JSON number.
+/// Upper bound on the number of task ids or token ids that a cluster issues per second. Even after
+/// a century at this rate, ids still fit into a JSON number.
 const IDS_PER_SECOND_MAX: u64 = 1_000_000;
 /// How many seconds this machine's clock may lag behind the old cluster's clock.
 const CLOCK_LAG_SECONDS_MAX: u64 = 600;
@@ -66,21 +71,23 @@ pub struct RestoreSummary {
     pub has_key: bool,
     /// Number of tasks.
     pub tasks: u64,
-    /// Number of runs whose outcome is unknown. An operator must decide whether these runs did their work.
+    /// Number of runs whose outcome is unknown. An operator must decide whether these runs did
+    /// their work.
     pub lost: u64,
-    /// Descriptions of the tokens that are valid in the restored cluster. The old cluster may have revoked some of these tokens after the
-    /// backup.
+    /// Descriptions of the tokens that are valid in the restored cluster. The old cluster may have
+    /// revoked some of these tokens after the backup.
     pub valid_tokens: Vec<String>,
 }
 
-/// Creates a new cluster from a backup. `data_dir` must be empty or not exist yet. Blocks the thread while copying.
+/// Creates a new cluster from a backup. `data_dir` must be empty or not exist yet. Blocks the
+/// thread while copying.
 ///
-/// `file` may be `s3://BUCKET/FILE`, or `s3://BUCKET/FOLDER` for the newest backup in that folder. If `revoke_tokens` is set, all tokens in
-/// the backup are revoked.
+/// `file` may be `s3://BUCKET/FILE`, or `s3://BUCKET/FOLDER` for the newest backup in that folder.
+/// If `revoke_tokens` is set, all tokens in the backup are revoked.
 ///
 /// # Errors
-/// Fails if the file is damaged, truncated or not a backup, if the folder is not empty or not writable, or if the passphrase is missing or
-/// wrong.
+/// Fails if the file is damaged, truncated or not a backup, if the folder is not empty or not
+/// writable, or if the passphrase is missing or wrong.
 pub async fn restore(
     file: &Path,
     data_dir: &Path,
@@ -95,7 +102,8 @@ pub async fn restore(
         Ok(data) => {
             let (released, is_released) = oneshot::channel::<()>();
             data.on_release(move || drop(released));
-            let restored = populate_data_dir(data, data_dir, &mut backup, &keys, revoke_tokens).await;
+            let restored =
+                populate_data_dir(data, data_dir, &mut backup, &keys, revoke_tokens).await;
             // Wait until the data folder is released, which means that the databases are closed.
             let _ = is_released.await;
             restored
@@ -103,7 +111,8 @@ pub async fn restore(
         Err(error) => Err(error.into()),
     };
     if restored.is_err() {
-        // Ignore cleanup errors, so that the original error is reported. The next restore removes any files that are left over.
+        // Ignore cleanup errors, so that the original error is reported. The next restore removes
+        // any files that are left over.
         let removed = DataDir::abandon_restore(data_dir);
         if is_new && removed.is_ok() {
             let _ = std::fs::remove_dir(data_dir);
@@ -113,7 +122,10 @@ pub async fn restore(
 }
 
 /// Returns the cluster keys as PEM, by epoch.
-fn decrypt_keys(keys: &StoredKeys, passphrase: Option<&[u8]>) -> Result<Vec<(u32, String)>, RestoreError> {
+fn decrypt_keys(
+    keys: &StoredKeys,
+    passphrase: Option<&[u8]>,
+) -> Result<Vec<(u32, String)>, RestoreError> {
     let parse = |text: &[u8]| {
         let keys = serde_json::from_slice(text);
         keys.map_err(|e| TrustError::Key(format!("the cluster keys in the backup: {e}")).into())
@@ -121,7 +133,9 @@ fn decrypt_keys(keys: &StoredKeys, passphrase: Option<&[u8]>) -> Result<Vec<(u32
     match (keys, passphrase) {
         (StoredKeys::None, _) => Ok(Vec::new()),
         (StoredKeys::Plain(text), _) => parse(text),
-        (StoredKeys::Locked(_), None) => Err(RestoreError::Passphrase("--passphrase-file is missing")),
+        (StoredKeys::Locked(_), None) => {
+            Err(RestoreError::Passphrase("--passphrase-file is missing"))
+        }
         (StoredKeys::Locked(locked), Some(passphrase)) => match locked.decrypt(passphrase) {
             Some(text) => parse(&text),
             None => Err(RestoreError::Passphrase("this is not its passphrase")),
@@ -138,8 +152,10 @@ async fn populate_data_dir(
 ) -> Result<RestoreSummary, RestoreError> {
     let group = data.open_raft_group()?;
     backup.install(&group)?;
-    let message =
-        format!("restored from a backup of {}; stop the old cluster, then run `schedcli start`", backup.head.at);
+    let message = format!(
+        "restored from a backup of {}; stop the old cluster, then run `schedcli start`",
+        backup.head.at
+    );
     end_sessions(&group, message)?;
     if revoke_tokens {
         let ids = tables::keys::AccessToken::prefix().ids(&group.state.view(), usize::MAX)?;
@@ -163,25 +179,32 @@ async fn populate_data_dir(
     })
 }
 
-/// Returns the first log index for a cluster that is restored at `now`. The index is that time in microseconds.
+/// Returns the first log index for a cluster that is restored at `now`. The index is that time in
+/// microseconds.
 ///
-/// Every log grows by less than one entry per microsecond. So this index is larger than any index in the old cluster, even if that cluster
-/// kept running after the backup. It is also larger than any index in a cluster that was restored earlier. Attempt tokens contain the log
-/// index, so they never repeat, and an external system that compares tokens rejects the old cluster's attempts.
+/// Every log grows by less than one entry per microsecond. So this index is larger than any index
+/// in the old cluster, even if that cluster kept running after the backup. It is also larger than
+/// any index in a cluster that was restored earlier. Attempt tokens contain the log index, so they
+/// never repeat, and an external system that compares tokens rejects the old cluster's attempts.
 fn restored_cluster_first_log_index(now: Timestamp) -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(0).saturating_mul(1000)
 }
 
 /// Shuts the scheduler down, and takes back all runs from the workers of the old cluster.
 fn end_sessions(group: &RaftGroupStorage, message: String) -> Result<(), RestoreError> {
-    // Skip all ids that could have been issued since the backup, either by the old cluster or by a cluster restored earlier from the same
-    // backup.
-    let age_ms = wall_clock_now().millis_since(state::read_counters_and_flags(&group.state.view())?.now);
-    let skipped_ids = (u64::try_from(age_ms / 1000).unwrap_or(0) + CLOCK_LAG_SECONDS_MAX) * IDS_PER_SECOND_MAX;
+    // Skip all ids that could have been issued since the backup, either by the old cluster or by a
+    // cluster restored earlier from the same backup.
+    let age_ms =
+        wall_clock_now().millis_since(state::read_counters_and_flags(&group.state.view())?.now);
+    let skipped_ids =
+        (u64::try_from(age_ms / 1000).unwrap_or(0) + CLOCK_LAG_SECONDS_MAX) * IDS_PER_SECOND_MAX;
     apply_offline(group, Command::Restored { message, skipped_ids })?;
     let sessions = state::sessions(&group.state.view())?;
     for (session, _) in sessions {
-        while matches!(apply_offline(group, Command::SessionAbandon { session })?, Reply::Count { more: true, .. }) {}
+        while matches!(
+            apply_offline(group, Command::SessionAbandon { session })?,
+            Reply::Count { more: true, .. }
+        ) {}
     }
     Ok(())
 }
@@ -193,11 +216,17 @@ fn apply_offline(group: &RaftGroupStorage, command: Command) -> Result<Reply, Re
     let last = applied.last.as_mut().ok_or_else(|| inconsistent("nothing was ever applied"))?;
     last.index += 1;
     let at = apply::LogPosition { index: last.index, term: last.term };
-    // Use the earliest timestamp, so that the stored time does not advance until the new cluster has confirmed its own clock.
-    let entry = Entry { term: at.term, now: Timestamp::MIN, items: vec![CommandWithOrigin::from_leader(command)] };
+    // Use the earliest timestamp, so that the stored time does not advance until the new cluster
+    // has confirmed its own clock.
+    let entry = Entry {
+        term: at.term,
+        now: Timestamp::MIN,
+        items: vec![CommandWithOrigin::from_leader(command)],
+    };
     let mut staged = StagedView::new(group.state.view());
-    let outcome =
-        apply_entry(&mut staged, at, &entry)?.pop().ok_or_else(|| inconsistent("a command had no outcome"))?;
+    let outcome = apply_entry(&mut staged, at, &entry)?
+        .pop()
+        .ok_or_else(|| inconsistent("a command had no outcome"))?;
     group.state.write(staged.into_changes(), &applied)?;
     Ok(outcome.reply.map_err(|reject| inconsistent(&reject.to_string()))?)
 }
@@ -213,11 +242,13 @@ struct Backup {
 }
 
 impl Backup {
-    /// Opens a backup, reads its header and manifest, and checks that the backup has the expected size.
+    /// Opens a backup, reads its header and manifest, and checks that the backup has the expected
+    /// size.
     async fn open(path: &Path) -> Result<Self, RestoreError> {
         let bad = |problem: String| RestoreError::File { path: path.to_owned(), problem };
         let failed = |error: io::Error| bad(error.to_string());
-        let mut file = match path.to_str().and_then(|path| path.strip_prefix(store::S3_URL_PREFIX)) {
+        let mut file = match path.to_str().and_then(|path| path.strip_prefix(store::S3_URL_PREFIX))
+        {
             Some(place) => {
                 let mut copy = tempfile::tempfile().map_err(failed)?;
                 store::download(place, &mut copy).await.map_err(|e| bad(e.to_string()))?;
@@ -241,21 +272,28 @@ impl Backup {
             }));
         }
         let mut next = || match read_length_prefixed(&mut file) {
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof => Err(bad("cut off in its head".to_owned())),
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
+                Err(bad("cut off in its head".to_owned()))
+            }
             read => read.map_err(failed),
         };
         let (head, manifest) = (next()?, next()?);
-        let head: BackupHeader = codec::decode(Kind::Backup, &head).map_err(|error| match error {
-            DecodeError::Version(found) => bad(describe_other_format(found.into(), codec::VERSION.into())),
-            error => bad(format!("damaged: its head: {error}")),
-        })?;
+        let head: BackupHeader =
+            codec::decode(Kind::Backup, &head).map_err(|error| match error {
+                DecodeError::Version(found) => {
+                    bad(describe_other_format(found.into(), codec::VERSION.into()))
+                }
+                error => bad(format!("damaged: its head: {error}")),
+            })?;
         if head.level > SUPPORTED_FEATURE_LEVEL_MAX {
             return Err(bad(format!(
-                "made at feature level {} by release {}, this release supports {SUPPORTED_FEATURE_LEVEL_MAX}; use that release or a newer one",
+                "made at feature level {} by release {}, this release supports \
+                 {SUPPORTED_FEATURE_LEVEL_MAX}; use that release or a newer one",
                 head.level, head.release
             )));
         }
-        let manifest = Manifest::decode(&manifest).map_err(|e| bad(format!("its list of files: {e}")))?;
+        let manifest =
+            Manifest::decode(&manifest).map_err(|e| bad(format!("its list of files: {e}")))?;
         let files_at = file.stream_position().map_err(failed)?;
         let (expected, found) = (files_at.saturating_add(manifest.total_bytes()), about.len());
         if found != expected {
@@ -287,18 +325,24 @@ impl Backup {
     /// Installs the files in the backup as the tables of a Raft group.
     fn install(&mut self, group: &RaftGroupStorage) -> Result<(), RestoreError> {
         let mut writer = group.snapshots.begin_receive(self.manifest.clone())?;
-        self.for_each_chunk(|file, offset, bytes| Ok(writer.write_chunk(&file.name, offset, bytes)?))?;
+        self.for_each_chunk(|file, offset, bytes| {
+            Ok(writer.write_chunk(&file.name, offset, bytes)?)
+        })?;
         writer.finish()?.install()?;
         Ok(())
     }
 
-    /// Reads all files in chunks, and calls `each` with the file, the offset and the bytes. An empty file has one chunk.
+    /// Reads all files in chunks, and calls `each` with the file, the offset and the bytes. An
+    /// empty file has one chunk.
     fn for_each_chunk(
         &mut self,
         mut each: impl FnMut(&ManifestFile, u64, &[u8]) -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
         let path = &self.path;
-        let failed = |error: io::Error| RestoreError::File { path: path.clone(), problem: error.to_string() };
+        let failed = |error: io::Error| RestoreError::File {
+            path: path.clone(),
+            problem: error.to_string(),
+        };
         self.file.seek(SeekFrom::Start(self.files_at)).map_err(failed)?;
         let mut buffer = vec![0; CHUNK_BYTES];
         for file in &self.manifest.files {
@@ -318,7 +362,10 @@ fn read_length_prefixed(file: &mut File) -> io::Result<Vec<u8>> {
     file.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length) as usize;
     if length > RECORD_BYTES_MAX {
-        return Err(io::Error::new(ErrorKind::InvalidData, "damaged: a part of the head is too long"));
+        return Err(io::Error::new(
+            ErrorKind::InvalidData,
+            "damaged: a part of the head is too long",
+        ));
     }
     let mut bytes = vec![0; length];
     file.read_exact(&mut bytes)?;

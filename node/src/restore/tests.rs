@@ -1,6 +1,5 @@
-use super::*;
-use crate::backup::encode_preamble;
-use crate::testing::session_open_command;
+use std::fs;
+
 use sched_core::check::check;
 use sched_core::command::AssignItem;
 use sched_core::ids::{AttemptToken, RunId, SessionId, TaskId};
@@ -10,7 +9,10 @@ use sched_core::schedule::Schedule;
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
 use sched_storage::{AppliedState, LogPosition};
 use sched_trust::{ClusterKey, EncryptedValue};
-use std::fs;
+
+use super::*;
+use crate::backup::encode_preamble;
+use crate::testing::session_open_command;
 
 const PASSPHRASE: &[u8] = b"correct horse";
 
@@ -42,11 +44,15 @@ fn start_first_run(group: &RaftGroupStorage, task: TaskId, session: SessionId) {
     let _ = apply_offline(group, Command::Grant { run, token, session, position: None });
 }
 
-/// Makes a backup of a cluster in which an at-most-once and an at-least-once run are under way. Returns the ids of their tasks.
+/// Makes a backup of a cluster in which an at-most-once and an at-least-once run are under way.
+/// Returns the ids of their tasks.
 fn make_backup(folder: &Path, keys: StoredKeys) -> (PathBuf, [TaskId; 2]) {
     let data = DataDir::open(&folder.join("old")).unwrap();
     let group = data.open_raft_group().unwrap();
-    let applied = AppliedState { last: Some(LogPosition { term: 1, node: 0, index: 0 }), membership: Vec::new() };
+    let applied = AppliedState {
+        last: Some(LogPosition { term: 1, node: 0, index: 0 }),
+        membership: Vec::new(),
+    };
     group.state.write(StagedView::new(group.state.view()).into_changes(), &applied).unwrap();
     let tasks = ["at-most-once", "at-least-once"].map(|delivery| submit(&group, delivery));
     let opened = apply_offline(&group, session_open_command());
@@ -150,7 +156,8 @@ async fn restore_of_a_damaged_or_foreign_file_writes_nothing() {
 async fn backup_of_the_unpublished_format_is_rejected_with_advice() {
     let folder = tempfile::tempdir().unwrap();
     let (file, new) = (folder.path().join("backup"), folder.path().join("new"));
-    let head = b"\x28\x03\x051.0.0\x01\xfd\x00\xa0\xb8\x30\x46\x03\x00\x00\x02ab\x00\x8b\x0e\xa4\x91";
+    let head =
+        b"\x28\x03\x051.0.0\x01\xfd\x00\xa0\xb8\x30\x46\x03\x00\x00\x02ab\x00\x8b\x0e\xa4\x91";
     fs::write(&file, [MAGIC, &[26, 0, 0, 0], head, &[0; 4]].concat()).unwrap();
     let error = restore(&file, &new, None, false).await.unwrap_err().to_string();
     assert!(error.contains("format 3") && error.contains("schedcli export"), "{error}");
@@ -184,7 +191,8 @@ async fn interrupted_restore_blocks_startup_and_can_be_repeated() {
     assert!(DataDir::open(&new).is_ok());
 }
 
-/// These bytes are in backups of released versions. If they differ, raise the version of the format, and keep reading the old one.
+/// These bytes are in backups of released versions. If they differ, raise the version of the
+/// format, and keep reading the old one.
 #[test]
 fn backup_header_encoding_is_stable() {
     let head = |keys| BackupHeader {
@@ -195,15 +203,18 @@ fn backup_header_encoding_is_stable() {
         keys,
     };
     let hex = |head: &BackupHeader| {
-        codec::encode(Kind::Backup, head).iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+        codec::encode(Kind::Backup, head)
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
     };
     let golden = "280e05312e302e3001fd00a0b8304603000002616200ba6bd4c0";
     assert_eq!(hex(&head(StoredKeys::None)), golden);
     let golden = "280e05312e302e3001fd00a0b830460300000261620102010209160e50";
     assert_eq!(hex(&head(StoredKeys::Plain(vec![1, 2]))), golden);
     // "canary", encrypted with the passphrase.
-    let golden = "280e05312e302e3001fd00a0b8304603000002616202fcc02709000707070707070707070707070707070716307b69f78721c978e07509\
-         d2a958ff37aff2162727f1f2c7a232";
+    let golden = "280e05312e302e3001fd00a0b8304603000002616202fcc02709000707070707070707070707070\
+                  707070716307b69f78721c978e07509d2a958ff37aff2162727f1f2c7a232";
     let digit = |at: usize| u8::from_str_radix(&golden[at..at + 2], 16).unwrap();
     let bytes: Vec<u8> = (0..golden.len()).step_by(2).map(digit).collect();
     let read: BackupHeader = codec::decode(Kind::Backup, &bytes).unwrap();
@@ -214,13 +225,15 @@ fn backup_header_encoding_is_stable() {
     assert_eq!(hex(&read), golden);
 }
 
-/// A backup is read or rejected, whatever its head contains. An input is the body of a head, which gets a valid checksum.
+/// A backup is read or rejected, whatever its head contains. An input is the body of a head, which
+/// gets a valid checksum.
 // Tier: ci.
 #[test]
 fn fuzz_backup() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("backup");
-    let manifest = Manifest { id: "1-1-ab".into(), applied: AppliedState::default(), files: Vec::new() };
+    let manifest =
+        Manifest { id: "1-1-ab".into(), applied: AppliedState::default(), files: Vec::new() };
     let nothing = BackupHeader {
         release: String::new(),
         level: 0,

@@ -1,13 +1,15 @@
 //! Reads calendars from iCalendar files on the web.
 //!
-//! As with HTTP tasks and webhooks, requests may reach only the addresses that the namespace's rules allow. Redirects are followed, because
-//! calendar URLs change, and each redirect target is checked too.
+//! As with HTTP tasks and webhooks, requests may reach only the addresses that the namespace's
+//! rules allow. Redirects are followed, because calendar URLs change, and each redirect target is
+//! checked too.
 //!
-//! A file is always read completely, even if its server could report that it is unchanged. This is because its recurring events must be
-//! expanded further into the future as time passes.
+//! A file is always read completely, even if its server could report that it is unchanged. This is
+//! because its recurring events must be expanded further into the future as time passes.
 
-use crate::offload::offload;
-use crate::zones::SystemZones;
+use std::sync::Arc;
+use std::time::Duration;
+
 use reqwest::Url;
 use reqwest::header::{ACCEPT, ACCEPT_ENCODING, HeaderMap, LOCATION};
 use sched_core::Timestamp;
@@ -15,21 +17,24 @@ use sched_core::access::NamespaceRules;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::text::format_error_chain;
 use sched_document::parse_open_times;
-use sched_import::calendar::{self, EventEffect, FILE_BYTES_MAX, HORIZON_MS, Options, RETENTION_MS};
+use sched_import::calendar::{
+    self, EventEffect, FILE_BYTES_MAX, HORIZON_MS, Options, RETENTION_MS,
+};
 use sched_worker::executors::egress_client;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::timeout;
+
+use crate::offload::offload;
+use crate::zones::SystemZones;
 
 /// Timeout for downloading the whole calendar file, including all redirects.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of redirects.
 const REDIRECTS_MAX: usize = 5;
-/// Maximum number of steps spent on expanding a file's recurrence rules. This is a tenth of the CLI's limit, because the leader has other
-/// work to do.
+/// Maximum number of steps spent on expanding a file's recurrence rules. This is a tenth of the
+/// CLI's limit, because the leader has other work to do.
 const RECURRENCE_STEPS_MAX: u64 = calendar::RECURRENCE_STEPS_MAX / 10;
-/// The start and end of an imported calendar's time range are rounded to multiples of this value. If the file is unchanged, the stored
-/// calendar therefore changes only once a month.
+/// The start and end of an imported calendar's time range are rounded to multiples of this value.
+/// If the file is unchanged, the stored calendar therefore changes only once a month.
 const TIME_RANGE_ROUNDING_MS: i64 = 30 * 86_400_000;
 /// Maximum number of skipped entries that get a warning of their own.
 const SKIPPED_ENTRY_WARNINGS_MAX: usize = 20;
@@ -38,7 +43,8 @@ const SKIPPED_ENTRY_WARNINGS_MAX: usize = 20;
 #[derive(Debug)]
 pub(crate) struct FetchedCalendar {
     pub(crate) calendar: CalendarSpec,
-    /// Human-readable warnings about skipped parts of the file, and about assumptions that the import made.
+    /// Human-readable warnings about skipped parts of the file, and about assumptions that the
+    /// import made.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -53,7 +59,8 @@ pub(crate) async fn read(
     now: Timestamp,
 ) -> Result<FetchedCalendar, String> {
     let file = timeout(TIMEOUT, download(rules, &source.url)).await;
-    let file = file.unwrap_or_else(|_| Err(format!("no full answer within {} s", TIMEOUT.as_secs())))?;
+    let file =
+        file.unwrap_or_else(|_| Err(format!("no full answer within {} s", TIMEOUT.as_secs())))?;
     let zones = zones.clone();
     let reading = offload(move || parse_calendar(&file, (description, source), &zones, now)).await;
     reading.unwrap_or_else(|status| Err(status.message().to_owned()))
@@ -65,9 +72,11 @@ async fn download(rules: &NamespaceRules, url: &str) -> Result<Vec<u8>, String> 
     for _ in 0..=REDIRECTS_MAX {
         let host = url.host_str().unwrap_or_default().to_owned();
         rules.check_host(&host).map_err(|refusal| refusal.to_string())?;
-        // This HTTP client connects only to addresses that the namespace's rules allow, no matter what the host name resolves to.
+        // This HTTP client connects only to addresses that the namespace's rules allow, no matter
+        // what the host name resolves to.
         let client = egress_client(rules, &url).await?;
-        let failed = |error: reqwest::Error| format!("{host}: {}", format_error_chain(&error.without_url()));
+        let failed =
+            |error: reqwest::Error| format!("{host}: {}", format_error_chain(&error.without_url()));
         let request = client
             .get(url.clone())
             .header(ACCEPT, "text/calendar, */*;q=0.5")
@@ -76,8 +85,9 @@ async fn download(rules: &NamespaceRules, url: &str) -> Result<Vec<u8>, String> 
         let mut answer = request.send().await.map_err(failed)?;
         let status = answer.status();
         if status.is_redirection() {
-            url = redirect_target(&url, answer.headers())
-                .ok_or_else(|| format!("{host} answered {status}, and names no address that can be followed"))?;
+            url = redirect_target(&url, answer.headers()).ok_or_else(|| {
+                format!("{host} answered {status}, and names no address that can be followed")
+            })?;
             continue;
         }
         if !status.is_success() {
@@ -108,7 +118,8 @@ fn parse_calendar(
     zones: &SystemZones,
     now: Timestamp,
 ) -> Result<FetchedCalendar, String> {
-    let (from, until) = (rounded_time_range_bound(now, -RETENTION_MS), rounded_time_range_bound(now, HORIZON_MS));
+    let (from, until) =
+        (rounded_time_range_bound(now, -RETENTION_MS), rounded_time_range_bound(now, HORIZON_MS));
     let options = Options {
         zones,
         zone: Some(source.zone.as_str()).filter(|zone| !zone.is_empty()),
@@ -128,10 +139,14 @@ fn parse_calendar(
     let left_out = events.left_out.iter().take(SKIPPED_ENTRY_WARNINGS_MAX);
     let mut warnings: Vec<String> = left_out.map(|one| format!("left out: {one}")).collect();
     if events.left_out.len() > SKIPPED_ENTRY_WARNINGS_MAX {
-        warnings.push(format!("left out: {} more", events.left_out.len() - SKIPPED_ENTRY_WARNINGS_MAX));
+        warnings
+            .push(format!("left out: {} more", events.left_out.len() - SKIPPED_ENTRY_WARNINGS_MAX));
     }
     if events.assumes_utc {
-        warnings.push("the file names no time zone, so days and local times are in UTC; tz sets another".to_owned());
+        warnings.push(
+            "the file names no time zone, so days and local times are in UTC; tz sets another"
+                .to_owned(),
+        );
     }
     if spec.entry_count() == 0 {
         warnings.push(format!("the calendar closes no time from {from} to {until}"));
@@ -147,8 +162,9 @@ fn rounded_time_range_bound(now: Timestamp, away_ms: i64) -> Timestamp {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::access::AllowList;
+
+    use super::*;
 
     const NOW: Timestamp = Timestamp::from_millis(1_800_000_000_000);
 
@@ -156,12 +172,26 @@ mod tests {
         CalendarSource { url: url.to_owned(), ..CalendarSource::default() }
     }
 
-    fn parse_text(file: &str, source: CalendarSource, now: Timestamp) -> Result<FetchedCalendar, String> {
+    fn parse_text(
+        file: &str,
+        source: CalendarSource,
+        now: Timestamp,
+    ) -> Result<FetchedCalendar, String> {
         parse_calendar(file.as_bytes(), ("d".to_owned(), source), &SystemZones::open(), now)
     }
 
-    const WEEKLY: &str = "BEGIN:VCALENDAR\nX-WR-TIMEZONE:Europe/Zurich\nBEGIN:VEVENT\nSUMMARY:Sunday\nDTSTART;VALUE=DATE:20270103\n\
-        RRULE:FREQ=WEEKLY\nEND:VEVENT\nBEGIN:VEVENT\nSUMMARY:Party\nDTSTART:soon\nEND:VEVENT\nEND:VCALENDAR\n";
+    const WEEKLY: &str = "BEGIN:VCALENDAR\n\
+                          X-WR-TIMEZONE:Europe/Zurich\n\
+                          BEGIN:VEVENT\n\
+                          SUMMARY:Sunday\n\
+                          DTSTART;VALUE=DATE:20270103\n\
+                          RRULE:FREQ=WEEKLY\n\
+                          END:VEVENT\n\
+                          BEGIN:VEVENT\n\
+                          SUMMARY:Party\n\
+                          DTSTART:soon\n\
+                          END:VEVENT\n\
+                          END:VCALENDAR\n";
 
     #[test]
     fn an_unchanged_file_leads_to_the_same_calendar_for_weeks() {
@@ -172,19 +202,26 @@ mod tests {
         let calendars: Vec<CalendarSpec> = (0..60).map(at).collect();
         let changes = calendars.windows(2).filter(|pair| pair[0] != pair[1]).count();
         assert!((2..=4).contains(&changes), "{changes} changes in two months");
-        assert_eq!((calendars[0].zone.as_str(), &*calendars[0].description), ("Europe/Zurich", "d"));
+        assert_eq!(
+            (calendars[0].zone.as_str(), &*calendars[0].description),
+            ("Europe/Zurich", "d")
+        );
         assert!(calendars[0].days.len() > 90, "two years of Sundays");
     }
 
     #[test]
     fn skipped_entries_are_warnings_or_errors_in_strict_mode() {
         let reading = parse_text(WEEKLY, source("https://x"), NOW).unwrap();
-        assert!(reading.warnings.len() == 1 && reading.warnings[0].contains("(Party)"), "{reading:?}");
+        assert!(
+            reading.warnings.len() == 1 && reading.warnings[0].contains("(Party)"),
+            "{reading:?}"
+        );
         let strict = CalendarSource { strict: true, ..source("https://x") };
         let problem = parse_text(WEEKLY, strict, NOW).unwrap_err();
         assert!(problem.contains("completely") && problem.contains("(Party)"), "{problem}");
         // An empty calendar is valid, but may be a mistake.
-        let empty = parse_text("BEGIN:VCALENDAR\nEND:VCALENDAR\n", source("https://x"), NOW).unwrap();
+        let empty =
+            parse_text("BEGIN:VCALENDAR\nEND:VCALENDAR\n", source("https://x"), NOW).unwrap();
         assert!(empty.warnings[0].contains("closes no time"), "{empty:?}");
     }
 
@@ -209,7 +246,10 @@ mod tests {
 
     #[tokio::test]
     async fn only_public_addresses_are_allowed_where_no_commands_are() {
-        let rules = NamespaceRules { actions: AllowList::from_names(["sample"]), ..NamespaceRules::default() };
+        let rules = NamespaceRules {
+            actions: AllowList::from_names(["sample"]),
+            ..NamespaceRules::default()
+        };
         let problem = download(&rules, "http://127.0.0.1:1/").await.unwrap_err();
         assert!(problem.contains("does not allow requests to"), "{problem}");
     }

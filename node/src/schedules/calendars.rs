@@ -1,10 +1,13 @@
-//! Reads the tasks' calendars from the tables, and compiles them with this machine's time zone data.
+//! Reads the tasks' calendars from the tables, and compiles them with this machine's time zone
+//! data.
 //!
-//! Many tasks share a calendar, so compiled calendars are cached until any calendar changes. Calendars cannot be compiled in `apply`,
-//! because time zone data differs between hosts. The module `calendar_fetch` downloads calendars.
+//! Many tasks share a calendar, so compiled calendars are cached until any calendar changes.
+//! Calendars cannot be compiled in `apply`, because time zone data differs between hosts. The
+//! module `calendar_fetch` downloads calendars.
 
-use crate::state;
-use crate::zones::SystemZones;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use sched_core::StorageFault;
 use sched_core::calendar::{Calendar, CalendarSpec};
 use sched_core::dependencies::needs::PairingInputs;
@@ -12,8 +15,9 @@ use sched_core::explain::NextOccurrenceFacts;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Zones};
 use sched_core::tables::{Key, View, read_record};
 use sched_core::task::{NextRun, Task, TaskStatus, catch_panic, compile_schedule};
-use std::collections::BTreeMap;
-use std::sync::Arc;
+
+use crate::state;
+use crate::zones::SystemZones;
 
 /// Maximum number of cached calendars. A compiled calendar takes up to a few tens of KiB.
 const CACHED_CALENDARS_MAX: usize = 512;
@@ -21,7 +25,8 @@ const CACHED_CALENDARS_MAX: usize = 512;
 /// Cache of compiled calendars, cleared when any calendar changes.
 #[derive(Debug, Default)]
 pub(crate) struct CalendarCache {
-    /// Value of `calendar_generation` when the entries were cached. That counter changes whenever any calendar changes.
+    /// Value of `calendar_generation` when the entries were cached. That counter changes whenever
+    /// any calendar changes.
     generation: u64,
     kept: BTreeMap<(String, String), Arc<ClosedTimes>>,
 }
@@ -70,8 +75,8 @@ impl CalendarCache {
     }
 }
 
-/// Compiles a calendar. A missing calendar is treated as having no closed times. This is harmless, because only a task without further
-/// occurrences can refer to a missing calendar.
+/// Compiles a calendar. A missing calendar is treated as having no closed times. This is harmless,
+/// because only a task without further occurrences can refer to a missing calendar.
 fn compile_calendar(
     view: &impl View,
     zones: &dyn Zones,
@@ -85,9 +90,14 @@ fn compile_calendar(
     if let Some(Ok(closed)) = catch_panic(|| ClosedTimes::compile(&spec, zones)) {
         return Ok(closed);
     }
-    // This node lacks the calendar's time zone, although the node that accepted the calendar knew it. Fall back to UTC, because shifting
-    // the closed days by a few hours is better than ignoring them.
-    tracing::error!(calendar = name, zone = %spec.zone, "unknown time zone of a calendar, using UTC");
+    // This node lacks the calendar's time zone, although the node that accepted the calendar knew
+    // it. Fall back to UTC, because shifting the closed days by a few hours is better than ignoring
+    // them.
+    tracing::error!(
+        calendar = name,
+        zone = %spec.zone,
+        "unknown time zone of a calendar, using UTC"
+    );
     let utc = CalendarSpec { zone: "UTC".to_owned(), ..spec };
     Ok(catch_panic(|| ClosedTimes::compile(&utc, zones)).and_then(Result::ok).unwrap_or_default())
 }
@@ -101,7 +111,9 @@ pub(crate) fn compute_next_occurrence(
     status: &TaskStatus,
 ) -> Result<NextOccurrenceFacts, StorageFault> {
     if status.state.is_ended()
-        || status.pause.is_none() && status.bounds.calendars.is_empty() && status.policy.needs.is_empty()
+        || status.pause.is_none()
+            && status.bounds.calendars.is_empty()
+            && status.policy.needs.is_empty()
     {
         return Ok(NextOccurrenceFacts::default());
     }
@@ -111,11 +123,13 @@ pub(crate) fn compute_next_occurrence(
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
         Some(NextOccurrenceFacts::compute(status, &mut Occurrences::new(&recurrence, &calendars)))
     };
-    // If this node does not know the task's time zone, leave `facts` empty instead of failing the call.
+    // If this node does not know the task's time zone, leave `facts` empty instead of failing the
+    // call.
     let mut facts = catch_panic(look).flatten().unwrap_or_default();
     if let NextRun::At(at) = facts.open.or(facts.after_pause).unwrap_or(status.next) {
         let calendars = &mut compile;
-        facts.needs = PairingInputs { zones, calendars }.describe_pairs(view, (task, status), at)?;
+        facts.needs =
+            PairingInputs { zones, calendars }.describe_pairs(view, (task, status), at)?;
     }
     Ok(facts)
 }

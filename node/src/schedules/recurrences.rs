@@ -2,18 +2,22 @@
 //!
 //! Without the cache, the ticker would read and compile a task's definition at each occurrence.
 
-use sched_core::ids::TaskId;
-use sched_core::schedule::Recurrence;
 use std::collections::HashMap;
 
-/// Maximum number of schedules in each half of the cache. A schedule takes a few KiB, so a full cache takes a few tens of MiB.
+use sched_core::ids::TaskId;
+use sched_core::schedule::Recurrence;
+
+/// Maximum number of schedules in each half of the cache. A schedule takes a few KiB, so a full
+/// cache takes a few tens of MiB.
 const CACHED_SCHEDULES_MAX: usize = 4096;
 
-/// Cache of the most recently used schedules. The key has the task's generation, so a changed task gets a new entry.
+/// Cache of the most recently used schedules. The key has the task's generation, so a changed task
+/// gets a new entry.
 #[derive(Debug, Default)]
 pub(crate) struct RecurrenceCache {
     recent: HashMap<(TaskId, u64), Recurrence>,
-    /// The content of `recent` when it was last full. A schedule that is not used until it is full again is evicted.
+    /// The content of `recent` when it was last full. A schedule that is not used until it is full
+    /// again is evicted.
     older: HashMap<(TaskId, u64), Recurrence>,
 }
 
@@ -38,9 +42,10 @@ impl RecurrenceCache {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::Timestamp;
     use sched_core::schedule::{Schedule, Zones};
+
+    use super::*;
 
     struct NoZones;
     impl Zones for NoZones {

@@ -1,19 +1,21 @@
-//! Limits the time and memory that partly received request messages may use. Each message has a deadline, and all messages share a memory
-//! budget.
+//! Limits the time and memory that partly received request messages may use. Each message has a
+//! deadline, and all messages share a memory budget.
 //!
-//! Without these limits, a client could tie up memory by announcing a large message and sending only half of it. When the budget runs out,
-//! the oldest incomplete message is dropped, because well-behaved clients complete their messages within milliseconds.
+//! Without these limits, a client could tie up memory by announcing a large message and sending
+//! only half of it. When the budget runs out, the oldest incomplete message is dropped, because
+//! well-behaved clients complete their messages within milliseconds.
 
-use axum::body::{Bytes, HttpBody};
-use futures::channel::oneshot;
-use http_body::{Frame, SizeHint};
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+
+use axum::body::{Bytes, HttpBody};
+use futures::channel::oneshot;
+use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
 use tonic::body::Body;
@@ -22,9 +24,11 @@ use tonic::body::Body;
 pub(super) const MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Base timeout for receiving a message. Large messages get extra time.
 const MESSAGE_TIMEOUT_MIN: Duration = Duration::from_secs(10);
-/// Slowest accepted transfer rate. It determines how much extra time a large message gets to arrive.
+/// Slowest accepted transfer rate. It determines how much extra time a large message gets to
+/// arrive.
 const BYTES_PER_SECOND_MIN: u32 = 256 * 1024;
-/// Size of the prefix before each gRPC message. The prefix holds a flag byte and the message's length.
+/// Size of the prefix before each gRPC message. The prefix holds a flag byte and the message's
+/// length.
 const PREFIX_BYTES: usize = 5;
 
 /// Accounts for the memory of incomplete messages.
@@ -38,8 +42,8 @@ pub(super) struct MemoryBudget {
 struct MemoryUsage {
     bytes: usize,
     begun: u64,
-    /// The incomplete messages, oldest first. Each entry holds the message's size, and a signal that tells the reader if the message is
-    /// dropped.
+    /// The incomplete messages, oldest first. Each entry holds the message's size, and a signal
+    /// that tells the reader if the message is dropped.
     messages: BTreeMap<u64, (usize, oneshot::Sender<()>)>,
 }
 
@@ -68,7 +72,8 @@ impl MemoryBudget {
 }
 
 impl PartialMessage {
-    /// Counts newly received bytes against the memory limit, and drops the oldest incomplete messages while that limit is exceeded.
+    /// Counts newly received bytes against the memory limit, and drops the oldest incomplete
+    /// messages while that limit is exceeded.
     fn grow(&self, bytes: usize) {
         let mut held = self.memory.held.lock();
         if let Some((size, _)) = held.messages.get_mut(&self.number) {
@@ -97,13 +102,14 @@ impl Drop for PartialMessage {
 struct Framing {
     prefix: [u8; PREFIX_BYTES],
     prefix_bytes: usize,
-    /// Number of bytes still to be received for the current message. Set once its length prefix has arrived.
+    /// Number of bytes still to be received for the current message. Set once its length prefix has
+    /// arrived.
     missing: usize,
 }
 
 impl Framing {
-    /// Consumes `bytes`. Returns whether they completed a message, and how many trailing bytes belong to a message that is still
-    /// incomplete.
+    /// Consumes `bytes`. Returns whether they completed a message, and how many trailing bytes
+    /// belong to a message that is still incomplete.
     fn consume(&mut self, mut bytes: &[u8]) -> (bool, usize) {
         let (mut completed, mut incomplete) = (false, 0);
         while !bytes.is_empty() {
@@ -142,12 +148,14 @@ pub(super) struct LimitedBody {
     inner: Body,
     /// Whether the request consists of a single message rather than a stream.
     single: bool,
-    /// Tracks gRPC message boundaries. `None` for a non-gRPC request, whose whole body counts as one message.
+    /// Tracks gRPC message boundaries. `None` for a non-gRPC request, whose whole body counts as
+    /// one message.
     framing: Option<Framing>,
     part: Option<PartialMessage>,
     deadline: Option<Pin<Box<Sleep>>>,
     memory: Arc<MemoryBudget>,
-    /// Whether the whole body was read. The flag is shared, so that it can be checked after the body is dropped.
+    /// Whether the whole body was read. The flag is shared, so that it can be checked after the
+    /// body is dropped.
     is_read: Arc<AtomicBool>,
 }
 
@@ -191,7 +199,8 @@ impl LimitedBody {
         }
     }
 
-    /// Returns an error once the message has been dropped to free memory, or has missed its deadline.
+    /// Returns an error once the message has been dropped to free memory, or has missed its
+    /// deadline.
     fn poll_limits(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         if let Some(part) = &mut self.part
             && Pin::new(&mut part.dropped).poll(cx).is_ready()
@@ -204,10 +213,11 @@ impl LimitedBody {
             Some(framing) => framing.missing,
             None => usize::try_from(self.inner.size_hint().lower()).unwrap_or(usize::MAX),
         };
-        let more = Duration::from_secs(1) * u32::try_from(missing).unwrap_or(u32::MAX) / BYTES_PER_SECOND_MIN;
-        let deadline = self
-            .deadline
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep_until(Instant::now() + MESSAGE_TIMEOUT_MIN + more)));
+        let more = Duration::from_secs(1) * u32::try_from(missing).unwrap_or(u32::MAX)
+            / BYTES_PER_SECOND_MIN;
+        let deadline = self.deadline.get_or_insert_with(|| {
+            Box::pin(tokio::time::sleep_until(Instant::now() + MESSAGE_TIMEOUT_MIN + more))
+        });
         ready!(deadline.as_mut().poll(cx));
         Poll::Ready(Status::deadline_exceeded("the request did not arrive in time"))
     }
@@ -217,7 +227,10 @@ impl HttpBody for LimitedBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match Pin::new(&mut self.inner).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => {
                 if let Some(data) = frame.data_ref() {
@@ -245,10 +258,11 @@ impl HttpBody for LimitedBody {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use http_body_util::BodyExt;
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::ReceiverStream;
+
+    use super::*;
 
     fn message(length: u32, sent: usize) -> Bytes {
         let mut bytes = vec![0];
@@ -267,12 +281,18 @@ mod tests {
             assert!(framing.is_between_messages(), "split at {split}");
         }
         let mut framing = Framing::default();
-        assert_eq!(framing.consume(&[message(3, 3), message(100, 40)].concat()), (true, PREFIX_BYTES + 40));
+        assert_eq!(
+            framing.consume(&[message(3, 3), message(100, 40)].concat()),
+            (true, PREFIX_BYTES + 40)
+        );
         assert_eq!(framing.missing, 60);
         assert_eq!(framing.consume(&[7; 61]), (true, 1), "the last byte begins another one");
     }
 
-    fn body(memory: &Arc<MemoryBudget>, single: bool) -> (mpsc::Sender<Result<Bytes, axum::Error>>, LimitedBody) {
+    fn body(
+        memory: &Arc<MemoryBudget>,
+        single: bool,
+    ) -> (mpsc::Sender<Result<Bytes, axum::Error>>, LimitedBody) {
         let (tx, rx) = mpsc::channel(8);
         let inner = Body::new(axum::body::Body::from_stream(ReceiverStream::new(rx)));
         (tx, LimitedBody::new(inner, single, memory.clone()))
@@ -291,7 +311,9 @@ mod tests {
         tx.send(Ok(message(100, 50))).await.unwrap();
         half.frame().await.unwrap().unwrap();
         assert!(error(&mut half).await.contains("in time"));
-        assert!(begun.elapsed() >= MESSAGE_TIMEOUT_MIN && begun.elapsed() < 2 * MESSAGE_TIMEOUT_MIN);
+        assert!(
+            begun.elapsed() >= MESSAGE_TIMEOUT_MIN && begun.elapsed() < 2 * MESSAGE_TIMEOUT_MIN
+        );
         let (_tx, mut silent) = body(&memory, true);
         assert!(error(&mut silent).await.contains("in time"));
         let (tx, mut stream) = body(&memory, false);

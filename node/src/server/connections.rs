@@ -1,13 +1,9 @@
-//! Manages connections to the client port after their TLS handshake. Limits their number, and closes connections that send nothing.
+//! Manages connections to the client port after their TLS handshake. Limits their number, and
+//! closes connections that send nothing.
 //!
-//! At the limit, a new connection replaces an idle connection. A flood of connections therefore cannot lock out clients or health probes.
-//! This project's clients reconnect when needed.
+//! At the limit, a new connection replaces an idle connection. A flood of connections therefore
+//! cannot lock out clients or health probes. This project's clients reconnect when needed.
 
-use crate::auth::origin::Connection;
-use crate::shared::SharedNodeState;
-use futures::Stream;
-use parking_lot::Mutex;
-use sched_trust::{Listener, Peer};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -15,6 +11,10 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+
+use futures::Stream;
+use parking_lot::Mutex;
+use sched_trust::{Listener, Peer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -22,20 +22,26 @@ use tokio::time::{Sleep, timeout};
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
+use crate::auth::origin::Connection;
+use crate::shared::SharedNodeState;
+
 /// A new connection is closed if it does not send its first bytes within this time.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of initial bytes needed to tell HTTP/2 from HTTP/1. Once these bytes have arrived, the protocol's own timeouts apply.
+/// Number of initial bytes needed to tell HTTP/2 from HTTP/1. Once these bytes have arrived, the
+/// protocol's own timeouts apply.
 const PROTOCOL_PREFACE_BYTES: usize = 24;
-/// How often to look for an idle connection to close, while the connection limit is reached and all connections are busy.
+/// How often to look for an idle connection to close, while the connection limit is reached and all
+/// connections are busy.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// A write of at least this size is sent at once, without waiting for more replies. Such a write holds a few dozen replies, which is enough
-/// to justify a system call.
+/// A write of at least this size is sent at once, without waiting for more replies. Such a write
+/// holds a few dozen replies, which is enough to justify a system call.
 const UNCOALESCED_WRITE_BYTES_MIN: usize = 4096;
 
 /// The open connections, by their numbers.
 type OpenConnections = Mutex<BTreeMap<u64, Arc<Connection>>>;
 
-/// Closes one idle connection. Prefers the IP address with the most connections, and picks the oldest idle connection from that address.
+/// Closes one idle connection. Prefers the IP address with the most connections, and picks the
+/// oldest idle connection from that address.
 fn close_idle(open: &OpenConnections) {
     let mut open = open.lock();
     let mut of_address: HashMap<_, usize> = HashMap::new();
@@ -43,14 +49,20 @@ fn close_idle(open: &OpenConnections) {
         *of_address.entry(connection.address()).or_default() += 1;
     }
     let idle = open.values().filter(|connection| connection.is_idle());
-    if let Some(oldest) = idle.min_by_key(|connection| Reverse(of_address[&connection.address()])).cloned() {
+    if let Some(oldest) =
+        idle.min_by_key(|connection| Reverse(of_address[&connection.address()])).cloned()
+    {
         open.remove(&oldest.number());
         oldest.close();
     }
 }
 
-/// Returns a stream of accepted connections. If the connection limit is reached and no connection is idle, a new connection waits briefly.
-pub(super) fn accept(listener: Listener, shared: Arc<SharedNodeState>) -> impl Stream<Item = io::Result<ClientStream>> {
+/// Returns a stream of accepted connections. If the connection limit is reached and no connection
+/// is idle, a new connection waits briefly.
+pub(super) fn accept(
+    listener: Listener,
+    shared: Arc<SharedNodeState>,
+) -> impl Stream<Item = io::Result<ClientStream>> {
     let permits = Arc::new(Semaphore::new(shared.config.connections_max as usize));
     let open = Arc::new(OpenConnections::default());
     futures::stream::unfold(listener, move |mut listener| {
@@ -61,7 +73,9 @@ pub(super) fn accept(listener: Listener, shared: Arc<SharedNodeState>) -> impl S
                 if permits.available_permits() == 0 {
                     close_idle(&open);
                 }
-                if let Ok(permit) = timeout(IDLE_CHECK_INTERVAL, permits.clone().acquire_owned()).await {
+                if let Ok(permit) =
+                    timeout(IDLE_CHECK_INTERVAL, permits.clone().acquire_owned()).await
+                {
                     break permit.ok()?;
                 }
             };
@@ -69,7 +83,10 @@ pub(super) fn accept(listener: Listener, shared: Arc<SharedNodeState>) -> impl S
             let peer = Peer::from_tls_stream(&io, shared.keys.fingerprint());
             let connection = Connection::new(&shared, peer, from.ip().to_canonical());
             open.lock().insert(connection.number(), connection.clone());
-            let first = Some(FirstBytesTimer { seen: 0, timeout: Box::pin(tokio::time::sleep(FIRST_BYTES_TIMEOUT)) });
+            let first = Some(FirstBytesTimer {
+                seen: 0,
+                timeout: Box::pin(tokio::time::sleep(FIRST_BYTES_TIMEOUT)),
+            });
             let stream = ClientStream {
                 io,
                 gather: WriteCoalescer::default(),
@@ -91,23 +108,25 @@ struct FirstBytesTimer {
 
 /// Briefly delays a write, so that replies to several calls are sent together.
 ///
-/// All commands in a log entry get their replies at the same moment. But each reply wakes the connection's task, and tokio runs the most
-/// recently woken task first. So without this delay, the connection would write each reply separately. Every write costs a system call, a
-/// packet and a wake-up of the client.
+/// All commands in a log entry get their replies at the same moment. But each reply wakes the
+/// connection's task, and tokio runs the most recently woken task first. So without this delay, the
+/// connection would write each reply separately. Every write costs a system call, a packet and a
+/// wake-up of the client.
 #[derive(Default)]
 struct WriteCoalescer {
     has_waited: bool,
 }
 
 impl WriteCoalescer {
-    /// Completes when the write may proceed. If the write is small and several calls share the connection (`is_shared`), yields once so
-    /// that other ready tasks can run first.
+    /// Completes when the write may proceed. If the write is small and several calls share the
+    /// connection (`is_shared`), yields once so that other ready tasks can run first.
     fn poll(&mut self, cx: &mut Context<'_>, is_shared: bool, bytes: usize) -> Poll<()> {
         if self.has_waited || !is_shared || bytes >= UNCOALESCED_WRITE_BYTES_MIN {
             return Poll::Ready(());
         }
         self.has_waited = true;
-        // Polling `yield_now` once is enough, because the first poll already schedules the wake-up of this task.
+        // Polling `yield_now` once is enough, because the first poll already schedules the wake-up
+        // of this task.
         pin!(tokio::task::yield_now()).poll(cx)
     }
 }
@@ -145,7 +164,11 @@ impl Connected for ClientStream {
 }
 
 impl AsyncRead for ClientStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         if let Poll::Ready(result) = Pin::new(&mut self.io).poll_read(cx, buf) {
             let read = buf.filled().len() - before;
@@ -170,7 +193,11 @@ impl AsyncRead for ClientStream {
 }
 
 impl AsyncWrite for ClientStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         ready!(self.poll_coalesce(cx, buf.len()));
         Pin::new(&mut self.io).poll_write(cx, buf)
     }
@@ -201,8 +228,9 @@ impl AsyncWrite for ClientStream {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::future::poll_fn;
+
+    use super::*;
 
     #[tokio::test]
     async fn ready_tasks_run_before_a_small_write_on_a_shared_connection() {
@@ -213,7 +241,8 @@ mod tests {
             let mut gather = WriteCoalescer::default();
             poll_fn(|cx| gather.poll(cx, is_shared, bytes)).await;
             assert_eq!(other.is_finished(), expected, "{is_shared}, {bytes} bytes");
-            let is_ready = poll_fn(|cx| Poll::Ready(gather.poll(cx, is_shared, bytes).is_ready())).await;
+            let is_ready =
+                poll_fn(|cx| Poll::Ready(gather.poll(cx, is_shared, bytes).is_ready())).await;
             assert!(is_ready, "the rest of the write does not wait again");
         }
     }

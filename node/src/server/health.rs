@@ -1,8 +1,8 @@
 //! Health checks and metrics over HTTP.
 
-use crate::api::ApiContext;
-use crate::metrics;
-use crate::shared::SharedNodeState;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -10,13 +10,16 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use sched_raft::BootstrapState;
 use sched_trust::PlaintextHandler;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+
+use crate::api::ApiContext;
+use crate::metrics;
+use crate::shared::SharedNodeState;
 
 /// Returns the routes.
 pub(super) fn router(api: Arc<ApiContext>) -> Router {
     Router::new()
-        // The node is alive even without a quorum, because restarting it would not bring its peers back.
+        // The node is alive even without a quorum, because restarting it would not bring its peers
+        // back.
         .route("/livez", get(|| async { "alive\n" }))
         .route("/readyz", get(handle_readyz))
         .route("/trust", get(certificates))
@@ -28,7 +31,8 @@ pub(super) fn router(api: Arc<ApiContext>) -> Router {
 pub(super) async fn unknown_path(request: Request) -> Response {
     let content = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
     if content.is_some_and(|content| content.starts_with(b"application/grpc")) {
-        return tonic::Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http();
+        return tonic::Status::unimplemented(format!("unknown method {}", request.uri().path()))
+            .into_http();
     }
     if request.uri().path().starts_with(sched_web::PREFIX) {
         return sched_web::handle_unknown_path(&request);
@@ -51,21 +55,25 @@ pub(crate) fn plaintext_responder(shared: &Arc<SharedNodeState>) -> PlaintextHan
     PlaintextHandler::new(&issuer, move || readiness(&shared))
 }
 
-/// Checks whether the node is ready. It must belong to a cluster, know a leader and have caught up with the log, and the other members must
-/// know its current addresses. With a weaker check, a rolling restart could stop the next node too early. The error says which condition is
-/// not met.
+/// Checks whether the node is ready. It must belong to a cluster, know a leader and have caught up
+/// with the log, and the other members must know its current addresses. With a weaker check, a
+/// rolling restart could stop the next node too early. The error says which condition is not met.
 fn readiness(shared: &SharedNodeState) -> Result<String, String> {
     if let BootstrapState::Waiting { waiting } = &*shared.replica.watch_bootstrap_state().borrow() {
         return Err(format!("the cluster is forming\n{}\n", waiting.join("\n")));
     }
-    // Ignore a leader that rejects this node. A restarted node remembers its last leader, even if that leader no longer accepts it.
+    // Ignore a leader that rejects this node. A restarted node remembers its last leader, even if
+    // that leader no longer accepts it.
     let leader = shared.role().leader;
     match leader.filter(|leader| !shared.is_refused_by(leader.node)) {
         Some(_) if !shared.replica.is_own_address_published() => {
-            Err("the other members have an old name or address of this node; it is telling the leader\n".to_owned())
+            Err("the other members have an old name or address of this node; it is telling the \
+                 leader\n"
+                .to_owned())
         }
         Some(_) if !shared.has_caught_up.load(Ordering::Relaxed) => {
-            Err("no leader has reached this node since its start, or it is still catching up\n".to_owned())
+            Err("no leader has reached this node since its start, or it is still catching up\n"
+                .to_owned())
         }
         Some(_) if shared.stateful_set.get().is_some() && !is_sole_voter_of_pod(shared) => {
             Err("this pod has no vote yet, so the cluster could not lose another one\n".to_owned())
@@ -74,15 +82,18 @@ fn readiness(shared: &SharedNodeState) -> Result<String, String> {
         None => {
             let refusals = shared.replica.members().into_iter().filter_map(|member| {
                 let why = member.refuses?;
-                Some(format!("node {} at {} refuses this node: {why}\n", member.node, member.peer_address))
+                Some(format!(
+                    "node {} at {} refuses this node: {why}\n",
+                    member.node, member.peer_address
+                ))
             });
             Err(format!("no leader is known\n{}", refusals.collect::<String>()))
         }
     }
 }
 
-/// Whether this node is the only voter that is named after this pod. A node that ran earlier in the same pod had the same name, and may
-/// still be listed as a voter.
+/// Whether this node is the only voter that is named after this pod. A node that ran earlier in the
+/// same pod had the same name, and may still be listed as a voter.
 fn is_sole_voter_of_pod(shared: &SharedNodeState) -> bool {
     let members = shared.replica.members().into_iter();
     let voters = members.filter(|member| member.voter && member.name == shared.config.name);

@@ -1,8 +1,10 @@
-//! The client port: gRPC for clients and workers, and `/livez`, `/readyz` and `/metrics` over HTTP. Everything is served over TLS. Only the
-//! health checks and the cluster's certificate are also available without TLS.
+//! The client port: gRPC for clients and workers, and `/livez`, `/readyz` and `/metrics` over HTTP.
+//! Everything is served over TLS. Only the health checks and the cluster's certificate are also
+//! available without TLS.
 //!
-//! The same port also serves the HTTP API and the dashboard, so operators have only one port to open and secure. This layer limits
-//! connections and request bodies before a caller is known. Tokens are checked in `auth`, and calls are handled in `api`.
+//! The same port also serves the HTTP API and the dashboard, so operators have only one port to
+//! open and secure. This layer limits connections and request bodies before a caller is known.
+//! Tokens are checked in `auth`, and calls are handled in `api`.
 
 mod body_limits;
 mod connections;
@@ -10,31 +12,33 @@ mod health;
 mod sign_on;
 mod web;
 
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use axum::Router;
+use body_limits::{LimitedBody, MemoryBudget};
 pub(crate) use health::plaintext_responder;
+use http::{HeaderValue, Request, Response, Version, header};
+use http_body_util::BodyExt;
+use sched_trust::Listener;
+use sched_web::Backend;
+use tonic::body::Body;
+use tonic::transport::Server;
+use tower::{ServiceExt, service_fn};
 
 use crate::api::{ApiContext, AuthMode, GrpcServices, Service, has_one_message};
 use crate::auth;
 use crate::auth::cross_site::{self, AllowedHosts};
 use crate::auth::origin::{Connection, RequestGuard};
-use axum::Router;
-use body_limits::{LimitedBody, MemoryBudget};
-use http::{HeaderValue, Request, Response, Version, header};
-use http_body_util::BodyExt;
-use sched_trust::Listener;
-use sched_web::Backend;
-use std::convert::Infallible;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use tonic::body::Body;
-use tonic::transport::Server;
-use tower::{ServiceExt, service_fn};
 
 /// HTTP/2 window, large enough for a whole batch.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// Maximum number of calls in progress per connection.
 const STREAMS_MAX: u32 = 1024;
-/// Interval between HTTP/2 keepalive pings. A dead connection is closed after this interval plus `KEEPALIVE_TIMEOUT`.
+/// Interval between HTTP/2 keepalive pings. A dead connection is closed after this interval plus
+/// `KEEPALIVE_TIMEOUT`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a call's metadata.
@@ -62,14 +66,20 @@ impl ClientPort {
             LimitedBody::new_non_grpc(body, self.memory.clone())
         };
         let (version, is_read) = (parts.version, body.fully_read_flag());
-        let mut response = match (self.names.rejection_response(&parts), Service::from_path(parts.uri.path())) {
-            (Some(refused), _) => refused.map(Body::new),
-            (None, Some(service)) => self.grpc.handle(service, Request::from_parts(parts, Body::new(body))).await,
-            (None, None) => self.web.clone().oneshot(Request::from_parts(parts, body)).await?.map(Body::new),
-        };
+        let mut response =
+            match (self.names.rejection_response(&parts), Service::from_path(parts.uri.path())) {
+                (Some(refused), _) => refused.map(Body::new),
+                (None, Some(service)) => {
+                    self.grpc.handle(service, Request::from_parts(parts, Body::new(body))).await
+                }
+                (None, None) => {
+                    self.web.clone().oneshot(Request::from_parts(parts, body)).await?.map(Body::new)
+                }
+            };
         if version < Version::HTTP_2 && !is_read.load(Ordering::Acquire) {
-            // Tell the client that the connection will close. The server closes an HTTP/1 connection if the body was not fully read,
-            // because the unread bytes block the next request. Without this header, the client might send another request, which would
+            // Tell the client that the connection will close. The server closes an HTTP/1
+            // connection if the body was not fully read, because the unread bytes block the next
+            // request. Without this header, the client might send another request, which would
             // fail.
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
@@ -91,7 +101,8 @@ pub(crate) async fn serve(
 ) -> Result<(), tonic::transport::Error> {
     let shared = api.shared.clone();
     let grpc = GrpcServices::new(&api, AuthMode::WithToken);
-    // The dashboard and the HTTP API need no authenticator of their own, because their calls go through the gRPC authenticator.
+    // The dashboard and the HTTP API need no authenticator of their own, because their calls go
+    // through the gRPC authenticator.
     let node: Arc<dyn Backend> = Arc::new(web::WebBackend {
         sign_on: sign_on::SignOnService::new(api.clone(), grpc.clone()),
         api: api.clone(),
@@ -100,7 +111,8 @@ pub(crate) async fn serve(
     let web = auth::require_authentication(&api.auth, health::router(api.clone()))
         .merge(sched_web::routes(&node))
         .fallback(health::unknown_path)
-        // `with_state` prepares the routes once. Without it, they would be prepared again for every request.
+        // `with_state` prepares the routes once. Without it, they would be prepared again for every
+        // request.
         .with_state(());
     let port = Arc::new(ClientPort {
         names: AllowedHosts::new(&shared.config),
@@ -108,7 +120,8 @@ pub(crate) async fn serve(
         grpc,
         web,
     });
-    // Box the future right away, because the server moves it several times and a box is cheap to move.
+    // Box the future right away, because the server moves it several times and a box is cheap to
+    // move.
     let service = service_fn(move |request| Box::pin(port.clone().handle(request)));
     Server::builder()
         .accept_http1(true)

@@ -1,17 +1,14 @@
-//! Single sign-on in two steps: redirecting the browser to the identity provider, and handling the browser's return.
+//! Single sign-on in two steps: redirecting the browser to the identity provider, and handling the
+//! browser's return.
 //!
-//! Between the steps, the browser holds all state in a ticket that is encrypted with the cluster key, so any node can handle the second
-//! step. That node verifies the provider's ID token, and asks the leader to create a cluster token. The state machine evaluates the sign-on
-//! rules when it applies that command.
+//! Between the steps, the browser holds all state in a ticket that is encrypted with the cluster
+//! key, so any node can handle the second step. That node verifies the provider's ID token, and
+//! asks the leader to create a cluster token. The state machine evaluates the sign-on rules when it
+//! applies that command.
 
-use crate::api::{ApiContext, GrpcServices};
-use crate::auth::internal_request;
-use crate::auth::oidc::{self, Challenge, Identity};
-use crate::auth::origin::Connection;
-use crate::auth::rate_limit::RateLimiter;
-use crate::keys::secrets::{self, SecretId};
-use crate::shared::StopOnFault;
-use crate::{state, status};
+use std::sync::Arc;
+use std::time::Duration;
+
 use data_encoding::BASE64URL_NOPAD;
 use http::request::Parts;
 use parking_lot::Mutex;
@@ -25,24 +22,33 @@ use sched_proto::v1::{ClientKey, FailureKind, Param, RequestKey, SignOnRequest, 
 use sched_trust::{Secret, Token};
 use sched_web::{SignOn, SignOnGoal};
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use zeroize::Zeroizing;
 
-/// Rate limit for sign-on steps, because each step lets an anonymous caller trigger requests to the identity provider. The limit is high,
-/// because all users behind a proxy share one IP address.
+use crate::api::{ApiContext, GrpcServices};
+use crate::auth::internal_request;
+use crate::auth::oidc::{self, Challenge, Identity};
+use crate::auth::origin::Connection;
+use crate::auth::rate_limit::RateLimiter;
+use crate::keys::secrets::{self, SecretId};
+use crate::shared::StopOnFault;
+use crate::{state, status};
+
+/// Rate limit for sign-on steps, because each step lets an anonymous caller trigger requests to the
+/// identity provider. The limit is high, because all users behind a proxy share one IP address.
 const STEPS_PER_SECOND_AND_ADDRESS_MAX: u32 = 50;
 const STEPS_AT_ONCE_MAX: usize = 256;
-/// How long a sign-on waits for a leader to be elected. The node waits instead of failing, because the provider's authorization code cannot
-/// be used a second time.
+/// How long a sign-on waits for a leader to be elected. The node waits instead of failing, because
+/// the provider's authorization code cannot be used a second time.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(300);
-/// Lifetime of the request key. It is long enough for all retries of the call that creates the token.
+/// Lifetime of the request key. It is long enough for all retries of the call that creates the
+/// token.
 const REQUEST_LIFETIME_MS: i64 = 60_000;
-/// Maximum length of a person's name. The limit leaves room for the provider's name, since a token's name contains both.
+/// Maximum length of a person's name. The limit leaves room for the provider's name, since a
+/// token's name contains both.
 const PERSON_NAME_BYTES_MAX: usize = 200;
 
 pub(super) struct SignOnService {
@@ -73,10 +79,16 @@ impl SignOn for SignOnService {
         goal: SignOnGoal,
     ) -> Result<(String, String), Status> {
         let (_permit, provider) = self.admit(request, name)?;
-        let ticket = Ticket { challenge: Challenge::new(redirect_url), goal, began_at: self.api.clock.now() };
+        let ticket = Ticket {
+            challenge: Challenge::new(redirect_url),
+            goal,
+            began_at: self.api.clock.now(),
+        };
         let discovery = oidc::discover(&provider.issuer).await.map_err(refusal)?;
         let url = discovery.authorization_url(&provider, &ticket.challenge).map_err(refusal)?;
-        let sealed = self.seal(name, &ticket).ok_or_else(|| status::internal_error("a ticket could not be sealed"))?;
+        let sealed = self
+            .seal(name, &ticket)
+            .ok_or_else(|| status::internal_error("a ticket could not be sealed"))?;
         Ok((url.into(), sealed))
     }
 
@@ -90,24 +102,41 @@ impl SignOn for SignOnService {
         let (_permit, provider) = self.admit(request, name)?;
         let now = self.api.clock.now();
         let is_current = |ticket: &Ticket| {
-            ticket.challenge.state == state && now.millis_since(ticket.began_at).unsigned_abs() <= SIGN_ON_STEP_MS_MAX
+            ticket.challenge.state == state
+                && now.millis_since(ticket.began_at).unsigned_abs() <= SIGN_ON_STEP_MS_MAX
         };
         let ticket = self.open(name, ticket).filter(is_current);
         let ticket = ticket.ok_or_else(|| {
-            refusal("it took too long, or began in another browser, tab or address; try again".to_owned())
+            refusal(
+                "it took too long, or began in another browser, tab or address; try again"
+                    .to_owned(),
+            )
         })?;
-        // Show the provider's error only after `state` is verified. Otherwise any link could put its own message on the page.
+        // Show the provider's error only after `state` is verified. Otherwise any link could put
+        // its own message on the page.
         let code = code.map_err(|error| status::failure(FailureKind::Denied, error))?;
         let client_secret = self.client_secret(name)?;
-        let client = (&provider, client_secret.as_ref().and_then(|secret| str::from_utf8(secret).ok()));
+        let client =
+            (&provider, client_secret.as_ref().and_then(|secret| str::from_utf8(secret).ok()));
         let discovery = oidc::discover(&provider.issuer).await.map_err(refusal)?;
-        let identity = discovery.identify(client, &ticket.challenge, code, now).await.map_err(refusal)?;
-        let matched: Claims = provider.matching_rules(&identity.claims).flat_map(|rule| rule.claims.clone()).collect();
-        tracing::info!(provider = name, subject = ?identity.subject, ?matched, notes = ?identity.notes, "person identified");
+        let identity =
+            discovery.identify(client, &ticket.challenge, code, now).await.map_err(refusal)?;
+        let matched: Claims = provider
+            .matching_rules(&identity.claims)
+            .flat_map(|rule| rule.claims.clone())
+            .collect();
+        tracing::info!(
+            provider = name,
+            subject = ?identity.subject,
+            ?matched,
+            notes = ?identity.notes,
+            "person identified"
+        );
         if matched.is_empty() {
             return Err(status::failure(FailureKind::Denied, describe_unmatched(identity)));
         }
-        let secret = Secret::generate().map_err(|error| status::internal_error(&error.to_string()))?;
+        let secret =
+            Secret::generate().map_err(|error| status::internal_error(&error.to_string()))?;
         let call = SignOnRequest {
             request: None,
             provider: name.to_owned(),
@@ -119,8 +148,9 @@ impl SignOn for SignOnService {
             one_time: ticket.goal == SignOnGoal::CommandLine,
         };
         let created = timeout(LEADER_TIMEOUT, self.create_token(call)).await;
-        let id =
-            created.map_err(|_| status::failure(FailureKind::NoQuorum, "no leader answers; try again later"))??;
+        let id = created.map_err(|_| {
+            status::failure(FailureKind::NoQuorum, "no leader answers; try again later")
+        })??;
         Ok((Token::new(self.api.keys.fingerprint(), id, secret), ticket.goal))
     }
 
@@ -134,21 +164,32 @@ impl SignOnService {
         Self { api, grpc, rates: Mutex::default(), steps: Semaphore::new(STEPS_AT_ONCE_MAX) }
     }
 
-    /// Applies the rate and concurrency limits to a sign-on step. Returns a concurrency permit and the provider called `name`.
-    fn admit(&self, request: &Parts, name: &str) -> Result<(SemaphorePermit<'_>, Provider), Status> {
-        let address = request.extensions.get::<Arc<Connection>>().and_then(|connection| connection.address());
+    /// Applies the rate and concurrency limits to a sign-on step. Returns a concurrency permit and
+    /// the provider called `name`.
+    fn admit(
+        &self,
+        request: &Parts,
+        name: &str,
+    ) -> Result<(SemaphorePermit<'_>, Provider), Status> {
+        let address =
+            request.extensions.get::<Arc<Connection>>().and_then(|connection| connection.address());
         let sender = address.map_or(0, |address| hash::stable_hash(address.to_string().as_bytes()));
-        let counted =
-            self.rates.lock().try_acquire(sender, STEPS_PER_SECOND_AND_ADDRESS_MAX, self.api.clock.since_boot());
+        let counted = self.rates.lock().try_acquire(
+            sender,
+            STEPS_PER_SECOND_AND_ADDRESS_MAX,
+            self.api.clock.since_boot(),
+        );
         let permit = counted.ok().and_then(|()| self.steps.try_acquire().ok());
-        let permit = permit.ok_or_else(|| status::overloaded("too many people sign on at once", 1000))?;
+        let permit =
+            permit.ok_or_else(|| status::overloaded("too many people sign on at once", 1000))?;
         let provider = state::providers(&self.api.replica.view()).or_stop().remove(name);
         Ok((permit, provider.ok_or_else(|| status::not_found("this provider"))?))
     }
 
     fn seal(&self, provider: &str, ticket: &Ticket) -> Option<String> {
         let key = self.api.keys.newest_cluster_key();
-        let sealed = secrets::encrypt((0, &key), ticket_place(provider), &serde_json::to_vec(ticket).ok()?)?;
+        let sealed =
+            secrets::encrypt((0, &key), ticket_place(provider), &serde_json::to_vec(ticket).ok()?)?;
         Some(BASE64URL_NOPAD.encode(&[&sealed.salt[..], &sealed.ciphertext].concat()))
     }
 
@@ -156,7 +197,8 @@ impl SignOnService {
         let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
         let (salt, ciphertext) = bytes.split_first_chunk()?;
         let sealed = EncryptedValue { epoch: 0, salt: *salt, ciphertext: ciphertext.to_vec() };
-        let json = secrets::decrypt(&self.api.keys.newest_cluster_key(), ticket_place(provider), &sealed)?;
+        let json =
+            secrets::decrypt(&self.api.keys.newest_cluster_key(), ticket_place(provider), &sealed)?;
         serde_json::from_slice(&json).ok()
     }
 
@@ -171,15 +213,19 @@ impl SignOnService {
             &state::read_cluster_key_record(&view).or_stop(),
             secret.value.epoch,
         );
-        let opened =
-            key.and_then(|key| secrets::decrypt(&key, SecretId::of_provider(provider, secret.version), &secret.value));
+        let opened = key.and_then(|key| {
+            secrets::decrypt(&key, SecretId::of_provider(provider, secret.version), &secret.value)
+        });
         opened.map(Some).ok_or_else(|| {
-            refusal("this node lacks the key for the client secret; an admin can set it again".to_owned())
+            refusal(
+                "this node lacks the key for the client secret; an admin can set it again"
+                    .to_owned(),
+            )
         })
     }
 
-    /// Asks the leader to create the token, and retries with the same request key until the outcome is known. The caller must apply a
-    /// timeout.
+    /// Asks the leader to create the token, and retries with the same request key until the outcome
+    /// is known. The caller must apply a timeout.
     async fn create_token(&self, mut call: SignOnRequest) -> Result<u64, Status> {
         let key = request_key::Key::Client(ClientKey {
             expires_at_unix_ms: self.api.clock.now().plus_millis(REQUEST_LIFETIME_MS).as_millis(),
@@ -190,7 +236,10 @@ impl SignOnService {
         let mut leader = AccessClient::new(self.grpc.clone().into_router());
         loop {
             match leader.sign_on(internal_request(&self.api, call.clone())).await {
-                Err(error) if failure_from_status(&error).is_none_or(|failure| is_retryable(failure.kind())) => {
+                Err(error)
+                    if failure_from_status(&error)
+                        .is_none_or(|failure| is_retryable(failure.kind())) =>
+                {
                     sleep(RETRY_DELAY).await
                 }
                 outcome => return Ok(outcome?.into_inner().id),
@@ -199,8 +248,8 @@ impl SignOnService {
     }
 }
 
-/// Returns the secret id that is used to encrypt an identity provider's sign-on tickets. Its version is `u64::MAX`, so it cannot collide
-/// with the id of a real secret.
+/// Returns the secret id that is used to encrypt an identity provider's sign-on tickets. Its
+/// version is `u64::MAX`, so it cannot collide with the id of a real secret.
 fn ticket_place(provider: &str) -> SecretId<'_> {
     SecretId::of_provider(provider, u64::MAX)
 }
@@ -209,20 +258,25 @@ fn refusal(problem: String) -> Status {
     status::failure(FailureKind::Unauthenticated, problem)
 }
 
-/// Returns the name to show for a person in lists and the audit log: a verified email address, or else the ID token's subject. Other claims
-/// are not used, because people can set those themselves.
+/// Returns the name to show for a person in lists and the audit log: a verified email address, or
+/// else the ID token's subject. Other claims are not used, because people can set those themselves.
 fn display_name(identity: &Identity) -> String {
     let is_fit = |text: &&String| {
-        is_valid_name(text) && text.len() <= PERSON_NAME_BYTES_MAX && text.chars().all(is_safe_to_display)
+        is_valid_name(text)
+            && text.len() <= PERSON_NAME_BYTES_MAX
+            && text.chars().all(is_safe_to_display)
     };
     let addresses = identity.claims.iter().filter(|(name, _)| name == "email");
     let found = addresses.map(|(_, address)| address).chain([&identity.subject]).find(is_fit);
-    found.cloned().unwrap_or_else(|| format!("{:016x}", hash::identity_hash(identity.subject.as_bytes())))
+    found
+        .cloned()
+        .unwrap_or_else(|| format!("{:016x}", hash::identity_hash(identity.subject.as_bytes())))
 }
 
 fn describe_unmatched(mut identity: Identity) -> String {
     identity.notes.dedup();
-    let claims: Vec<String> = identity.claims.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let claims: Vec<String> =
+        identity.claims.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let (claims, notes) = (shortened_to(&claims.join(", "), 2000), identity.notes.join(" "));
     format!("no rule lets you in. {notes} Show an admin the claims that arrived: {claims}")
 }

@@ -1,8 +1,7 @@
 //! Implements `Backend`, the trait through which the HTTP API and the dashboard access this node.
 
-use super::sign_on::SignOnService;
-use crate::api::{ApiContext, GrpcServices};
-use crate::auth;
+use std::sync::Arc;
+
 use futures::stream::{self, BoxStream, StreamExt};
 use http::request::Parts;
 use http::{Request, Response};
@@ -12,11 +11,14 @@ use sched_core::call::Call;
 use sched_core::schedule::Zones;
 use sched_trust::Fingerprint;
 use sched_web::{Backend, SignOn};
-use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_stream::wrappers::{BroadcastStream, WatchStream};
 use tonic::Status;
 use tonic::body::Body;
+
+use super::sign_on::SignOnService;
+use crate::api::{ApiContext, GrpcServices};
+use crate::auth;
 
 pub(super) struct WebBackend {
     pub(super) api: Arc<ApiContext>,
@@ -56,7 +58,11 @@ impl Backend for WebBackend {
         stream::select(effects, roles).boxed()
     }
 
-    async fn run_blocking(&self, caller: Principal, work: Box<dyn FnOnce() + Send>) -> Result<(), Status> {
+    async fn run_blocking(
+        &self,
+        caller: Principal,
+        work: Box<dyn FnOnce() + Send>,
+    ) -> Result<(), Status> {
         self.api.auth.effort.run(caller, work).await
     }
 

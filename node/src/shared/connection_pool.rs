@@ -1,23 +1,30 @@
-//! Cached connections to the client ports of other nodes. Host names are resolved on every connection attempt.
+//! Cached connections to the client ports of other nodes. Host names are resolved on every
+//! connection attempt.
 //!
-//! Forwarded calls share one connection per node, which saves a TLS handshake per call. Workers' long polls and streams use separate
-//! connections, because these calls stay open for a long time. Raft has its own connections, to the peer ports.
+//! Forwarded calls share one connection per node, which saves a TLS handshake per call. Workers'
+//! long polls and streams use separate connections, because these calls stay open for a long time.
+//! Raft has its own connections, to the peer ports.
 
-use crate::keys::Keys;
-use parking_lot::Mutex;
-pub(crate) use sched_raft::Channel;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+
+use parking_lot::Mutex;
+pub(crate) use sched_raft::Channel;
 use tonic::Status;
 use tower::ServiceExt;
 
-/// Maximum number of cached connections. There is room for a connection to every member, plus the connections for workers' polls.
+use crate::keys::Keys;
+
+/// Maximum number of cached connections. There is room for a connection to every member, plus the
+/// connections for workers' polls.
 const CACHED_CHANNELS_MAX: usize = 32;
-/// Number of connections used to forward workers' long polls to the leader. Each connection carries about a thousand concurrent calls.
+/// Number of connections used to forward workers' long polls to the leader. Each connection carries
+/// about a thousand concurrent calls.
 const POLL_CHANNELS: usize = 8;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
-/// Interval between HTTP/2 keepalive pings. A dead connection is detected after this interval plus `KEEPALIVE_TIMEOUT`.
+/// Interval between HTTP/2 keepalive pings. A dead connection is detected after this interval plus
+/// `KEEPALIVE_TIMEOUT`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// HTTP/2 window, large enough for a batch or a page of tasks.
@@ -29,8 +36,8 @@ type ConnectFn = Box<dyn Fn(&str) -> Option<Channel> + Send + Sync>;
 /// Cached connections.
 pub(crate) struct Channels {
     connect: ConnectFn,
-    /// The cached connections, each with its address and an index. Index 0 is for ordinary calls, and higher indexes are for workers'
-    /// polls.
+    /// The cached connections, each with its address and an index. Index 0 is for ordinary calls,
+    /// and higher indexes are for workers' polls.
     kept: Mutex<VecDeque<(String, usize, Channel)>>,
     polls: AtomicUsize,
 }
@@ -46,15 +53,17 @@ impl Channels {
         self.get_numbered(address, 0)
     }
 
-    /// Returns a connection for a worker's long poll. Polls use separate connections, because waiting polls would use up the HTTP/2 streams
-    /// that ordinary calls need.
+    /// Returns a connection for a worker's long poll. Polls use separate connections, because
+    /// waiting polls would use up the HTTP/2 streams that ordinary calls need.
     pub(crate) fn get_for_poll(&self, address: &str) -> Option<Channel> {
         self.get_numbered(address, 1 + self.polls.fetch_add(1, Ordering::Relaxed) % POLL_CHANNELS)
     }
 
     fn get_numbered(&self, address: &str, number: usize) -> Option<Channel> {
         let mut kept = self.kept.lock();
-        if let Some((.., channel)) = kept.iter().find(|(known, n, _)| known == address && *n == number) {
+        if let Some((.., channel)) =
+            kept.iter().find(|(known, n, _)| known == address && *n == number)
+        {
             return Some(channel.clone());
         }
         let channel = (self.connect)(address)?;
@@ -65,21 +74,25 @@ impl Channels {
         Some(channel)
     }
 
-    /// Returns a new connection that is not cached or shared. The connection closes when its last call ends.
+    /// Returns a new connection that is not cached or shared. The connection closes when its last
+    /// call ends.
     pub(crate) fn connect_dedicated(&self, address: &str) -> Option<Channel> {
         (self.connect)(address)
     }
 
-    /// Forgets all connections, because they trust a cluster key that was replaced. Calls in progress continue.
+    /// Forgets all connections, because they trust a cluster key that was replaced. Calls in
+    /// progress continue.
     pub(crate) fn clear(&self) {
         self.kept.lock().clear();
     }
 }
 
-/// Returns a TLS-over-TCP channel to `address`. The channel does not connect until it is first used.
+/// Returns a TLS-over-TCP channel to `address`. The channel does not connect until it is first
+/// used.
 pub(crate) fn dial(keys: &Keys, address: &str) -> Option<Channel> {
     let certificate = keys.certificate();
-    let endpoint = sched_trust::endpoint(address, keys.trusted_servers(), Some(&certificate), CONNECT_TIMEOUT);
+    let endpoint =
+        sched_trust::endpoint(address, keys.trusted_servers(), Some(&certificate), CONNECT_TIMEOUT);
     let channel = endpoint
         .ok()?
         .tcp_nodelay(true)

@@ -1,27 +1,29 @@
-//! The consensus thread. It runs only the Raft log, the peer port, the proposer, and `apply` for small batches.
+//! The consensus thread. It runs only the Raft log, the peer port, the proposer, and `apply` for
+//! small batches.
 //!
-//! Because consensus has its own thread, even an expensive request from a client or worker cannot delay a heartbeat. The operating system's
-//! scheduler also favours a thread that mostly sleeps.
+//! Because consensus has its own thread, even an expensive request from a client or worker cannot
+//! delay a heartbeat. The operating system's scheduler also favours a thread that mostly sleeps.
 
-use rustix::time::{ClockId, clock_gettime};
 use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// A step (one poll of an async task) counts as a stall if it uses this much CPU time. A stall indicates a bug, because in an optimised
-/// build a step needs less than a tenth of this time.
+/// A step (one poll of an async task) counts as a stall if it uses this much CPU time. A stall
+/// indicates a bug, because in an optimised build a step needs less than a tenth of this time.
 const STALL_THRESHOLD: Duration = Duration::from_millis(250);
-/// Precision with which steps (polls of async tasks) are timed. The thread's CPU time is read at most this often, because each read costs a
-/// system call.
+/// Precision with which steps (polls of async tasks) are timed. The thread's CPU time is read at
+/// most this often, because each read costs a system call.
 const MEASUREMENT_PRECISION: Duration = Duration::from_millis(1);
 /// How many tasks the runtime polls before it checks sockets and timers again.
 const TASK_POLLS_BETWEEN_IO_CHECKS: u32 = 16;
 
-/// Measures how long each step (one poll of an async task) occupies the consensus thread. Only CPU time counts, so the figures do not
-/// depend on the machine's load.
+/// Measures how long each step (one poll of an async task) occupies the consensus thread. Only CPU
+/// time counts, so the figures do not depend on the machine's load.
 #[derive(Default)]
 pub(crate) struct StallMonitor {
     is_measuring: AtomicBool,
@@ -60,9 +62,11 @@ impl StallMonitor {
     }
 
     fn end_step(&self) {
-        let is_long = CURRENT_STEP_START.get().is_some_and(|began| began.elapsed() > MEASUREMENT_PRECISION);
-        let Some((_, before)) =
-            LAST_CPU_TIME_READING.get().filter(|_| is_long && self.is_measuring.load(Ordering::Relaxed))
+        let is_long =
+            CURRENT_STEP_START.get().is_some_and(|began| began.elapsed() > MEASUREMENT_PRECISION);
+        let Some((_, before)) = LAST_CPU_TIME_READING
+            .get()
+            .filter(|_| is_long && self.is_measuring.load(Ordering::Relaxed))
         else {
             return;
         };
@@ -70,7 +74,10 @@ impl StallMonitor {
         self.longest_ns.fetch_max(used.as_nanos() as u64, Ordering::Relaxed);
         if used >= STALL_THRESHOLD {
             self.stalls.fetch_add(1, Ordering::Relaxed);
-            tracing::error!(processor_ms = used.as_millis() as u64, "consensus stalled in a computation");
+            tracing::error!(
+                processor_ms = used.as_millis() as u64,
+                "consensus stalled in a computation"
+            );
         }
     }
 }
@@ -87,8 +94,8 @@ impl ConsensusThread {
     pub(crate) fn start() -> io::Result<Self> {
         let holds = Arc::new(StallMonitor::default());
         let measured = holds.clone();
-        // Use a multi-threaded runtime with one worker thread. On a current-thread runtime, `offload` would run its work on the consensus
-        // thread itself.
+        // Use a multi-threaded runtime with one worker thread. On a current-thread runtime,
+        // `offload` would run its work on the consensus thread itself.
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("consensus")
@@ -100,17 +107,23 @@ impl ConsensusThread {
         Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime), holds })
     }
 
-    /// Turns on stall detection. It is off while the replica starts, because no peer can be waiting for this thread yet.
+    /// Turns on stall detection. It is off while the replica starts, because no peer can be waiting
+    /// for this thread yet.
     pub(crate) async fn start_measuring(&self) {
         let holds = self.holds.clone();
-        // Let the consensus thread set the flag itself, so that measuring begins only after that thread's long start-up step. Ignore the
-        // error, which occurs only while the runtime shuts down.
-        let _ = self.handle.spawn(async move { holds.is_measuring.store(true, Ordering::Relaxed) }).await;
+        // Let the consensus thread set the flag itself, so that measuring begins only after that
+        // thread's long start-up step. Ignore the error, which occurs only while the runtime shuts
+        // down.
+        let _ = self
+            .handle
+            .spawn(async move { holds.is_measuring.store(true, Ordering::Relaxed) })
+            .await;
     }
 }
 
 impl Drop for ConsensusThread {
-    /// Shuts the runtime down without waiting, because the caller runs on another async runtime and must not block.
+    /// Shuts the runtime down without waiting, because the caller runs on another async runtime and
+    /// must not block.
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();

@@ -1,38 +1,44 @@
 //! Monitors the free disk space of the data folder.
 //!
-//! A node with a full disk cannot write its log and stops. Disks of the same size that hold the same log fill up together, so without a
-//! safeguard the whole cluster would stop at once, and could not even delete anything. So each node watches its own disk and reports when
-//! free space is below a reserve. While too few voters have space, the leader rejects new work ([`crate::leader`]). Commands that end, move
-//! or delete something still work, using the reserve.
+//! A node with a full disk cannot write its log and stops. Disks of the same size that hold the
+//! same log fill up together, so without a safeguard the whole cluster would stop at once, and
+//! could not even delete anything. So each node watches its own disk and reports when free space is
+//! below a reserve. While too few voters have space, the leader rejects new work
+//! ([`crate::leader`]). Commands that end, move or delete something still work, using the reserve.
 //!
-//! Before it comes to that, the disk is *tight*. The node then frees the space of deleted data. If that is not enough, the leader deletes
-//! the oldest finished calls.
+//! Before it comes to that, the disk is *tight*. The node then frees the space of deleted data. If
+//! that is not enough, the leader deletes the oldest finished calls.
 
-use crate::clock::Clock;
-use crate::offload::offload;
-use sched_raft::Replica;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Interval between checks of the free disk space. The log grows by less than 200 MiB/s. Even at that rate, the writes between two checks
-/// use less than half of the default disk reserve.
+use sched_raft::Replica;
+
+use crate::clock::Clock;
+use crate::offload::offload;
+
+/// Interval between checks of the free disk space. The log grows by less than 200 MiB/s. Even at
+/// that rate, the writes between two checks use less than half of the default disk reserve.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Once the disk is low on space, it stays marked as low until the free space exceeds the reserve by an eighth. This margin keeps the state
-/// from flapping.
+/// Once the disk is low on space, it stays marked as low until the free space exceeds the reserve
+/// by an eighth. This margin keeps the state from flapping.
 const HYSTERESIS_DIVISOR: u64 = 8;
-/// Number of times that a node tries to free space on a tight disk before finished calls are deleted.
+/// Number of times that a node tries to free space on a tight disk before finished calls are
+/// deleted.
 const RECLAIM_ROUNDS: u64 = 3;
-/// By default, the calls of one namespace may take 1/n of the disk above the reserve. They can be on disk three times: in the log, in the
-/// tables and in a snapshot. That leaves half of the space to the others.
+/// By default, the calls of one namespace may take 1/n of the disk above the reserve. They can be
+/// on disk three times: in the log, in the tables and in a snapshot. That leaves half of the space
+/// to the others.
 const BACKLOG_DIVISOR: u64 = 6;
 
 /// Latest state of the data folder's disk.
 #[derive(Debug)]
 pub(crate) struct Disk {
     reserve_bytes: u64,
-    /// Free space in bytes. It is [`u64::MAX`] before the first check, or if the system does not report free space.
+    /// Free space in bytes. It is [`u64::MAX`] before the first check, or if the system does not
+    /// report free space.
     free_bytes: AtomicU64,
     low: AtomicBool,
     /// Size of the disk without the reserve, or [`u64::MAX`] if it is unknown.
@@ -42,7 +48,8 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Creates the state for a disk whose free space is not known yet. If `reserve_bytes` is 0, the disk never counts as low on space.
+    /// Creates the state for a disk whose free space is not known yet. If `reserve_bytes` is 0, the
+    /// disk never counts as low on space.
     pub(crate) fn new(reserve_bytes: u64) -> Self {
         let [free_bytes, usable_bytes, tight_rounds] = [u64::MAX, u64::MAX, 0].map(AtomicU64::new);
         Self { reserve_bytes, free_bytes, low: AtomicBool::new(false), usable_bytes, tight_rounds }
@@ -53,7 +60,8 @@ impl Disk {
         self.usable_bytes.load(Ordering::Relaxed) / BACKLOG_DIVISOR
     }
 
-    /// Whether less than twice the reserve is free. A small disk is tight only once half of its usable space is taken.
+    /// Whether less than twice the reserve is free. A small disk is tight only once half of its
+    /// usable space is taken.
     fn is_tight(&self) -> bool {
         let margin = self.reserve_bytes.min(self.usable_bytes.load(Ordering::Relaxed) / 2);
         self.free_bytes.load(Ordering::Relaxed) < self.reserve_bytes.saturating_add(margin)
@@ -79,8 +87,8 @@ impl Disk {
         self.reserve_bytes
     }
 
-    /// Stores the free space. Returns `Some(true)` if the disk has just become low on space, `Some(false)` if it has just recovered, and
-    /// otherwise `None`.
+    /// Stores the free space. Returns `Some(true)` if the disk has just become low on space,
+    /// `Some(false)` if it has just recovered, and otherwise `None`.
     fn record_free_bytes(&self, free_bytes: u64) -> Option<bool> {
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
         let before = self.is_low();
@@ -95,14 +103,21 @@ impl Disk {
     }
 }
 
-/// Returns how many bytes an unprivileged user can still write to the disk that holds `folder`, and the size of that disk.
+/// Returns how many bytes an unprivileged user can still write to the disk that holds `folder`, and
+/// the size of that disk.
 fn measure(folder: &Path) -> std::io::Result<[u64; 2]> {
     let stat = rustix::fs::statvfs(folder)?;
     Ok([stat.f_bavail, stat.f_blocks].map(|blocks| blocks.saturating_mul(stat.f_frsize)))
 }
 
-/// Frees the space of deleted data whenever the disk is tight, and unused memory whenever it is not, until the node stops.
-pub(crate) async fn reclaim_space(clock: Arc<Clock>, disk: Arc<Disk>, folder: PathBuf, replica: Replica) {
+/// Frees the space of deleted data whenever the disk is tight, and unused memory whenever it is
+/// not, until the node stops.
+pub(crate) async fn reclaim_space(
+    clock: Arc<Clock>,
+    disk: Arc<Disk>,
+    folder: PathBuf,
+    replica: Replica,
+) {
     let watched = disk.clone();
     replica.release_memory_when_quiet(move || !watched.is_tight());
     loop {
@@ -113,7 +128,9 @@ pub(crate) async fn reclaim_space(clock: Arc<Clock>, disk: Arc<Disk>, folder: Pa
         }
         disk.tight_rounds.fetch_add(1, Ordering::Relaxed);
         let (path, least) = (folder.clone(), disk.reserve_bytes / 2);
-        if let Err(e) = replica.reclaim_space(move || measure(&path).is_ok_and(|[free, _]| free > least)).await {
+        if let Err(e) =
+            replica.reclaim_space(move || measure(&path).is_ok_and(|[free, _]| free > least)).await
+        {
             tracing::warn!(error = %e, "disk space not reclaimed");
         }
     }
@@ -145,9 +162,16 @@ fn record_and_log_free_space(disk: &Disk, free_bytes: u64, folder: &Path) {
     let folder = folder.display();
     match disk.record_free_bytes(free_bytes) {
         Some(true) => {
-            tracing::error!(%folder, free_mib, reserve_mib, "free disk space is below the reserve, delete files on this disk")
+            tracing::error!(
+                %folder,
+                free_mib,
+                reserve_mib,
+                "free disk space is below the reserve, delete files on this disk"
+            )
         }
-        Some(false) => tracing::info!(%folder, free_mib, reserve_mib, "free disk space is sufficient again"),
+        Some(false) => {
+            tracing::info!(%folder, free_mib, reserve_mib, "free disk space is sufficient again")
+        }
         None => {}
     }
 }
@@ -160,9 +184,14 @@ mod tests {
     fn a_disk_is_low_until_an_eighth_above_the_reserve_is_free() {
         let disk = Disk::new(800);
         assert_eq!((disk.free_bytes(), disk.is_low()), (None, false));
-        for (free, changed) in
-            [(1000, None), (800, None), (799, Some(true)), (899, None), (900, Some(false)), (800, None)]
-        {
+        for (free, changed) in [
+            (1000, None),
+            (800, None),
+            (799, Some(true)),
+            (899, None),
+            (900, Some(false)),
+            (800, None),
+        ] {
             assert_eq!(disk.record_free_bytes(free), changed, "{free}");
             assert_eq!(disk.free_bytes(), Some(free));
         }

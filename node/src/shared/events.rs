@@ -1,20 +1,22 @@
 //! Buffers recent changes to tasks and runs as events for watchers.
 //!
-//! An event is identified by its position in the log, which is the same on every node. A watcher can therefore switch to another node and
-//! resume where it stopped. Each node keeps the newest events in memory. The buffer is empty after a restart, and after the node has
-//! received a snapshot.
+//! An event is identified by its position in the log, which is the same on every node. A watcher
+//! can therefore switch to another node and resume where it stopped. Each node keeps the newest
+//! events in memory. The buffer is empty after a restart, and after the node has received a
+//! snapshot.
 
-use parking_lot::Mutex;
-use sched_core::LeaderHint;
-use sched_core::ids::{RunId, TaskId};
 use std::collections::VecDeque;
 use std::fmt;
 use std::num::ParseIntError;
 use std::str::FromStr;
+
+use parking_lot::Mutex;
+use sched_core::LeaderHint;
+use sched_core::ids::{RunId, TaskId};
 use tokio::sync::watch;
 
-/// Maximum number of buffered events, which take a few megabytes in total. A watcher that falls further behind must list the current state
-/// again.
+/// Maximum number of buffered events, which take a few megabytes in total. A watcher that falls
+/// further behind must list the current state again.
 const EVENTS_MAX: usize = 100_000;
 
 /// The position of an event: the index of its log entry, and its number within the entry.
@@ -60,8 +62,8 @@ impl FromStr for EventId {
 pub(crate) enum Change {
     Task(TaskId),
     Run(RunId),
-    /// No run was created for some of a task's scheduled occurrences. `line` identifies the line in the task's ledger that records these
-    /// occurrences.
+    /// No run was created for some of a task's scheduled occurrences. `line` identifies the line in
+    /// the task's ledger that records these occurrences.
     Missed {
         task: TaskId,
         line: u64,
@@ -73,7 +75,9 @@ impl Change {
         match effect {
             LeaderHint::TaskChanged { task } => Some(Self::Task(*task)),
             LeaderHint::RunChanged { run } => Some(Self::Run(*run)),
-            LeaderHint::OccurrencesMissed { task, line } => Some(Self::Missed { task: *task, line: *line }),
+            LeaderHint::OccurrencesMissed { task, line } => {
+                Some(Self::Missed { task: *task, line: *line })
+            }
             _ => None,
         }
     }
@@ -105,20 +109,24 @@ pub(crate) struct Events {
 impl Events {
     /// Creates an empty buffer that collects events from the log entries after index `applied`.
     pub(crate) fn new(applied: u64) -> Self {
-        let kept =
-            EventBuffer { events: VecDeque::new(), complete_after: EventId::after_log_entry(applied), last: applied };
+        let kept = EventBuffer {
+            events: VecDeque::new(),
+            complete_after: EventId::after_log_entry(applied),
+            last: applied,
+        };
         Self { kept: Mutex::new(kept), newest: watch::Sender::new(applied) }
     }
 
-    /// Adds the events from `batch`, which must contain the effects of whole log entries. If entries were skipped, the gap is detected when
-    /// the next entry is added.
+    /// Adds the events from `batch`, which must contain the effects of whole log entries. If
+    /// entries were skipped, the gap is detected when the next entry is added.
     pub(crate) fn add(&self, batch: &[LeaderHint]) {
         let mut kept = self.kept.lock();
         let mut changes: Vec<Change> = Vec::new();
         for effect in batch {
             match (effect, Change::from_effect(effect)) {
                 (LeaderHint::Applied { index }, _) => kept.add(*index, &mut changes),
-                // Skip consecutive duplicates, because one command can change a record several times.
+                // Skip consecutive duplicates, because one command can change a record several
+                // times.
                 (_, Some(change)) if changes.last() != Some(&change) => changes.push(change),
                 _ => {}
             }
@@ -128,9 +136,13 @@ impl Events {
         self.newest.send_replace(last);
     }
 
-    /// Returns up to `limit` events after `place`, and the position from which to continue reading. Returns `None` if the buffer no longer
-    /// has all events after `place`.
-    pub(crate) fn read_after(&self, place: EventId, limit: usize) -> Option<(Vec<(EventId, Change)>, EventId)> {
+    /// Returns up to `limit` events after `place`, and the position from which to continue reading.
+    /// Returns `None` if the buffer no longer has all events after `place`.
+    pub(crate) fn read_after(
+        &self,
+        place: EventId,
+        limit: usize,
+    ) -> Option<(Vec<(EventId, Change)>, EventId)> {
         let kept = self.kept.lock();
         if place < kept.complete_after {
             return None;
@@ -169,8 +181,8 @@ impl EventBuffer {
             return;
         }
         if index != self.last + 1 {
-            // Some log entries were skipped, so discard the buffered events and start over. Either a snapshot replaced those entries, or
-            // this node read their effects too slowly.
+            // Some log entries were skipped, so discard the buffered events and start over. Either
+            // a snapshot replaced those entries, or this node read their effects too slowly.
             self.events.clear();
             self.complete_after = EventId::after_log_entry(index - 1);
         }

@@ -1,8 +1,9 @@
 //! State shared by all parts of the node.
 //!
-//! The replica, the clock and the keys live as long as the node. This module is the node's lowest layer: nothing here depends on the API or
-//! the leader's duties. State that lasts for only one leadership term is in `leader`. A storage fault stops the process. Stopping is safe,
-//! because the other members still have sound data.
+//! The replica, the clock and the keys live as long as the node. This module is the node's lowest
+//! layer: nothing here depends on the API or the leader's duties. State that lasts for only one
+//! leadership term is in `leader`. A storage fault stops the process. Stopping is safe, because the
+//! other members still have sound data.
 
 pub(crate) mod connection_pool;
 pub(crate) mod consensus;
@@ -10,6 +11,25 @@ pub(crate) mod disk;
 pub(crate) mod events;
 pub(crate) mod shares;
 pub(crate) mod watchers;
+
+use std::io::Write;
+use std::ops::Deref;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use sched_core::access::ClusterKeyRecord;
+use sched_core::command::{CommandWithOrigin, Reply};
+use sched_core::limits::REQUEST_TTL_MS;
+use sched_core::tables::SchedulerMetadata;
+use sched_core::text::hex;
+use sched_core::{NodeId, Rejection, StorageFault, Timestamp};
+use sched_proto::v1;
+use sched_raft::{BootstrapState, CommandOrigin, ProposeError, Replica, Role};
+use sched_worker::executors::MailOptions;
+use sched_worker::traces::Tracer;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::config::Config;
@@ -22,26 +42,10 @@ use crate::shared::events::Events;
 use crate::shared::watchers::Watchers;
 use crate::state;
 use crate::zones::SystemZones;
-use sched_core::access::ClusterKeyRecord;
-use sched_core::command::{CommandWithOrigin, Reply};
-use sched_core::limits::REQUEST_TTL_MS;
-use sched_core::tables::SchedulerMetadata;
-use sched_core::text::hex;
-use sched_core::{NodeId, Rejection, StorageFault, Timestamp};
-use sched_proto::v1;
-use sched_raft::{BootstrapState, CommandOrigin, ProposeError, Replica, Role};
-use sched_worker::executors::MailOptions;
-use sched_worker::traces::Tracer;
-use std::io::Write;
-use std::ops::Deref;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
-/// How long a call waits for a majority of nodes to confirm a newly elected leader's clock. The leader retries the clock comparison every
-/// 200 ms. This timeout is shorter than the clients' timeout of 1.5 s, so clients receive an explanatory error instead of timing out.
+/// How long a call waits for a majority of nodes to confirm a newly elected leader's clock. The
+/// leader retries the clock comparison every 200 ms. This timeout is shorter than the clients'
+/// timeout of 1.5 s, so clients receive an explanatory error instead of timing out.
 const CLOCK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State shared by the leader's duties and the APIs. It dereferences to its [`NodeParts`].
@@ -81,14 +85,16 @@ pub(crate) struct NodeParts {
     pub(crate) events: Arc<Events>,
     /// Cancelled when the node begins to stop, so that waiting callers switch to another node.
     pub(crate) stopping: CancellationToken,
-    /// Set once this node has heard from a leader and caught up with the log, for the first time since startup.
+    /// Set once this node has heard from a leader and caught up with the log, for the first time
+    /// since startup.
     pub(crate) has_caught_up: AtomicBool,
-    /// The fault that keeps this node's own worker from taking runs, with advice for the operator. Once set, it is not cleared until the
-    /// node restarts.
+    /// The fault that keeps this node's own worker from taking runs, with advice for the operator.
+    /// Once set, it is not cleared until the node restarts.
     pub(crate) worker_fault: OnceLock<String>,
     /// The StatefulSet of this node, if it runs as a pod.
     pub(crate) stateful_set: OnceLock<Arc<crate::stateful_set::StatefulSet>>,
-    /// Measures stalls of the consensus thread. It is unset in the simulation, which has no such thread.
+    /// Measures stalls of the consensus thread. It is unset in the simulation, which has no such
+    /// thread.
     pub(crate) holds: OnceLock<Arc<crate::shared::consensus::StallMonitor>>,
 }
 
@@ -107,7 +113,8 @@ impl SharedNodeState {
         state::read_cluster_key_record(&self.replica.view()).or_stop()
     }
 
-    /// Returns the cluster id in hexadecimal, or an empty string before the cluster is bootstrapped.
+    /// Returns the cluster id in hexadecimal, or an empty string before the cluster is
+    /// bootstrapped.
     pub(crate) fn cluster_id(&self) -> String {
         cluster_id_hex(&self.replica.watch_bootstrap_state().borrow())
     }
@@ -122,17 +129,18 @@ impl SharedNodeState {
 
     /// Proposes client commands.
     ///
-    /// The time in the replicated state does not advance until a majority of nodes confirm the leader's clock. A small lag is harmless, but
-    /// a large lag would make request keys seem to come from the future. So if the lag is large, this function first waits until the clock
-    /// is confirmed. If the wait times out, the commands are rejected with a temporary error.
+    /// The time in the replicated state does not advance until a majority of nodes confirm the
+    /// leader's clock. A small lag is harmless, but a large lag would make request keys seem to
+    /// come from the future. So if the lag is large, this function first waits until the clock is
+    /// confirmed. If the wait times out, the commands are rejected with a temporary error.
     pub(crate) async fn propose(
         &self,
         origin: CommandOrigin,
         items: Vec<CommandWithOrigin>,
     ) -> Vec<Result<Reply, ProposeError>> {
         let mut confirmed = self.clock.watch_confirmed();
-        // Apply this check even if this node does not seem to be the leader yet. A new leader begins to accept proposals shortly before its
-        // duties (background loops) start.
+        // Apply this check even if this node does not seem to be the leader yet. A new leader
+        // begins to accept proposals shortly before its duties (background loops) start.
         let held = !*confirmed.borrow_and_update() && self.is_replicated_time_stale();
         if held && timeout(CLOCK_CONFIRM_TIMEOUT, confirmed.wait_for(|yes| *yes)).await.is_err() {
             return vec![Err(ProposeError::Reject(unconfirmed_clock_error())); items.len()];
@@ -140,11 +148,12 @@ impl SharedNodeState {
         self.replica.propose(origin, items).await
     }
 
-    /// Returns the leader's time, once a majority of nodes have confirmed its clock. Use it to compute stored values, such as a first run
-    /// time.
+    /// Returns the leader's time, once a majority of nodes have confirmed its clock. Use it to
+    /// compute stored values, such as a first run time.
     ///
     /// # Errors
-    /// Fails if the clock is not confirmed within `CLOCK_CONFIRM_TIMEOUT`, or if another node has become the leader.
+    /// Fails if the clock is not confirmed within `CLOCK_CONFIRM_TIMEOUT`, or if another node has
+    /// become the leader.
     pub(crate) async fn leader_time(&self) -> Result<Timestamp, Rejection> {
         let mut confirmed = self.clock.watch_confirmed();
         if *confirmed.borrow() {
@@ -164,7 +173,10 @@ impl SharedNodeState {
     }
 
     fn is_replicated_time_stale(&self) -> bool {
-        is_skew_too_large(self.clock.now(), state::read_counters_and_flags(&self.replica.shared_view()).or_stop().now)
+        is_skew_too_large(
+            self.clock.now(),
+            state::read_counters_and_flags(&self.replica.shared_view()).or_stop().now,
+        )
     }
 
     /// Returns the fault of this node's own worker.
@@ -174,11 +186,15 @@ impl SharedNodeState {
         Some(v1::WorkerFault { worker, reason })
     }
 
-    /// Returns the leader's client address. If this node is the leader, the address comes from its configuration, because the member list
-    /// may still have an older address.
+    /// Returns the leader's client address. If this node is the leader, the address comes from its
+    /// configuration, because the member list may still have an older address.
     pub(crate) fn leader_address(&self) -> Option<String> {
         let leader = self.role().leader?;
-        Some(if leader.node == self.replica.node() { self.config.advertise.clone() } else { leader.client_address })
+        Some(if leader.node == self.replica.node() {
+            self.config.advertise.clone()
+        } else {
+            leader.client_address
+        })
     }
 
     /// Returns the mail options, for this node's worker and for notifications.
@@ -187,23 +203,25 @@ impl SharedNodeState {
         self.config.mail.options(move || cluster_id_hex(&bootstrap.borrow()))
     }
 
-    /// Returns the leader's client address, if the leader is another node and accepts this node's messages.
+    /// Returns the leader's client address, if the leader is another node and accepts this node's
+    /// messages.
     pub(crate) fn remote_leader_address(&self) -> Option<String> {
         let leader = self.role().leader?;
         let elsewhere = leader.node != self.replica.node() && !self.is_refused_by(leader.node);
         elsewhere.then_some(leader.client_address)
     }
 
-    /// Whether a member rejects this node's messages. This can happen if the address stored for a former leader now belongs to another
-    /// cluster.
+    /// Whether a member rejects this node's messages. This can happen if the address stored for a
+    /// former leader now belongs to another cluster.
     pub(crate) fn is_refused_by(&self, node: NodeId) -> bool {
         let members = self.replica.members();
         members.iter().any(|member| member.node == node && member.refuses.is_some())
     }
 }
 
-/// Whether the leader's clock differs so much from the time in the replicated state that the leader cannot handle a call. For example, a
-/// leader whose clock is years behind would resolve "in 2 s" to a time long past.
+/// Whether the leader's clock differs so much from the time in the replicated state that the leader
+/// cannot handle a call. For example, a leader whose clock is years behind would resolve "in 2 s"
+/// to a time long past.
 fn is_skew_too_large(leader: Timestamp, state: Timestamp) -> bool {
     let ahead_ms = leader.as_millis().saturating_sub(state.as_millis());
     ahead_ms.saturating_abs() > REQUEST_TTL_MS
@@ -217,15 +235,16 @@ fn cluster_id_hex(bootstrap: &BootstrapState) -> String {
     }
 }
 
-/// Stops the process, because this node's tables are damaged or unreadable. No acknowledged write is lost, because the other nodes have
-/// copies.
+/// Stops the process, because this node's tables are damaged or unreadable. No acknowledged write
+/// is lost, because the other nodes have copies.
 pub(crate) fn stop_on_fault(fault: &StorageFault) -> ! {
     tracing::error!(error = %fault, "state tables unusable");
     // Print it too, in case logging is off.
     let _ = writeln!(
         std::io::stderr(),
-        "schednode: {fault}; this node stops. Keep its data folder for analysis, start it with an empty one and add it to the \
-         cluster as a new member; the other members hold all acknowledged data"
+        "schednode: {fault}; this node stops. Keep its data folder for analysis, start it with \
+         an empty one and add it to the cluster as a new member; the other members hold all \
+         acknowledged data"
     );
     std::process::exit(sched_raft::FATAL_EXIT_CODE)
 }
@@ -257,7 +276,11 @@ mod tests {
             (-REQUEST_TTL_MS - 1, true),
             (-94_608_000_000, true),
         ] {
-            assert_eq!(is_skew_too_large(state.plus_millis(ahead_ms), state), expected, "{ahead_ms}");
+            assert_eq!(
+                is_skew_too_large(state.plus_millis(ahead_ms), state),
+                expected,
+                "{ahead_ms}"
+            );
         }
         assert!(is_skew_too_large(Timestamp::MIN, Timestamp::MAX));
     }

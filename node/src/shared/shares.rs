@@ -1,21 +1,25 @@
-//! Fair sharing of the resource pools that all namespaces use: worker slots, outgoing requests and waiting calls.
+//! Fair sharing of the resource pools that all namespaces use: worker slots, outgoing requests and
+//! waiting calls.
 //!
-//! [`Shares`] counts how many permits each key (such as a namespace) holds. Two rules use these counts:
+//! [`Shares`] counts how many permits each key (such as a namespace) holds. Two rules use these
+//! counts:
 //!
-//! - **Fewest first.** The key with the fewest permits is served next. In a tie, the key that was served least recently wins.
-//! - **Room for others.** A key gets a permit only if the pool's free permits outnumber the permits that the key already holds. A single
-//!   key can thus take half of the pool, a second key half of the rest, and so on. Worker slots are exempt, because they are too valuable
-//!   to stay idle.
+//! - **Fewest first.** The key with the fewest permits is served next. In a tie, the key that was
+//!   served least recently wins.
+//! - **Room for others.** A key gets a permit only if the pool's free permits outnumber the permits
+//!   that the key already holds. A single key can thus take half of the pool, a second key half of
+//!   the rest, and so on. Worker slots are exempt, because they are too valuable to stay idle.
 //!
 //! The counts are kept in memory, so a new leader starts counting afresh.
 
-use parking_lot::Mutex;
-use sched_core::hash::identity_hash;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Number of idle keys (keys that hold no permit) for which the pool remembers when they were last served. It equals the maximum number of
-/// namespaces with their own rules.
+use parking_lot::Mutex;
+use sched_core::hash::identity_hash;
+
+/// Number of idle keys (keys that hold no permit) for which the pool remembers when they were last
+/// served. It equals the maximum number of namespaces with their own rules.
 const IDLE_KEYS_MAX: usize = sched_core::limits::NAMESPACES_MAX as usize;
 
 /// Hash that identifies who holds a permit: a namespace, a token or a receiver.
@@ -28,12 +32,12 @@ impl QuotaKey {
     }
 }
 
-/// The rank of a `QuotaKey`: the number of permits that the key holds, then a sequence number that tells when it last got a permit. The key
-/// with the lowest rank is served first.
+/// The rank of a `QuotaKey`: the number of permits that the key holds, then a sequence number that
+/// tells when it last got a permit. The key with the lowest rank is served first.
 pub(crate) type Standing = (usize, u64);
 
-/// A permit taken from a pool. Until it is dropped, it is included in two counts: the permits held by its `QuotaKey`, and all permits taken
-/// from the pool.
+/// A permit taken from a pool. Until it is dropped, it is included in two counts: the permits held
+/// by its `QuotaKey`, and all permits taken from the pool.
 pub(crate) struct Permit {
     _counts: [Arc<()>; 2],
 }
@@ -41,8 +45,8 @@ pub(crate) struct Permit {
 /// Counts the permits that are currently taken from one pool.
 #[derive(Default)]
 pub(crate) struct Shares {
-    /// Maps each key to a counter and a sequence number. The counter is an `Arc`, and each of the key's permits holds a clone of it. The
-    /// sequence number tells when the key last got a permit.
+    /// Maps each key to a counter and a sequence number. The counter is an `Arc`, and each of the
+    /// key's permits holds a clone of it. The sequence number tells when the key last got a permit.
     keys: HashMap<QuotaKey, (Arc<()>, u64)>,
     all: Arc<()>,
     turns: u64,
@@ -69,8 +73,9 @@ impl Shares {
         self.standing(key).0
     }
 
-    /// Whether `key` may take another permit. Returns true if the pool has more free permits than `key` already holds. The pool's size is
-    /// `2 * share`, so a key without competitors can take `share` permits.
+    /// Whether `key` may take another permit. Returns true if the pool has more free permits than
+    /// `key` already holds. The pool's size is `2 * share`, so a key without competitors can take
+    /// `share` permits.
     pub(crate) fn has_room_for(&self, key: QuotaKey, share: usize) -> bool {
         self.held_by(key) + self.total() < share.saturating_mul(2)
     }
@@ -80,14 +85,16 @@ impl Shares {
     }
 }
 
-/// A pool of permits for calls. Each call counts against a `QuotaKey`, and is rejected if that key has used up its share of the pool.
+/// A pool of permits for calls. Each call counts against a `QuotaKey`, and is rejected if that key
+/// has used up its share of the pool.
 pub(crate) struct Pool {
     share: usize,
     shares: Mutex<Shares>,
 }
 
 impl Pool {
-    /// Creates a pool. `share` is the number of permits that one quota key can take when it has the pool to itself.
+    /// Creates a pool. `share` is the number of permits that one quota key can take when it has the
+    /// pool to itself.
     pub(crate) fn new(share: usize) -> Self {
         let shares = Mutex::default();
         Self { share, shares }

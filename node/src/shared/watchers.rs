@@ -1,15 +1,16 @@
-//! Wakes callers that watch tasks, runs or access records. This works on every node and without polling, because the effects of applied
-//! commands trigger the wake-ups.
+//! Wakes callers that watch tasks, runs or access records. This works on every node and without
+//! polling, because the effects of applied commands trigger the wake-ups.
 //!
-//! A wake-up carries no data. It only tells the watcher to read the tables again. So if this node misses some effects, it can simply wake
-//! all watchers.
+//! A wake-up carries no data. It only tells the watcher to read the tables again. So if this node
+//! misses some effects, it can simply wake all watchers.
+
+use std::collections::HashMap;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sched_core::LeaderHint;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::run::Run;
-use std::collections::HashMap;
-use std::sync::Arc;
 use tokio::sync::{Notify, watch};
 
 /// A task, and the run number if only one call of it is watched.
@@ -24,8 +25,8 @@ pub(crate) struct Watchers {
 }
 
 impl Watchers {
-    /// Returns a handle that is notified whenever the task or one of its runs changes, or only when `call` changes. Drop the handle to stop
-    /// watching.
+    /// Returns a handle that is notified whenever the task or one of its runs changes, or only when
+    /// `call` changes. Drop the handle to stop watching.
     pub(crate) fn watch(self: &Arc<Self>, task: TaskId, call: Option<u64>) -> TaskWatcher {
         let mut by_task = self.by_task.lock();
         let (notify, watchers) = by_task.entry((task, call)).or_default();
@@ -33,8 +34,9 @@ impl Watchers {
         TaskWatcher { watchers: self.clone(), subject: (task, call), notify: notify.clone() }
     }
 
-    /// Watches a run. A call is watched alone, because its job may have thousands of watchers and changes. For any other run the whole task
-    /// is watched, so that a parent's watcher also notices its children.
+    /// Watches a run. A call is watched alone, because its job may have thousands of watchers and
+    /// changes. For any other run the whole task is watched, so that a parent's watcher also
+    /// notices its children.
     pub(crate) fn watch_run(self: &Arc<Self>, run: &Run) -> TaskWatcher {
         self.watch(run.id.task, run.call.is_some().then_some(run.id.number))
     }
@@ -54,7 +56,8 @@ impl Watchers {
         self.access.subscribe()
     }
 
-    /// Notifies all watchers. Called when some effects were missed, so it is unknown which records have changed.
+    /// Notifies all watchers. Called when some effects were missed, so it is unknown which records
+    /// have changed.
     pub(crate) fn notify_all(&self) {
         self.by_task.lock().values().for_each(|(notify, _)| notify.notify_waiters());
         self.access.send_modify(|changes| *changes += 1);
@@ -90,7 +93,8 @@ pub(crate) struct TaskWatcher {
 }
 
 impl TaskWatcher {
-    /// Returns a future that completes at the next change. To miss no change, create it before the state is checked.
+    /// Returns a future that completes at the next change. To miss no change, create it before the
+    /// state is checked.
     pub(crate) fn changed(&self) -> tokio::sync::futures::Notified<'_> {
         self.notify.notified()
     }
@@ -110,8 +114,9 @@ impl Drop for TaskWatcher {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::pin::pin;
+
+    use super::*;
 
     #[test]
     fn change_of_a_call_wakes_only_its_own_watchers_and_those_of_the_task() {
@@ -134,8 +139,10 @@ mod tests {
         {
             let mut changed = pin!(watch.changed());
             changed.as_mut().enable();
-            watchers
-                .notify(&[LeaderHint::TaskChanged { task: TaskId(2) }, LeaderHint::TaskChanged { task: TaskId(1) }]);
+            watchers.notify(&[
+                LeaderHint::TaskChanged { task: TaskId(2) },
+                LeaderHint::TaskChanged { task: TaskId(1) },
+            ]);
             changed.await;
         }
         drop(other);

@@ -1,13 +1,16 @@
-//! The Kubernetes API calls that a StatefulSet pod needs: reading the number of pods, and accessing the Secret that holds the cluster key.
+//! The Kubernetes API calls that a StatefulSet pod needs: reading the number of pods, and accessing
+//! the Secret that holds the cluster key.
 //!
-//! This module reuses the worker's Kubernetes client, and tries each request only once. `stateful_set` retries and acts on the results.
+//! This module reuses the worker's Kubernetes client, and tries each request only once.
+//! `stateful_set` retries and acts on the results.
+
+use std::time::Duration;
 
 use data_encoding::BASE64;
 use http::Method;
 use sched_trust::ClusterKey;
 use sched_worker::executors::{KubernetesApi, KubernetesError};
 use serde_json::{Value, json};
-use std::time::Duration;
 use tokio::time::timeout;
 
 /// Name of the entry that holds the cluster key in the Kubernetes Secret.
@@ -15,19 +18,23 @@ const SECRET_ENTRY_NAME: &str = "cluster.key";
 /// Timeout for one API request. It is short enough for a terminating pod to make several requests.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Client for the Kubernetes API, limited to this pod's namespace. Its methods return errors as strings for the log.
+/// Client for the Kubernetes API, limited to this pod's namespace. Its methods return errors as
+/// strings for the log.
 pub(crate) struct Api(KubernetesApi);
 
 impl Api {
-    /// Creates a client that uses this pod's service account. The client connects on its first request.
+    /// Creates a client that uses this pod's service account. The client connects on its first
+    /// request.
     pub(crate) fn in_cluster() -> Result<Self, String> {
         KubernetesApi::in_cluster().map(Self)
     }
 
     /// Returns the desired number of pods of a StatefulSet.
     pub(crate) async fn replicas(&self, set: &str) -> Result<u64, String> {
-        let path = format!("/apis/apps/v1/namespaces/{}/statefulsets/{set}/scale", self.0.namespace());
-        let scale = self.call(Method::GET, path, String::new()).await.map_err(KubernetesError::describe)?;
+        let path =
+            format!("/apis/apps/v1/namespaces/{}/statefulsets/{set}/scale", self.0.namespace());
+        let scale =
+            self.call(Method::GET, path, String::new()).await.map_err(KubernetesError::describe)?;
         // Kubernetes omits the field if its value is zero.
         Ok(scale["spec"]["replicas"].as_u64().unwrap_or(0))
     }
@@ -60,7 +67,14 @@ impl Api {
         }
     }
 
-    async fn call(&self, method: Method, path: String, body: String) -> Result<Value, KubernetesError> {
-        timeout(TIMEOUT, self.0.call(method, path, body)).await.map_err(|e| KubernetesError::Silent(e.to_string()))?
+    async fn call(
+        &self,
+        method: Method,
+        path: String,
+        body: String,
+    ) -> Result<Value, KubernetesError> {
+        timeout(TIMEOUT, self.0.call(method, path, body))
+            .await
+            .map_err(|e| KubernetesError::Silent(e.to_string()))?
     }
 }

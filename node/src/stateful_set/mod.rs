@@ -1,30 +1,36 @@
-//! A node that is a pod of a StatefulSet. The set decides who the members are: the pods `SET-0` to `SET-N`.
+//! A node that is a pod of a StatefulSet. The set decides who the members are: the pods `SET-0` to
+//! `SET-N`.
 //!
-//! - A pod without data asks all pods of the set whether they have a cluster. If so, it joins that cluster. Otherwise it bootstraps a new
-//!   cluster with them.
-//! - The leader promotes and removes members until they match the set (`leader/cluster/membership.rs`).
-//! - After a scale-down, a surplus pod stops only once the cluster has removed it, so that the quorum no longer depends on it.
-//! - A removed node discards its data. If its pod comes back with the same volume, it joins as a new node.
+//! - A pod without data asks all pods of the set whether they have a cluster. If so, it joins that
+//!   cluster. Otherwise it bootstraps a new cluster with them.
+//! - The leader promotes and removes members until they match the set
+//!   (`leader/cluster/membership.rs`).
+//! - After a scale-down, a surplus pod stops only once the cluster has removed it, so that the
+//!   quorum no longer depends on it.
+//! - A removed node discards its data. If its pod comes back with the same volume, it joins as a
+//!   new node.
 //!
 //! A pod with data starts and works without the API of Kubernetes.
 
 pub(crate) mod kubernetes;
 
-use crate::config::{Config, ordinal};
-use crate::stateful_set::kubernetes::Api;
-use crate::voters::VOTERS_MAX;
-use sched_raft::Replica;
-use sched_trust::ClusterKey;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
+
+use sched_raft::Replica;
+use sched_trust::ClusterKey;
 use tokio::time::{sleep, timeout};
+
+use crate::config::{Config, ordinal};
+use crate::stateful_set::kubernetes::Api;
+use crate::voters::VOTERS_MAX;
 
 /// Pause before the API is asked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a pod waits to be removed from the cluster after its StatefulSet was scaled down. The Helm chart's termination grace period is
-/// long enough to cover this wait.
+/// How long a pod waits to be removed from the cluster after its StatefulSet was scaled down. The
+/// Helm chart's termination grace period is long enough to cover this wait.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The StatefulSet of this pod.
@@ -41,7 +47,8 @@ impl StatefulSet {
     /// # Errors
     /// Fails if the pod has no service account.
     pub(crate) fn from_config(config: &Config) -> Result<Option<Arc<Self>>, String> {
-        let Some(ordinal) = ordinal(&config.stateful_set, &config.name).filter(|_| !config.stateful_set.is_empty())
+        let Some(ordinal) =
+            ordinal(&config.stateful_set, &config.name).filter(|_| !config.stateful_set.is_empty())
         else {
             return Ok(None);
         };
@@ -54,8 +61,8 @@ impl StatefulSet {
         self.api.replicas(&self.name).await
     }
 
-    /// Returns the peer addresses through which this node enters the cluster. For a new node, first waits until the StatefulSet's replica
-    /// count includes this pod.
+    /// Returns the peer addresses through which this node enters the cluster. For a new node, first
+    /// waits until the StatefulSet's replica count includes this pod.
     pub(crate) async fn peers(&self, config: &Config, is_new: bool) -> Vec<String> {
         let read = || async {
             match self.replicas().await? {
@@ -63,9 +70,14 @@ impl StatefulSet {
                 replicas => Err(format!("the set has only {replicas}")),
             }
         };
-        // Only a new node needs the exact number of pods. An existing node needs the addresses only if it has to finish an interrupted
-        // join. One reachable member is enough for that, so it simply tries every pod that could exist.
-        let pods = if is_new { retry_until_ok("the number of pods", read).await } else { VOTERS_MAX as u64 };
+        // Only a new node needs the exact number of pods. An existing node needs the addresses only
+        // if it has to finish an interrupted join. One reachable member is enough for that, so it
+        // simply tries every pod that could exist.
+        let pods = if is_new {
+            retry_until_ok("the number of pods", read).await
+        } else {
+            VOTERS_MAX as u64
+        };
         let name = |pod| format!("{}-{pod}", self.name);
         let address = |pod| config.peer_advertise.replacen(&config.name, &name(pod), 1);
         (0..pods.min(VOTERS_MAX as u64)).map(address).collect()
@@ -75,21 +87,29 @@ impl StatefulSet {
         format!("{}-key", self.name)
     }
 
-    /// Waits until the cluster key is in the Kubernetes Secret. Only pod 0 is allowed to create the key. If pod 0 was restored from a
-    /// backup, all pods must use the backup's key, so no other pod may create a different key first.
+    /// Waits until the cluster key is in the Kubernetes Secret. Only pod 0 is allowed to create the
+    /// key. If pod 0 was restored from a backup, all pods must use the backup's key, so no other
+    /// pod may create a different key first.
     pub(crate) async fn wait_for_key(&self) -> ClusterKey {
         retry_until_ok("the cluster key", || async {
             if self.ordinal == 0 {
-                self.api.create_key(&self.secret_name(), &ClusterKey::generate().map_err(|e| e.to_string())?).await?;
+                self.api
+                    .create_key(
+                        &self.secret_name(),
+                        &ClusterKey::generate().map_err(|e| e.to_string())?,
+                    )
+                    .await?;
             }
             let key = self.api.read_key(&self.secret_name()).await?;
-            key.ok_or_else(|| format!("{}-0 has not created the Secret {} yet", self.name, self.secret_name()))
+            key.ok_or_else(|| {
+                format!("{}-0 has not created the Secret {} yet", self.name, self.secret_name())
+            })
         })
         .await
     }
 
-    /// On pod 0, creates the Kubernetes Secret from this node's cluster key if the Secret is missing. Logs an error if the existing Secret
-    /// holds a different key.
+    /// On pod 0, creates the Kubernetes Secret from this node's cluster key if the Secret is
+    /// missing. Logs an error if the existing Secret holds a different key.
     pub(crate) async fn ensure_key_secret(&self, config: &Config, own: &ClusterKey) {
         if self.ordinal > 0 || !config.cluster_key_file.as_os_str().is_empty() {
             return;
@@ -102,33 +122,39 @@ impl StatefulSet {
         if stored.await.is_some_and(|stored| stored.to_pem() != own.to_pem()) {
             tracing::error!(
                 secret,
-                "the Secret has another cluster key, so new pods cannot join; delete it, and restart this pod"
+                "the Secret has another cluster key, so new pods cannot join; delete it, and \
+                 restart this pod"
             );
         }
     }
 
-    /// If the StatefulSet was scaled down and no longer includes this pod, waits until the cluster has removed this node. Scaling to zero
-    /// pods removes no members.
+    /// If the StatefulSet was scaled down and no longer includes this pod, waits until the cluster
+    /// has removed this node. Scaling to zero pods removes no members.
     pub(crate) async fn leave_if_scaled_down(&self, replica: &Replica) {
         let removed = async {
-            // Ask Kubernetes how many pods the set should have, and retry until it responds. Pod 0 need not ask, because scaling down never
-            // removes it from the cluster.
+            // Ask Kubernetes how many pods the set should have, and retry until it responds. Pod 0
+            // need not ask, because scaling down never removes it from the cluster.
             if self.ordinal > 0
-                && (1..=self.ordinal).contains(&retry_until_ok("the number of pods", || self.replicas()).await)
+                && (1..=self.ordinal)
+                    .contains(&retry_until_ok("the number of pods", || self.replicas()).await)
             {
                 replica.wait_removed().await;
             }
         };
         if timeout(REMOVAL_TIMEOUT, removed).await.is_err() {
             tracing::warn!(
-                "this node stops as a member, although the set may have shrunk: Kubernetes or too many pods do not answer"
+                "this node stops as a member, although the set may have shrunk: Kubernetes or \
+                 too many pods do not answer"
             );
         }
     }
 }
 
 /// Retries a request until it succeeds. Logs each error that differs from the previous error.
-async fn retry_until_ok<T, F: Future<Output = Result<T, String>>>(what: &str, request: impl Fn() -> F) -> T {
+async fn retry_until_ok<T, F: Future<Output = Result<T, String>>>(
+    what: &str,
+    request: impl Fn() -> F,
+) -> T {
     let mut logged = String::new();
     loop {
         match request().await {
@@ -143,11 +169,12 @@ async fn retry_until_ok<T, F: Future<Output = Result<T, String>>>(what: &str, re
     }
 }
 
-/// Deletes the data folder of a node that was removed and has stopped. If the process crashes meanwhile, the folder is either intact or
-/// gone.
+/// Deletes the data folder of a node that was removed and has stopped. If the process crashes
+/// meanwhile, the folder is either intact or gone.
 ///
 /// # Errors
-/// Fails if the folder cannot be renamed or deleted, for example because it is the root of its volume.
+/// Fails if the folder cannot be renamed or deleted, for example because it is the root of its
+/// volume.
 pub fn discard_data_dir(data_dir: &Path) -> io::Result<()> {
     let removed = data_dir.with_extension("removed");
     if removed.exists() {

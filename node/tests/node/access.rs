@@ -1,23 +1,25 @@
 //! Who may call a node: each call needs a valid token, and calls in progress end with theirs.
 
-use super::one_node::{
-    CLUSTER_KEY, TestNode, WAIT_TIMEOUT, endpoint, manual, new_request_key, spec, submit_request, task_ref,
-    trigger_request, wait_task_request,
-};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
 use sched_proto::rpc::{Stub, UnaryRpc};
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_proto::worker::{FromWorker, Hello, ToWorker};
 use sched_trust::{Secret, Token};
-use std::collections::BTreeSet;
-use std::path::Path;
-use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tower::{Service, ServiceExt};
+
+use super::one_node::{
+    CLUSTER_KEY, TestNode, WAIT_TIMEOUT, endpoint, manual, new_request_key, spec, submit_request,
+    task_ref, trigger_request, wait_task_request,
+};
 
 /// Time within which a call must end after its token was revoked.
 const REVOCATION_DELAY_MAX: Duration = Duration::from_secs(5);
@@ -75,7 +77,9 @@ impl Cluster {
 
     /// Makes a call without a message, and returns the status.
     async fn call(&self, path: &str, authorization: Option<&str>) -> Code {
-        let mut request = http::Request::post(path).header("content-type", "application/grpc").header("te", "trailers");
+        let mut request = http::Request::post(path)
+            .header("content-type", "application/grpc")
+            .header("te", "trailers");
         if let Some(authorization) = authorization {
             request = request.header("authorization", authorization);
         }
@@ -105,7 +109,9 @@ fn rpc_paths() -> BTreeSet<String> {
                 package = rest.trim_end_matches(';').to_owned();
             } else if let Some(rest) = line.strip_prefix("service ") {
                 service = rest.trim_end_matches('{').trim().to_owned();
-            } else if let Some((name, _)) = line.strip_prefix("rpc ").and_then(|rest| rest.split_once('(')) {
+            } else if let Some((name, _)) =
+                line.strip_prefix("rpc ").and_then(|rest| rest.split_once('('))
+            {
                 paths.insert(format!("/{package}.{service}/{name}"));
             }
         }
@@ -121,7 +127,8 @@ async fn each_call_needs_a_valid_token() {
     // The lifetime of the other one.
     tokio::time::sleep(Duration::from_millis(2)).await;
     cluster.revoke(&revoked).await;
-    let guessed = Token::new(CLUSTER_KEY.fingerprint(), revoked.id + 1, Secret::generate().unwrap());
+    let guessed =
+        Token::new(CLUSTER_KEY.fingerprint(), revoked.id + 1, Secret::generate().unwrap());
     let bearer = |token: &Token| format!("Bearer {}", *token.to_text());
     let tokens = [
         None,
@@ -189,7 +196,8 @@ async fn open_calls_end_when_their_token_is_revoked() {
         let request = request_with_token(&ann, wait_task_request(task));
         async move { scheduler.wait(request).await }
     });
-    let events = cluster.scheduler().watch(request_with_token(&ann, v1::WatchRequest::default())).await;
+    let events =
+        cluster.scheduler().watch(request_with_token(&ann, v1::WatchRequest::default())).await;
     let mut events = events.unwrap().into_inner();
     let (messages, inbound) = tokio::sync::mpsc::channel(8);
     messages.send(hello()).await.unwrap();

@@ -1,10 +1,11 @@
 //! Tests of the built program: sources of settings, rejected input, and exit codes.
 
-use super::one_node::WAIT_TIMEOUT;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Instant;
+
+use super::one_node::WAIT_TIMEOUT;
 
 fn schednode(dir: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_schednode"));
@@ -32,7 +33,11 @@ fn assert_refused(output: Output, code: i32, part: &str) {
 #[test]
 fn flags_override_the_environment_which_overrides_the_file() {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("n.toml"), "data_dir = 'file'\nslots = 1\nname = 'file'\nlabels = ['a=1']").unwrap();
+    std::fs::write(
+        dir.path().join("n.toml"),
+        "data_dir = 'file'\nslots = 1\nname = 'file'\nlabels = ['a=1']",
+    )
+    .unwrap();
     let output = schednode(dir.path())
         .args(["config", "--json", "--config", "n.toml", "--name", "flag"])
         .envs([
@@ -77,7 +82,10 @@ fn a_stateful_set_needs_the_name_and_the_address_of_a_pod() {
     ] {
         let output = run_schednode(dir.path(), &format!("config --stateful-set s {arguments}"));
         let said = text(&output.stderr);
-        assert!(output.status.success() == expected.is_empty() && said.contains(expected), "{arguments}: {said}");
+        assert!(
+            output.status.success() == expected.is_empty() && said.contains(expected),
+            "{arguments}: {said}"
+        );
     }
 }
 
@@ -133,7 +141,7 @@ fn a_cluster_on_several_machines_needs_a_key() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let arguments = "run --data-dir d --listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 \
-        --peer-advertise n1.example.org:7500 --initial-cluster n1.example.org:7500";
+                     --peer-advertise n1.example.org:7500 --initial-cluster n1.example.org:7500";
     let without = run_schednode(dir.path(), arguments);
     assert_refused(without, 2, "schednode key > cluster.key");
 
@@ -171,7 +179,9 @@ fn help_has_an_example_for_every_command() {
         let output = run_schednode(dir.path(), &format!("{verb} --help"));
         let help = text(&output.stdout);
         assert!(
-            output.status.success() && help.contains("Example") && help.contains(&format!("schednode {verb}")),
+            output.status.success()
+                && help.contains("Example")
+                && help.contains(&format!("schednode {verb}")),
             "{help}"
         );
     }
@@ -194,8 +204,13 @@ fn free_address() -> SocketAddr {
     listener.local_addr().unwrap()
 }
 
-/// Starts a single-node cluster that writes stdout and stderr to `output`, and waits until it answers.
-fn start_dev_node(mut command: Command, data_dir: &str, output: impl Fn() -> Stdio) -> (Child, SocketAddr) {
+/// Starts a single-node cluster that writes stdout and stderr to `output`, and waits until it
+/// answers.
+fn start_dev_node(
+    mut command: Command,
+    data_dir: &str,
+    output: impl Fn() -> Stdio,
+) -> (Child, SocketAddr) {
     let (listen, peers) = (free_address(), free_address());
     command.args(["dev", "--data-dir", data_dir]);
     command.args(["--listen", &listen.to_string(), "--peer-listen", &peers.to_string()]);
@@ -210,7 +225,8 @@ fn start_dev_node(mut command: Command, data_dir: &str, output: impl Fn() -> Std
     (node, listen)
 }
 
-/// Whether the node itself answers. A connection alone proves nothing: the system accepts it as soon as the port is bound.
+/// Whether the node itself answers. A connection alone proves nothing: the system accepts it as
+/// soon as the port is bound.
 fn responds_to_livez(listen: SocketAddr) -> bool {
     use std::io::{Read as _, Write as _};
     let Ok(mut stream) = std::net::TcpStream::connect(listen) else {
@@ -218,7 +234,9 @@ fn responds_to_livez(listen: SocketAddr) -> bool {
     };
     let request = b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     let mut answer = [0; 8];
-    stream.write_all(request).is_ok() && stream.read_exact(&mut answer).is_ok() && answer == *b"HTTP/1.1"
+    stream.write_all(request).is_ok()
+        && stream.read_exact(&mut answer).is_ok()
+        && answer == *b"HTTP/1.1"
 }
 
 #[test]

@@ -1,11 +1,14 @@
-//! Attacks on the client port: requests from web pages, floods of connections, and incomplete messages.
+//! Attacks on the client port: requests from web pages, floods of connections, and incomplete
+//! messages.
 
-use super::one_node::{TestNode, WAIT_TIMEOUT, connect_tls, endpoint, new_request_key};
-use sched_proto::v1;
 use std::time::{Duration, Instant};
+
+use sched_proto::v1;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 use tonic::Code;
+
+use super::one_node::{TestNode, WAIT_TIMEOUT, connect_tls, endpoint, new_request_key};
 
 /// Sends an HTTP/1.1 request with these headers and returns the status.
 async fn post(address: &str, path: &str, headers: &[(&str, &str)]) -> u16 {
@@ -34,7 +37,8 @@ async fn pages_of_other_sites_cannot_submit_tasks() {
         "application/grpc",
         "application/grpc-web+proto",
     ] {
-        // A form or a script of another site, a page after DNS rebinding, and a program that is not a browser.
+        // A form or a script of another site, a page after DNS rebinding, and a program that is not
+        // a browser.
         for (host, browser_header, status) in [
             ("127.0.0.1:7400", Some(("Origin", "https://example.org")), 403),
             ("127.0.0.1:7400", Some(("Origin", "null")), 403),
@@ -48,11 +52,19 @@ async fn pages_of_other_sites_cannot_submit_tasks() {
         }
     }
     // The same over HTTP/2.
-    let foreign = endpoint(&address).origin("https://example.org:7400".parse().unwrap()).connect().await.unwrap();
+    let foreign = endpoint(&address)
+        .origin("https://example.org:7400".parse().unwrap())
+        .connect()
+        .await
+        .unwrap();
     let request = v1::SubmitRequest { request: new_request_key(), ..v1::SubmitRequest::default() };
-    let refused = v1::scheduler_client::SchedulerClient::new(foreign).submit(request).await.unwrap_err();
+    let refused =
+        v1::scheduler_client::SchedulerClient::new(foreign).submit(request).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
-    assert!(refused.message().contains("\"example.org:7400\" is not a name of this node"), "{refused}");
+    assert!(
+        refused.message().contains("\"example.org:7400\" is not a name of this node"),
+        "{refused}"
+    );
     assert_eq!(one.list_tasks().await, []);
     one.node.stop().await;
 }
@@ -73,7 +85,8 @@ async fn connection_flood_does_not_block_clients_or_workers() {
     let begun = Instant::now();
     assert_eq!(post(&one.address, "/livez", &[("Host", "localhost")]).await, 405);
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
-    // The node's own worker keeps its session, and the existing client keeps its connection or reconnects.
+    // The node's own worker keeps its session, and the existing client keeps its connection or
+    // reconnects.
     let status = timeout(WAIT_TIMEOUT, async {
         loop {
             match one.client.status(v1::StatusRequest {}).await {
@@ -92,7 +105,8 @@ async fn the_data_folder_is_private_to_its_owner() {
     use std::os::unix::fs::PermissionsExt;
     let one = TestNode::start().await;
     let data = one.node.config().data_dir.clone();
-    let mode = |path: &std::path::Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    let mode =
+        |path: &std::path::Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
     // Commands of root's worker pass through it to their work folders.
     assert_eq!(mode(&data), if rustix::process::geteuid().is_root() { 0o711 } else { 0o700 });
     one.node.stop().await;

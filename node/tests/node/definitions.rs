@@ -1,12 +1,20 @@
 //! Task definitions, history and settings, over gRPC.
 
-use super::one_node::{TestNode, WAIT_TIMEOUT, every, manual, new_request_key, now, shell, task_ref, trigger_request};
-use sched_proto::v1;
 use std::time::{Duration, Instant};
+
+use sched_proto::v1;
 use tonic::Code;
 
+use super::one_node::{
+    TestNode, WAIT_TIMEOUT, every, manual, new_request_key, now, shell, task_ref, trigger_request,
+};
+
 impl TestNode {
-    async fn set_config(&mut self, pairs: &[(&str, &str)], unset: &[&str]) -> Result<v1::ConfigReply, tonic::Status> {
+    async fn set_config(
+        &mut self,
+        pairs: &[(&str, &str)],
+        unset: &[&str],
+    ) -> Result<v1::ConfigReply, tonic::Status> {
         let param = |(key, value): &(&str, &str)| v1::Param::new(*key, *value);
         let request = v1::SetConfigRequest {
             request: new_request_key(),
@@ -33,7 +41,10 @@ fn policy_default<'a>(task: &'a v1::Task, name: &str) -> Option<&'a str> {
 async fn defaults_are_resolved_when_a_task_is_accepted() {
     let mut one = TestNode::start().await;
     let before = one.submit(shell(manual(), "true")).await.unwrap().id;
-    let reply = one.set_config(&[("tries", "3"), ("priority", "7"), ("time_limit", "1h")], &[]).await.unwrap();
+    let reply = one
+        .set_config(&[("tries", "3"), ("priority", "7"), ("time_limit", "1h")], &[])
+        .await
+        .unwrap();
     let read = one.call(v1::GetConfigRequest {}).await.unwrap();
     assert_eq!(read, reply, "acknowledged settings are read back");
     let after = one.submit(shell(manual(), "true")).await.unwrap().id;
@@ -47,7 +58,10 @@ async fn defaults_are_resolved_when_a_task_is_accepted() {
         [Some("1"), Some("3"), Some("3")],
         "existing tasks are unchanged"
     );
-    assert_eq!(["priority", "time_limit"].map(|name| policy_default(&after, name)), [Some("7"), Some("1h")]);
+    assert_eq!(
+        ["priority", "time_limit"].map(|name| policy_default(&after, name)),
+        [Some("7"), Some("1h")]
+    );
     assert_eq!(["priority", "time_limit"].map(|name| policy_default(&own, name)), [None; 2]);
     let stated = own.spec.unwrap().policy;
     assert!(stated.contains(&v1::Param::new("time_limit", "none")), "{stated:?}");
@@ -153,7 +167,10 @@ async fn the_number_of_ended_tasks_is_limited() {
         let tasks = one.list_tasks().await;
         assert!(tasks.len() >= 3, "{} tasks are left", tasks.len());
         if tasks.len() == 3 {
-            assert!(tasks.iter().map(|task| task.id).eq(last - 2..=last), "the oldest are deleted first");
+            assert!(
+                tasks.iter().map(|task| task.id).eq(last - 2..=last),
+                "the oldest are deleted first"
+            );
             break;
         }
         assert!(Instant::now() < until, "{} tasks are left", tasks.len());

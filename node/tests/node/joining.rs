@@ -1,10 +1,11 @@
 //! New nodes with a join token.
 
-use super::one_node::{CLUSTER_KEY, TestNode, WAIT_TIMEOUT, new_request_key, try_start_in};
 use sched_proto::v1::CreateTokenRequest;
 use sched_trust::{ClusterKey, Secret, Token, paths};
 use schednode::config::Settings;
 use tokio::time::timeout;
+
+use super::one_node::{CLUSTER_KEY, TestNode, WAIT_TIMEOUT, new_request_key, try_start_in};
 
 /// Creates a join token that works once.
 async fn join_token(one: &TestNode) -> Token {

@@ -1,4 +1,5 @@
-//! Tests of the daemon: the built program, and a node in this process. They share one binary, because each binary links RocksDB.
+//! Tests of the daemon: the built program, and a node in this process. They share one binary,
+//! because each binary links RocksDB.
 #![allow(clippy::unwrap_used, reason = "a test that fails should say where")]
 
 mod access;

@@ -1,6 +1,5 @@
 //! Notifications by webhook and mail, also while the receiver fails.
 
-use super::one_node::{TestNode, WAIT_TIMEOUT, manual, now, shell, trigger_request};
 use sched_proto::v1;
 use sched_worker::executors::SmtpTls;
 use serde_json::Value;
@@ -8,6 +7,8 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::timeout;
+
+use super::one_node::{TestNode, WAIT_TIMEOUT, manual, now, shell, trigger_request};
 
 /// A received request: its id and its body.
 type ReceivedRequest = (String, Value);
@@ -27,7 +28,8 @@ async fn start_webhook_server<const N: usize>(
             while !bytes.ends_with(b"}") {
                 assert_ne!(stream.read_buf(&mut bytes).await.unwrap(), 0, "incomplete request");
             }
-            let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+            let answer =
+                format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
             stream.write_all(answer.as_bytes()).await.unwrap();
             let text = String::from_utf8(bytes).unwrap();
             let (head, body) = text.split_once("\r\n\r\n").unwrap();
@@ -43,13 +45,15 @@ async fn a_webhook_is_notified_of_failure_and_recovery() {
     // Like `main`. Another test may have installed it already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut one = TestNode::start().await;
-    let (url, mut received) = start_webhook_server(["500 Broken", "200 OK", "204 No Content"]).await;
+    let (url, mut received) =
+        start_webhook_server(["500 Broken", "200 OK", "204 No Content"]).await;
     let mut task = shell(manual(), "exit $SCHED_PARAM_CODE");
     task.params.insert("CODE".to_owned(), Default::default());
     task.policy = vec![v1::Param::new("notify", url)];
     let id = one.submit(task).await.unwrap().id;
     let mut notifications = Vec::new();
-    // The first run causes no notification. The failure is sent twice, because the first response is an error.
+    // The first run causes no notification. The failure is sent twice, because the first response
+    // is an error.
     for (number, code, requests) in [(1, "0", 0), (2, "3", 2), (3, "0", 1)] {
         let trigger = trigger_request(id, vec![v1::Param::new("CODE", code)]);
         one.client.trigger(trigger).await.unwrap();
@@ -61,7 +65,9 @@ async fn a_webhook_is_notified_of_failure_and_recovery() {
     let [first, second, third] = notifications.try_into().unwrap();
     assert_eq!(first, second, "a retry has the same key and body");
     assert_ne!(second.0, third.0);
-    for ((_, body), event, text) in [(second, "opened", "exit code 3"), (third, "closed", "has recovered")] {
+    for ((_, body), event, text) in
+        [(second, "opened", "exit code 3"), (third, "closed", "has recovered")]
+    {
         let problem = &body["problems"][0];
         assert_eq!(problem["event"], event);
         assert_eq!(problem["task"], id);
@@ -71,7 +77,8 @@ async fn a_webhook_is_notified_of_failure_and_recovery() {
     one.node.stop().await;
 }
 
-/// Starts a mail relay that accepts everything, one connection at a time, and returns each message with its envelope.
+/// Starts a mail relay that accepts everything, one connection at a time, and returns each message
+/// with its envelope.
 async fn start_mail_relay() -> (String, UnboundedReceiver<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -120,8 +127,9 @@ async fn mails_are_sent_for_a_failure_and_for_every_end() {
     .await;
     let mut task = shell(now(), "echo disk full; exit 3");
     task.name = Some("books".into());
-    task.policy =
-        ["mailto:ann", "end=mailto:bob"].map(|to| v1::Param::new("notify", format!("{to}@example.org"))).into();
+    task.policy = ["mailto:ann", "end=mailto:bob"]
+        .map(|to| v1::Param::new("notify", format!("{to}@example.org")))
+        .into();
     let id = one.submit(task).await.unwrap().id;
     let mut mails = Vec::new();
     for _ in 0..2 {
@@ -138,7 +146,9 @@ async fn mails_are_sent_for_a_failure_and_for_every_end() {
         ] {
             assert!(mail.contains(&line), "{line:?} is not among {mail:#?}");
         }
-        for part in ["Subject: books failed at ", "Message-ID: <notify-", &format!("/ui/runs/{id}:1")] {
+        for part in
+            ["Subject: books failed at ", "Message-ID: <notify-", &format!("/ui/runs/{id}:1")]
+        {
             assert!(mail.iter().any(|line| line.contains(part)), "{part:?} is not in {mail:#?}");
         }
     }

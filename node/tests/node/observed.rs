@@ -1,6 +1,5 @@
 //! What a node tells monitoring services and collectors, while runs start and end.
 
-use super::one_node::{TestNode, WAIT_TIMEOUT, now, shell, submit_request};
 use sched_core::task::trace::TraceContext;
 use sched_proto::v1;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -8,6 +7,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::timeout;
 use tonic::Request;
+
+use super::one_node::{TestNode, WAIT_TIMEOUT, now, shell, submit_request};
 
 /// A received request: its path with the query, and its body.
 type ReceivedRequest = (String, Vec<u8>);
@@ -77,7 +78,9 @@ async fn monitoring_service_is_pinged_at_start_and_end_of_each_run() {
 #[tokio::test(flavor = "multi_thread")]
 async fn monitoring_service_is_pinged_while_the_scheduler_is_healthy() {
     let (url, mut received) = start_http_server().await;
-    let one = TestNode::start_with(|settings| settings.heartbeat_url = Some(format!("{url}/cluster"))).await;
+    let one =
+        TestNode::start_with(|settings| settings.heartbeat_url = Some(format!("{url}/cluster")))
+            .await;
     assert_eq!(next_request(&mut received).await.0, "/cluster");
     one.node.stop().await;
 }
@@ -100,7 +103,8 @@ async fn a_run_and_its_command_continue_the_trace_of_the_caller() {
     assert_ne!(of_command.span, caller.span);
 
     // The spans of the leader and of the worker can arrive in several requests.
-    let contains = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+    let contains =
+        |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
     let mut missing = vec![b"run".to_vec(), b"wait".to_vec(), b"attempt".to_vec()];
     missing.extend([caller.span, of_command.span].map(|span| span.to_be_bytes().to_vec()));
     while !missing.is_empty() {

@@ -1,6 +1,9 @@
 //! Tests of a node in this process, over its client port.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on shall end")]
 
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+
 use rustls::ClientConfig;
 use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
@@ -10,8 +13,6 @@ use sched_proto::v1::{self, move_request::Start, schedule::Form, wait_request};
 use sched_trust::{CLUSTER_TLS_SERVER_NAME, ClusterKey, TrustAnchor};
 use schednode::config::{Config, Settings};
 use schednode::node::{Listeners, Node, StartError};
-use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -28,7 +29,8 @@ use tonic::{Code, Request, Status};
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The key of all test clusters. Those of this machine's user are left alone.
-pub(crate) static CLUSTER_KEY: LazyLock<ClusterKey> = LazyLock::new(|| ClusterKey::generate().unwrap());
+pub(crate) static CLUSTER_KEY: LazyLock<ClusterKey> =
+    LazyLock::new(|| ClusterKey::generate().unwrap());
 
 /// A connection with a token.
 pub(crate) type AuthenticatedChannel = InterceptedService<Channel, Bearer>;
@@ -151,7 +153,8 @@ pub(crate) async fn try_start_in(
     dir: &TempDir,
     more: impl FnOnce(&mut Settings),
 ) -> Result<(Node, String), StartError> {
-    // A member must know its own address before it starts. Keep the ports bound until then, or another process may take them.
+    // A member must know its own address before it starts. Keep the ports bound until then, or
+    // another process may take them.
     let [client, peers] = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     let peer = peers.local_addr().unwrap().to_string();
     let key_file = dir.path().join("cluster.key");
@@ -185,7 +188,12 @@ pub(crate) fn task_ref(id: u64) -> Option<v1::TaskRef> {
 }
 
 pub(crate) fn submit_request(spec: v1::TaskSpec) -> v1::SubmitRequest {
-    v1::SubmitRequest { request: new_request_key(), task: Some(spec), late_ok: false, advise: false }
+    v1::SubmitRequest {
+        request: new_request_key(),
+        task: Some(spec),
+        late_ok: false,
+        advise: false,
+    }
 }
 
 pub(crate) fn wait_task_request(task: u64) -> v1::WaitRequest {
@@ -227,7 +235,10 @@ fn after_delay(delay_ms: u64) -> Form {
 
 pub(crate) fn shell(form: Form, script: &str) -> v1::TaskSpec {
     let argv = vec!["/bin/sh".into(), "-c".into(), script.into()];
-    spec(form, v1::action::Kind::Command(v1::CommandAction { argv, ..v1::CommandAction::default() }))
+    spec(
+        form,
+        v1::action::Kind::Command(v1::CommandAction { argv, ..v1::CommandAction::default() }),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -244,7 +255,9 @@ async fn a_task_runs_when_due_and_is_listed_afterwards() {
     let items = (0..20).map(|_| submit_request(sample(now())));
     let many = v1::SubmitManyRequest { items: items.collect() };
     for result in one.client.submit_many(many).await.unwrap().into_inner().results {
-        let Some(v1::submit_result::Result::Accepted(accepted)) = result.result else { panic!("{result:?}") };
+        let Some(v1::submit_result::Result::Accepted(accepted)) = result.result else {
+            panic!("{result:?}")
+        };
         one.wait_task(accepted.id).await;
     }
     let (mut cursor, mut seen) = (String::new(), Vec::new());
@@ -261,7 +274,10 @@ async fn a_task_runs_when_due_and_is_listed_afterwards() {
     seen.sort_unstable();
     assert_eq!(seen, (1..=21).collect::<Vec<_>>(), "every run is on exactly one page");
     let status = one.client.status(v1::StatusRequest {}).await.unwrap().into_inner();
-    assert!(status.confirmed && status.workers == 1 && status.slots == 8 && status.finished == 21, "{status:?}");
+    assert!(
+        status.confirmed && status.workers == 1 && status.slots == 8 && status.finished == 21,
+        "{status:?}"
+    );
     let check = one.call(v1::CheckRequest::default()).await.unwrap();
     let broken: Vec<_> = check.findings.iter().filter(|finding| finding.area != "disk").collect();
     assert!(broken.is_empty() && check.complete, "{check:?}");
@@ -323,14 +339,19 @@ async fn tasks_are_moved_paused_triggered_and_cancelled() {
 
     let every = one.submit(sample(every(100))).await.unwrap().id;
     one.wait_run(every, 3).await;
-    let pause = v1::PauseRequest { request: new_request_key(), task: task_ref(every), ..v1::PauseRequest::default() };
+    let pause = v1::PauseRequest {
+        request: new_request_key(),
+        task: task_ref(every),
+        ..v1::PauseRequest::default()
+    };
     one.client.pause(pause).await.unwrap();
     let task = one.task(every).await;
     assert!(task.pause.is_some());
     let resume = v1::ResumeRequest { request: new_request_key(), task: task_ref(every) };
     one.call(resume).await.unwrap();
     one.wait_run(every, task.runs_created + 2).await;
-    let dequeue = v1::DequeueRequest { request: new_request_key(), task: task_ref(every), kill: true };
+    let dequeue =
+        v1::DequeueRequest { request: new_request_key(), task: task_ref(every), kill: true };
     one.call(dequeue).await.unwrap();
 
     let manual = one.submit(shell(manual(), "sleep 600")).await.unwrap().id;
@@ -362,7 +383,9 @@ async fn operations_stay_in_the_spool_during_a_shutdown() {
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_tasks_are_rejected_with_the_field_name() {
     let mut one = TestNode::start().await;
-    let cron = |expr: &str| Form::Cron(v1::CronSchedule { expr: expr.into(), ..v1::CronSchedule::default() });
+    let cron = |expr: &str| {
+        Form::Cron(v1::CronSchedule { expr: expr.into(), ..v1::CronSchedule::default() })
+    };
     let named = |name: String| v1::TaskSpec { name: Some(name), ..sample(after_delay(60_000)) };
     let payload = vec![0; 64 * 1024 + 1].into();
     let big = v1::SampleAction { succeed: true, duration_ms: 0, payload };
@@ -394,7 +417,8 @@ async fn invalid_tasks_are_rejected_with_the_field_name() {
 async fn invalid_bytes_close_the_connection_but_not_the_node() {
     let one = TestNode::start().await;
     let nothing = b"\x00\xff\x13\x37 nothing that anybody speaks, longer than a preface".as_slice();
-    let bad_frame = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\xff\xff\xff\xff\xff\xff".as_slice();
+    let bad_frame =
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\xff\xff\xff\xff\xff\xff".as_slice();
     for garbage in [nothing, bad_frame] {
         let mut stream = TcpStream::connect(&one.address).await.unwrap();
         stream.write_all(garbage).await.unwrap();
@@ -407,7 +431,11 @@ async fn invalid_bytes_close_the_connection_but_not_the_node() {
     let mut http = connect_tls(&one.address).await;
     let token = CLUSTER_KEY.admin_token().to_text();
     let request = format!(
-        "GET /metrics HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\nConnection: close\r\n\r\n",
+        "GET /metrics HTTP/1.1\r\n\
+         Host: localhost\r\n\
+         Authorization: Bearer {}\r\n\
+         Connection: close\r\n\
+         \r\n",
         *token
     );
     http.write_all(request.as_bytes()).await.unwrap();
@@ -445,8 +473,10 @@ async fn accepted_requests_can_be_repeated_while_the_disk_is_full() {
     let dir = tempfile::tempdir().unwrap();
     let (node, address) = start_in(&dir, |_| {}).await;
     let (submit, trigger) = (submit_request(sample(manual())), trigger_request(1, Vec::new()));
-    let calls = vec![v1::NewCall { job: "shop.send".into(), args: "{}".into(), ..Default::default() }];
-    let enqueue = v1::EnqueueRequest { request: new_request_key(), namespace: String::new(), calls };
+    let calls =
+        vec![v1::NewCall { job: "shop.send".into(), args: "{}".into(), ..Default::default() }];
+    let enqueue =
+        v1::EnqueueRequest { request: new_request_key(), namespace: String::new(), calls };
     let send_all = async |address: &str| {
         let mut client = connect(address).await;
         let task = client.submit(submit.clone()).await.unwrap().into_inner().id;
@@ -455,7 +485,8 @@ async fn accepted_requests_can_be_repeated_while_the_disk_is_full() {
     };
     let accepted = send_all(&address).await;
     node.stop().await;
-    let (node, address) = start_in(&dir, |settings| settings.disk_reserve = Some("900000000M".into())).await;
+    let (node, address) =
+        start_in(&dir, |settings| settings.disk_reserve = Some("900000000M".into())).await;
     let (mut client, until) = (connect(&address).await, Instant::now() + WAIT_TIMEOUT);
     while !client.status(v1::StatusRequest {}).await.unwrap().into_inner().refuses_work {
         assert!(Instant::now() < until, "new work is still accepted");

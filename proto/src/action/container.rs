@@ -1,11 +1,13 @@
 //! Validates container actions.
 
-use super::{
-    ContainerAction, ContainerLimits, PullPolicy, Volume, check_environment, check_memory_limit, check_secret_refs,
-};
-use crate::limits::check_count;
 use sched_core::text::truncate_for_message;
 use sched_core::{Rejection, limits};
+
+use super::{
+    ContainerAction, ContainerLimits, PullPolicy, Volume, check_environment, check_memory_limit,
+    check_secret_refs,
+};
+use crate::limits::check_count;
 
 /// Network name that makes a container share the network of the worker's machine.
 pub const HOST_NETWORK: &str = "host";
@@ -30,10 +32,14 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Rejection> {
         return Err(Rejection::invalid("action.dir", problem));
     }
     if let Some(user) = action.user.as_ref().filter(|user| !is_name(user, b"._-:")) {
-        let problem = format!("{:?} is not a user; expected for example 1000:1000", truncate_for_message(user));
+        let problem = format!(
+            "{:?} is not a user; expected for example 1000:1000",
+            truncate_for_message(user)
+        );
         return Err(Rejection::invalid("action.user", problem));
     }
-    // Allow no colon in the network name, because `container:NAME` could join the network of any other container.
+    // Allow no colon in the network name, because `container:NAME` could join the network of any
+    // other container.
     if let Some(name) = action.network.as_ref().filter(|name| !is_name(name, b"._-")) {
         let problem = format!(
             "{:?} is not a network; expected none, host, or the name of one that the engine has",
@@ -60,19 +66,25 @@ pub(super) fn check_image_name(field: &str, name: &str) -> Result<(), Rejection>
         return Ok(());
     }
     let name = truncate_for_message(name);
-    let problem = format!("{name:?} is not the name of an image; expected for example ghcr.io/acme/backup:1.4");
+    let problem = format!(
+        "{name:?} is not the name of an image; expected for example ghcr.io/acme/backup:1.4"
+    );
     Err(Rejection::invalid(field, problem))
 }
 
-/// Whether a path is absolute, and has no `..`, zero byte or colon. Container engines read a colon as the end of a path.
+/// Whether a path is absolute, and has no `..`, zero byte or colon. Container engines read a colon
+/// as the end of a path.
 fn is_safe_absolute_path(path: &str) -> bool {
-    path.starts_with('/') && !path.contains(['\0', ':']) && !path.split('/').any(|part| part == "..")
+    path.starts_with('/')
+        && !path.contains(['\0', ':'])
+        && !path.split('/').any(|part| part == "..")
 }
 
 fn check_volume(volume: &Volume) -> Result<(), Rejection> {
     let source = &volume.source;
-    let is_volume_name =
-        is_name(source, b"._-") && source.len() > 1 && source.starts_with(|c: char| c.is_ascii_alphanumeric());
+    let is_volume_name = is_name(source, b"._-")
+        && source.len() > 1
+        && source.starts_with(|c: char| c.is_ascii_alphanumeric());
     if (is_safe_absolute_path(source) || is_volume_name)
         && is_safe_absolute_path(&volume.target)
         && volume.target != "/"
@@ -81,7 +93,8 @@ fn check_volume(volume: &Volume) -> Result<(), Rejection> {
     }
     let given = format!("{source}:{}", volume.target);
     let problem = format!(
-        "{:?} is not a volume; expected for example /srv/backup:/backup, cache:/var/cache or /etc/app:/etc/app:ro",
+        "{:?} is not a volume; expected for example /srv/backup:/backup, cache:/var/cache or \
+         /etc/app:/etc/app:ro",
         truncate_for_message(&given)
     );
     Err(Rejection::invalid("action.volume", problem))
@@ -91,14 +104,17 @@ fn check_container_limits(given: &ContainerLimits) -> Result<(), Rejection> {
     check_memory_limit(given.memory_bytes, limits::CONTAINER_MEMORY_BYTES_MIN)?;
     let least = limits::CONTAINER_MILLICPUS_MIN;
     if let Some(millicpus) = given.millicpus.filter(|millicpus| *millicpus < least) {
-        let problem =
-            format!("{millicpus} thousandths of a processor; expected at least {least}, for example 0.5 processors");
+        let problem = format!(
+            "{millicpus} thousandths of a processor; expected at least {least}, for example 0.5 \
+             processors"
+        );
         return Err(Rejection::invalid("action.cpus", problem));
     }
     Ok(())
 }
 
-/// Whether `text` has 1 to `NAME_BYTES_MAX` bytes, and contains only ASCII letters, digits and characters from `punctuation`.
+/// Whether `text` has 1 to `NAME_BYTES_MAX` bytes, and contains only ASCII letters, digits and
+/// characters from `punctuation`.
 fn is_name(text: &str, punctuation: &[u8]) -> bool {
     (1..=limits::NAME_BYTES_MAX).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || punctuation.contains(&b))
@@ -110,20 +126,27 @@ mod tests {
     use super::*;
 
     fn container(edit: impl Fn(&mut ContainerAction)) -> Action {
-        let mut action = ContainerAction { image: "alpine".to_owned(), ..ContainerAction::default() };
+        let mut action =
+            ContainerAction { image: "alpine".to_owned(), ..ContainerAction::default() };
         edit(&mut action);
         Action::Container(action)
     }
 
     fn with_volume(source: &str, target: &str) -> Action {
         container(|container| {
-            container.volumes.push(Volume { source: source.to_owned(), target: target.to_owned(), read_only: false });
+            container.volumes.push(Volume {
+                source: source.to_owned(),
+                target: target.to_owned(),
+                read_only: false,
+            });
         })
     }
 
     #[test]
     fn invalid_container_error_names_the_field() {
-        let network = |name: &'static str| container(move |container| container.network = Some(name.to_owned()));
+        let network = |name: &'static str| {
+            container(move |container| container.network = Some(name.to_owned()))
+        };
         for (action, field) in [
             (container(|_| {}), ""),
             (container(|c| c.image = "ghcr.io:443/a/b_c:1.4@sha256:0a".to_owned()), ""),
@@ -142,14 +165,25 @@ mod tests {
             (with_volume("/srv:ro", "/srv"), "action.volume"),
             (with_volume("../srv", "/srv"), "action.volume"),
             (with_volume("/srv", "/"), "action.volume"),
-            (container(|c| c.limits.get_or_insert_default().memory_bytes = Some(1024)), "action.limit_memory"),
+            (
+                container(|c| c.limits.get_or_insert_default().memory_bytes = Some(1024)),
+                "action.limit_memory",
+            ),
             (container(|c| c.limits.get_or_insert_default().millicpus = Some(1)), "action.cpus"),
-            (container(|c| drop(c.env.insert("SCHED_RUN".to_owned(), String::new()))), "action.env"),
-            (container(|c| drop(c.secret_env.insert("A".to_owned(), SecretRef::default()))), "action.secret_env"),
+            (
+                container(|c| drop(c.env.insert("SCHED_RUN".to_owned(), String::new()))),
+                "action.env",
+            ),
+            (
+                container(|c| drop(c.secret_env.insert("A".to_owned(), SecretRef::default()))),
+                "action.secret_env",
+            ),
         ] {
             match action.clone().check_and_encode() {
                 Ok(_) => assert_eq!(field, "", "{action:?}"),
-                Err(Rejection::Invalid { field: named, .. }) => assert_eq!(named, field, "{action:?}"),
+                Err(Rejection::Invalid { field: named, .. }) => {
+                    assert_eq!(named, field, "{action:?}")
+                }
                 Err(other) => panic!("{action:?}: {other}"),
             }
         }

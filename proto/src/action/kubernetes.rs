@@ -1,11 +1,13 @@
 //! Validates Kubernetes Job templates.
 //!
-//! This module checks only the fields that the scheduler depends on. The Kubernetes API checks the rest, and may know newer fields.
+//! This module checks only the fields that the scheduler depends on. The Kubernetes API checks the
+//! rest, and may know newer fields.
+
+use sched_core::Rejection;
+use serde_json::Value;
 
 use super::KubernetesAction;
 use super::container::check_image_name;
-use sched_core::Rejection;
-use serde_json::Value;
 
 const KUBERNETES_ACTION_FIELD: &str = "action.kubernetes";
 /// Lists of containers in the specification of a pod.
@@ -16,7 +18,9 @@ const VOLUME_KINDS_WITH_MODES: [&str; 4] = ["secret", "configMap", "downwardAPI"
 pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Rejection> {
     let invalid = |problem: String| Err(Rejection::invalid(KUBERNETES_ACTION_FIELD, problem));
     let Ok(mut job) = serde_json::from_slice::<Value>(&action.job) else {
-        return invalid("is not JSON; expected the template of a Job, with metadata and spec".to_owned());
+        return invalid(
+            "is not JSON; expected the template of a Job, with metadata and spec".to_owned(),
+        );
     };
     let mut parts = job.as_object().into_iter().flat_map(|job| job.keys());
     if let Some(other) = parts.find(|part| !["metadata", "spec"].contains(&part.as_str())) {
@@ -29,12 +33,16 @@ pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Rejection> {
     }
     for name in ["parallelism", "completions"] {
         if spec[name].as_u64().is_some_and(|count| count != 1) {
-            return invalid(format!("spec.{name} is {}; a run has one pod, so leave it out", spec[name]));
+            return invalid(format!(
+                "spec.{name} is {}; a run has one pod, so leave it out",
+                spec[name]
+            ));
         }
     }
     let mut rules = spec["podFailurePolicy"]["rules"].as_array().into_iter().flatten();
     if rules.any(|rule| rule["action"] == "Ignore") {
-        let problem = "spec.podFailurePolicy has the action Ignore, which starts another pod; the scheduler does the retries (`policy.tries`)";
+        let problem = "spec.podFailurePolicy has the action Ignore, which starts another pod; \
+                       the scheduler does the retries (`policy.tries`)";
         return invalid(problem.to_owned());
     }
     list_images(&job).try_for_each(|name| check_image_name(KUBERNETES_ACTION_FIELD, name))?;
@@ -51,7 +59,8 @@ pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Converts file modes such as `0400` to numbers, as `kubectl` does. YAML 1.2 reads them as strings, which the Kubernetes API rejects.
+/// Converts file modes such as `0400` to numbers, as `kubectl` does. YAML 1.2 reads them as
+/// strings, which the Kubernetes API rejects.
 fn convert_octal_modes(value: &mut Value) {
     match value {
         Value::Array(list) => list.iter_mut().for_each(convert_octal_modes),
@@ -76,10 +85,13 @@ pub(super) fn with_images<T>(action: &KubernetesAction, with: impl FnOnce(&[&str
     with(&list_images(&job).collect::<Vec<_>>())
 }
 
-/// Returns all image names in a Job. A container without an image yields an empty name, which matches no allow list.
+/// Returns all image names in a Job. A container without an image yields an empty name, which
+/// matches no allow list.
 fn list_images(job: &Value) -> impl Iterator<Item = &str> {
     let pod = &job["spec"]["template"]["spec"];
-    let lists = CONTAINER_LIST_FIELDS.into_iter().flat_map(move |list| pod[list].as_array().into_iter().flatten());
+    let lists = CONTAINER_LIST_FIELDS
+        .into_iter()
+        .flat_map(move |list| pod[list].as_array().into_iter().flatten());
     let of_containers = lists.map(|container| container["image"].as_str().unwrap_or_default());
     // Include the volumes too, because a volume can mount the files of an image.
     let volumes = pod["volumes"].as_array().into_iter().flatten();
@@ -88,14 +100,18 @@ fn list_images(job: &Value) -> impl Iterator<Item = &str> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Action, with_action_summary};
-    use super::*;
     use sched_core::access::{AllowList, NamespaceRules};
     use serde_json::json;
 
+    use super::super::{Action, with_action_summary};
+    use super::*;
+
     fn job(edit: impl Fn(&mut Value)) -> Action {
-        let mut job =
-            json!({ "spec": { "template": { "spec": { "containers": [{ "name": "a", "image": "alpine" }] } } } });
+        let mut job = json!({
+            "spec": {
+                "template": { "spec": { "containers": [{ "name": "a", "image": "alpine" }] } }
+            }
+        });
         edit(&mut job);
         Action::Kubernetes(KubernetesAction { job: job.to_string().into() })
     }
@@ -110,25 +126,38 @@ mod tests {
             (job(|job| job["kind"] = json!("Job")), "\"kind\""),
             (job(|job| *job = json!([])), "no container"),
             (job(|job| job["spec"] = json!(null)), "no container"),
-            (job(|job| job["spec"]["podFailurePolicy"] = json!({ "rules": [{ "action": "Ignore" }] })), "Ignore"),
             (
-                job(|job| job["spec"]["template"]["spec"]["initContainers"] = json!([{ "name": "b" }])),
+                job(|job| {
+                    job["spec"]["podFailurePolicy"] = json!({ "rules": [{ "action": "Ignore" }] })
+                }),
+                "Ignore",
+            ),
+            (
+                job(|job| {
+                    job["spec"]["template"]["spec"]["initContainers"] = json!([{ "name": "b" }])
+                }),
                 "not the name of an image",
             ),
             (Action::Kubernetes(KubernetesAction { job: "{".into() }), "not JSON"),
         ] {
             match action.clone().check_and_encode() {
                 Ok(_) => assert_eq!(part, "", "{action:?}"),
-                Err(error) => assert!(!part.is_empty() && error.to_string().contains(part), "{error}"),
+                Err(error) => {
+                    assert!(!part.is_empty() && error.to_string().contains(part), "{error}")
+                }
             }
         }
     }
 
     #[test]
     fn namespace_rules_check_every_image_of_a_job() {
-        let rules = NamespaceRules { images: AllowList::from_names(["alpine"]), ..NamespaceRules::default() };
-        let is_allowed =
-            |action: &Action| with_action_summary(action, |activity| rules.check("shop", activity)).is_ok();
+        let rules = NamespaceRules {
+            images: AllowList::from_names(["alpine"]),
+            ..NamespaceRules::default()
+        };
+        let is_allowed = |action: &Action| {
+            with_action_summary(action, |activity| rules.check("shop", activity)).is_ok()
+        };
         assert!(is_allowed(&job(|_| {})));
         for (list, entry) in [
             ("initContainers", json!({ "image": "evil" })),
@@ -155,8 +184,9 @@ mod tests {
             "containers": [{ "name": "a", "image": "alpine" }],
             "volumes": volumes(json!("0400"), json!("0755")),
         });
-        let mut action =
-            KubernetesAction { job: json!({ "spec": { "template": { "spec": pod } } }).to_string().into() };
+        let mut action = KubernetesAction {
+            job: json!({ "spec": { "template": { "spec": pod } } }).to_string().into(),
+        };
         check(&mut action).unwrap();
         let job: Value = serde_json::from_slice(&action.job).unwrap();
         let found = &job["spec"]["template"]["spec"]["volumes"];

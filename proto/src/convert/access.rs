@@ -1,15 +1,17 @@
-//! Converts access tokens, namespace rules, secrets and audit log lines between wire messages and `sched-core` types.
+//! Converts access tokens, namespace rules, secrets and audit log lines between wire messages and
+//! `sched-core` types.
 
-use crate::v1;
 use bytes::Bytes;
 use sched_core::access::egress::EgressRule;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditOutcome, Grant, Namespace, NamespaceRules, NewToken, Principal, Provider,
-    Refusal, Rights, Role, Secret, SignOnRule, TokenExchangeTerms,
+    AccessToken, AllowList, AuditLine, AuditOutcome, Grant, Namespace, NamespaceRules, NewToken,
+    Principal, Provider, Refusal, Rights, Role, Secret, SignOnRule, TokenExchangeTerms,
 };
 use sched_core::call::Call;
 use sched_core::tables::AuditLogPart;
 use sched_core::{Rejection, Timestamp, limits};
+
+use crate::v1;
 
 /// Returns the wire form of an allow list.
 pub fn allow_list_to_wire(list: &AllowList) -> Option<v1::AllowList> {
@@ -21,7 +23,10 @@ pub fn allow_list_to_wire(list: &AllowList) -> Option<v1::AllowList> {
 ///
 /// # Errors
 /// Fails if the list has too many names.
-pub fn allow_list_from_wire(field: &str, list: Option<v1::AllowList>) -> Result<AllowList, Rejection> {
+pub fn allow_list_from_wire(
+    field: &str,
+    list: Option<v1::AllowList>,
+) -> Result<AllowList, Rejection> {
     let Some(v1::AllowList { names }) = list else {
         return Ok(AllowList::ANY);
     };
@@ -33,20 +38,27 @@ pub fn allow_list_from_wire(field: &str, list: Option<v1::AllowList>) -> Result<
     Ok(AllowList::from_names(names))
 }
 
-/// The wildcard name. An allow list that contains only this name allows everything. The wildcard is needed for fields in which an absent
-/// list does not mean "allow everything".
+/// The wildcard name. An allow list that contains only this name allows everything. The wildcard is
+/// needed for fields in which an absent list does not mean "allow everything".
 pub const ANY_NAME: &str = "any";
 
-/// Reads an allow list in which the single entry [`ANY_NAME`] allows everything. Returns `None` if the list is absent.
+/// Reads an allow list in which the single entry [`ANY_NAME`] allows everything. Returns `None` if
+/// the list is absent.
 ///
 /// # Errors
 /// Fails if the list has too many names.
-pub fn explicit_allow_list_from_wire(field: &str, list: Option<v1::AllowList>) -> Result<Option<AllowList>, Rejection> {
-    let read = |list: v1::AllowList| allow_list_from_wire(field, Some(list).filter(|list| list.names != [ANY_NAME]));
+pub fn explicit_allow_list_from_wire(
+    field: &str,
+    list: Option<v1::AllowList>,
+) -> Result<Option<AllowList>, Rejection> {
+    let read = |list: v1::AllowList| {
+        allow_list_from_wire(field, Some(list).filter(|list| list.names != [ANY_NAME]))
+    };
     list.map(read).transpose()
 }
 
-/// Replaces an absent allow list with a list that contains only [`ANY_NAME`], which explicitly allows everything.
+/// Replaces an absent allow list with a list that contains only [`ANY_NAME`], which explicitly
+/// allows everything.
 pub fn explicit_allow_list(list: Option<v1::AllowList>) -> Option<v1::AllowList> {
     let names = vec![ANY_NAME.to_owned()];
     list.or(Some(v1::AllowList { names }))
@@ -75,7 +87,8 @@ pub fn rules_from_wire(rules: v1::NamespaceRules) -> Result<NamespaceRules, Reje
     let http = rules.http.map(|text| text.parse::<EgressRule>()).transpose();
     Ok(NamespaceRules {
         actions: allow_list_from_wire("actions", rules.actions)?,
-        users: explicit_allow_list_from_wire("users", rules.users)?.unwrap_or(NamespaceRules::default().users),
+        users: explicit_allow_list_from_wire("users", rules.users)?
+            .unwrap_or(NamespaceRules::default().users),
         http: http.map_err(|problem| Rejection::invalid("http", problem))?,
         mail_domains: allow_list_from_wire("mail_domains", rules.mail_domains)?,
         tasks_max: rules.tasks_max,
@@ -101,13 +114,14 @@ pub fn namespace_to_wire(name: &str, namespace: &Namespace) -> v1::Namespace {
 /// Fails if the hash is not 32 bytes long.
 pub fn secret_hash_from_wire(hash: &[u8]) -> Result<[u8; 32], Rejection> {
     hash.try_into().map_err(|_| {
-        let problem = format!("has {} bytes; expected the SHA-256 of the secret, 32 bytes", hash.len());
+        let problem =
+            format!("has {} bytes; expected the SHA-256 of the secret, 32 bytes", hash.len());
         Rejection::invalid("secret_sha256", problem)
     })
 }
 
-/// Reads a role, and the namespaces and tasks that it is limited to. If the role is `runner` and the request lists tasks but no namespaces,
-/// the namespace is `default`, as in all other calls.
+/// Reads a role, and the namespaces and tasks that it is limited to. If the role is `runner` and
+/// the request lists tasks but no namespaces, the namespace is `default`, as in all other calls.
 fn grant_from_wire(
     role: &str,
     namespaces: Option<v1::AllowList>,
@@ -125,7 +139,11 @@ fn grant_from_wire(
 }
 
 fn describe_grant(Grant { role, namespaces, tasks }: &Grant) -> String {
-    if tasks.is_any() { format!("{role} in {namespaces}") } else { format!("{role} of {tasks} in {namespaces}") }
+    if tasks.is_any() {
+        format!("{role} in {namespaces}")
+    } else {
+        format!("{role} of {tasks} in {namespaces}")
+    }
 }
 
 /// Reads an identity provider and its name. A rule that is given twice counts once.
@@ -135,7 +153,10 @@ fn describe_grant(Grant { role, namespaces, tasks }: &Grant) -> String {
 pub fn provider_from_wire(wire: v1::Provider) -> Result<(String, Provider), Rejection> {
     let mut rules = Vec::new();
     for rule in wire.rules {
-        let rule = SignOnRule { claims: rule.claims, grant: grant_from_wire(&rule.role, rule.namespaces, rule.tasks)? };
+        let rule = SignOnRule {
+            claims: rule.claims,
+            grant: grant_from_wire(&rule.role, rule.namespaces, rule.tasks)?,
+        };
         if !rules.contains(&rule) {
             rules.push(rule);
         }
@@ -151,8 +172,8 @@ pub fn provider_from_wire(wire: v1::Provider) -> Result<(String, Provider), Reje
     Ok((wire.name, provider))
 }
 
-/// Returns the wire form of an identity provider. `has_client_secret` and `redirect_url` stay unset, because the stored record does not
-/// contain them.
+/// Returns the wire form of an identity provider. `has_client_secret` and `redirect_url` stay
+/// unset, because the stored record does not contain them.
 pub fn provider_to_wire(name: String, provider: Provider) -> v1::Provider {
     let rule = |SignOnRule { claims, grant }| v1::SignOnRule {
         claims,
@@ -175,10 +196,13 @@ pub fn provider_to_wire(name: String, provider: Provider) -> v1::Provider {
 /// Reads a request to create a token.
 ///
 /// # Errors
-/// Fails if the role is unknown, the hash is invalid, or a list has too many names. `apply` does all other checks.
+/// Fails if the role is unknown, the hash is invalid, or a list has too many names. `apply` does
+/// all other checks.
 pub fn new_token_from_wire(request: v1::CreateTokenRequest) -> Result<NewToken, Rejection> {
-    let exchange =
-        request.uses.map(|uses_left| TokenExchangeTerms { uses_left, lifetime_ms: request.personal_lifetime_ms });
+    let exchange = request.uses.map(|uses_left| TokenExchangeTerms {
+        uses_left,
+        lifetime_ms: request.personal_lifetime_ms,
+    });
     if exchange.is_none() && request.personal_lifetime_ms.is_some() {
         let problem = "is only for tokens that are exchanged for personal ones; set uses, too";
         return Err(Rejection::invalid("personal_lifetime", problem));
@@ -207,7 +231,10 @@ pub fn token_to_wire(id: u64, token: &AccessToken) -> v1::AccessToken {
         role: rights.role.to_string(),
         namespaces: allow_list_to_wire(&rights.namespaces),
         tasks: allow_list_to_wire(&rights.tasks),
-        person: token.person.as_ref().map(|person| format!("{}:{}", person.provider, person.subject)),
+        person: token
+            .person
+            .as_ref()
+            .map(|person| format!("{}:{}", person.provider, person.subject)),
         more_roles: rights.more.iter().map(describe_grant).collect(),
         workers: allow_list_to_wire(&rights.workers),
         queues: allow_list_to_wire(&rights.queues),
@@ -221,8 +248,14 @@ pub fn token_to_wire(id: u64, token: &AccessToken) -> v1::AccessToken {
     }
 }
 
-/// Returns a secret's record without its value. `locked` means that the cluster has lost the key that decrypts the secret.
-pub fn secret_to_wire(namespace: &str, name: &str, secret: &Secret, locked: bool) -> v1::SecretInfo {
+/// Returns a secret's record without its value. `locked` means that the cluster has lost the key
+/// that decrypts the secret.
+pub fn secret_to_wire(
+    namespace: &str,
+    name: &str,
+    secret: &Secret,
+    locked: bool,
+) -> v1::SecretInfo {
     v1::SecretInfo {
         namespace: namespace.to_owned(),
         name: name.to_owned(),
@@ -274,7 +307,8 @@ pub fn refusal_to_wire(refusal: &Refusal) -> v1::RefusedCalls {
     }
 }
 
-/// Reads a node's report about rejected calls. Returns `None` if the report names a call that only a newer release knows.
+/// Reads a node's report about rejected calls. Returns `None` if the report names a call that only
+/// a newer release knows.
 pub fn refusal_from_wire(refused: &v1::RefusedCalls) -> Option<Refusal> {
     let key = refused.key_epoch.map(|epoch| Principal::Key { epoch });
     Some(Refusal {
@@ -352,7 +386,12 @@ mod tests {
     #[test]
     fn refused_call_records_round_trip() {
         for principal in [None, Some(Principal::Token(3)), Some(Principal::Key { epoch: 1 })] {
-            let refusal = Refusal { principal, address: Some([10, 0, 0, 1].into()), call: Call::Submit, times: 9 };
+            let refusal = Refusal {
+                principal,
+                address: Some([10, 0, 0, 1].into()),
+                call: Call::Submit,
+                times: 9,
+            };
             assert_eq!(refusal_from_wire(&refusal_to_wire(&refusal)), Some(refusal));
         }
         assert_eq!(refusal_from_wire(&v1::RefusedCalls::default()), None);

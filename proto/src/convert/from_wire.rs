@@ -1,16 +1,20 @@
-//! Converts wire messages to `sched-core` types. Input is untrusted: an invalid value is rejected with the name of its field.
+//! Converts wire messages to `sched-core` types. Input is untrusted: an invalid value is rejected
+//! with the name of its field.
 
-use crate::v1;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::config::{Config, check_setting_key};
 use sched_core::ids::{DEFAULT_NAMESPACE, RequestKey, RunId, TaskId, TaskRef};
 use sched_core::jobs::{CallFilter, CallStage};
 use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::run::LostRunOutcome;
-use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule};
+use sched_core::schedule::{
+    Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule,
+};
 use sched_core::task::validate::validate_name;
 use sched_core::task::{ParamSpec, PolicySpec, TaskSpec, TaskState};
 use sched_core::{Rejection, Timestamp};
+
+use crate::v1;
 
 /// Time zone that is used if a zone field is empty.
 const ZONE_DEFAULT: &str = "UTC";
@@ -19,14 +23,18 @@ const ZONE_DEFAULT: &str = "UTC";
 ///
 /// # Errors
 /// Fails if a condition is empty or too long, or if the id of the cause is malformed.
-pub fn call_filter(filter: Option<v1::CallFilter>, stages: Vec<CallStage>) -> Result<CallFilter, Rejection> {
+pub fn call_filter(
+    filter: Option<v1::CallFilter>,
+    stages: Vec<CallStage>,
+) -> Result<CallFilter, Rejection> {
     let v1::CallFilter { key, error, cause } = filter.unwrap_or_default();
     for (field, text) in [("key", &key), ("error", &error)] {
         text.as_ref().map_or(Ok(()), |text| validate_name(field, text))?;
     }
     let cause = cause.map(|id| u32::from_str_radix(&id, 16)).transpose();
-    let cause =
-        cause.map_err(|_| Rejection::invalid("cause", "expected eight hexadecimal digits, as the job lists them"))?;
+    let cause = cause.map_err(|_| {
+        Rejection::invalid("cause", "expected eight hexadecimal digits, as the job lists them")
+    })?;
     Ok(CallFilter { stages, key, error, cause })
 }
 
@@ -37,7 +45,10 @@ fn missing_field(field: &str, expected: &str) -> Rejection {
 /// Returns the value of an enumeration, rejecting numbers this release does not know.
 fn decode_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Rejection> {
     E::try_from(number).map_err(|_| {
-        Rejection::invalid(field, format!("{number} is not a value this release knows; it may be too old"))
+        Rejection::invalid(
+            field,
+            format!("{number} is not a value this release knows; it may be too old"),
+        )
     })
 }
 
@@ -55,15 +66,16 @@ fn text_or_default(text: String, default: &str) -> String {
     if text.is_empty() { default.to_owned() } else { text }
 }
 
-/// Converts a task definition from a client, and validates its action and policies. If a recurrence rule has no `dtstart`, it starts at
-/// `accepted_at`.
+/// Converts a task definition from a client, and validates its action and policies. If a recurrence
+/// rule has no `dtstart`, it starts at `accepted_at`.
 ///
 /// # Errors
 ///
 /// Fails if a field is missing or invalid. The error names the field.
 pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec, Rejection> {
     let action = wire.action.and_then(|action| action.kind);
-    let action = action.ok_or_else(|| missing_field("action", "one of command, http, mail, queue, sample"))?;
+    let action = action
+        .ok_or_else(|| missing_field("action", "one of command, http, mail, queue, sample"))?;
     Ok(TaskSpec {
         namespace: text_or_default(wire.namespace, DEFAULT_NAMESPACE),
         name: wire.name,
@@ -80,10 +92,16 @@ pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec,
 }
 
 fn param_spec(wire: v1::ParamSpec) -> ParamSpec {
-    ParamSpec { help: wire.help, default: wire.default, choices: wire.choices, pattern: wire.pattern }
+    ParamSpec {
+        help: wire.help,
+        default: wire.default,
+        choices: wire.choices,
+        pattern: wire.pattern,
+    }
 }
 
-/// Converts the limits on a task's schedule. The jitter seed stays 0, because the leader sets it when it accepts the task.
+/// Converts the limits on a task's schedule. The jitter seed stays 0, because the leader sets it
+/// when it accepts the task.
 ///
 /// # Errors
 ///
@@ -127,7 +145,8 @@ pub fn calendar(wire: Option<v1::Calendar>) -> Result<CalendarSpec, Rejection> {
     Ok(CalendarSpec { source: wire.source.map(|source| Box::new(calendar_source(source))), ..spec })
 }
 
-/// Converts a calendar's source without validating it. The status fields are ignored, because only the cluster may set them.
+/// Converts a calendar's source without validating it. The status fields are ignored, because only
+/// the cluster may set them.
 fn calendar_source(wire: v1::CalendarSource) -> CalendarSource {
     CalendarSource {
         url: wire.url,
@@ -152,18 +171,18 @@ pub fn calendar_name(namespace: String, name: String) -> Result<(String, String)
     Ok((namespace, name))
 }
 
-/// Reads a schedule. An absent dtstart becomes `accepted_at`, rounded up to a whole second: rules have no finer unit, and rounding down
-/// would create a missed occurrence.
+/// Reads a schedule. An absent dtstart becomes `accepted_at`, rounded up to a whole second: rules
+/// have no finer unit, and rounding down would create a missed occurrence.
 ///
 /// # Errors
 ///
-/// Fails if the kind of schedule is missing, or a timestamp or policy is invalid. The recurrence rules themselves are checked when they are
-/// compiled.
+/// Fails if the kind of schedule is missing, or a timestamp or policy is invalid. The recurrence
+/// rules themselves are checked when they are compiled.
 pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, Rejection> {
     use v1::schedule::Form;
-    let form = wire
-        .form
-        .ok_or_else(|| missing_field("schedule", "one of now, at, in, every, cron, rrule, after, manual, before"))?;
+    let form = wire.form.ok_or_else(|| {
+        missing_field("schedule", "one of now, at, in, every, cron, rrule, after, manual, before")
+    })?;
     Ok(match form {
         Form::Now(_) => Schedule::Now,
         Form::At(at) => Schedule::At(instant("schedule.at", at.at_unix_ms)?),
@@ -181,16 +200,21 @@ pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, 
         Form::Manual(_) => Schedule::Manual,
         Form::After(after) => Schedule::After {
             each: after.each,
-            parents: after.tasks.into_iter().map(|task| task_ref(Some(task))).collect::<Result<_, _>>()?,
+            parents: after
+                .tasks
+                .into_iter()
+                .map(|task| task_ref(Some(task)))
+                .collect::<Result<_, _>>()?,
             on: match decode_enum("schedule.on", after.on)? {
                 v1::Ending::Unspecified | v1::Ending::Success => RequiredOutcome::Success,
                 v1::Ending::Failure => RequiredOutcome::Failure,
                 v1::Ending::Any => RequiredOutcome::Any,
             },
         },
-        Form::Before(before) => {
-            Schedule::Before { event: instant("schedule.at", before.event_unix_ms)?, before_ms: before.before_ms }
-        }
+        Form::Before(before) => Schedule::Before {
+            event: instant("schedule.at", before.event_unix_ms)?,
+            before_ms: before.before_ms,
+        },
     })
 }
 
@@ -199,7 +223,10 @@ fn rrule(wire: v1::RruleSchedule, accepted_at: Timestamp) -> Result<Schedule, Re
         list.into_iter().map(|unix_ms| instant(field, unix_ms)).collect()
     };
     if wire.rules.is_empty() {
-        return Err(missing_field("schedule.rrule", "at least one rule, for example FREQ=DAILY;BYHOUR=9"));
+        return Err(missing_field(
+            "schedule.rrule",
+            "at least one rule, for example FREQ=DAILY;BYHOUR=9",
+        ));
     }
     let dtstart = match wire.dtstart_unix_ms {
         Some(unix_ms) => instant("schedule.dtstart", unix_ms)?,
@@ -227,7 +254,8 @@ pub fn ceil_to_second(at: Timestamp) -> Timestamp {
 
 fn dst_policy(field: &str, number: i32) -> Result<DstPolicy, Rejection> {
     let wire: v1::DstPolicy = decode_enum(field, number)?;
-    let found = DstPolicy::ALL.into_iter().find(|(dst, _)| super::to_wire::dst_policy(*dst) == wire);
+    let found =
+        DstPolicy::ALL.into_iter().find(|(dst, _)| super::to_wire::dst_policy(*dst) == wire);
     Ok(found.map_or_else(DstPolicy::default, |(dst, _)| dst))
 }
 
@@ -276,7 +304,8 @@ pub fn run_id(wire: Option<v1::RunId>) -> Result<RunId, Rejection> {
     Ok(RunId::new(TaskId(id.task), id.number))
 }
 
-/// Converts a request key. Every call that changes something needs such a key, so that a retry can be distinguished from a new request.
+/// Converts a request key. Every call that changes something needs such a key, so that a retry can
+/// be distinguished from a new request.
 ///
 /// # Errors
 ///
@@ -302,17 +331,22 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Rejection
     }
 }
 
-/// Converts the parameters of a trigger. [`sched_core::task::validate::validate_trigger_params`] checks their sizes separately.
+/// Converts the parameters of a trigger. [`sched_core::task::validate::validate_trigger_params`]
+/// checks their sizes separately.
 pub fn trigger_params(wire: Vec<v1::Param>) -> Vec<(String, String)> {
     wire.into_iter().map(|param| (param.key, param.value)).collect()
 }
 
-/// Converts a change to the cluster's settings. Returns the new values, and the keys to reset to their built-in values.
+/// Converts a change to the cluster's settings. Returns the new values, and the keys to reset to
+/// their built-in values.
 ///
 /// # Errors
 ///
 /// Fails if no setting is given, a key is unknown or duplicated, or a value is invalid.
-pub fn config_change(set: &[v1::Param], unset: &[String]) -> Result<(Config, Vec<String>), Rejection> {
+pub fn config_change(
+    set: &[v1::Param],
+    unset: &[String],
+) -> Result<(Config, Vec<String>), Rejection> {
     if set.is_empty() && unset.is_empty() {
         return Err(Rejection::invalid("config", "names no setting; expected for example tries=3"));
     }

@@ -1,16 +1,20 @@
-use super::*;
-use crate::action::{
-    Action, CommandAction, ContainerAction, Header, HttpAction, KubernetesAction, MailAction, ProcessLimits,
-    SampleAction, SecretRef, Volume, WorkerAction,
-};
-use crate::v1;
+use std::collections::BTreeMap;
+
 use sched_core::Timestamp;
 use sched_core::calendar::{CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::run::LostRunOutcome;
-use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule};
+use sched_core::schedule::{
+    Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule,
+};
 use sched_core::task::{POLICIES, Policy, PolicySpec, TaskSpec};
-use std::collections::BTreeMap;
+
+use super::*;
+use crate::action::{
+    Action, CommandAction, ContainerAction, Header, HttpAction, KubernetesAction, MailAction,
+    ProcessLimits, SampleAction, SecretRef, Volume, WorkerAction,
+};
+use crate::v1;
 
 mod refusals;
 
@@ -36,7 +40,8 @@ fn full_task_spec() -> TaskSpec {
         .into(),
         schedule: schedules().remove(5),
         action: actions().remove(0).check_and_encode().expect("acceptable"),
-        policy: PolicySpec::parse(POLICIES.iter().map(|policy| (policy.name, policy.example))).expect("acceptable"),
+        policy: PolicySpec::parse(POLICIES.iter().map(|policy| (policy.name, policy.example)))
+            .expect("acceptable"),
         bounds: Bounds {
             not_before: Some(Timestamp::from_millis(1)),
             until: Some(Timestamp::from_millis(2)),
@@ -65,7 +70,11 @@ fn schedules() -> Vec<Schedule> {
         Schedule::At(at(-5)),
         Schedule::In { delay_ms: 1_000 },
         Schedule::Every { every_ms: 300_000, anchor: at(77) },
-        Schedule::Cron { expr: "0 9 * * 1-5".into(), zone: "Europe/Zurich".into(), dst: DstPolicy::Skip },
+        Schedule::Cron {
+            expr: "0 9 * * 1-5".into(),
+            zone: "Europe/Zurich".into(),
+            dst: DstPolicy::Skip,
+        },
         Schedule::Rrule {
             rules: vec!["FREQ=DAILY;COUNT=3".into(), "RRULE:FREQ=WEEKLY".into()],
             dtstart: at(1_000),
@@ -76,13 +85,20 @@ fn schedules() -> Vec<Schedule> {
         },
         Schedule::Manual,
         Schedule::After {
-            parents: vec![TaskRef::Id(TaskId(3)), TaskRef::Name { namespace: "n".into(), name: "a".into() }],
+            parents: vec![
+                TaskRef::Id(TaskId(3)),
+                TaskRef::Name { namespace: "n".into(), name: "a".into() },
+            ],
             on: RequiredOutcome::Any,
             each: true,
         },
         Schedule::Before { event: at(90), before_ms: 30 },
     ];
-    schedules.extend(DstPolicy::ALL.map(|(dst, _)| Schedule::Cron { expr: "@hourly".into(), zone: "UTC".into(), dst }));
+    schedules.extend(DstPolicy::ALL.map(|(dst, _)| Schedule::Cron {
+        expr: "@hourly".into(),
+        zone: "UTC".into(),
+        dst,
+    }));
     schedules
 }
 
@@ -97,7 +113,11 @@ fn actions() -> Vec<Action> {
             stdin: vec![0, 255].into(),
             success_codes: vec![0, 3, -1],
             user: Some("backup".into()),
-            limits: Some(ProcessLimits { cpu_s: Some(1), memory_bytes: Some(1 << 30), files: Some(30) }),
+            limits: Some(ProcessLimits {
+                cpu_s: Some(1),
+                memory_bytes: Some(1 << 30),
+                files: Some(30),
+            }),
             keep_processes: true,
             like_cron: true,
             replaces: Some("a.timer".into()),
@@ -152,7 +172,8 @@ fn task_with_every_field_round_trips() {
 
 #[test]
 fn task_with_defaults_round_trips() {
-    let spec = TaskSpec::new(Schedule::Now, actions().remove(2).check_and_encode().expect("acceptable"));
+    let spec =
+        TaskSpec::new(Schedule::Now, actions().remove(2).check_and_encode().expect("acceptable"));
     let wire = to_wire::task_spec(&spec);
     assert!(wire.policy.is_empty(), "{:?}", wire.policy);
     assert_eq!(from_wire::task_spec(wire, ACCEPTED_AT), Ok(spec));
@@ -211,8 +232,11 @@ fn names_keys_and_states_round_trip() {
     }
     let run = RunId::new(TaskId(42), 3);
     assert_eq!(from_wire::run_id(Some(to_wire::run_id(run))), Ok(run));
-    let keys =
-        [client_key(u128::MAX - 7), client_key(1 << 64), RequestKey::Caller { namespace: "n".into(), key: "k".into() }];
+    let keys = [
+        client_key(u128::MAX - 7),
+        client_key(1 << 64),
+        RequestKey::Caller { namespace: "n".into(), key: "k".into() },
+    ];
     for key in keys {
         assert_eq!(from_wire::request_key(Some(to_wire::request_key(&key))), Ok(key));
     }
@@ -260,8 +284,11 @@ fn invalid_task_error_names_the_field() {
         ("schedule.dst", |spec| cron(spec, 12)),
         ("action", |spec| spec.action = None),
         ("action.http_status", |spec| {
-            let http =
-                v1::HttpAction { url: "http://x".into(), success_statuses: vec![70_000], ..v1::HttpAction::default() };
+            let http = v1::HttpAction {
+                url: "http://x".into(),
+                success_statuses: vec![70_000],
+                ..v1::HttpAction::default()
+            };
             spec.action = Some(v1::Action { kind: Some(v1::action::Kind::Http(http)) });
         }),
         ("policy.overlap", |spec| policy(spec, "overlap", "maybe")),

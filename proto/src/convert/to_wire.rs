@@ -5,9 +5,6 @@ mod replies;
 
 pub use ledger::{ledger_line, missed_range, outcome_span};
 pub use replies::*;
-
-use crate::action::Action;
-use crate::v1;
 use sched_core::Timestamp;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::command::SpoolOp;
@@ -15,18 +12,26 @@ use sched_core::explain::describe_worker_requirements;
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::jobs::{CallStage, Sweep, SweepAction};
 use sched_core::limits::{RESULT_BYTES_MAX, STEPS_BYTES_MAX};
-use sched_core::run::WaitReason::{Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
+use sched_core::run::WaitReason::{
+    Absent, Backlog, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor,
+};
 use sched_core::run::reason::RunReason;
 use sched_core::run::steps::{Step, Subtask, SubtaskOutcome};
 use sched_core::run::{Attempt, AttemptEnd, ResourceUsage, Run, RunOrigin, RunState};
 use sched_core::schedule::{
-    Bounds, ClosedTimePolicy, DstPolicy, Interval, RepeatedTimePolicy, RequiredOutcome, Schedule, SkippedTimePolicy,
+    Bounds, ClosedTimePolicy, DstPolicy, Interval, RepeatedTimePolicy, RequiredOutcome, Schedule,
+    SkippedTimePolicy,
 };
 use sched_core::task::{
-    NextRun, OccurrenceOutcome, ParamSpec, Policy, PolicyField, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
+    NextRun, OccurrenceOutcome, ParamSpec, Policy, PolicyField, ScheduleKind, Task, TaskSpec,
+    TaskState, TaskStatus,
 };
 
-/// Converts a task's definition to its wire form. The action is left out if only a newer release can decode it.
+use crate::action::Action;
+use crate::v1;
+
+/// Converts a task's definition to its wire form. The action is left out if only a newer release
+/// can decode it.
 pub fn task_spec(spec: &TaskSpec) -> v1::TaskSpec {
     v1::TaskSpec {
         namespace: spec.namespace.clone(),
@@ -39,30 +44,41 @@ pub fn task_spec(spec: &TaskSpec) -> v1::TaskSpec {
         policy: spec.policy.pairs().map(|(name, text)| v1::Param::new(name, text)).collect(),
         bounds: (spec.bounds != Bounds::default()).then(|| schedule_bounds(&spec.bounds)),
         zone: spec.zone.clone(),
-        params: spec.params.iter().map(|(name, spec)| (name.clone(), param_spec(spec.clone()))).collect(),
+        params: spec
+            .params
+            .iter()
+            .map(|(name, spec)| (name.clone(), param_spec(spec.clone())))
+            .collect(),
     }
 }
 
 fn param_spec(spec: ParamSpec) -> v1::ParamSpec {
-    v1::ParamSpec { help: spec.help, default: spec.default, choices: spec.choices, pattern: spec.pattern }
+    v1::ParamSpec {
+        help: spec.help,
+        default: spec.default,
+        choices: spec.choices,
+        pattern: spec.pattern,
+    }
 }
 
-/// Converts a task definition for a submit request. If `starts_when_accepted` is set, `dtstart` is omitted, so that the recurrence rules
-/// start when the leader accepts the task.
+/// Converts a task definition for a submit request. If `starts_when_accepted` is set, `dtstart` is
+/// omitted, so that the recurrence rules start when the leader accepts the task.
 pub fn task_spec_for_submit(spec: &TaskSpec, starts_when_accepted: bool) -> v1::TaskSpec {
     let mut task = task_spec(spec);
     if starts_when_accepted
-        && let Some(v1::Schedule { form: Some(v1::schedule::Form::Rrule(rule)) }) = &mut task.schedule
+        && let Some(v1::Schedule { form: Some(v1::schedule::Form::Rrule(rule)) }) =
+            &mut task.schedule
     {
         rule.dtstart_unix_ms = None;
     }
     task
 }
 
-/// Returns the name and value of each policy that the task does not set itself. The values come from `settled`, which holds the task's
-/// policies with the defaults filled in.
+/// Returns the name and value of each policy that the task does not set itself. The values come
+/// from `settled`, which holds the task's policies with the defaults filled in.
 pub fn policy_defaults(spec: &TaskSpec, settled: &Policy) -> Vec<v1::Param> {
-    let texts = |field: &PolicyField| v1::Param::new(field.name, field.format_values(settled).concat());
+    let texts =
+        |field: &PolicyField| v1::Param::new(field.name, field.format_values(settled).concat());
     spec.policy.fields_using_defaults().map(texts).collect()
 }
 
@@ -100,7 +116,10 @@ pub fn calendar(spec: &CalendarSpec) -> v1::Calendar {
 }
 
 /// The source of a calendar, with its status.
-pub fn calendar_source(source: &CalendarSource, status: Option<&SourceStatus>) -> v1::CalendarSource {
+pub fn calendar_source(
+    source: &CalendarSource,
+    status: Option<&SourceStatus>,
+) -> v1::CalendarSource {
     let mut wire = v1::CalendarSource {
         url: source.url.clone(),
         zone: source.zone.clone(),
@@ -142,20 +161,25 @@ pub fn schedule(schedule: &Schedule) -> v1::Schedule {
         Schedule::Now => Form::Now(v1::NowSchedule {}),
         Schedule::At(at) => Form::At(v1::AtSchedule { at_unix_ms: at.as_millis() }),
         Schedule::In { delay_ms } => Form::In(v1::InSchedule { delay_ms: *delay_ms }),
-        Schedule::Every { every_ms, anchor } => {
-            Form::Every(v1::EverySchedule { every_ms: *every_ms, anchor_unix_ms: Some(anchor.as_millis()) })
-        }
-        Schedule::Cron { expr, zone, dst } => {
-            Form::Cron(v1::CronSchedule { expr: expr.clone(), zone: zone.clone(), dst: dst_policy(*dst).into() })
-        }
-        Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } => Form::Rrule(v1::RruleSchedule {
-            rules: rules.clone(),
-            dtstart_unix_ms: Some(dtstart.as_millis()),
-            rdates_unix_ms: rdates.iter().map(|at| at.as_millis()).collect(),
-            exdates_unix_ms: exdates.iter().map(|at| at.as_millis()).collect(),
+        Schedule::Every { every_ms, anchor } => Form::Every(v1::EverySchedule {
+            every_ms: *every_ms,
+            anchor_unix_ms: Some(anchor.as_millis()),
+        }),
+        Schedule::Cron { expr, zone, dst } => Form::Cron(v1::CronSchedule {
+            expr: expr.clone(),
             zone: zone.clone(),
             dst: dst_policy(*dst).into(),
         }),
+        Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } => {
+            Form::Rrule(v1::RruleSchedule {
+                rules: rules.clone(),
+                dtstart_unix_ms: Some(dtstart.as_millis()),
+                rdates_unix_ms: rdates.iter().map(|at| at.as_millis()).collect(),
+                exdates_unix_ms: exdates.iter().map(|at| at.as_millis()).collect(),
+                zone: zone.clone(),
+                dst: dst_policy(*dst).into(),
+            })
+        }
         Schedule::Manual => Form::Manual(v1::ManualSchedule {}),
         Schedule::After { parents, on, each } => Form::After(v1::AfterSchedule {
             each: *each,
@@ -167,9 +191,10 @@ pub fn schedule(schedule: &Schedule) -> v1::Schedule {
             }
             .into(),
         }),
-        Schedule::Before { event, before_ms } => {
-            Form::Before(v1::BeforeSchedule { event_unix_ms: event.as_millis(), before_ms: *before_ms })
-        }
+        Schedule::Before { event, before_ms } => Form::Before(v1::BeforeSchedule {
+            event_unix_ms: event.as_millis(),
+            before_ms: *before_ms,
+        }),
     };
     v1::Schedule { form: Some(form) }
 }
@@ -180,12 +205,16 @@ pub(super) fn dst_policy(dst: DstPolicy) -> v1::DstPolicy {
         DstPolicy::Skip => v1::DstPolicy::Skip,
         DstPolicy::Exactly(skipped, repeated) => {
             let [first, second, both] = match skipped {
-                SkippedTimePolicy::Shift => {
-                    [v1::DstPolicy::ShiftFirst, v1::DstPolicy::ShiftSecond, v1::DstPolicy::ShiftBoth]
-                }
-                SkippedTimePolicy::Later => {
-                    [v1::DstPolicy::LaterFirst, v1::DstPolicy::LaterSecond, v1::DstPolicy::LaterBoth]
-                }
+                SkippedTimePolicy::Shift => [
+                    v1::DstPolicy::ShiftFirst,
+                    v1::DstPolicy::ShiftSecond,
+                    v1::DstPolicy::ShiftBoth,
+                ],
+                SkippedTimePolicy::Later => [
+                    v1::DstPolicy::LaterFirst,
+                    v1::DstPolicy::LaterSecond,
+                    v1::DstPolicy::LaterBoth,
+                ],
                 SkippedTimePolicy::Skip => {
                     [v1::DstPolicy::SkipFirst, v1::DstPolicy::SkipSecond, v1::DstPolicy::SkipBoth]
                 }
@@ -217,13 +246,15 @@ pub fn next_run(next: NextRun) -> v1::NextRun {
     let next = match next {
         NextRun::At(at) => Next::AtUnixMs(at.as_millis()),
         NextRun::Never => Next::Never(v1::NextRunNever {}),
-        NextRun::GaveUp { retry_at, .. } => Next::GaveUp(v1::NextRunGaveUp { retry_at_unix_ms: retry_at.as_millis() }),
+        NextRun::GaveUp { retry_at, .. } => {
+            Next::GaveUp(v1::NextRunGaveUp { retry_at_unix_ms: retry_at.as_millis() })
+        }
     };
     v1::NextRun { next: Some(next) }
 }
 
-/// Converts a task and its run-time state to the wire form. The caller must add the fields that depend on the task's runs or on time zone
-/// data.
+/// Converts a task and its run-time state to the wire form. The caller must add the fields that
+/// depend on the task's runs or on time zone data.
 pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
     v1::Task {
         id: id.0,
@@ -257,7 +288,12 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         next_needs: None,
         policy_defaults: policy_defaults(&task.spec, &status.policy),
         by: task.by.clone(),
-        recent: status.recent.strip.outcomes().map(|outcome| occurrence_outcome(outcome).into()).collect(),
+        recent: status
+            .recent
+            .strip
+            .outcomes()
+            .map(|outcome| occurrence_outcome(outcome).into())
+            .collect(),
         finished_at_unix_ms: status.recent.finished_at.map(Timestamp::as_millis),
         failed_at_unix_ms: status.recent.failed_at.map(Timestamp::as_millis),
         missed_at_unix_ms: status.recent.missed_at.map(Timestamp::as_millis),
@@ -282,7 +318,8 @@ pub fn run_id(id: RunId) -> v1::RunId {
     v1::RunId { task: id.task.0, number: id.number }
 }
 
-/// Converts a run's state. The result does not say why a run is pending; [`run`] reports that in a separate field.
+/// Converts a run's state. The result does not say why a run is pending; [`run`] reports that in a
+/// separate field.
 pub fn run_state(state: RunState) -> v1::RunState {
     match state {
         RunState::Pending(_) => v1::RunState::Pending,
@@ -322,13 +359,17 @@ impl RunTaskInfo {
 
 /// Converts a run to its protobuf message, without the run's output.
 pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
-    // A call that waits for admission, or has ended without it, does not have its job's current policies.
-    let lacks_policies =
-        run.queue.is_none() || matches!(run.call_stage(), Some(CallStage::Scheduled | CallStage::Backlog));
-    let (priority, queue) = match run.call.as_ref().filter(|_| lacks_policies).map(|call| &call.options) {
-        Some(own) => (own.priority.unwrap_or(task.priority), own.queue.as_ref().or(task.queue.as_ref())),
-        None => (run.policy.priority, run.queue.as_ref()),
-    };
+    // A call that waits for admission, or has ended without it, does not have its job's current
+    // policies.
+    let lacks_policies = run.queue.is_none()
+        || matches!(run.call_stage(), Some(CallStage::Scheduled | CallStage::Backlog));
+    let (priority, queue) =
+        match run.call.as_ref().filter(|_| lacks_policies).map(|call| &call.options) {
+            Some(own) => {
+                (own.priority.unwrap_or(task.priority), own.queue.as_ref().or(task.queue.as_ref()))
+            }
+            None => (run.policy.priority, run.queue.as_ref()),
+        };
     let state = match run.state {
         RunState::Pending(Backlog | Ready | Blocked) if task.is_paused && run.call.is_some() => {
             RunState::Pending(Paused)
@@ -337,9 +378,10 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
     };
     let (pending, delayed_until) = match state {
         RunState::Pending(Ready) => (v1::Pending::Ready, None),
-        _ if run.is_suspended() => {
-            (v1::Pending::Suspended, run.awaited_step().map(|(at, _)| at).filter(|at| *at < Timestamp::MAX))
-        }
+        _ if run.is_suspended() => (
+            v1::Pending::Suspended,
+            run.awaited_step().map(|(at, _)| at).filter(|at| *at < Timestamp::MAX),
+        ),
         RunState::Pending(Delayed { until }) => (v1::Pending::Delayed, Some(until)),
         RunState::Pending(Deferred | Successor) => (v1::Pending::Deferred, None),
         RunState::Pending(Blocked) => (v1::Pending::Blocked, None),
@@ -352,7 +394,9 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
     let attempt_began = run.last_assigned_at();
     let (started_at, ran_ms, exit_code) = match run.state {
         RunState::Pending(_) => (None, None, None),
-        RunState::Assigned { .. } | RunState::Running { .. } | RunState::Lost { .. } => (attempt_began, None, None),
+        RunState::Assigned { .. } | RunState::Running { .. } | RunState::Lost { .. } => {
+            (attempt_began, None, None)
+        }
         RunState::Expanded => (run.started_at, None, None),
         RunState::Finished | RunState::Failed | RunState::Terminated => {
             (run.started_at.or(attempt_began), run.ran_ms, run.exit_code)
@@ -365,7 +409,9 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         RunOrigin::Manual(_) => (v1::RunOrigin::Manual, None),
         RunOrigin::Call => (v1::RunOrigin::Call, None),
         RunOrigin::Backfill(_) => (v1::RunOrigin::Backfill, None),
-        RunOrigin::After { run, is_backfill, .. } if is_backfill => (v1::RunOrigin::Backfill, Some(run_id(run))),
+        RunOrigin::After { run, is_backfill, .. } if is_backfill => {
+            (v1::RunOrigin::Backfill, Some(run_id(run)))
+        }
         RunOrigin::After { run, .. } => (v1::RunOrigin::After, Some(run_id(run))),
     };
     v1::Run {
@@ -439,7 +485,8 @@ pub fn step(subtasks: Vec<Subtask>, step: Step) -> v1::Step {
             SubtaskOutcome::Finished(result) => (v1::StepState::Finished, result, String::new()),
             SubtaskOutcome::Failed(error) => failed(error),
             SubtaskOutcome::TooLarge => failed(format!(
-                "result of subtask {run} too large: at most {RESULT_BYTES_MAX} bytes, and {STEPS_BYTES_MAX} for all steps; a retry runs it again"
+                "result of subtask {run} too large: at most {RESULT_BYTES_MAX} bytes, and \
+                 {STEPS_BYTES_MAX} for all steps; a retry runs it again"
             )),
             SubtaskOutcome::Deleted => failed("lost".to_owned()),
         };
@@ -473,14 +520,25 @@ pub fn cause_id(id: u32) -> String {
 pub fn sweep(sweep: &Sweep) -> v1::Sweep {
     let change = match sweep.action {
         SweepAction::Retry => v1::CallChange::Retry,
-        SweepAction::Cancel if sweep.filter.stages == [CallStage::Failed] => v1::CallChange::Dismiss,
+        SweepAction::Cancel if sweep.filter.stages == [CallStage::Failed] => {
+            v1::CallChange::Dismiss
+        }
         SweepAction::Cancel => v1::CallChange::Cancel,
     };
     let Sweep { number, total, examined, changed, skipped, .. } = *sweep;
-    v1::Sweep { number, change: change.into(), total, examined, changed, skipped, done: sweep.next.is_none() }
+    v1::Sweep {
+        number,
+        change: change.into(),
+        total,
+        examined,
+        changed,
+        skipped,
+        done: sweep.next.is_none(),
+    }
 }
 
-/// Returns the last non-blank line of the output. For a failed run, this line usually names the problem.
+/// Returns the last non-blank line of the output. For a failed run, this line usually names the
+/// problem.
 fn last_line(output: &[u8]) -> String {
     const SEARCHED_TAIL_BYTES: usize = 1024;
     const LINE_CHARS_MAX: usize = 200;
@@ -489,24 +547,33 @@ fn last_line(output: &[u8]) -> String {
     line.unwrap_or_default().trim().chars().take(LINE_CHARS_MAX).collect()
 }
 
-/// Returns the text that explains a run's state. For a ready run, the text is computed here, because the stored record is not updated while
-/// the run waits.
+/// Returns the text that explains a run's state. For a ready run, the text is computed here,
+/// because the stored record is not updated while the run waits.
 fn run_state_reason(run: &Run, state: RunState) -> String {
     let wanted = describe_worker_requirements(run);
     match (state, &run.policy.group) {
         (RunState::Pending(Needing { .. }), _) => "waiting for the runs that it needs".to_owned(),
-        (RunState::Pending(Successor), _) => "waiting for an earlier call with the same key".to_owned(),
-        _ if run.has_started_offline() && run.reason == RunReason::None => "started without the cluster".to_owned(),
+        (RunState::Pending(Successor), _) => {
+            "waiting for an earlier call with the same key".to_owned()
+        }
+        _ if run.has_started_offline() && run.reason == RunReason::None => {
+            "started without the cluster".to_owned()
+        }
         _ if run.has_started_offline() => format!("{} (started without the cluster)", run.reason),
         _ if run.reason != RunReason::None => run.reason.to_string(),
         // Only commands have a usage. The code of an HTTP request is its status.
-        (RunState::Finished, _) if run.attempts.last().is_some_and(|attempt| attempt.usage.is_some()) => run
-            .exit_code
-            .filter(|code| *code != 0)
-            .map(|code| format!("exit code {code} counts as a success"))
-            .unwrap_or_default(),
+        (RunState::Finished, _)
+            if run.attempts.last().is_some_and(|attempt| attempt.usage.is_some()) =>
+        {
+            run.exit_code
+                .filter(|code| *code != 0)
+                .map(|code| format!("exit code {code} counts as a success"))
+                .unwrap_or_default()
+        }
         (RunState::Expanded, _) => run.children.unwrap_or_default().to_string(),
-        (RunState::Pending(Ready), _) if !wanted.is_empty() => format!("waiting for a worker{wanted}"),
+        (RunState::Pending(Ready), _) if !wanted.is_empty() => {
+            format!("waiting for a worker{wanted}")
+        }
         (RunState::Pending(Paused), _) => "waiting for its task to be resumed".to_owned(),
         (RunState::Pending(Backlog), _) => "waiting in the backlog".to_owned(),
         (RunState::Pending(Blocked), Some(group)) => {

@@ -1,13 +1,15 @@
-//! Converts between the messages on a worker's stream and `sched-core` types. Both the worker and the leader use this module.
+//! Converts between the messages on a worker's stream and `sched-core` types. Both the worker and
+//! the leader use this module.
 
-use super::access::{rules_from_wire, rules_to_wire};
-use super::to_wire::{resource_usage, run_id, trigger_params};
-use crate::action::Action;
-use crate::{v1, worker as pb};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
 use bytes::Bytes;
 use sched_core::access::NamespaceRules;
 use sched_core::limits::{
-    SESSION_ATTEMPT_TOKENS_MAX, SESSION_OPENINGS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX,
+    SESSION_ATTEMPT_TOKENS_MAX, SESSION_OPENINGS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX,
+    WORKER_SLOTS_MAX,
 };
 use sched_core::run::{ResourceUsage, RunResult, Verdict};
 use sched_core::task::DeliveryGuarantee;
@@ -15,9 +17,11 @@ use sched_core::task::trace::TraceContext;
 use sched_core::workers::lease;
 use sched_core::workers::session::JournalPosition;
 use sched_core::{AttemptToken, Command, NodeId, RunId, SessionId, TaskId, Timestamp};
-use std::collections::BTreeMap;
-use std::fmt;
-use std::time::Duration;
+
+use super::access::{rules_from_wire, rules_to_wire};
+use super::to_wire::{resource_usage, run_id, trigger_params};
+use crate::action::Action;
+use crate::{v1, worker as pb};
 
 /// The version of the protocol that this build speaks.
 pub const PROTOCOL_VERSION: u32 = 3;
@@ -31,7 +35,8 @@ pub enum WireError {
     /// The action has a kind or a field that only a newer release knows.
     #[error("action has a part that this version does not know")]
     Action,
-    /// The namespace's rules cannot be parsed. The run must not start, because the rules could not be enforced.
+    /// The namespace's rules cannot be parsed. The run must not start, because the rules could not
+    /// be enforced.
     #[error("rules of the namespace: {0}")]
     Rules(String),
     /// A field has a value that this build does not know.
@@ -54,7 +59,8 @@ pub enum WireError {
     },
 }
 
-/// Everything that a worker needs to execute an attempt. This is the decoded form of the `Run` message.
+/// Everything that a worker needs to execute an attempt. This is the decoded form of the `Run`
+/// message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Job {
     /// The run.
@@ -79,11 +85,13 @@ pub struct Job {
     pub inputs: BTreeMap<String, Bytes>,
     /// The upstream run that caused this run.
     pub follows: Option<RunId>,
-    /// Whether the run may be started more than once. An at-most-once attempt keeps running if its worker loses contact with the cluster.
+    /// Whether the run may be started more than once. An at-most-once attempt keeps running if its
+    /// worker loses contact with the cluster.
     pub delivery: DeliveryGuarantee,
     /// How long the cluster waits for the attempt after losing contact with the worker.
     pub lease: Duration,
-    /// If true, the worker must reattach to the action instead of starting it, because an earlier attempt may already have started it.
+    /// If true, the worker must reattach to the action instead of starting it, because an earlier
+    /// attempt may already have started it.
     pub reattach_only: bool,
     /// The most recent result that an earlier attempt of this run reported.
     pub last_result: Vec<u8>,
@@ -91,11 +99,13 @@ pub struct Job {
     pub rules: NamespaceRules,
     /// Secrets that the action names.
     pub secrets: Secrets,
-    /// Number of this try, starting at 1. Reassigning the run to another worker does not count as a new try.
+    /// Number of this try, starting at 1. Reassigning the run to another worker does not count as a
+    /// new try.
     pub try_number: u32,
     /// Trace to which the attempt belongs.
     pub trace: Option<TraceContext>,
-    /// Name of the worker that executes the attempt. It is set only for a task that runs on every worker.
+    /// Name of the worker that executes the attempt. It is set only for a task that runs on every
+    /// worker.
     pub worker: Option<String>,
 }
 
@@ -150,14 +160,19 @@ pub fn run_id_from_wire(run: Option<v1::RunId>) -> Result<RunId, WireError> {
 ///
 /// # Errors
 /// Fails if the attempt, its run id or its token is missing.
-pub fn attempt_from_wire(attempt: Option<&pb::Attempt>) -> Result<(RunId, AttemptToken), WireError> {
+pub fn attempt_from_wire(
+    attempt: Option<&pb::Attempt>,
+) -> Result<(RunId, AttemptToken), WireError> {
     let attempt = attempt.ok_or(WireError::Missing("attempt"))?;
     let token = attempt.token.ok_or(WireError::Missing("attempt.token"))?;
-    Ok((run_id_from_wire(attempt.run)?, AttemptToken { index: token.index, position: token.position }))
+    Ok((
+        run_id_from_wire(attempt.run)?,
+        AttemptToken { index: token.index, position: token.position },
+    ))
 }
 
-/// Builds the `Run` message that a leader would send for `job`. An invalid action is encoded as empty bytes, which the worker
-/// rejects.
+/// Builds the `Run` message that a leader would send for `job`. An invalid action is encoded as
+/// empty bytes, which the worker rejects.
 pub fn job_to_wire(job: &Job) -> pb::Run {
     pb::Run {
         attempt: Some(attempt_to_wire(job.run, job.token)),
@@ -239,7 +254,8 @@ pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
         },
         secrets: run.secrets.into_iter().collect(),
         try_number: run.try_number,
-        // Ignore an invalid `traceparent`, because a tracing problem must not keep a run from starting.
+        // Ignore an invalid `traceparent`, because a tracing problem must not keep a run from
+        // starting.
         trace: run.traceparent.parse().ok(),
     })
 }
@@ -256,7 +272,9 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
         Verdict::Unfit { reason } => (pb::Verdict::Unfit, reason.as_str(), 0),
         Verdict::Snooze { delay_ms, reason } => (pb::Verdict::Snooze, reason.as_str(), *delay_ms),
         Verdict::Cancelled => (pb::Verdict::Cancelled, "", 0),
-        Verdict::Abandoned { reason, stopping: false } => (pb::Verdict::Abandoned, reason.as_str(), 0),
+        Verdict::Abandoned { reason, stopping: false } => {
+            (pb::Verdict::Abandoned, reason.as_str(), 0)
+        }
         Verdict::Abandoned { reason, stopping: true } => (pb::Verdict::Stopped, reason.as_str(), 0),
         Verdict::Lost { reason } => (pb::Verdict::Lost, reason.as_str(), 0),
         Verdict::Unknown { reason } => (pb::Verdict::Unknown, reason.as_str(), 0),
@@ -274,7 +292,8 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
     }
 }
 
-/// Reads a result and truncates it to [its limits](RunResult::truncate_to_limits), so that the report always fits into a log entry.
+/// Reads a result and truncates it to [its limits](RunResult::truncate_to_limits), so that the
+/// report always fits into a log entry.
 ///
 /// # Errors
 /// Fails if the verdict is missing or unknown.
@@ -304,9 +323,10 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
         ended_at: Timestamp::from_millis(result.ended_at_ms),
         output_tail: result.output_tail.into(),
         result: result.result.into(),
-        usage: result
-            .usage
-            .map(|usage| ResourceUsage { cpu_ms: usage.cpu_ms, memory_peak_bytes: usage.memory_peak_bytes }),
+        usage: result.usage.map(|usage| ResourceUsage {
+            cpu_ms: usage.cpu_ms,
+            memory_peak_bytes: usage.memory_peak_bytes,
+        }),
     };
     Ok(result.truncate_to_limits())
 }
@@ -314,8 +334,9 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
 /// Converts a worker's `Hello` message into the command that opens its session.
 ///
 /// # Errors
-/// Fails if the protocol version differs, the number of slots is out of range, there are too many attempts, or an attempt is incomplete.
-/// Names and labels are checked later, when the command is proposed, as for all other calls.
+/// Fails if the protocol version differs, the number of slots is out of range, there are too many
+/// attempts, or an attempt is incomplete. Names and labels are checked later, when the command is
+/// proposed, as for all other calls.
 pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
     if hello.protocol_version != PROTOCOL_VERSION {
         let expected = PROTOCOL_VERSION.to_string();
@@ -343,7 +364,11 @@ pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
         node: hello.node.map(NodeId),
         slots: hello.slots,
         labels: hello.labels.into_iter().collect(),
-        held: hello.held.iter().map(|held| attempt_from_wire(Some(held))).collect::<Result<_, _>>()?,
+        held: hello
+            .held
+            .iter()
+            .map(|held| attempt_from_wire(Some(held)))
+            .collect::<Result<_, _>>()?,
         queues: hello.queues.into_iter().collect(),
         dedicated: hello.dedicated,
         temporary: hello.temporary,

@@ -1,12 +1,16 @@
 //! JSON properties that are derived from the fields marked `(json) = COMPUTED`.
 //!
-//! These properties only restate a message's data in a more convenient form, so nodes do not send them over gRPC. They are computed from
-//! the message alone, so they cannot reveal anything that the node has hidden from a viewer.
+//! These properties only restate a message's data in a more convenient form, so nodes do not send
+//! them over gRPC. They are computed from the message alone, so they cannot reveal anything that
+//! the node has hidden from a viewer.
+
+use sched_core::text::hex;
 
 use super::properties::Properties;
-use crate::show::{Instant, State, decode_result, decode_task_spec, format_epoch_day, next_run_time};
+use crate::show::{
+    Instant, State, decode_result, decode_task_spec, format_epoch_day, next_run_time,
+};
 use crate::v1;
-use sched_core::text::hex;
 
 impl v1::Task {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
@@ -32,7 +36,11 @@ impl v1::Task {
             self.searched_again_at(),
         );
         out.add("live", "Its runs that are alive.", self.run_names(&self.live));
-        out.add("deferred", "Its runs that wait for the live ones to end.", self.run_names(&self.deferred));
+        out.add(
+            "deferred",
+            "Its runs that wait for the live ones to end.",
+            self.run_names(&self.deferred),
+        );
     }
 }
 
@@ -63,9 +71,21 @@ impl v1::GetRunReply {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
         let attempts = self.run.as_ref().map(|run| run.attempts.as_slice());
         out.add("attempt_list", "The newest attempts, oldest first.", attempts.unwrap_or_default());
-        out.add("output_tail", "The end of the output, as text.", String::from_utf8_lossy(&self.output_tail));
-        out.add("result", "Its result: the value if it is JSON, otherwise a string.", decode_result(&self.result));
-        out.add_if_some("args", "The arguments of a call, while they are stored.", decode_result(&self.args));
+        out.add(
+            "output_tail",
+            "The end of the output, as text.",
+            String::from_utf8_lossy(&self.output_tail),
+        );
+        out.add(
+            "result",
+            "Its result: the value if it is JSON, otherwise a string.",
+            decode_result(&self.result),
+        );
+        out.add_if_some(
+            "args",
+            "The arguments of a call, while they are stored.",
+            decode_result(&self.args),
+        );
     }
 }
 
@@ -81,8 +101,13 @@ impl v1::WatchGone {
 
 impl v1::StatusReply {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
-        let state = if self.confirmed { State(self.state()).to_string() } else { "NO QUORUM".to_owned() };
-        out.add("state", "`RUNNING`, `SHUTDOWN`, or `NO QUORUM`: then only local tasks start.", state);
+        let state =
+            if self.confirmed { State(self.state()).to_string() } else { "NO QUORUM".to_owned() };
+        out.add(
+            "state",
+            "`RUNNING`, `SHUTDOWN`, or `NO QUORUM`: then only local tasks start.",
+            state,
+        );
     }
 }
 
@@ -129,8 +154,16 @@ impl v1::Worker {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
         let drain = self.drain.as_ref();
         out.add("drained", "Whether it gets no new runs.", drain.is_some());
-        out.add("drained_since", "When it was drained.", drain.map(|drain| Instant::from(drain.since_unix_ms)));
-        out.add("drain_note", "Why it was drained.", drain.map(|drain| &drain.note).filter(|note| !note.is_empty()));
+        out.add(
+            "drained_since",
+            "When it was drained.",
+            drain.map(|drain| Instant::from(drain.since_unix_ms)),
+        );
+        out.add(
+            "drain_note",
+            "Why it was drained.",
+            drain.map(|drain| &drain.note).filter(|note| !note.is_empty()),
+        );
     }
 }
 
@@ -141,11 +174,19 @@ impl v1::AuditLine {
 }
 
 fn add_zone(out: &mut impl Properties, zone: &str) {
-    out.add("time_zone", "IANA name of the zone of the task's times.", if zone.is_empty() { "UTC" } else { zone });
+    out.add(
+        "time_zone",
+        "IANA name of the zone of the task's times.",
+        if zone.is_empty() { "UTC" } else { zone },
+    );
 }
 
 fn add_usage(out: &mut impl Properties, usage: Option<v1::ResourceUsage>) {
-    out.add_if_some("cpu_ms", "Processor time of all processes of a command.", usage.map(|usage| usage.cpu_ms));
+    out.add_if_some(
+        "cpu_ms",
+        "Processor time of all processes of a command.",
+        usage.map(|usage| usage.cpu_ms),
+    );
     let peak = usage.map(|usage| usage.memory_peak_bytes);
     out.add_if_some("memory_peak_bytes", "Peak resident memory of its largest process.", peak);
 }

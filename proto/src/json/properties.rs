@@ -1,20 +1,27 @@
-//! Two visitors for a message's JSON properties: `ValueWriter` writes the values, and `SchemaWriter` writes the schema.
+//! Two visitors for a message's JSON properties: `ValueWriter` writes the values, and
+//! `SchemaWriter` writes the schema.
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Serialize;
 use serde::ser::SerializeMap;
 use serde_json::{Map, Value};
 
-/// Receives the JSON properties of a message. A message must add every property regardless of its value, because the schema is generated
-/// from an empty message.
+/// Receives the JSON properties of a message. A message must add every property regardless of its
+/// value, because the schema is generated from an empty message.
 pub(super) trait Properties {
     fn add<T: Serialize + JsonSchema>(&mut self, name: &'static str, description: &str, value: T);
 
     /// Adds a property that is omitted from the JSON if `value` is `None`.
-    fn add_if_some<T: Serialize + JsonSchema>(&mut self, name: &'static str, description: &str, value: Option<T>);
+    fn add_if_some<T: Serialize + JsonSchema>(
+        &mut self,
+        name: &'static str,
+        description: &str,
+        value: Option<T>,
+    );
 }
 
-/// Serializes property values into a map. After the first error, it holds that error instead of the map, and ignores further values.
+/// Serializes property values into a map. After the first error, it holds that error instead of the
+/// map, and ignores further values.
 pub(super) struct ValueWriter<M: SerializeMap>(pub(super) Result<M, M::Error>);
 
 impl<M: SerializeMap> Properties for ValueWriter<M> {
@@ -26,7 +33,12 @@ impl<M: SerializeMap> Properties for ValueWriter<M> {
         }
     }
 
-    fn add_if_some<T: Serialize + JsonSchema>(&mut self, name: &'static str, description: &str, value: Option<T>) {
+    fn add_if_some<T: Serialize + JsonSchema>(
+        &mut self,
+        name: &'static str,
+        description: &str,
+        value: Option<T>,
+    ) {
         if let Some(value) = value {
             self.add(name, description, value);
         }

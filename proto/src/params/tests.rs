@@ -1,6 +1,7 @@
+use sched_core::schedule::Schedule;
+
 use super::*;
 use crate::action::{CommandAction, HttpAction};
-use sched_core::schedule::Schedule;
 
 fn task(action: Action, spec: ParamSpec) -> TaskSpec {
     TaskSpec {
@@ -27,10 +28,12 @@ fn pattern(text: &str) -> ParamSpec {
 fn any_value_arrives_as_one_argument_query_value_or_json_string() {
     let parts = ["", " ", "\"", "'", "\n", "\\", "&a=", "#", "+", "%41", "$1", "ü", "{param:SHOP}"];
     let run = task(command("echo {param:SHOP} last"), pattern("(?su).*"));
-    let request = http("https://example.org/?s={param:SHOP}&t=1", r#"{"z": "\"", "s": ["{param: SHOP}"]}"#);
+    let request =
+        http("https://example.org/?s={param:SHOP}&t=1", r#"{"z": "\"", "s": ["{param: SHOP}"]}"#);
     let request = task(request, ParamSpec::default());
     for number in 0..parts.len().pow(3) {
-        let value = [0, 1, 2].map(|place| parts[number / parts.len().pow(place) % parts.len()]).concat();
+        let value =
+            [0, 1, 2].map(|place| parts[number / parts.len().pow(place) % parts.len()]).concat();
         let values = [("SHOP".to_owned(), value.clone())];
         let (Ok(Action::Command(run)), Ok(Action::Http(request))) =
             (action_for_run(&run, &values), action_for_run(&request, &values))
@@ -38,7 +41,8 @@ fn any_value_arrives_as_one_argument_query_value_or_json_string() {
             panic!("{value:?} is refused");
         };
         assert_eq!(run.argv, ["echo", &value, "last"]);
-        let query: Vec<_> = url::Url::parse(&request.url).unwrap().query_pairs().into_owned().collect();
+        let query: Vec<_> =
+            url::Url::parse(&request.url).unwrap().query_pairs().into_owned().collect();
         assert_eq!(query, [("s".to_owned(), value.clone()), ("t".to_owned(), "1".to_owned())]);
         let body: serde_json::Value = serde_json::from_slice(&request.body).unwrap();
         assert_eq!(body, serde_json::json!({ "z": "\"", "s": [value] }));
@@ -62,7 +66,10 @@ fn placeholders_for_code_targets_or_parts_of_values_are_refused() {
         ),
         (command("index --shop={param:SHOP}"), "whole"),
         (command("index {param:SHP}"), "did you mean SHOP?"),
-        (http(&format!("https://example.org/?{}", "a={param:SHOP}&".repeat(101)), ""), "at most 100"),
+        (
+            http(&format!("https://example.org/?{}", "a={param:SHOP}&".repeat(101)), ""),
+            "at most 100",
+        ),
         (http("https://example.org/{param:SHOP}", ""), "whole"),
         (http("https://example.org/", r#"{"{param:SHOP}": 1}"#), "whole"),
         (http("https://example.org/", r#"echo "{param:SHOP}""#), "whole"),
@@ -70,14 +77,17 @@ fn placeholders_for_code_targets_or_parts_of_values_are_refused() {
         let refusal = check(action.clone()).unwrap_err().to_string();
         assert!(refusal.contains(expected), "{action:?}: {refusal}");
     }
-    for line in ["sh -c script sh {param:SHOP}", "bash index.sh -c {param:SHOP}", "node -e f({param:x})"] {
+    for line in
+        ["sh -c script sh {param:SHOP}", "bash index.sh -c {param:SHOP}", "node -e f({param:x})"]
+    {
         assert_eq!(check_declarations(&task(command(line), pattern("[a-z]+"))), Ok(()), "{line}");
     }
 }
 
 #[test]
 fn values_must_fit_their_declaration() {
-    let choices = ParamSpec { choices: vec!["eu".to_owned(), "-v".to_owned()], ..ParamSpec::default() };
+    let choices =
+        ParamSpec { choices: vec!["eu".to_owned(), "-v".to_owned()], ..ParamSpec::default() };
     for (spec, allowed, refused) in [
         (ParamSpec::default(), "a -b", "-rf"),
         (choices, "-v", "e"),

@@ -1,7 +1,8 @@
 //! Formats an action as a one-line summary.
 
-use crate::action::Action;
 use sched_core::text::{mask_passwords, shortened_to};
+
+use crate::action::Action;
 
 /// Maximum number of payload characters shown in the summary.
 const PREVIEW_CHARS_MAX: usize = 60;
@@ -15,7 +16,8 @@ pub fn format_action(action: &Action) -> String {
             format!("container {} {command}", container.image).trim_end().to_owned()
         }
         Action::Kubernetes(kubernetes) => {
-            let job: serde_json::Value = serde_json::from_slice(&kubernetes.job).unwrap_or_default();
+            let job: serde_json::Value =
+                serde_json::from_slice(&kubernetes.job).unwrap_or_default();
             let image = &job["spec"]["template"]["spec"]["containers"][0]["image"];
             format!("kubernetes {}", image.as_str().unwrap_or_default()).trim_end().to_owned()
         }
@@ -49,5 +51,9 @@ fn format_command(words: &[String]) -> String {
 /// Quotes an argument for use in a shell, if necessary.
 pub fn shell_quote(arg: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "-_./:=@%+,".contains(c);
-    if !arg.is_empty() && arg.chars().all(plain) { arg.to_owned() } else { format!("'{}'", arg.replace('\'', "'\\''")) }
+    if !arg.is_empty() && arg.chars().all(plain) {
+        arg.to_owned()
+    } else {
+        format!("'{}'", arg.replace('\'', "'\\''"))
+    }
 }

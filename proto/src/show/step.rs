@@ -5,17 +5,21 @@ use crate::v1::{self, StepKind, StepState};
 
 /// Number of the newest steps that a table shows. A run can have 10,000 steps.
 const NEWEST_STEPS_MAX: usize = 200;
-/// Maximum number of steps in a table. This leaves room for the 100 steps that a run can await at once.
+/// Maximum number of steps in a table. This leaves room for the 100 steps that a run can await at
+/// once.
 const SHOWN_STEPS_MAX: usize = 300;
 
-/// Selects the steps for a table: the newest steps, and earlier steps that are still open. They keep their order.
+/// Selects the steps for a table: the newest steps, and earlier steps that are still open. They
+/// keep their order.
 pub fn select_steps(steps: &[v1::Step]) -> Vec<&v1::Step> {
     let (earlier, newest) = steps.split_at(steps.len().saturating_sub(NEWEST_STEPS_MAX));
-    let mut shown: Vec<_> = earlier.iter().filter(|step| step.state() == StepState::Open).chain(newest).collect();
+    let mut shown: Vec<_> =
+        earlier.iter().filter(|step| step.state() == StepState::Open).chain(newest).collect();
     shown.split_off(shown.len().saturating_sub(SHOWN_STEPS_MAX))
 }
 
-/// Turns an answer that a person has typed into JSON. JSON stays as it is, `yes` and `no` are booleans, and any other text is a string.
+/// Turns an answer that a person has typed into JSON. JSON stays as it is, `yes` and `no` are
+/// booleans, and any other text is a string.
 pub fn answer_to_json(text: &str) -> String {
     // Case is ignored, because a job might take the string "No" for an approval.
     match text.to_lowercase().as_str() {
@@ -34,7 +38,8 @@ impl v1::Step {
 
     /// Returns the step's progress, deadline, error or value, in one phrase.
     pub fn summary(&self, format_time: impl Fn(i64) -> String) -> String {
-        let [ended, total, failed] = [self.ended, self.total, self.failed].map(|count| format_number(count.into()));
+        let [ended, total, failed] =
+            [self.ended, self.total, self.failed].map(|count| format_number(count.into()));
         match (self.state(), self.until_unix_ms) {
             _ if self.failed > 0 => format!("{ended} of {total} ended, {failed} failed"),
             (StepState::Failed | StepState::Retrying, _) => self.error.clone(),
@@ -69,24 +74,37 @@ mod tests {
     #[test]
     fn typed_answers_become_json() {
         let object = r#"{"b": 1.0, "a": 2}"#;
-        for (text, json) in
-            [("yes", "true"), ("No", "false"), ("\"no\"", "\"no\""), ("1 a", "\"1 a\""), (object, object)]
-        {
+        for (text, json) in [
+            ("yes", "true"),
+            ("No", "false"),
+            ("\"no\"", "\"no\""),
+            ("1 a", "\"1 a\""),
+            (object, object),
+        ] {
             assert_eq!(answer_to_json(text), json);
         }
     }
 
     #[test]
     fn summary_depends_on_kind_and_state() {
-        let gather = v1::Step { total: 1000, ended: 640, ..step(StepKind::Gather, StepState::Open) };
+        let gather =
+            v1::Step { total: 1000, ended: 640, ..step(StepKind::Gather, StepState::Open) };
         let wait = |state| v1::Step { until_unix_ms: Some(9), ..step(StepKind::Wait, state) };
-        let run = |state| v1::Step { error: "boom".into(), value_json: "7".into(), ..step(StepKind::Run, state) };
+        let run = |state| v1::Step {
+            error: "boom".into(),
+            value_json: "7".into(),
+            ..step(StepKind::Run, state)
+        };
         for (step, text) in [
             (gather.clone(), "640 of 1,000 ended"),
             (v1::Step { failed: 2, ..gather }, "640 of 1,000 ended, 2 failed"),
             (wait(StepState::Open), "until 9"),
             (
-                v1::Step { by: "ann".into(), value_json: "true".into(), ..wait(StepState::Finished) },
+                v1::Step {
+                    by: "ann".into(),
+                    value_json: "true".into(),
+                    ..wait(StepState::Finished)
+                },
                 "ann answered true",
             ),
             (run(StepState::Retrying), "boom"),

@@ -1,13 +1,23 @@
 //! Cluster bootstrap: creates one cluster from its initial members.
 //!
-//! Every initial member has the same list of addresses. Each member asks all members for their node ids until all have answered, and stores
-//! the list of ids and addresses durably. This stored list is the member's *agreement*, and never changes. The cluster id is a hash of the
-//! agreement. When all members report the same agreement, each adopts the cluster id. Only the member with the lowest node id then writes
-//! the first membership to its log; the others receive it as followers.
+//! Every initial member has the same list of addresses. Each member asks all members for their node
+//! ids until all have answered, and stores the list of ids and addresses durably. This stored list
+//! is the member's *agreement*, and never changes. The cluster id is a hash of the agreement. When
+//! all members report the same agreement, each adopts the cluster id. Only the member with the
+//! lowest node id then writes the first membership to its log; the others receive it as followers.
 //!
-//! A crash at any point is harmless: the agreement is read again, and a node writes the first membership only if its log has never held a
-//! membership. A member that lost its data folder returns with a new node id, which is not in the agreement. It joins the existing
-//! cluster as a learner. So one list can never create two clusters.
+//! A crash at any point is harmless: the agreement is read again, and a node writes the first
+//! membership only if its log has never held a membership. A member that lost its data folder
+//! returns with a new node id, which is not in the agreement. It joins the existing cluster as a
+//! learner. So one list can never create two clusters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use sched_core::text::hex;
+use sched_proto::peer::HelloReply;
 
 use crate::core::RaftGroup;
 use crate::error::RaftError;
@@ -16,22 +26,18 @@ use crate::membership::join::{self, call_hello};
 use crate::net::wire;
 use crate::role::BootstrapState;
 use crate::types::MemberInfo;
-use futures::future::join_all;
-use sched_core::text::hex;
-use sched_proto::peer::HelloReply;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
 
 /// Pause between two rounds of requests to the initial members.
 const MEMBER_QUERY_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The member with the lowest id waits for the other members to adopt the cluster id. It checks at most this many times, and sleeps for a
-/// quarter of `MEMBER_QUERY_RETRY_DELAY` between checks.
+/// The member with the lowest id waits for the other members to adopt the cluster id. It checks at
+/// most this many times, and sleeps for a quarter of `MEMBER_QUERY_RETRY_DELAY` between checks.
 const ADOPTION_WAIT_ROUNDS_MAX: u32 = 40;
 
 /// Error text for a member that has stored a different list of initial members.
-const AGREEMENT_MISMATCH_ADVICE: &str = "has agreed on different members, because a data folder was replaced in the meantime. If the cluster was never \
-     bootstrapped, empty the data folders of all members and start again";
+const AGREEMENT_MISMATCH_ADVICE: &str = "has agreed on different members, because a data folder \
+                                         was replaced in the meantime. If the cluster was never \
+                                         bootstrapped, empty the data folders of all members and \
+                                         start again";
 
 /// Loads the bootstrap agreement (the stored list of initial members) from the data folder.
 pub(crate) fn load(core: &RaftGroup) -> Result<(), RaftError> {
@@ -49,11 +55,13 @@ pub(crate) fn current_agreement(core: &RaftGroup) -> Option<BootstrapAgreement> 
     core.agreed.lock().clone()
 }
 
-/// Whether this node has lost its log, including the record of its votes. Such a node must not answer peers, because it could vote twice in
-/// one term. Handling even one message would also hide the loss, since the log would then seem to be merely behind.
+/// Whether this node has lost its log, including the record of its votes. Such a node must not
+/// answer peers, because it could vote twice in one term. Handling even one message would also hide
+/// the loss, since the log would then seem to be merely behind.
 pub(crate) fn has_lost_log(core: &RaftGroup) -> bool {
     let log = &core.log_store;
-    let is_empty = log.vote().is_none() && log.last_purged_position().is_none() && log.first_index().is_none();
+    let is_empty =
+        log.vote().is_none() && log.last_purged_position().is_none() && log.first_index().is_none();
     is_empty && current_agreement(core).is_some_and(|agreement| agreement.begun)
 }
 
@@ -63,8 +71,9 @@ fn save(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<(), RaftError
     Ok(())
 }
 
-/// Makes this node part of a cluster. The node returns to the cluster it already belongs to, bootstraps a new cluster with the initial
-/// members, or joins an existing cluster. Afterwards, this task keeps the node's membership up to date.
+/// Makes this node part of a cluster. The node returns to the cluster it already belongs to,
+/// bootstraps a new cluster with the initial members, or joins an existing cluster. Afterwards,
+/// this task keeps the node's membership up to date.
 pub(crate) async fn run(core: Arc<RaftGroup>) {
     let entered = tokio::select! {
         entered = bootstrap_or_join(&core) => entered,
@@ -88,10 +97,13 @@ async fn bootstrap_or_join(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
         if !is_initialized(core).await? {
             match current_agreement(core) {
                 Some(agreement) if agreement.begun => {
-                    let problem = "groups/0/log in the data folder: the log is empty, although this node is a member of the cluster";
+                    let problem = "groups/0/log in the data folder: the log is empty, although \
+                                   this node is a member of the cluster";
                     return Err(RaftError::Data(problem.to_owned()));
                 }
-                Some(agreement) if agreement.cluster_id() == cluster => initialize_once(core, agreement).await?,
+                Some(agreement) if agreement.cluster_id() == cluster => {
+                    initialize_once(core, agreement).await?
+                }
                 _ => join::request_membership(core).await?,
             }
         }
@@ -107,7 +119,8 @@ async fn bootstrap_or_join(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
     }
     if core.options.initial_cluster.is_empty() {
         return Err(RaftError::Bootstrap(
-            "the data folder belongs to no cluster, and neither initial members nor a cluster to join are configured"
+            "the data folder belongs to no cluster, and neither initial members nor a cluster to \
+             join are configured"
                 .to_owned(),
         ));
     }
@@ -123,8 +136,9 @@ async fn join_cluster(core: &RaftGroup, cluster: [u8; 16]) -> Result<[u8; 16], R
     Ok(cluster)
 }
 
-/// Asks all initial members for their node ids until all have answered, stores the agreement, and creates the cluster. If the others have
-/// formed a cluster without this node, joins it instead. Returns the cluster's id.
+/// Asks all initial members for their node ids until all have answered, stores the agreement, and
+/// creates the cluster. If the others have formed a cluster without this node, joins it instead.
+/// Returns the cluster's id.
 async fn negotiate_agreement(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
     let list: BTreeSet<String> = core.options.initial_cluster.iter().cloned().collect();
     loop {
@@ -137,10 +151,16 @@ async fn negotiate_agreement(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
                 Ok(reply) => replies.push((address, reply)),
                 Err(BootstrapError::Temporary(why)) => waiting.push(format!("{address}: {why}")),
                 Err(BootstrapError::Exists(cluster)) => {
-                    tracing::warn!(node = core.node, cluster = %hex(&cluster), "the cluster exists already, joining it as a new node");
+                    tracing::warn!(
+                        node = core.node,
+                        cluster = %hex(&cluster),
+                        "the cluster exists already, joining it as a new node"
+                    );
                     return join_cluster(core, cluster).await;
                 }
-                Err(BootstrapError::Permanent(why)) => return Err(RaftError::Bootstrap(format!("{address} {why}"))),
+                Err(BootstrapError::Permanent(why)) => {
+                    return Err(RaftError::Bootstrap(format!("{address} {why}")));
+                }
             }
         }
         if waiting.is_empty() {
@@ -148,16 +168,25 @@ async fn negotiate_agreement(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
             save(core, agreement.clone())?;
             return create_cluster(core, agreement).await;
         }
-        join::wait_for_nodes(core, waiting, "waiting for the initial members", MEMBER_QUERY_RETRY_DELAY).await;
+        join::wait_for_nodes(
+            core,
+            waiting,
+            "waiting for the initial members",
+            MEMBER_QUERY_RETRY_DELAY,
+        )
+        .await;
     }
 }
 
 /// Builds the agreement from the replies of all members.
-fn build_agreement(node: u64, replies: &[(&String, HelloReply)]) -> Result<BootstrapAgreement, RaftError> {
+fn build_agreement(
+    node: u64,
+    replies: &[(&String, HelloReply)],
+) -> Result<BootstrapAgreement, RaftError> {
     let mut members = BTreeMap::new();
     for (address, reply) in replies {
-        let key =
-            wire::decode_key_hash(reply).ok_or_else(|| RaftError::Bootstrap(format!("{address} has no valid key")))?;
+        let key = wire::decode_key_hash(reply)
+            .ok_or_else(|| RaftError::Bootstrap(format!("{address} has no valid key")))?;
         let addresses = MemberInfo {
             peer_address: (*address).clone(),
             client_address: reply.client_address.clone(),
@@ -171,14 +200,17 @@ fn build_agreement(node: u64, replies: &[(&String, HelloReply)]) -> Result<Boots
         }
     }
     if !members.contains_key(&node) {
-        let why = "this node is not among the initial members; add its own peer address to the list";
+        let why =
+            "this node is not among the initial members; add its own peer address to the list";
         return Err(RaftError::Bootstrap(why.to_owned()));
     }
     let agreement = BootstrapAgreement::new(members);
     let cluster = agreement.cluster_id();
     let differs = |reply: &HelloReply| !reply.agreed.is_empty() && reply.agreed != cluster[..];
     match replies.iter().find(|(_, reply)| differs(reply)) {
-        Some((address, _)) => Err(RaftError::Bootstrap(format!("{address} {AGREEMENT_MISMATCH_ADVICE}"))),
+        Some((address, _)) => {
+            Err(RaftError::Bootstrap(format!("{address} {AGREEMENT_MISMATCH_ADVICE}")))
+        }
         None => Ok(agreement),
     }
 }
@@ -203,12 +235,16 @@ fn check_not_bootstrapped(
     if reply.node == core.node {
         return Ok(reply);
     }
-    // If the peer already has a cluster id, that cluster was formed without this node. A cluster that includes this node cannot have an id
-    // yet, because all members must agree first, and this node has not agreed.
+    // If the peer already has a cluster id, that cluster was formed without this node. A cluster
+    // that includes this node cannot have an id yet, because all members must agree first, and this
+    // node has not agreed.
     if !reply.cluster.is_empty() {
         return Err(match <[u8; 16]>::try_from(&reply.cluster[..]) {
             Ok(cluster) => BootstrapError::Exists(cluster),
-            Err(_) => BootstrapError::Permanent(format!("has an invalid cluster id ({})", hex(&reply.cluster))),
+            Err(_) => BootstrapError::Permanent(format!(
+                "has an invalid cluster id ({})",
+                hex(&reply.cluster)
+            )),
         });
     }
     let theirs: BTreeSet<String> = reply.initial_cluster.iter().cloned().collect();
@@ -221,8 +257,12 @@ fn check_not_bootstrapped(
     Ok(reply)
 }
 
-/// Waits until all members have agreed on the same member list, then adopts the cluster id and initializes the log.
-async fn create_cluster(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<[u8; 16], RaftError> {
+/// Waits until all members have agreed on the same member list, then adopts the cluster id and
+/// initializes the log.
+async fn create_cluster(
+    core: &RaftGroup,
+    agreement: BootstrapAgreement,
+) -> Result<[u8; 16], RaftError> {
     let cluster = agreement.cluster_id();
     loop {
         let others = agreement.members.iter().filter(|(node, _)| **node != core.node);
@@ -233,14 +273,17 @@ async fn create_cluster(core: &RaftGroup, agreement: BootstrapAgreement) -> Resu
         let mut all_agreed = false;
         for (node, addresses, answer) in join_all(answers).await {
             match answer.and_then(|reply| check_same_agreement(node, &cluster, &reply)) {
-                // A member adopts the cluster id only after it has seen all members agree. So one member that has adopted the id proves
-                // that all members have agreed.
+                // A member adopts the cluster id only after it has seen all members agree. So one
+                // member that has adopted the id proves that all members have agreed.
                 Ok(belongs) => all_agreed |= belongs,
-                Err(BootstrapError::Temporary(why)) => waiting.push(format!("{}: {why}", addresses.peer_address)),
-                // The member belongs to a different cluster. If it belonged to the cluster that this node has agreed on,
-                // `check_same_agreement` would have returned `Ok`.
+                Err(BootstrapError::Temporary(why)) => {
+                    waiting.push(format!("{}: {why}", addresses.peer_address))
+                }
+                // The member belongs to a different cluster. If it belonged to the cluster that
+                // this node has agreed on, `check_same_agreement` would have returned `Ok`.
                 Err(BootstrapError::Exists(cluster)) => {
-                    let why = format!("{} belongs to cluster {}", addresses.peer_address, hex(&cluster));
+                    let why =
+                        format!("{} belongs to cluster {}", addresses.peer_address, hex(&cluster));
                     return Err(RaftError::Bootstrap(why));
                 }
                 Err(BootstrapError::Permanent(why)) => {
@@ -251,7 +294,13 @@ async fn create_cluster(core: &RaftGroup, agreement: BootstrapAgreement) -> Resu
         if waiting.is_empty() || all_agreed {
             break;
         }
-        join::wait_for_nodes(core, waiting, "waiting for the initial members", MEMBER_QUERY_RETRY_DELAY).await;
+        join::wait_for_nodes(
+            core,
+            waiting,
+            "waiting for the initial members",
+            MEMBER_QUERY_RETRY_DELAY,
+        )
+        .await;
     }
     core.data.set_cluster(cluster)?;
     core.peers.set_cluster(cluster);
@@ -268,16 +317,17 @@ fn is_initializer(core: &RaftGroup, agreement: &BootstrapAgreement) -> bool {
     agreement.members.keys().next() == Some(&core.node)
 }
 
-/// Waits briefly for the other members to adopt the cluster id. If an election started before they had adopted the id, it would fail and
-/// waste a full election timeout.
+/// Waits briefly for the other members to adopt the cluster id. If an election started before they
+/// had adopted the id, it would fail and waste a full election timeout.
 async fn wait_for_cluster_id_adoption(core: &RaftGroup, agreement: &BootstrapAgreement) {
     let cluster = agreement.cluster_id();
     for _ in 0..ADOPTION_WAIT_ROUNDS_MAX {
         let others = agreement.members.iter().filter(|(node, _)| **node != core.node);
         let asked = others.map(|(_, addresses)| query_member(core, &addresses.peer_address));
         let answers = join_all(asked).await;
-        let belongs =
-            |answer: &Result<HelloReply, BootstrapError>| answer.as_ref().is_ok_and(|r| r.cluster == cluster[..]);
+        let belongs = |answer: &Result<HelloReply, BootstrapError>| {
+            answer.as_ref().is_ok_and(|r| r.cluster == cluster[..])
+        };
         if answers.iter().all(belongs) {
             return;
         }
@@ -285,12 +335,18 @@ async fn wait_for_cluster_id_adoption(core: &RaftGroup, agreement: &BootstrapAgr
     }
 }
 
-/// Checks that a member has agreed on the same initial members as this node. Returns whether that member has adopted the cluster id.
-fn check_same_agreement(node: u64, cluster: &[u8; 16], reply: &HelloReply) -> Result<bool, BootstrapError> {
+/// Checks that a member has agreed on the same initial members as this node. Returns whether that
+/// member has adopted the cluster id.
+fn check_same_agreement(
+    node: u64,
+    cluster: &[u8; 16],
+    reply: &HelloReply,
+) -> Result<bool, BootstrapError> {
     if reply.node != node {
         return Err(BootstrapError::Permanent(format!(
-            "is node {} now, but node {node} was there when the members agreed: its data folder was replaced. If the \
-             cluster was never bootstrapped, empty the data folders of all members and start again; otherwise let the new node join",
+            "is node {} now, but node {node} was there when the members agreed: its data folder \
+             was replaced. If the cluster was never bootstrapped, empty the data folders of all \
+             members and start again; otherwise let the new node join",
             reply.node
         )));
     }
@@ -303,7 +359,8 @@ fn check_same_agreement(node: u64, cluster: &[u8; 16], reply: &HelloReply) -> Re
     Err(BootstrapError::Permanent(AGREEMENT_MISMATCH_ADVICE.to_owned()))
 }
 
-/// Writes the first membership to the log, if this node has the lowest id among the members and its log is still empty.
+/// Writes the first membership to the log, if this node has the lowest id among the members and its
+/// log is still empty.
 async fn initialize_once(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<(), RaftError> {
     if is_initialized(core).await? || !is_initializer(core, &agreement) {
         return Ok(());
@@ -317,12 +374,15 @@ async fn is_initialized(core: &RaftGroup) -> Result<bool, RaftError> {
     core.raft.is_initialized().await.map_err(RaftError::stopped)
 }
 
-/// Waits until the Raft log contains a membership, and then marks the stored bootstrap agreement as `begun`.
+/// Waits until the Raft log contains a membership, and then marks the stored bootstrap agreement as
+/// `begun`.
 async fn wait_initialized(core: &RaftGroup) -> Result<(), RaftError> {
     let wait = core.raft.wait(None);
-    let reached = wait.metrics(|m| m.membership_config.nodes().next().is_some(), "the first membership");
+    let reached =
+        wait.metrics(|m| m.membership_config.nodes().next().is_some(), "the first membership");
     reached.await.map_err(RaftError::stopped)?;
-    let agreement = current_agreement(core).unwrap_or_else(|| BootstrapAgreement::new(BTreeMap::new()));
+    let agreement =
+        current_agreement(core).unwrap_or_else(|| BootstrapAgreement::new(BTreeMap::new()));
     if agreement.begun {
         return Ok(());
     }
@@ -331,11 +391,15 @@ async fn wait_initialized(core: &RaftGroup) -> Result<(), RaftError> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_trust::KeyHash;
 
+    use super::*;
+
     fn member_addresses(nodes: &[(u64, &str)]) -> BTreeMap<u64, MemberInfo> {
-        let addresses = |address: &str| MemberInfo { peer_address: address.to_owned(), ..MemberInfo::default() };
+        let addresses = |address: &str| MemberInfo {
+            peer_address: address.to_owned(),
+            ..MemberInfo::default()
+        };
         nodes.iter().map(|(node, address)| (*node, addresses(address))).collect()
     }
 
@@ -347,7 +411,10 @@ mod tests {
         other.begun = true;
         assert_eq!(one.cluster_id(), other.cluster_id());
         for different in [&[(1, "a:1"), (3, "b:1")][..], &[(1, "a:1"), (2, "c:1")], &[(1, "a:1")]] {
-            assert_ne!(one.cluster_id(), BootstrapAgreement::new(member_addresses(different)).cluster_id());
+            assert_ne!(
+                one.cluster_id(),
+                BootstrapAgreement::new(member_addresses(different)).cluster_id()
+            );
         }
         other.members.entry(1).or_default().key = KeyHash([7; 32]);
         assert_ne!(one.cluster_id(), other.cluster_id());
@@ -363,11 +430,21 @@ mod tests {
         };
         let (a, b) = ("a:1".to_owned(), "b:1".to_owned());
         let good = build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(2, &[]))]).unwrap();
-        let again = build_agreement(2, &[(&a, reply(1, &good.cluster_id())), (&b, reply(2, &[]))]).unwrap();
+        let again =
+            build_agreement(2, &[(&a, reply(1, &good.cluster_id())), (&b, reply(2, &[]))]).unwrap();
         assert_eq!(good, again);
-        assert!(build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(1, &[]))]).is_err(), "one node twice");
-        assert!(build_agreement(3, &[(&a, reply(1, &[])), (&b, reply(2, &[]))]).is_err(), "not this node");
-        assert!(build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(2, &[7; 16]))]).is_err(), "others agreed on");
+        assert!(
+            build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(1, &[]))]).is_err(),
+            "one node twice"
+        );
+        assert!(
+            build_agreement(3, &[(&a, reply(1, &[])), (&b, reply(2, &[]))]).is_err(),
+            "not this node"
+        );
+        assert!(
+            build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(2, &[7; 16]))]).is_err(),
+            "others agreed on"
+        );
         let without_key = HelloReply { key: vec![7; 31].into(), ..reply(2, &[]) };
         assert!(build_agreement(1, &[(&a, reply(1, &[])), (&b, without_key)]).is_err());
     }
@@ -390,7 +467,10 @@ mod tests {
         };
         assert!(matches!(check_same_agreement(1, &cluster, &reply(1, &cluster, &[])), Ok(false)));
         assert!(matches!(check_same_agreement(1, &cluster, &reply(1, &[], &cluster)), Ok(true)));
-        assert!(matches!(check_same_agreement(1, &cluster, &reply(1, &[], &[])), Err(BootstrapError::Temporary(_))));
+        assert!(matches!(
+            check_same_agreement(1, &cluster, &reply(1, &[], &[])),
+            Err(BootstrapError::Temporary(_))
+        ));
         assert!(matches!(
             check_same_agreement(1, &cluster, &reply(2, &cluster, &[])),
             Err(BootstrapError::Permanent(_))

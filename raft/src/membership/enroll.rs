@@ -1,26 +1,34 @@
-//! Fetches the cluster key from a member. A new node must present a join token, while a member that has lost the key needs no token.
+//! Fetches the cluster key from a member. A new node must present a join token, while a member that
+//! has lost the key needs no token.
 //!
-//! This is the client side, which runs before the node has a replica. It checks the server's identity before it sends the token, and leaves
-//! retries to its caller.
+//! This is the client side, which runs before the node has a replica. It checks the server's
+//! identity before it sends the token, and leaves retries to its caller.
 
-use crate::net::{CALL_TIMEOUT, DIAL_TIMEOUT};
+use std::error::Error;
+use std::net::IpAddr;
+
 use sched_proto::peer::enter_reply::Outcome;
 use sched_proto::peer::entrance_client::EntranceClient;
 use sched_proto::peer::{ClusterKeys, EnterRequest, NotLeader};
 use sched_trust::{NodeCertificate, Peer, TrustAnchor, UntrustedServerError};
-use std::error::Error;
-use std::net::IpAddr;
 use tonic::{Code, Status};
+
+use crate::net::{CALL_TIMEOUT, DIAL_TIMEOUT};
 
 /// Holds the cluster keys, and decides which new nodes may receive them.
 #[tonic::async_trait]
 pub trait KeyHolder: Send + Sync {
-    /// Consumes a new node's join token. Called only on the leader. The same node may repeat the call successfully, because the first reply
-    /// may have been lost.
+    /// Consumes a new node's join token. Called only on the leader. The same node may repeat the
+    /// call successfully, because the first reply may have been lost.
     ///
     /// # Errors
     /// Fails if the token is invalid, or could not be checked.
-    async fn redeem_join_token(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status>;
+    async fn redeem_join_token(
+        &self,
+        token: &str,
+        node: Peer,
+        address: Option<IpAddr>,
+    ) -> Result<(), Status>;
 
     /// Returns the valid cluster keys with their certificates in PEM, by epoch.
     fn keys(&self) -> Vec<(u32, String)>;
@@ -29,7 +37,8 @@ pub trait KeyHolder: Send + Sync {
 /// Why fetching the cluster key failed.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrollError {
-    /// The cluster rejects this node, or the server is not part of the expected cluster. Retrying will not help.
+    /// The cluster rejects this node, or the server is not part of the expected cluster. Retrying
+    /// will not help.
     #[error("{0}")]
     Refused(String),
     /// The failure is temporary, so a retry may succeed.
@@ -37,7 +46,8 @@ pub enum EnrollError {
     Unavailable(String),
 }
 
-/// Asks the node at a peer address for the cluster keys, and follows one redirect to the leader. Returns each key's epoch and PEM text.
+/// Asks the node at a peer address for the cluster keys, and follows one redirect to the leader.
+/// Returns each key's epoch and PEM text.
 ///
 /// `certificate` proves this node's identity. An existing member needs no `token`.
 ///
@@ -56,7 +66,9 @@ pub async fn enroll(
                 return Ok(keys.into_iter().map(|key| (key.epoch, key.pem)).collect());
             }
             Outcome::NotLeader(NotLeader { leader }) => {
-                address = leader.ok_or_else(|| unavailable_error(&address, "no leader is known there"))?.peer_address;
+                address = leader
+                    .ok_or_else(|| unavailable_error(&address, "no leader is known there"))?
+                    .peer_address;
             }
         }
     }
@@ -71,9 +83,11 @@ async fn request_keys(
 ) -> Result<Outcome, EnrollError> {
     let endpoint = sched_trust::endpoint(address, trusted, Some(certificate), DIAL_TIMEOUT);
     let endpoint = endpoint.map_err(|e| refused_error(address, e.to_string()))?;
-    let channel = endpoint.connect().await.map_err(|e| match UntrustedServerError::find_in_error_chain(&e) {
-        Some(reason) => refused_error(address, reason.to_string()),
-        None => unavailable_error(address, &root_cause(&e)),
+    let channel = endpoint.connect().await.map_err(|e| {
+        match UntrustedServerError::find_in_error_chain(&e) {
+            Some(reason) => refused_error(address, reason.to_string()),
+            None => unavailable_error(address, &root_cause(&e)),
+        }
     })?;
     let request = EnterRequest { token: token.to_owned() };
     let mut client = EntranceClient::new(channel);
@@ -83,17 +97,19 @@ async fn request_keys(
     reply.outcome.ok_or_else(|| unavailable_error(address, "an empty answer"))
 }
 
-/// Converts the status of a failed call to an error. The codes listed here mean a permanent rejection, and all other codes count as
-/// temporary.
+/// Converts the status of a failed call to an error. The codes listed here mean a permanent
+/// rejection, and all other codes count as temporary.
 fn status_to_error(address: &str, status: &Status) -> EnrollError {
     match status.code() {
-        Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument | Code::FailedPrecondition => {
-            refused_error(address, status.message().to_owned())
-        }
+        Code::Unauthenticated
+        | Code::PermissionDenied
+        | Code::InvalidArgument
+        | Code::FailedPrecondition => refused_error(address, status.message().to_owned()),
         // `Unimplemented` means that the address is a client port, which does not serve this call.
         Code::Unimplemented => refused_error(
             address,
-            "is not a peer address; --join needs those of --peer-listen, by default with port 7500".to_owned(),
+            "is not a peer address; --join needs those of --peer-listen, by default with port 7500"
+                .to_owned(),
         ),
         _ => unavailable_error(address, status.message()),
     }

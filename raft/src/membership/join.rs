@@ -1,16 +1,16 @@
-//! Membership changes after the bootstrap: adding nodes, changing their addresses, and removing them.
+//! Membership changes after the bootstrap: adding nodes, changing their addresses, and removing
+//! them.
 //!
-//! A node can send its request to any member, and is redirected to the leader. Before the leader changes the membership, it checks that it
-//! can reach the node at the given address. So a wrong address is never stored. New nodes join as learners; the caller of this crate
-//! decides which nodes become voters.
+//! A node can send its request to any member, and is redirected to the leader. Before the leader
+//! changes the membership, it checks that it can reach the node at the given address. So a wrong
+//! address is never stored. New nodes join as learners; the caller of this crate decides which
+//! nodes become voters.
 
-use crate::core::{RaftGroup, not_leader_reply};
-use crate::error::RaftError;
-use crate::net::wire;
-use crate::options::{check_address, check_name};
-use crate::reads;
-use crate::role::{BootstrapState, Role};
-use crate::types::{MemberInfo, TypeConfig};
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError as CoreError};
 use openraft::raft::ClientWriteResponse;
@@ -19,30 +19,38 @@ use sched_core::text::hex;
 use sched_proto::peer::join_reply::Outcome;
 use sched_proto::peer::{HelloReply, HelloRequest, JoinReply, JoinRequest, NotLeader};
 use sched_trust::{KeyHash, Peer};
-use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
-/// If a follower hears from no leader for this long, it asks the other nodes whether it is still a member.
+use crate::core::{RaftGroup, not_leader_reply};
+use crate::error::RaftError;
+use crate::net::wire;
+use crate::options::{check_address, check_name};
+use crate::reads;
+use crate::role::{BootstrapState, Role};
+use crate::types::{MemberInfo, TypeConfig};
+
+/// If a follower hears from no leader for this long, it asks the other nodes whether it is still a
+/// member.
 const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause between two join requests.
 const JOIN_RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// Timeout for a membership change. It allows for two quorum rounds, and for a learner to catch up before it votes.
+/// Timeout for a membership change. It allows for two quorum rounds, and for a learner to catch up
+/// before it votes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of one member's reply.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the addresses through which this node joins: the `join` option, or `initial_cluster` if `join` is empty.
+/// Returns the addresses through which this node joins: the `join` option, or `initial_cluster` if
+/// `join` is empty.
 fn join_addresses(core: &RaftGroup) -> &[String] {
     if core.options.join.is_empty() { &core.options.initial_cluster } else { &core.options.join }
 }
 
-/// Returns the id of the cluster to join. Asks the nodes in the `join` option in turn, until one of them reports a cluster id.
+/// Returns the id of the cluster to join. Asks the nodes in the `join` option in turn, until one of
+/// them reports a cluster id.
 pub(crate) async fn find_cluster(core: &RaftGroup) -> [u8; 16] {
     loop {
         let mut waiting = Vec::new();
@@ -60,7 +68,12 @@ pub(crate) async fn find_cluster(core: &RaftGroup) -> [u8; 16] {
 }
 
 /// Publishes why this node is not a member yet, and pauses before the next try.
-pub(super) async fn wait_for_nodes(core: &RaftGroup, waiting: Vec<String>, message: &str, pause: Duration) {
+pub(super) async fn wait_for_nodes(
+    core: &RaftGroup,
+    waiting: Vec<String>,
+    message: &str,
+    pause: Duration,
+) {
     if core.refusal_log.should_log(core.node) {
         tracing::info!(node = core.node, waiting = %waiting.join("; "), "{message}");
     }
@@ -69,7 +82,8 @@ pub(super) async fn wait_for_nodes(core: &RaftGroup, waiting: Vec<String>, messa
     sleep(pause).await;
 }
 
-/// Sends join requests to the configured members, and to the leader they name, until this node is a member.
+/// Sends join requests to the configured members, and to the leader they name, until this node is a
+/// member.
 pub(crate) async fn request_membership(core: &RaftGroup) -> Result<(), RaftError> {
     loop {
         let mut waiting = Vec::new();
@@ -78,7 +92,9 @@ pub(crate) async fn request_membership(core: &RaftGroup) -> Result<(), RaftError
                 Ok(MemberStatus::Member) => return Ok(()),
                 Ok(MemberStatus::Removed) => {
                     core.removed.cancel();
-                    return Err(RaftError::Membership("this node was removed from the cluster".to_owned()));
+                    return Err(RaftError::Membership(
+                        "this node was removed from the cluster".to_owned(),
+                    ));
                 }
                 Err(why) => waiting.push(format!("{address}: {why}")),
             }
@@ -99,11 +115,13 @@ enum MemberStatus {
 enum JoinKind {
     /// The node wants to become a member.
     New,
-    /// The node has been a member before. It wants to update its address, or to check whether it is still a member.
+    /// The node has been a member before. It wants to update its address, or to check whether it is
+    /// still a member.
     Returning,
 }
 
-/// Sends a join request to the member at `address`. If that member redirects to the leader, sends the request there.
+/// Sends a join request to the member at `address`. If that member redirects to the leader, sends
+/// the request there.
 async fn join_via(core: &RaftGroup, address: &str, kind: JoinKind) -> Result<MemberStatus, String> {
     let reply = call_hello(core, address, 0).await?;
     if core.peers.cluster().is_none_or(|cluster| reply.cluster != cluster[..]) {
@@ -119,14 +137,21 @@ async fn join_via(core: &RaftGroup, address: &str, kind: JoinKind) -> Result<Mem
     match outcome {
         Outcome::Joined(_) => Ok(MemberStatus::Member),
         Outcome::Removed(_) => Ok(MemberStatus::Removed),
-        Outcome::NotLeader(NotLeader { leader: Some(_) }) => Err("the leader is changing".to_owned()),
+        Outcome::NotLeader(NotLeader { leader: Some(_) }) => {
+            Err("the leader is changing".to_owned())
+        }
         Outcome::NotLeader(_) => Err("no leader is known there".to_owned()),
         Outcome::Refused(why) => Err(why),
     }
 }
 
 /// Sends a join request to one node.
-async fn send_join(core: &RaftGroup, address: &str, node: u64, kind: JoinKind) -> Result<Outcome, String> {
+async fn send_join(
+    core: &RaftGroup,
+    address: &str,
+    node: u64,
+    kind: JoinKind,
+) -> Result<Outcome, String> {
     let client = core.peers.dial(address, core.member_key(node));
     let mut client = client.map_err(|e| e.to_string())?;
     let request = JoinRequest {
@@ -134,12 +159,19 @@ async fn send_join(core: &RaftGroup, address: &str, node: u64, kind: JoinKind) -
         peer_address: core.options.peer_advertise.clone(),
         was_member: kind == JoinKind::Returning,
     };
-    call_within(JOIN_TIMEOUT, client.join(request)).await?.outcome.ok_or_else(|| "an empty answer".to_owned())
+    call_within(JOIN_TIMEOUT, client.join(request))
+        .await?
+        .outcome
+        .ok_or_else(|| "an empty answer".to_owned())
 }
 
-/// Handles a join request. Only a leader can add the joining node or update that node's address. The key in `sender` has already been
-/// verified through the sender's TLS certificate.
-pub(crate) async fn handle_request(core: &RaftGroup, sender: &Peer, request: &JoinRequest) -> JoinReply {
+/// Handles a join request. Only a leader can add the joining node or update that node's address.
+/// The key in `sender` has already been verified through the sender's TLS certificate.
+pub(crate) async fn handle_request(
+    core: &RaftGroup,
+    sender: &Peer,
+    request: &JoinRequest,
+) -> JoinReply {
     let outcome = match admit_member(core, sender, request).await {
         Ok(MemberStatus::Member) => Outcome::Joined(Default::default()),
         Ok(MemberStatus::Removed) => Outcome::Removed(Default::default()),
@@ -149,20 +181,26 @@ pub(crate) async fn handle_request(core: &RaftGroup, sender: &Peer, request: &Jo
     JoinReply { outcome: Some(outcome) }
 }
 
-async fn admit_member(core: &RaftGroup, sender: &Peer, request: &JoinRequest) -> Result<MemberStatus, RaftError> {
+async fn admit_member(
+    core: &RaftGroup,
+    sender: &Peer,
+    request: &JoinRequest,
+) -> Result<MemberStatus, RaftError> {
     let (node, address) = (sender.node, &request.peer_address);
     check_address("peer_address", address)?;
     // Also check `core.is_removed`, which detects a removal that is committed but not applied yet.
     let is_removed = core.was_removed(node) || (request.was_member && core.is_removed(node));
     if !is_removed {
         if request.was_member && core.is_leader() && core.membership().get_node(&node).is_none() {
-            return Err(RaftError::Membership(format!("the removal of node {node} is not committed yet")));
+            return Err(RaftError::Membership(format!(
+                "the removal of node {node} is not committed yet"
+            )));
         }
         let added = add_or_update_member(core, node, address, Some(sender.key)).await;
         return added.map(|()| MemberStatus::Member);
     }
-    // Confirm leadership before telling the sender that it was removed. This node may have lost leadership without noticing, and a newer
-    // leader may have added the sender to the cluster.
+    // Confirm leadership before telling the sender that it was removed. This node may have lost
+    // leadership without noticing, and a newer leader may have added the sender to the cluster.
     let confirmed = reads::confirm_leadership(core).await;
     confirmed.map_err(|_| RaftError::NotLeader { leader: core.leader() })?;
     if core.refusal_log.should_log(node) {
@@ -171,8 +209,8 @@ async fn admit_member(core: &RaftGroup, sender: &Peer, request: &JoinRequest) ->
     Ok(MemberStatus::Removed)
 }
 
-/// Adds a node to the membership, or updates its address. First checks that the node at `peer_address` has the expected id, and also the
-/// expected `key` if a key is given.
+/// Adds a node to the membership, or updates its address. First checks that the node at
+/// `peer_address` has the expected id, and also the expected `key` if a key is given.
 pub(crate) async fn add_or_update_member(
     core: &RaftGroup,
     node: u64,
@@ -198,22 +236,31 @@ pub(crate) async fn add_or_update_member(
         }
         None if members.len() >= crate::record::MEMBERS_MAX => {
             let max = crate::record::MEMBERS_MAX;
-            return Err(RaftError::Membership(format!("the cluster already has the maximum of {max} members")));
+            return Err(RaftError::Membership(format!(
+                "the cluster already has the maximum of {max} members"
+            )));
         }
         None => ChangeMembers::AddNodes(BTreeMap::from([(node, addresses)])),
     };
     commit_change(core, core.raft.change_membership(change, true)).await
 }
 
-/// Checks that the expected node answers at an address. With a wrong address, two different nodes could vote under the same id.
-async fn verify_address(core: &RaftGroup, node: u64, peer_address: &str) -> Result<MemberInfo, RaftError> {
+/// Checks that the expected node answers at an address. With a wrong address, two different nodes
+/// could vote under the same id.
+async fn verify_address(
+    core: &RaftGroup,
+    node: u64,
+    peer_address: &str,
+) -> Result<MemberInfo, RaftError> {
     check_address("peer_address", peer_address)?;
     let no = |why: String| RaftError::Membership(format!("{peer_address}: {why}"));
     let reply = call_hello(core, peer_address, node).await.map_err(no)?;
     if reply.node != node {
         return Err(no(format!("is node {}, not {node}", reply.node)));
     }
-    if !reply.cluster.is_empty() && core.peers.cluster().is_none_or(|cluster| reply.cluster != cluster[..]) {
+    if !reply.cluster.is_empty()
+        && core.peers.cluster().is_none_or(|cluster| reply.cluster != cluster[..])
+    {
         return Err(no(format!("belongs to another cluster ({})", hex(&reply.cluster))));
     }
     check_address("client_address", &reply.client_address)?;
@@ -227,8 +274,9 @@ async fn verify_address(core: &RaftGroup, node: u64, peer_address: &str) -> Resu
     })
 }
 
-/// Updates the membership when this node's name or address has changed. If this node hears from no leader, it also asks whether it is still
-/// a member. The node has to ask, because it gets no notification if it is removed while it is down.
+/// Updates the membership when this node's name or address has changed. If this node hears from no
+/// leader, it also asks whether it is still a member. The node has to ask, because it gets no
+/// notification if it is removed while it is down.
 pub(crate) async fn maintain_membership(core: &RaftGroup) {
     let mut roles = core.roles.subscribe();
     let mut seen = 0;
@@ -240,7 +288,8 @@ pub(crate) async fn maintain_membership(core: &RaftGroup) {
             (true, true) => Ok(MemberStatus::Member),
             _ if core.is_leader() => {
                 let own = core.own_addresses();
-                let updated = add_or_update_member(core, core.node, &own.peer_address, Some(own.key)).await;
+                let updated =
+                    add_or_update_member(core, core.node, &own.peer_address, Some(own.key)).await;
                 updated.map(|()| MemberStatus::Member).map_err(|e| e.to_string())
             }
             _ => query_own_membership(core).await,
@@ -251,24 +300,33 @@ pub(crate) async fn maintain_membership(core: &RaftGroup) {
                 tracing::error!(node = core.node, "this node was removed from the cluster");
                 return core.removed.cancel();
             }
-            Err(why) if address_current => tracing::debug!(node = core.node, %why, "no messages from a leader"),
+            Err(why) if address_current => {
+                tracing::debug!(node = core.node, %why, "no messages from a leader")
+            }
             Err(why) => {
-                tracing::warn!(node = core.node, %why, "the membership has an old name, address or key of this node");
+                tracing::warn!(
+                    node = core.node,
+                    %why,
+                    "the membership has an old name, address or key of this node"
+                );
             }
         }
         tokio::select! {
             () = sleep(if address_current { CONTACT_CHECK_INTERVAL } else { JOIN_RETRY_PAUSE }) => {}
-            // Retry as soon as the leader changes, because the new leader may accept this node's new address.
+            // Retry as soon as the leader changes, because the new leader may accept this node's
+            // new address.
             changed = roles.changed(), if !address_current => if changed.is_err() { return },
             () = core.stop.cancelled() => return,
         }
     }
 }
 
-/// Finds out whether this node is still a member. Asks the other members in turn, following redirects to the leader, until it gets a reply.
+/// Finds out whether this node is still a member. Asks the other members in turn, following
+/// redirects to the leader, until it gets a reply.
 async fn query_own_membership(core: &RaftGroup) -> Result<MemberStatus, String> {
     let mut failures = Vec::new();
-    for (_, addresses) in core.member_addresses().into_iter().filter(|(node, _)| *node != core.node) {
+    for (_, addresses) in core.member_addresses().into_iter().filter(|(node, _)| *node != core.node)
+    {
         match join_via(core, &addresses.peer_address, JoinKind::Returning).await {
             Ok(status) => return Ok(status),
             Err(why) => failures.push(format!("{}: {why}", addresses.peer_address)),
@@ -277,14 +335,25 @@ async fn query_own_membership(core: &RaftGroup) -> Result<MemberStatus, String> 
     Err(failures.join("; "))
 }
 
-/// Replaces the set of voters. If `retain` is true, former voters stay as learners. Otherwise they are removed.
-pub(crate) async fn change_voters(core: &RaftGroup, voters: &[NodeId], retain: bool) -> Result<(), RaftError> {
+/// Replaces the set of voters. If `retain` is true, former voters stay as learners. Otherwise they
+/// are removed.
+pub(crate) async fn change_voters(
+    core: &RaftGroup,
+    voters: &[NodeId],
+    retain: bool,
+) -> Result<(), RaftError> {
     let voters: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
     let members = core.member_addresses();
     if let Some(unknown) = voters.iter().find(|node| !members.contains_key(node)) {
-        return Err(RaftError::Membership(format!("node {unknown} is not a member; add it as a learner first")));
+        return Err(RaftError::Membership(format!(
+            "node {unknown} is not a member; add it as a learner first"
+        )));
     }
-    commit_change(core, core.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), retain)).await
+    commit_change(
+        core,
+        core.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), retain),
+    )
+    .await
 }
 
 /// See [`crate::Replica::remove`].
@@ -296,31 +365,42 @@ pub(crate) async fn remove(core: &RaftGroup, node: NodeId) -> Result<(), RaftErr
     let nodes = BTreeSet::from([node.0]);
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     if voters == nodes {
-        return Err(RaftError::Membership(format!("node {node} is the only voter; make another node a voter first")));
+        return Err(RaftError::Membership(format!(
+            "node {node} is the only voter; make another node a voter first"
+        )));
     }
     let voter = voters.contains(&node.0);
-    let change = if voter { ChangeMembers::RemoveVoters(nodes) } else { ChangeMembers::RemoveNodes(nodes) };
+    let change =
+        if voter { ChangeMembers::RemoveVoters(nodes) } else { ChangeMembers::RemoveNodes(nodes) };
     commit_change(core, core.raft.change_membership(change, false)).await
 }
 
-type ChangeResult = Result<ClientWriteResponse<TypeConfig>, CoreError<TypeConfig, ClientWriteError<TypeConfig>>>;
+type ChangeResult =
+    Result<ClientWriteResponse<TypeConfig>, CoreError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
 /// Waits until this leader has committed an entry in its own term.
 ///
-/// Until then, a membership change is unsafe, because an earlier leader's change could still be committed instead. If the two changes each
-/// ended the joint consensus phase with a different set of voters, two disjoint quorums could both commit entries. openraft guards against
-/// this by rejecting the change, so this function waits first.
+/// Until then, a membership change is unsafe, because an earlier leader's change could still be
+/// committed instead. If the two changes each ended the joint consensus phase with a different set
+/// of voters, two disjoint quorums could both commit entries. openraft guards against this by
+/// rejecting the change, so this function waits first.
 async fn wait_for_first_commit(core: &RaftGroup) -> Result<(), RaftError> {
-    let is_elected = |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.node.0 == core.node);
+    let is_elected =
+        |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.node.0 == core.node);
     let mut roles = core.roles.subscribe();
     match roles.wait_for(|role| role.leading || !is_elected(role)).await {
         Ok(role) if role.leading => Ok(()),
-        role => Err(RaftError::NotLeader { leader: role.ok().and_then(|role| role.leader.clone()) }),
+        role => {
+            Err(RaftError::NotLeader { leader: role.ok().and_then(|role| role.leader.clone()) })
+        }
     }
 }
 
 /// Proposes a membership change, and waits until it is committed.
-async fn commit_change(core: &RaftGroup, change: impl Future<Output = ChangeResult>) -> Result<(), RaftError> {
+async fn commit_change(
+    core: &RaftGroup,
+    change: impl Future<Output = ChangeResult>,
+) -> Result<(), RaftError> {
     let after_ms = CHANGE_TIMEOUT.as_millis() as u64;
     let change = async {
         wait_for_first_commit(core).await?;
@@ -334,16 +414,23 @@ async fn commit_change(core: &RaftGroup, change: impl Future<Output = ChangeResu
     match done? {
         Ok(_) => Ok(()),
         Err(CoreError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-            Err(RaftError::NotLeader { leader: core.leader().filter(|leader| leader.node.0 != core.node) })
+            Err(RaftError::NotLeader {
+                leader: core.leader().filter(|leader| leader.node.0 != core.node),
+            })
         }
         Err(CoreError::APIError(error)) => Err(RaftError::Membership(error.to_string())),
         Err(CoreError::Fatal(error)) => Err(RaftError::stopped(error)),
     }
 }
 
-/// Asks the node at `address` for its node id and cluster. `to` is the expected node id, or 0 for any node. The call fails if the node has
-/// a different id, or lacks the key that the membership lists for `to`.
-pub(crate) async fn call_hello(core: &RaftGroup, address: &str, to: u64) -> Result<HelloReply, String> {
+/// Asks the node at `address` for its node id and cluster. `to` is the expected node id, or 0 for
+/// any node. The call fails if the node has a different id, or lacks the key that the membership
+/// lists for `to`.
+pub(crate) async fn call_hello(
+    core: &RaftGroup,
+    address: &str,
+    to: u64,
+) -> Result<HelloReply, String> {
     let mut client = core.peers.dial(address, core.member_key(to)).map_err(|e| e.to_string())?;
     call_within(HELLO_TIMEOUT, client.hello(HelloRequest { to })).await
 }
@@ -353,11 +440,13 @@ async fn call_within<T>(
     limit: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, String> {
-    let reply = timeout(limit, call).await.map_err(|_| format!("no answer within {} ms", limit.as_millis()))?;
+    let reply = timeout(limit, call)
+        .await
+        .map_err(|_| format!("no answer within {} ms", limit.as_millis()))?;
     reply.map(tonic::Response::into_inner).map_err(|status| match status.code() {
-        Code::Unimplemented => {
-            "is not a peer port; give the node's --peer-listen address, not that of --listen".to_owned()
-        }
+        Code::Unimplemented => "is not a peer port; give the node's --peer-listen address, not \
+                                that of --listen"
+            .to_owned(),
         Code::FailedPrecondition => status.message().to_owned(),
         code => format!("{code}: {}", status.message()),
     })

@@ -1,41 +1,48 @@
-//! Streams log entries to one follower. Several append requests can be in flight, and their replies arrive in order.
+//! Streams log entries to one follower. Several append requests can be in flight, and their replies
+//! arrive in order.
 //!
-//! A follower gets a new commit index at most once per [`COMMIT_DELAY`], and so applies many entries together. When the commit index
-//! advances and there are no new entries, openraft produces an empty append. Under load, this would double the number of messages. So
-//! openraft is asked for its next append only when the log has new entries, or after the delay. A read on a follower is not slowed by the
-//! delay, because the read's quorum round carries the commit index.
+//! A follower gets a new commit index at most once per [`COMMIT_DELAY`], and so applies many
+//! entries together. When the commit index advances and there are no new entries, openraft produces
+//! an empty append. Under load, this would double the number of messages. So openraft is asked for
+//! its next append only when the log has new entries, or after the delay. A read on a follower is
+//! not slowed by the delay, because the read's quorum round carries the commit index.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{Stream, StreamExt, stream};
+use openraft::OptionalSend;
+use openraft::errors::{NetworkError, RPCError};
+use openraft::raft::AppendEntriesRequest;
+use sched_proto::peer::{AppendReply, AppendRequest, Route};
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 
 use super::pace::Pace;
 use super::peers::Client;
 use super::wire::{RpcError, status_to_rpc_error};
 use super::{DIAL_TIMEOUT, wire};
 use crate::types::{LogId, TypeConfig};
-use futures::{Stream, StreamExt, stream};
-use openraft::OptionalSend;
-use openraft::errors::{NetworkError, RPCError};
-use openraft::raft::AppendEntriesRequest;
-use sched_proto::peer::{AppendReply, AppendRequest, Route};
-use std::collections::VecDeque;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 
 /// Maximum number of appends in flight to one follower: enough to overlap round trips and syncs.
 const IN_FLIGHT_MAX: usize = 32;
-/// Maximum size of the entries in flight to one follower. Limits the memory that a slow follower costs.
+/// Maximum size of the entries in flight to one follower. Limits the memory that a slow follower
+/// costs.
 const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// How long to wait for a follower's reply to an append. After a timeout, the stream is reopened.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the leader delays sending a new commit index to a follower. Clients that watch for changes through a follower see them with
-/// this extra delay.
+/// How long the leader delays sending a new commit index to a follower. Clients that watch for
+/// changes through a follower see them with this extra delay.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
-/// A follower gets the commit index after this many bytes of entries at the latest, so that a new leader has little to apply.
+/// A follower gets the commit index after this many bytes of entries at the latest, so that a new
+/// leader has little to apply.
 const UNANNOUNCED_BYTES_MAX: usize = 256 * 1024;
-/// The load counts as steady after this many appends whose gaps are below the delay of [`Pace`]. That delay then replaces `COMMIT_DELAY`,
-/// because the next append carries the commit index anyway. Running a single task causes fewer appends than this.
+/// The load counts as steady after this many appends whose gaps are below the delay of [`Pace`].
+/// That delay then replaces `COMMIT_DELAY`, because the next append carries the commit index
+/// anyway. Running a single task causes fewer appends than this.
 const APPENDS_FOR_STEADY_LOAD_MIN: u32 = 8;
 
 /// An append request that was sent and has not been answered yet.
@@ -47,7 +54,8 @@ struct InFlightAppend {
 }
 
 struct AppendStream<S, R> {
-    /// The source of append requests. It is `None` once openraft has no more requests for this stream.
+    /// The source of append requests. It is `None` once openraft has no more requests for this
+    /// stream.
     input: Option<S>,
     outbound: Option<mpsc::Sender<AppendRequest>>,
     inbound: R,
@@ -57,7 +65,8 @@ struct AppendStream<S, R> {
     log_end: watch::Receiver<u64>,
     pace: Arc<Pace>,
     follower: u64,
-    /// Whether the follower is [spare](super::spare), judged by its last acknowledgement of entries.
+    /// Whether the follower is [spare](super::spare), judged by its last acknowledgement of
+    /// entries.
     is_spare: bool,
     /// Last entry that was sent.
     sent_end: Option<LogId>,
@@ -65,18 +74,19 @@ struct AppendStream<S, R> {
     announced: Option<(Option<LogId>, Instant)>,
     /// Size of the entries that were sent since then.
     unannounced_bytes: usize,
-    /// Number of non-empty appends sent in quick succession, and the time of the latest such append.
+    /// Number of non-empty appends sent in quick succession, and the time of the latest such
+    /// append.
     streak: (u32, Instant),
     /// Time of the last reply.
     replied_at: Instant,
     ended: bool,
 }
 
-/// Opens a stream of append requests to a peer, and returns the peer's replies. If the peer is too slow, `timeout` is called to create the
-/// error.
+/// Opens a stream of append requests to a peer, and returns the peer's replies. If the peer is too
+/// slow, `timeout` is called to create the error.
 ///
-/// Polling the replies drives the stream. Dropping the returned value ends the stream and releases `input` at once. openraft cannot open
-/// the next stream until `input` is released.
+/// Polling the replies drives the stream. Dropping the returned value ends the stream and releases
+/// `input` at once. openraft cannot open the next stream until `input` is released.
 pub(crate) async fn open_stream<'s, S, T>(
     mut client: Client,
     route: Route,
@@ -84,7 +94,10 @@ pub(crate) async fn open_stream<'s, S, T>(
     log_end: watch::Receiver<u64>,
     pace: Arc<Pace>,
     timeout: T,
-) -> Result<impl Stream<Item = Result<wire::StreamAppendResult, RpcError>> + Send + use<'s, S, T>, RpcError>
+) -> Result<
+    impl Stream<Item = Result<wire::StreamAppendResult, RpcError>> + Send + use<'s, S, T>,
+    RpcError,
+>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     T: Fn(Duration) -> RpcError + Send + Sync + 's,
@@ -96,13 +109,18 @@ where
         // Cannot fail: the channel is new and has room.
         let _ = outbound.try_send(wire::encode_append_request(Some(route), request));
     }
-    let opened = tokio::time::timeout(DIAL_TIMEOUT * 2, client.append_stream(ReceiverStream::new(requests))).await;
-    let inbound = opened.map_err(|_| timeout(DIAL_TIMEOUT * 2))?.map_err(|e| status_to_rpc_error(&e))?.into_inner();
+    let opened =
+        tokio::time::timeout(DIAL_TIMEOUT * 2, client.append_stream(ReceiverStream::new(requests)))
+            .await;
+    let inbound = opened
+        .map_err(|_| timeout(DIAL_TIMEOUT * 2))?
+        .map_err(|e| status_to_rpc_error(&e))?
+        .into_inner();
     let exchange = AppendStream::new(input, outbound, inbound, sent, log_end, pace, follower);
     Ok(stream::unfold((exchange, timeout), |(mut exchange, timeout)| async move {
         let item = exchange.next_reply(&timeout).await?;
-        // Stop after any reply that is not an acknowledgement. The follower closes the stream after such a reply, and openraft will open a
-        // new stream.
+        // Stop after any reply that is not an acknowledgement. The follower closes the stream after
+        // such a reply, and openraft will open a new stream.
         exchange.ended = !matches!(item, Ok(Ok(_)));
         Some((item, (exchange, timeout)))
     }))
@@ -121,7 +139,8 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     R: Stream<Item = Result<AppendReply, Status>> + Unpin,
 {
-    /// Creates the state for a stream that has just been opened. `first` is the append that was already sent, if any.
+    /// Creates the state for a stream that has just been opened. `first` is the append that was
+    /// already sent, if any.
     fn new(
         input: S,
         outbound: mpsc::Sender<AppendRequest>,
@@ -150,7 +169,8 @@ where
         }
     }
 
-    /// Waits for the next reply, and keeps sending append requests while it waits. Returns `None` when the stream has ended.
+    /// Waits for the next reply, and keeps sending append requests while it waits. Returns `None`
+    /// when the stream has ended.
     async fn next_reply(
         &mut self,
         timeout: &impl Fn(Duration) -> RpcError,
@@ -160,13 +180,17 @@ where
                 return None;
             }
             let has_room = self.in_flight.len() < IN_FLIGHT_MAX && self.bytes < IN_FLIGHT_BYTES_MAX;
-            let has_entries = Some(*self.log_end.borrow_and_update()) > self.sent_end.map(|id| id.index());
+            let has_entries =
+                Some(*self.log_end.borrow_and_update()) > self.sent_end.map(|id| id.index());
             let oldest = self.in_flight.front().map(|sent| sent.at);
-            let wake_at = oldest.map_or(self.replied_at + self.commit_delay(), |at| at + REPLY_TIMEOUT);
+            let wake_at =
+                oldest.map_or(self.replied_at + self.commit_delay(), |at| at + REPLY_TIMEOUT);
             let is_quiet = oldest.is_none() && wake_at <= Instant::now();
             let may_send = has_room && (has_entries || is_quiet) && self.input.is_some();
-            let is_held = has_entries && self.is_spare && self.is_load_steady() && !self.pace.is_watched();
-            let held = self.sent_end.filter(|_| is_held).map(|sent| (sent.index(), self.log_end.clone()));
+            let is_held =
+                has_entries && self.is_spare && self.is_load_steady() && !self.pace.is_watched();
+            let held =
+                self.sent_end.filter(|_| is_held).map(|sent| (sent.index(), self.log_end.clone()));
             let next_request = async {
                 if let Some((sent, log_end)) = held {
                     self.pace.spares.wait_for_batch(sent, self.streak.1, log_end).await;
@@ -205,8 +229,8 @@ where
             self.streak = (before.saturating_add(1), sent.at);
         }
         match self.announced {
-            // Keep sending the previous commit index for now. The follower will still get the new index, because another append follows
-            // once these entries are committed.
+            // Keep sending the previous commit index for now. The follower will still get the new
+            // index, because another append follows once these entries are committed.
             Some((commit, at))
                 if sent.at < at + self.commit_delay()
                     && self.unannounced_bytes < UNANNOUNCED_BYTES_MAX
@@ -216,11 +240,14 @@ where
                 request.leader_commit = commit;
                 self.unannounced_bytes += sent.bytes;
             }
-            _ => (self.announced, self.unannounced_bytes) = (Some((request.leader_commit, sent.at)), 0),
+            _ => {
+                (self.announced, self.unannounced_bytes) =
+                    (Some((request.leader_commit, sent.at)), 0)
+            }
         }
         let wire = wire::encode_append_request(None, &request);
-        // The channel is never full, because it has room for all in-flight appends. `try_send` therefore fails only if the stream has
-        // ended.
+        // The channel is never full, because it has room for all in-flight appends. `try_send`
+        // therefore fails only if the stream has ended.
         if self.outbound.as_ref().is_some_and(|outbound| outbound.try_send(wire).is_ok()) {
             self.bytes += sent.bytes;
             self.sent_end = sent.last;
@@ -242,7 +269,8 @@ where
         let sent = self.in_flight.pop_front().ok_or_else(|| broken("a reply without a request"))?;
         self.bytes -= sent.bytes;
         self.replied_at = Instant::now();
-        let result = wire::decode_append_reply(reply, sent.previous, sent.last).map_err(|e| status_to_rpc_error(&e))?;
+        let result = wire::decode_append_reply(reply, sent.previous, sent.last)
+            .map_err(|e| status_to_rpc_error(&e))?;
         if result.is_ok() && sent.bytes > 0 {
             self.is_spare = self.pace.spares.record_acknowledgement(self.follower, sent.last);
         }
@@ -252,12 +280,13 @@ where
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::record::new_vote;
-    use crate::types::{LogEntry, log_id};
     use futures::FutureExt;
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry;
+
+    use super::*;
+    use crate::record::new_vote;
+    use crate::types::{LogEntry, log_id};
 
     type Replies = ReceiverStream<Result<AppendReply, Status>>;
 
@@ -287,7 +316,15 @@ mod tests {
             let ((follower, inbound), (log_end, end)) = (mpsc::channel(8), watch::channel(1));
             let first = Some(InFlightAppend::from_request(&append(0, 1)));
             Self {
-                exchange: AppendStream::new(input.into(), outbound, inbound.into(), first, end, Arc::default(), 2),
+                exchange: AppendStream::new(
+                    input.into(),
+                    outbound,
+                    inbound.into(),
+                    first,
+                    end,
+                    Arc::default(),
+                    2,
+                ),
                 openraft,
                 sent,
                 follower,

@@ -1,26 +1,29 @@
-//! Serves the `Enter` call, which gives the cluster key to nodes that lack it. This is the only call that is open to nodes without a
-//! certificate from the cluster.
+//! Serves the `Enter` call, which gives the cluster key to nodes that lack it. This is the only
+//! call that is open to nodes without a certificate from the cluster.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use sched_proto::peer::enter_reply::Outcome;
+use sched_proto::peer::{self, ClusterKeys, EnterReply, EnterRequest};
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
 
 use crate::core::{RaftGroup, not_leader_reply};
 use crate::membership::enroll::KeyHolder;
 use crate::transport::RemoteEnd;
-use sched_proto::peer::enter_reply::Outcome;
-use sched_proto::peer::{self, ClusterKeys, EnterReply, EnterRequest};
-use std::sync::{Arc, Weak};
-use std::time::Duration;
-use tokio::sync::Semaphore;
-use tonic::{Request, Response, Status};
 
-/// Maximum size of a request. This is ample, because the join token in a request has only about 100 characters.
+/// Maximum size of a request. This is ample, because the join token in a request has only about 100
+/// characters.
 pub(crate) const TOKEN_BYTES_MAX: usize = 1024;
 /// Maximum number of requests at a time.
 const CONCURRENT_ENROLLMENTS_MAX: usize = 8;
-/// A rejected request keeps its concurrency permit for this long. With eight permits, an attacker can guess at most eight tokens per second
-/// on this node.
+/// A rejected request keeps its concurrency permit for this long. With eight permits, an attacker
+/// can guess at most eight tokens per second on this node.
 const DELAY_AFTER_REFUSED_TOKEN: Duration = Duration::from_secs(1);
 
-/// The gRPC service for nodes that lack the cluster key. Like the peer service, it holds only a weak reference, so it does not keep a
-/// stopped replica alive.
+/// The gRPC service for nodes that lack the cluster key. Like the peer service, it holds only a
+/// weak reference, so it does not keep a stopped replica alive.
 #[derive(Clone)]
 pub(crate) struct EnrollService {
     core: Weak<RaftGroup>,
@@ -29,7 +32,10 @@ pub(crate) struct EnrollService {
 
 impl EnrollService {
     pub(crate) fn new(core: &Arc<RaftGroup>) -> Self {
-        Self { core: Arc::downgrade(core), places: Arc::new(Semaphore::new(CONCURRENT_ENROLLMENTS_MAX)) }
+        Self {
+            core: Arc::downgrade(core),
+            places: Arc::new(Semaphore::new(CONCURRENT_ENROLLMENTS_MAX)),
+        }
     }
 }
 
@@ -39,7 +45,9 @@ impl peer::entrance_server::Entrance for EnrollService {
         let core = self.core.upgrade().filter(|core| !core.stop.is_cancelled());
         let core = core.ok_or_else(super::stopping)?;
         let Ok(place) = self.places.clone().try_acquire_owned() else {
-            return Err(Status::resource_exhausted("too many nodes enter at once; try again in a second"));
+            return Err(Status::resource_exhausted(
+                "too many nodes enter at once; try again in a second",
+            ));
         };
         let remote = request.extensions().get::<RemoteEnd>().cloned();
         let token = request.into_inner().token;
@@ -66,7 +74,11 @@ impl peer::entrance_server::Entrance for EnrollService {
     }
 }
 
-async fn handle_enroll(core: &RaftGroup, remote: Option<&RemoteEnd>, token: &str) -> Result<Outcome, Status> {
+async fn handle_enroll(
+    core: &RaftGroup,
+    remote: Option<&RemoteEnd>,
+    token: &str,
+) -> Result<Outcome, Status> {
     let holder = core.options.key_holder.as_deref();
     let holder = holder.ok_or_else(|| Status::unavailable("this node has no cluster key"))?;
     let Some(node) = remote.and_then(RemoteEnd::peer) else {
@@ -78,7 +90,8 @@ async fn handle_enroll(core: &RaftGroup, remote: Option<&RemoteEnd>, token: &str
     }
     if core.was_removed(number) {
         return Err(Status::permission_denied(format!(
-            "node {number} was removed from the cluster; empty its data folder, and use a new token"
+            "node {number} was removed from the cluster; empty its data folder, and use a new \
+             token"
         )));
     }
     if token.is_empty() {
@@ -97,5 +110,7 @@ async fn handle_enroll(core: &RaftGroup, remote: Option<&RemoteEnd>, token: &str
 
 fn cluster_keys_reply(holder: &dyn KeyHolder) -> Outcome {
     let keys = holder.keys().into_iter();
-    Outcome::Keys(ClusterKeys { keys: keys.map(|(epoch, pem)| peer::ClusterKey { epoch, pem }).collect() })
+    Outcome::Keys(ClusterKeys {
+        keys: keys.map(|(epoch, pem)| peer::ClusterKey { epoch, pem }).collect(),
+    })
 }

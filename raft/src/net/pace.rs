@@ -1,13 +1,17 @@
-//! The leader's batching delay. It applies to commands that are not urgent, and to the commit index that followers get.
+//! The leader's batching delay. It applies to commands that are not urgent, and to the commit index
+//! that followers get.
 //!
-//! A message costs far more than a command, so both travel with the next entry. The leader knows its own watchers. A follower reports its
-//! watchers in its read requests, and the delay is then short.
+//! A message costs far more than a command, so both travel with the next entry. The leader knows
+//! its own watchers. A follower reports its watchers in its read requests, and the delay is then
+//! short.
 
-use super::spare::SpareFollowers;
-use parking_lot::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use super::spare::SpareFollowers;
 
 /// The usual delay. From four entries a second on, nothing needs a message of its own.
 const DELAY: Duration = Duration::from_millis(250);

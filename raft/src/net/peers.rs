@@ -1,22 +1,25 @@
-//! Connections to the other members. A connection is opened on first use, and reopened after a failure. The member's host name is resolved
-//! each time.
+//! Connections to the other members. A connection is opened on first use, and reopened after a
+//! failure. The member's host name is resolved each time.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use sched_proto::peer::Route;
+use sched_proto::peer::peer_client::PeerClient;
+use sched_trust::KeyHash;
+use tonic::transport::Error;
 
 use super::MESSAGE_BYTES_MAX;
 use super::acked::AckedPositions;
 use super::refusals::{LogRateLimiter, Refusals};
 use crate::transport::{Channel, Network};
 use crate::types::MemberInfo;
-use parking_lot::Mutex;
-use sched_proto::peer::Route;
-use sched_proto::peer::peer_client::PeerClient;
-use sched_trust::KeyHash;
-use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
-use tonic::transport::Error;
 
 pub(crate) type Client = PeerClient<Channel>;
 
-/// The connections to one member. Each kind of traffic has its own connection, so that urgent messages do not wait behind large messages.
+/// The connections to one member. Each kind of traffic has its own connection, so that urgent
+/// messages do not wait behind large messages.
 #[derive(Clone)]
 pub(crate) struct PeerConnections {
     pub(crate) addresses: MemberInfo,
@@ -69,32 +72,44 @@ impl Peers {
         let _ = self.cluster.set(cluster);
     }
 
-    /// Returns the routing header for a message to node `to`. Returns `None` if this node does not belong to a cluster yet.
+    /// Returns the routing header for a message to node `to`. Returns `None` if this node does not
+    /// belong to a cluster yet.
     pub(crate) fn route(&self, to: u64) -> Option<Route> {
         let cluster = self.cluster()?;
         Some(Route { cluster: cluster.to_vec().into(), from: self.me, to })
     }
 
-    /// Returns the connections to a member. Opens new connections if the member's address or key has changed.
+    /// Returns the connections to a member. Opens new connections if the member's address or key
+    /// has changed.
     ///
     /// # Errors
-    /// Fails if the address is invalid. This is not expected, because addresses are checked before they are added to the membership.
-    pub(crate) fn connect(&self, node: u64, addresses: &MemberInfo) -> Result<PeerConnections, Error> {
+    /// Fails if the address is invalid. This is not expected, because addresses are checked before
+    /// they are added to the membership.
+    pub(crate) fn connect(
+        &self,
+        node: u64,
+        addresses: &MemberInfo,
+    ) -> Result<PeerConnections, Error> {
         let mut peers = self.peers.lock();
-        if let Some(peer) = peers
-            .get(&node)
-            .filter(|peer| peer.addresses.peer_address == addresses.peer_address && peer.addresses.key == addresses.key)
-        {
+        if let Some(peer) = peers.get(&node).filter(|peer| {
+            peer.addresses.peer_address == addresses.peer_address
+                && peer.addresses.key == addresses.key
+        }) {
             return Ok(peer.clone());
         }
         let connect = || self.dial(&addresses.peer_address, Some(addresses.key));
-        let peer =
-            PeerConnections { addresses: addresses.clone(), log: connect()?, control: connect()?, bulk: connect()? };
+        let peer = PeerConnections {
+            addresses: addresses.clone(),
+            log: connect()?,
+            control: connect()?,
+            bulk: connect()?,
+        };
         peers.insert(node, peer.clone());
         Ok(peer)
     }
 
-    /// Returns a client for an address, with this protocol's limits. It connects on first use. See [`Network::connect`] for `key`.
+    /// Returns a client for an address, with this protocol's limits. It connects on first use. See
+    /// [`Network::connect`] for `key`.
     ///
     /// # Errors
     /// Fails if the address is invalid.

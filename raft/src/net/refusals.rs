@@ -1,19 +1,22 @@
 //! Tracks the members that reject this node's messages.
 //!
-//! A member rejects the messages if that member or this node was started with another node's data folder or address. This module suppresses
-//! repeated log lines, because openraft retries forever.
+//! A member rejects the messages if that member or this node was started with another node's data
+//! folder or address. This module suppresses repeated log lines, because openraft retries forever.
 
-use crate::types::MemberInfo;
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use crate::types::MemberInfo;
 
 /// Time before a log line about the same node is repeated.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum interval between log lines about unknown callers from the same IP address.
 pub(crate) const UNKNOWN_PEER_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of senders to remember. A limit is needed because a sender can put arbitrary node ids into its messages.
+/// Maximum number of senders to remember. A limit is needed because a sender can put arbitrary node
+/// ids into its messages.
 const SENDERS_MAX: usize = 64;
 
 /// Records why members reject this node's messages, keyed by the member's node id.
@@ -92,7 +95,11 @@ mod tests {
         refusals.record(1, "a:1", "no");
         refusals.record(2, "b:1", "neither");
         assert_eq!(refusals.reason(1).as_deref(), Some("no"));
-        assert!(!refusals.logged.should_log(1) && !refusals.logged.should_log(2) && refusals.logged.should_log(3));
+        assert!(
+            !refusals.logged.should_log(1)
+                && !refusals.logged.should_log(2)
+                && refusals.logged.should_log(3)
+        );
         tokio::time::advance(LOG_INTERVAL).await;
         assert!(refusals.logged.should_log(1));
         refusals.clear(1);

@@ -1,18 +1,21 @@
 //! Decides who may send peer messages to this node.
 //!
-//! A member is recognized by the node id and key that the membership lists. Any other sender needs a certificate issued by the cluster.
-//! Such a sender may want to join. It may also be a new member that is still unknown here, because this node's log is behind. A new member
-//! must not be rejected. Otherwise this node could never catch up with a leader that joined later, and might deny its vote to the only node
-//! that can lead.
+//! A member is recognized by the node id and key that the membership lists. Any other sender needs
+//! a certificate issued by the cluster. Such a sender may want to join. It may also be a new member
+//! that is still unknown here, because this node's log is behind. A new member must not be
+//! rejected. Otherwise this node could never catch up with a leader that joined later, and might
+//! deny its vote to the only node that can lead.
 //!
 //! A removed member still has a cluster certificate, but may only ask whether it is a member.
 
-use crate::core::RaftGroup;
-use crate::transport::RemoteEnd;
-use sched_trust::Peer;
 use std::sync::{Arc, Weak};
+
+use sched_trust::Peer;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
+
+use crate::core::RaftGroup;
+use crate::transport::RemoteEnd;
 
 /// Rejects calls from unauthenticated peers before their messages are read.
 #[derive(Clone)]
@@ -41,8 +44,8 @@ pub(crate) fn request_remote<T>(request: &Request<T>) -> Result<RemoteEnd, Statu
     remote.ok_or_else(|| Status::internal("the network does not say who sent the request"))
 }
 
-/// Checks that the claimed sender `from` is the node that opened the connection, and that this sender has not been removed from the
-/// cluster.
+/// Checks that the claimed sender `from` is the node that opened the connection, and that this
+/// sender has not been removed from the cluster.
 pub(crate) fn check_member(core: &RaftGroup, remote: &RemoteEnd, from: u64) -> Result<(), Status> {
     let peer = check_sender(core, remote, from)?;
     if core.was_removed(peer.node) {
@@ -53,11 +56,17 @@ pub(crate) fn check_member(core: &RaftGroup, remote: &RemoteEnd, from: u64) -> R
 }
 
 /// Like [`check_member`], but also accepts a sender that was removed from the cluster.
-pub(crate) fn check_sender(core: &RaftGroup, remote: &RemoteEnd, from: u64) -> Result<Peer, Status> {
-    let peer = authenticate_peer(core, Some(remote)).map_err(|why| refuse_and_close(core, Some(remote), why))?;
+pub(crate) fn check_sender(
+    core: &RaftGroup,
+    remote: &RemoteEnd,
+    from: u64,
+) -> Result<Peer, Status> {
+    let peer = authenticate_peer(core, Some(remote))
+        .map_err(|why| refuse_and_close(core, Some(remote), why))?;
     if peer.node != from {
         let why = format!(
-            "a message says that it comes from node {from}, but its sender has the certificate of node {}",
+            "a message says that it comes from node {from}, but its sender has the certificate \
+             of node {}",
             peer.node
         );
         return Err(refuse_and_close(core, Some(remote), why));
@@ -66,7 +75,8 @@ pub(crate) fn check_sender(core: &RaftGroup, remote: &RemoteEnd, from: u64) -> R
     Ok(peer)
 }
 
-/// Returns the node that opened a connection. If that node is not allowed to send messages, the error says why.
+/// Returns the node that opened a connection. If that node is not allowed to send messages, the
+/// error says why.
 fn authenticate_peer(core: &RaftGroup, remote: Option<&RemoteEnd>) -> Result<Peer, String> {
     let Some(peer) = remote.and_then(RemoteEnd::peer) else {
         return Err("the sender has shown no node's certificate".to_owned());
@@ -75,12 +85,14 @@ fn authenticate_peer(core: &RaftGroup, remote: Option<&RemoteEnd>) -> Result<Pee
     match core.member_key(node) {
         Some(key) if key == peer.key => Ok(peer),
         Some(key) => Err(format!(
-            "the sender's key is {}, but that of node {node} is {key}; if node {node} has lost its key, remove it from the cluster, and add \
-             it again with an empty data folder",
+            "the sender's key is {}, but that of node {node} is {key}; if node {node} has lost \
+             its key, remove it from the cluster, and add it again with an empty data folder",
             peer.key
         )),
         None if peer.is_certified => Ok(peer),
-        None => Err(format!("the sender says that it is node {node}, but has no certificate of this cluster")),
+        None => Err(format!(
+            "the sender says that it is node {node}, but has no certificate of this cluster"
+        )),
     }
 }
 

@@ -1,5 +1,25 @@
-//! The gRPC service that other nodes (peers) call. It checks the sender and the intended receiver of every call. Invalid input ends only
-//! the call or stream that carried it.
+//! The gRPC service that other nodes (peers) call. It checks the sender and the intended receiver
+//! of every call. Invalid input ends only the call or stream that carried it.
+
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::{Stream, StreamExt, future, stream};
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::Fatal;
+use parking_lot::Mutex;
+use sched_core::text::hex;
+use sched_proto::peer::snapshot_part::Part;
+use sched_proto::peer::{
+    self, AppendReply, AppendRequest, HelloReply, HelloRequest, JoinReply, JoinRequest,
+    ReadIndexReply, ReadIndexRequest, Route, SnapshotPart, SnapshotReply, TransferLeaderReply,
+    TransferLeaderRequest, VoteReply, VoteRequest,
+};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tonic::{Request, Response, Status, Streaming};
 
 use super::senders::{check_member, check_sender, request_remote};
 use super::{CALL_TIMEOUT, snapshot, stopping, wire};
@@ -12,27 +32,9 @@ use crate::membership::join;
 use crate::transport::RemoteEnd;
 use crate::types::{LogId, TypeConfig, Vote};
 use crate::{election, reads};
-use futures::{Stream, StreamExt, future, stream};
-use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::Fatal;
-use parking_lot::Mutex;
-use sched_core::text::hex;
-use sched_proto::peer::snapshot_part::Part;
-use sched_proto::peer::{
-    self, AppendReply, AppendRequest, HelloReply, HelloRequest, JoinReply, JoinRequest, ReadIndexReply,
-    ReadIndexRequest, Route, SnapshotPart, SnapshotReply, TransferLeaderReply, TransferLeaderRequest, VoteReply,
-    VoteRequest,
-};
-use std::pin::Pin;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
-use std::time::Duration;
-use tokio::sync::Semaphore;
-use tokio::time::timeout;
-use tonic::{Request, Response, Status, Streaming};
 
-/// The peer service of one replica. It holds only a weak reference to the Raft group, so that a connection does not keep a stopped
-/// replica's data folder in use.
+/// The peer service of one replica. It holds only a weak reference to the Raft group, so that a
+/// connection does not keep a stopped replica's data folder in use.
 #[derive(Clone)]
 pub(crate) struct Service {
     core: Weak<RaftGroup>,
@@ -40,10 +42,12 @@ pub(crate) struct Service {
     receiving: Arc<Semaphore>,
 }
 
-/// Advice that is added to the error when a message reaches the wrong node. The advice blames neither the sender nor the receiver, because
-/// only an operator can tell which node is misconfigured.
-const WRONG_NODE_ADVICE: &str = "one of the two nodes was started with the data folder or address of another: stop it, and start it \
-     with its own folder, or with an empty one and --join";
+/// Advice that is added to the error when a message reaches the wrong node. The advice blames
+/// neither the sender nor the receiver, because only an operator can tell which node is
+/// misconfigured.
+const WRONG_NODE_ADVICE: &str = "one of the two nodes was started with the data folder or \
+                                 address of another: stop it, and start it with its own folder, \
+                                 or with an empty one and --join";
 
 /// Maximum time that the reply to a heartbeat waits for this node's disk.
 const HEARTBEAT_DISK_WAIT_MAX: Duration = Duration::from_millis(10);
@@ -55,8 +59,13 @@ impl Service {
         Self { core: Arc::downgrade(core), receiving: Arc::new(Semaphore::new(1)) }
     }
 
-    /// Returns the replica and the message of a call, after checking the route and the sender of the message.
-    fn accept<T>(&self, request: Request<T>, route: fn(&T) -> &Option<Route>) -> Result<(Arc<RaftGroup>, T), Status> {
+    /// Returns the replica and the message of a call, after checking the route and the sender of
+    /// the message.
+    fn accept<T>(
+        &self,
+        request: Request<T>,
+        route: fn(&T) -> &Option<Route>,
+    ) -> Result<(Arc<RaftGroup>, T), Status> {
         let (core, remote) = (self.core()?, request_remote(&request)?);
         check_route_and_sender(&core, &remote, route(request.get_ref()).as_ref())?;
         Ok((core, request.into_inner()))
@@ -69,7 +78,11 @@ impl Service {
 }
 
 /// Checks that a message is for this node, and comes from a node that may send it.
-fn check_route_and_sender(core: &RaftGroup, remote: &RemoteEnd, route: Option<&Route>) -> Result<(), Status> {
+fn check_route_and_sender(
+    core: &RaftGroup,
+    remote: &RemoteEnd,
+    route: Option<&Route>,
+) -> Result<(), Status> {
     let route = check_receiver(core, route)?;
     check_member(core, remote, route.from)
 }
@@ -81,7 +94,12 @@ fn check_receiver<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a 
         core.board.counters.lock().peer_refused += 1;
         let from = route.map_or(0, |route| route.from);
         if core.refusal_log.should_log(from) {
-            tracing::warn!(node = core.node, from, why = status.message(), "a peer's message was refused");
+            tracing::warn!(
+                node = core.node,
+                from,
+                why = status.message(),
+                "a peer's message was refused"
+            );
         }
     }
     checked
@@ -97,11 +115,13 @@ fn check_route<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a Rou
     };
     if route.cluster != cluster[..] {
         return no(format!(
-            "this is node {} of cluster {}, the message comes from node {} of cluster {}; {WRONG_NODE_ADVICE}",
+            "this is node {} of cluster {}, the message comes from node {} of cluster {}; \
+             {WRONG_NODE_ADVICE}",
             core.node,
             hex(&cluster),
             route.from,
-            // Show only 16 bytes, the length of a valid cluster id, because the sender may have sent arbitrary data.
+            // Show only 16 bytes, the length of a valid cluster id, because the sender may have
+            // sent arbitrary data.
             hex(route.cluster.get(..16).unwrap_or(&route.cluster))
         ));
     }
@@ -124,14 +144,20 @@ impl peer::peer_server::Peer for Service {
         let core = self.core()?;
         let request = request.into_inner();
         if request.to != 0 && request.to != core.node {
-            return Err(Status::failed_precondition(format!("this is node {}, not {}", core.node, request.to)));
+            return Err(Status::failed_precondition(format!(
+                "this is node {}, not {}",
+                core.node, request.to
+            )));
         }
         let mut initial_cluster = core.options.initial_cluster.clone();
         initial_cluster.sort();
         Ok(Response::new(HelloReply {
             node: core.node,
             cluster: core.peers.cluster().map(|c| c.to_vec()).unwrap_or_default().into(),
-            agreed: current_agreement(&core).map(|a| a.cluster_id().to_vec()).unwrap_or_default().into(),
+            agreed: current_agreement(&core)
+                .map(|a| a.cluster_id().to_vec())
+                .unwrap_or_default()
+                .into(),
             initial_cluster,
             client_address: core.options.client_advertise.clone(),
             name: core.options.name.clone(),
@@ -141,25 +167,35 @@ impl peer::peer_server::Peer for Service {
 
     type AppendStreamStream = Replies;
 
-    async fn append_stream(&self, request: Request<Streaming<AppendRequest>>) -> Result<Response<Replies>, Status> {
+    async fn append_stream(
+        &self,
+        request: Request<Streaming<AppendRequest>>,
+    ) -> Result<Response<Replies>, Status> {
         let (core, remote) = (self.core()?, request_remote(&request)?);
         Ok(Response::new(append_stream(core, remote, request.into_inner()).await))
     }
 
     type AppendStream = Replies;
 
-    async fn append(&self, request: Request<Streaming<AppendRequest>>) -> Result<Response<Replies>, Status> {
+    async fn append(
+        &self,
+        request: Request<Streaming<AppendRequest>>,
+    ) -> Result<Response<Replies>, Status> {
         let (core, remote) = (self.core()?, request_remote(&request)?);
         let mut inbound = request.into_inner();
-        let first = timeout(CALL_TIMEOUT, inbound.message()).await.unwrap_or(Ok(None))?.unwrap_or_default();
+        let first =
+            timeout(CALL_TIMEOUT, inbound.message()).await.unwrap_or(Ok(None))?.unwrap_or_default();
         let from = check_receiver(&core, first.route.as_ref())?.from;
-        let mut heartbeats = HeartbeatStream { service: self.clone(), remote, from, accepted: None };
+        let mut heartbeats =
+            HeartbeatStream { service: self.clone(), remote, from, accepted: None };
         let reply = heartbeats.answer(first).await?;
-        let others = stream::try_unfold((inbound, heartbeats), |(mut inbound, mut heartbeats)| async move {
-            let Some(request) = inbound.message().await? else { return Ok(None) };
-            Ok(Some((heartbeats.answer(request).await?, (inbound, heartbeats))))
-        });
-        let replies = stream::iter([Ok(reply)]).chain(others).take_until(core.stop.clone().cancelled_owned());
+        let others =
+            stream::try_unfold((inbound, heartbeats), |(mut inbound, mut heartbeats)| async move {
+                let Some(request) = inbound.message().await? else { return Ok(None) };
+                Ok(Some((heartbeats.answer(request).await?, (inbound, heartbeats))))
+            });
+        let replies =
+            stream::iter([Ok(reply)]).chain(others).take_until(core.stop.clone().cancelled_owned());
         Ok(Response::new(Box::pin(replies)))
     }
 
@@ -168,12 +204,18 @@ impl peer::peer_server::Peer for Service {
         let is_transfer = request.transfer;
         let mut request = wire::decode_vote_request(&request)?;
         if !is_transfer && core.timers.has_leader() {
-            return Ok(Response::new(wire::encode_vote_reply(&election::denied_vote_response(&core))));
+            return Ok(Response::new(wire::encode_vote_reply(&election::denied_vote_response(
+                &core,
+            ))));
         }
-        // Mark the request as a leadership transfer, so that openraft ignores its own leader lease, which is longer than the lease checked
-        // above. The mark has no other effect.
+        // Mark the request as a leadership transfer, so that openraft ignores its own leader lease,
+        // which is longer than the lease checked above. The mark has no other effect.
         request.leadership_transfer_from = core.timers.vote();
-        let reply = core.raft.vote(request).await.map_err(|e| Status::unavailable(format!("consensus: {e}")))?;
+        let reply = core
+            .raft
+            .vote(request)
+            .await
+            .map_err(|e| Status::unavailable(format!("consensus: {e}")))?;
         Ok(Response::new(wire::encode_vote_reply(&reply)))
     }
 
@@ -197,7 +239,10 @@ impl peer::peer_server::Peer for Service {
         Ok(Response::new(TransferLeaderReply {}))
     }
 
-    async fn snapshot(&self, request: Request<Streaming<SnapshotPart>>) -> Result<Response<SnapshotReply>, Status> {
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<SnapshotPart>>,
+    ) -> Result<Response<SnapshotReply>, Status> {
         let (core, remote) = (self.core()?, request_remote(&request)?);
         let Ok(_one) = self.receiving.clone().try_acquire_owned() else {
             return Err(Status::resource_exhausted("another snapshot is being received"));
@@ -209,7 +254,10 @@ impl peer::peer_server::Peer for Service {
         }
     }
 
-    async fn read_index(&self, request: Request<ReadIndexRequest>) -> Result<Response<ReadIndexReply>, Status> {
+    async fn read_index(
+        &self,
+        request: Request<ReadIndexRequest>,
+    ) -> Result<Response<ReadIndexReply>, Status> {
         use peer::read_index_reply::Outcome;
         let (core, request) = self.accept(request, |request| &request.route)?;
         core.factory.pace.spares.suspend();
@@ -219,12 +267,18 @@ impl peer::peer_server::Peer for Service {
         }
         let outcome = match reads::read_index_for_peer(&core).await {
             Ok(index) => {
-                // The term need not be exact. Only the index matters, because all nodes apply the same entries up to a committed index.
-                let last = index.map(|index| peer::Position { term: core.roles.borrow().term, index });
+                // The term need not be exact. Only the index matters, because all nodes apply the
+                // same entries up to a committed index.
+                let last =
+                    index.map(|index| peer::Position { term: core.roles.borrow().term, index });
                 Outcome::Read(peer::Accepted { last })
             }
-            Err(ProposeError::NotLeader { leader }) => Outcome::NotLeader(not_leader_reply(&core, leader)),
-            Err(ProposeError::Overloaded { .. }) => return Err(Status::resource_exhausted("too many reads wait")),
+            Err(ProposeError::NotLeader { leader }) => {
+                Outcome::NotLeader(not_leader_reply(&core, leader))
+            }
+            Err(ProposeError::Overloaded { .. }) => {
+                return Err(Status::resource_exhausted("too many reads wait"));
+            }
             Err(_) => return Err(stopping()),
         };
         Ok(Response::new(ReadIndexReply { outcome: Some(outcome) }))
@@ -234,7 +288,8 @@ impl peer::peer_server::Peer for Service {
         let (core, remote) = (self.core()?, request_remote(&request)?);
         let request = request.into_inner();
         let route = check_receiver(&core, request.route.as_ref())?;
-        // The sender need not be a member, because a removed node uses this call to ask whether it is still a member.
+        // The sender need not be a member, because a removed node uses this call to ask whether it
+        // is still a member.
         let sender = check_sender(&core, &remote, route.from)?;
         Ok(Response::new(join::handle_request(&core, &sender, &request).await))
     }
@@ -252,39 +307,50 @@ struct HeartbeatStream {
 impl HeartbeatStream {
     async fn answer(&mut self, request: AppendRequest) -> Result<AppendReply, Status> {
         let core = self.service.core()?;
-        // Check membership for every message, because the sender may be removed from the cluster while the stream is open.
+        // Check membership for every message, because the sender may be removed from the cluster
+        // while the stream is open.
         check_member(&core, &self.remote, self.from)?;
         let append = wire::decode_append_request(request)?;
         core.leader_contacts.fetch_add(1, Ordering::Relaxed);
         core.timers.record_leader_contact(&append.vote);
-        let (leader, known, is_heartbeat) = (append.vote, append.prev_log_id, append.entries.is_empty());
+        let (leader, known, is_heartbeat) =
+            (append.vote, append.prev_log_id, append.entries.is_empty());
         let content = is_heartbeat.then_some((leader, known, append.leader_commit));
         // An idle leader repeats the same heartbeat, which tells openraft nothing new.
         if is_heartbeat && content == self.accepted && core.timers.is_following(&leader) {
             return Ok(wire::encode_append_reply(&Ok(known)));
         }
-        // Pass the request to openraft as a stream with one item, because only its stream API reports the position of a log conflict.
+        // Pass the request to openraft as a stream with one item, because only its stream API
+        // reports the position of a log conflict.
         let replies = core.stream_append(stream::iter([append])).await;
         let mut replies = std::pin::pin!(replies);
         let reply = match timeout(HEARTBEAT_DISK_WAIT_MAX, replies.next()).await {
-            // Answer the heartbeat here, because openraft does not reply while it waits for the disk. This is safe, because the reply
-            // claims only two things: this node has voted for no other leader, and it has an entry that it already acknowledged.
+            // Answer the heartbeat here, because openraft does not reply while it waits for the
+            // disk. This is safe, because the reply claims only two things: this node has voted for
+            // no other leader, and it has an entry that it already acknowledged.
             Err(_) if is_heartbeat && core.timers.is_following(&leader) => {
                 return Ok(wire::encode_append_reply(&Ok(known)));
             }
             Err(_) => timeout(CALL_TIMEOUT, replies.next()).await,
             reply => reply,
         };
-        let reply = reply.map_err(|_| Status::deadline_exceeded("the append was not written in time"))?;
-        let result =
-            reply.ok_or_else(|| Status::unavailable("consensus has stopped"))?.map_err(|e| fatal_status(&e))?;
+        let reply =
+            reply.map_err(|_| Status::deadline_exceeded("the append was not written in time"))?;
+        let result = reply
+            .ok_or_else(|| Status::unavailable("consensus has stopped"))?
+            .map_err(|e| fatal_status(&e))?;
         self.accepted = content.filter(|_| result.is_ok());
         Ok(wire::encode_append_reply(&result))
     }
 }
 
-/// Passes a stream of appends to openraft and returns its replies. Ends at the first invalid message.
-async fn append_stream(core: Arc<RaftGroup>, remote: RemoteEnd, inbound: Streaming<AppendRequest>) -> Replies {
+/// Passes a stream of appends to openraft and returns its replies. Ends at the first invalid
+/// message.
+async fn append_stream(
+    core: Arc<RaftGroup>,
+    remote: RemoteEnd,
+    inbound: Streaming<AppendRequest>,
+) -> Replies {
     let bad = Arc::new(Mutex::new(None));
     let appends = {
         let (core, bad) = (Arc::downgrade(&core), bad.clone());
@@ -312,8 +378,8 @@ async fn append_stream(core: Arc<RaftGroup>, remote: RemoteEnd, inbound: Streami
     Box::pin(replies.chain(final_error).take_until(stop))
 }
 
-/// Returns the next append request from the stream. Only the stream's first message identifies the sending node, so this function saves
-/// that node's id in `sender` for the later messages.
+/// Returns the next append request from the stream. Only the stream's first message identifies the
+/// sending node, so this function saves that node's id in `sender` for the later messages.
 async fn next_append(
     core: &Weak<RaftGroup>,
     remote: &RemoteEnd,
@@ -328,7 +394,8 @@ async fn next_append(
         Some(from) => from,
         None => check_receiver(&core, request.route.as_ref())?.from,
     };
-    // Check membership for every message, because the sender may be removed from the cluster while the stream is open.
+    // Check membership for every message, because the sender may be removed from the cluster while
+    // the stream is open.
     check_member(&core, remote, from)?;
     *sender = Some(from);
     core.leader_contacts.fetch_add(1, Ordering::Relaxed);
@@ -338,13 +405,15 @@ async fn next_append(
     Ok(Some(append))
 }
 
-/// Waits until at most [`UNAPPLIED_BYTES_MAX`] bytes of committed entries are left to apply. Uncommitted entries do not count, because
-/// committing them may require this node to process the next append request first.
+/// Waits until at most [`UNAPPLIED_BYTES_MAX`] bytes of committed entries are left to apply.
+/// Uncommitted entries do not count, because committing them may require this node to process the
+/// next append request first.
 async fn wait_for_apply(core: &RaftGroup) -> Result<(), Status> {
     let (sizes, mut applied) = (core.log.sizes(), core.board.applied.subscribe());
     let committed = core.log_store.committed().map_or(0, |at| at.index);
-    let has_room =
-        applied.wait_for(|at| sizes.bytes_after(at.index) <= sizes.bytes_after(committed) + UNAPPLIED_BYTES_MAX);
+    let has_room = applied.wait_for(|at| {
+        sizes.bytes_after(at.index) <= sizes.bytes_after(committed) + UNAPPLIED_BYTES_MAX
+    });
     match core.stop.run_until_cancelled(timeout(CALL_TIMEOUT, has_room)).await {
         Some(Ok(Ok(_))) => Ok(()),
         _ => Err(Status::unavailable("earlier entries are not applied yet")),
@@ -363,14 +432,21 @@ async fn receive_snapshot(
     let vote = wire::decode_ballot(head.ballot.as_ref())?;
     let own = core.raft.server_metrics().borrow_watched().vote;
     if own > vote {
-        // The sender is an outdated leader. Reply with the newer vote now, so that it does not send the whole snapshot in vain.
+        // The sender is an outdated leader. Reply with the newer vote now, so that it does not send
+        // the whole snapshot in vain.
         return Ok(SnapshotReply { ballot: Some(wire::encode_ballot(&own)) });
     }
     let manifest = snapshot::decode_manifest(&head)?;
     let meta = to_snapshot_meta(&manifest.applied).map_err(Status::invalid_argument)?;
-    tracing::info!(node = core.node, snapshot = %manifest.id, bytes = manifest.total_bytes(), "receiving a snapshot");
+    tracing::info!(
+        node = core.node,
+        snapshot = %manifest.id,
+        bytes = manifest.total_bytes(),
+        "receiving a snapshot"
+    );
     let received = snapshot::receive(&core.snapshots, manifest, inbound).await?;
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(received) };
-    let response = core.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| fatal_status(&e))?;
+    let response =
+        core.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| fatal_status(&e))?;
     Ok(SnapshotReply { ballot: Some(wire::encode_ballot(&response.vote)) })
 }

@@ -1,29 +1,34 @@
-//! Snapshot transfer: the manifest, then the files in order and in chunks. Sizes and hashes are checked before installation.
+//! Snapshot transfer: the manifest, then the files in order and in chunks. Sizes and hashes are
+//! checked before installation.
 
-use super::peers::Client;
-use super::wire::{self, RpcError, status_to_rpc_error};
-use crate::types::Vote;
+use std::sync::Arc;
+use std::time::Duration;
+
 use openraft::errors::{NetworkError, RPCError};
 use sched_proto::peer::snapshot_part::Part;
 use sched_proto::peer::{Route, SnapshotChunk, SnapshotHead, SnapshotPart};
-use sched_storage::{Manifest, RateLimiter, ReceivedSnapshot, SnapshotReader, Snapshots, StorageError, offload};
-use std::sync::Arc;
-use std::time::Duration;
+use sched_storage::{
+    Manifest, RateLimiter, ReceivedSnapshot, SnapshotReader, Snapshots, StorageError, offload,
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use super::peers::Client;
+use super::wire::{self, RpcError, status_to_rpc_error};
+use crate::types::Vote;
+
 /// Maximum chunk size.
 pub(crate) const CHUNK_BYTES: usize = 512 * 1024;
-/// Maximum rate of a snapshot transfer. An unlimited transfer would delay log writes on both nodes. With a much lower limit, the snapshot
-/// could be outdated before it is installed.
+/// Maximum rate of a snapshot transfer. An unlimited transfer would delay log writes on both nodes.
+/// With a much lower limit, the snapshot could be outdated before it is installed.
 const BYTES_PER_SECOND: u32 = 128 << 20;
 /// Number of chunks that may be read from disk before the network is ready to send them.
 const READ_AHEAD_CHUNKS: usize = 4;
 /// If no chunk is transferred for this long, the other end of the transfer is treated as gone.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the receiver may take to hash, sync and install the snapshot after the last chunk. This is ample, because these steps run at
-/// disk speed and the tables are at most a few GiB in size.
+/// How long the receiver may take to hash, sync and install the snapshot after the last chunk. This
+/// is ample, because these steps run at disk speed and the tables are at most a few GiB in size.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Sends a stored snapshot and returns the receiver's vote.
@@ -53,7 +58,8 @@ pub(crate) async fn send(
             result = &mut feed, if !fed => match result {
                 Ok(()) => fed = true,
                 Err(SendPartsError::Stalled) => return Err(timeout(STALL_TIMEOUT)),
-                // The receiver has stopped reading the snapshot. Keep waiting for `call`, whose result gives the reason.
+                // The receiver has stopped reading the snapshot. Keep waiting for `call`, whose
+                // result gives the reason.
                 Err(SendPartsError::Closed) => fed = true,
                 Err(SendPartsError::Read(why)) => return Err(RPCError::Network(NetworkError::from_string(why))),
             },
@@ -93,7 +99,10 @@ async fn send_parts(
                 .map_err(|e| SendPartsError::Read(e.to_string()))?
                 .map_err(|e| SendPartsError::Read(e.to_string()))?;
             if data.is_empty() {
-                return Err(SendPartsError::Read(format!("{} ends at {offset} instead of {}", file.name, file.size)));
+                return Err(SendPartsError::Read(format!(
+                    "{} ends at {offset} instead of {}",
+                    file.name, file.size
+                )));
             }
             let chunk = SnapshotChunk { file: number, offset, data: data.clone() };
             offset += data.len() as u64;
@@ -104,13 +113,16 @@ async fn send_parts(
     Ok(())
 }
 
-/// Decodes the manifest in a snapshot head. Decoding checks the names, sizes and number of its files.
+/// Decodes the manifest in a snapshot head. Decoding checks the names, sizes and number of its
+/// files.
 pub(crate) fn decode_manifest(head: &SnapshotHead) -> Result<Manifest, Status> {
     Manifest::decode(&head.manifest).map_err(|e| Status::invalid_argument(format!("manifest: {e}")))
 }
 
 /// Returns the next part of a snapshot. Fails if the sender has stalled.
-pub(crate) async fn next_part(inbound: &mut Streaming<SnapshotPart>) -> Result<Option<Part>, Status> {
+pub(crate) async fn next_part(
+    inbound: &mut Streaming<SnapshotPart>,
+) -> Result<Option<Part>, Status> {
     let message = tokio::time::timeout(STALL_TIMEOUT, inbound.message()).await;
     match message.map_err(|_| Status::deadline_exceeded("the snapshot sender stalled"))?? {
         None => Ok(None),
@@ -119,7 +131,8 @@ pub(crate) async fn next_part(inbound: &mut Streaming<SnapshotPart>) -> Result<O
     }
 }
 
-/// Receives and checks all chunks of a snapshot. The caller has already read the stream's first message, the head.
+/// Receives and checks all chunks of a snapshot. The caller has already read the stream's first
+/// message, the head.
 pub(crate) async fn receive(
     snapshots: &Arc<dyn Snapshots>,
     manifest: Manifest,
@@ -133,14 +146,18 @@ pub(crate) async fn receive(
             return Err(Status::invalid_argument("unexpected second head"));
         };
         let name = files.get(chunk.file as usize).map(|file| file.name.clone());
-        let name = name.ok_or_else(|| Status::invalid_argument(format!("there is no file {}", chunk.file)))?;
-        writer = run_blocking(move || writer.write_chunk(&name, chunk.offset, &chunk.data).map(|()| writer)).await?;
+        let name = name
+            .ok_or_else(|| Status::invalid_argument(format!("there is no file {}", chunk.file)))?;
+        writer = run_blocking(move || {
+            writer.write_chunk(&name, chunk.offset, &chunk.data).map(|()| writer)
+        })
+        .await?;
     }
     run_blocking(move || writer.finish()).await
 }
 
-/// Runs blocking work on its own thread. An error aborts the snapshot transfer but does not stop the node, because the node's data has not
-/// been changed yet.
+/// Runs blocking work on its own thread. An error aborts the snapshot transfer but does not stop
+/// the node, because the node's data has not been changed yet.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, Status> {

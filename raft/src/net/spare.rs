@@ -1,23 +1,29 @@
-//! In a steady load, only the fastest quorum gets each entry at once. The other voters are *spare*, and get their entries in batches.
+//! In a steady load, only the fastest quorum gets each entry at once. The other voters are *spare*,
+//! and get their entries in batches.
 //!
-//! That saves a spare follower most of its messages and syncs. It is the "thrifty" mode of Moraru, Andersen and Kaminsky, "There Is More
-//! Consensus in Egalitarian Parliaments" (2013). It cannot affect safety, because Raft allows any message to be late.
+//! That saves a spare follower most of its messages and syncs. It is the "thrifty" mode of Moraru,
+//! Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliaments" (2013). It cannot
+//! affect safety, because Raft allows any message to be late.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::log::EntrySizes;
 use crate::types::LogId;
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::time::Duration;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
 
 /// Time between two batches for a spare follower.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 /// Size at which a batch is sent early. A follower that is catching up is therefore never slowed.
 const BATCH_BYTES_MAX: u64 = 64 * 1024;
-/// If an entry is not committed after this time, all followers get it. So this is the most that a slow or dead follower adds to a commit.
+/// If an entry is not committed after this time, all followers get it. So this is the most that a
+/// slow or dead follower adds to a commit.
 const HEDGE_DELAY: Duration = Duration::from_millis(10);
-/// How long all followers get their entries at once, after one of them was needed. The fastest quorum is found anew meanwhile.
+/// How long all followers get their entries at once, after one of them was needed. The fastest
+/// quorum is found anew meanwhile.
 const SUSPENSION: Duration = Duration::from_millis(100);
 
 /// Decides which followers are spare, and when they get their entries.
@@ -35,16 +41,19 @@ impl SpareFollowers {
         Self { committed, sizes, ..Self::default() }
     }
 
-    /// Sets the voters other than this node. A joint membership may need more of them than a majority; the hedge then sends to all.
+    /// Sets the voters other than this node. A joint membership may need more of them than a
+    /// majority; the hedge then sends to all.
     pub(crate) fn set_voters(&self, others: impl Iterator<Item = u64>) {
         let mut voters = self.voters.lock();
         *voters = others.map(|voter| (voter, voters.get(&voter).copied().flatten())).collect();
     }
 
-    /// Records that a member has acknowledged entries. Returns whether it is spare, because a quorum had them earlier.
+    /// Records that a member has acknowledged entries. Returns whether it is spare, because a
+    /// quorum had them earlier.
     pub(super) fn record_acknowledgement(&self, member: u64, last: Option<LogId>) -> bool {
         let mut voters = self.voters.lock();
-        let earlier = voters.iter().filter(|(voter, acked)| **voter != member && **acked >= last).count();
+        let earlier =
+            voters.iter().filter(|(voter, acked)| **voter != member && **acked >= last).count();
         let Some(acked) = voters.get_mut(&member) else { return false };
         *acked = last;
         2 * earlier >= voters.len()
@@ -55,9 +64,16 @@ impl SpareFollowers {
         self.suspended_until.send_replace(Some(Instant::now() + SUSPENSION));
     }
 
-    /// Waits until the next batch is due for a spare follower, which got the entries up to the index `sent` at `sent_at`.
-    pub(super) async fn wait_for_batch(&self, sent: u64, sent_at: Instant, mut log_end: watch::Receiver<u64>) {
-        let (mut suspended, mut committed) = (self.suspended_until.subscribe(), self.committed.subscribe());
+    /// Waits until the next batch is due for a spare follower, which got the entries up to the
+    /// index `sent` at `sent_at`.
+    pub(super) async fn wait_for_batch(
+        &self,
+        sent: u64,
+        sent_at: Instant,
+        mut log_end: watch::Receiver<u64>,
+    ) {
+        let (mut suspended, mut committed) =
+            (self.suspended_until.subscribe(), self.committed.subscribe());
         let is_needed = async {
             while self.sizes.bytes_after(sent) < BATCH_BYTES_MAX && self.sizes.covers(sent) {
                 let end = *log_end.borrow_and_update();
@@ -88,9 +104,13 @@ mod tests {
         for (others, spare) in [(1, vec![]), (2, vec![2]), (3, vec![3]), (4, vec![3, 4])] {
             let followers = SpareFollowers::default();
             followers.set_voters(1..=others);
-            let is_spare = |member: &u64| followers.record_acknowledgement(*member, Some(log_id(1, 7)));
+            let is_spare =
+                |member: &u64| followers.record_acknowledgement(*member, Some(log_id(1, 7)));
             assert_eq!(Vec::from_iter((0..=5).filter(is_spare)), spare, "{others} other voters");
-            assert!(!followers.record_acknowledgement(others, Some(log_id(1, 8))), "it has overtaken the others");
+            assert!(
+                !followers.record_acknowledgement(others, Some(log_id(1, 8))),
+                "it has overtaken the others"
+            );
         }
     }
 
@@ -103,15 +123,22 @@ mod tests {
             ("a large entry", 7, BATCH_BYTES_MAX, 8, false, Duration::ZERO),
             ("entries from before the leader's restart", 3, 100, 8, false, Duration::ZERO),
         ] {
-            let followers = SpareFollowers::new(watch::Sender::new(committed), EntrySizes::default());
-            followers.sizes.record_append(&[7, 8].map(|index| (index, vec![0; bytes as usize].into())));
+            let followers =
+                SpareFollowers::new(watch::Sender::new(committed), EntrySizes::default());
+            followers
+                .sizes
+                .record_append(&[7, 8].map(|index| (index, vec![0; bytes as usize].into())));
             if is_suspended {
                 followers.suspend();
             }
             let (began, log_end) = (Instant::now(), watch::Sender::new(8));
             followers.wait_for_batch(sent, began, log_end.subscribe()).await;
             assert_eq!(began.elapsed(), wait, "{case}");
-            assert_eq!(followers.suspended_until.borrow().is_some(), is_suspended || committed < 8, "{case}");
+            assert_eq!(
+                followers.suspended_until.borrow().is_some(),
+                is_suspended || committed < 8,
+                "{case}"
+            );
         }
     }
 }

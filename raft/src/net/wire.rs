@@ -1,14 +1,19 @@
-//! Conversions between the wire types and openraft's. All peer input is checked here, so that it cannot cause a panic later.
+//! Conversions between the wire types and openraft's. All peer input is checked here, so that it
+//! cannot cause a panic later.
 
-use crate::record::{ENTRY_RECORD_BYTES_MAX, decode_entry, new_vote};
-use crate::types::{LogId, TypeConfig, Vote, log_id, log_id_term};
 use openraft::errors::{NetworkError, RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse};
+use openraft::raft::{
+    AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
+};
 use sched_proto::peer;
 use sched_trust::KeyHash;
 use tonic::{Code, Status};
 
-/// Asserts that the largest log record fits into one message, with room for the other fields of an append request.
+use crate::record::{ENTRY_RECORD_BYTES_MAX, decode_entry, new_vote};
+use crate::types::{LogId, TypeConfig, Vote, log_id, log_id_term};
+
+/// Asserts that the largest log record fits into one message, with room for the other fields of an
+/// append request.
 const _: () = assert!(ENTRY_RECORD_BYTES_MAX + 1024 * 1024 < super::MESSAGE_BYTES_MAX);
 
 /// Maximum number of entries in one append: far more than openraft sends.
@@ -56,11 +61,16 @@ pub(crate) fn encode_append_request(
     }
 }
 
-/// Decodes an append request. Checks that the entries directly follow the log position `previous`, because a gap would make openraft stop
-/// the node.
-pub(crate) fn decode_append_request(request: peer::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
+/// Decodes an append request. Checks that the entries directly follow the log position `previous`,
+/// because a gap would make openraft stop the node.
+pub(crate) fn decode_append_request(
+    request: peer::AppendRequest,
+) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
     if request.entries.len() > APPEND_ENTRIES_MAX {
-        return Err(Status::invalid_argument(format!("{} entries exceed {APPEND_ENTRIES_MAX}", request.entries.len())));
+        return Err(Status::invalid_argument(format!(
+            "{} entries exceed {APPEND_ENTRIES_MAX}",
+            request.entries.len()
+        )));
     }
     let vote = decode_ballot(request.ballot.as_ref())?;
     if !vote.is_committed() {
@@ -68,16 +78,23 @@ pub(crate) fn decode_append_request(request: peer::AppendRequest) -> Result<Appe
     }
     let prev_log_id = request.previous.as_ref().map(decode_log_id);
     let mut next = match &prev_log_id {
-        Some(previous) => previous.index().checked_add(1).ok_or_else(|| Status::invalid_argument("index overflow"))?,
+        Some(previous) => previous
+            .index()
+            .checked_add(1)
+            .ok_or_else(|| Status::invalid_argument("index overflow"))?,
         None => 0,
     };
     let mut term = prev_log_id.as_ref().map_or(0, log_id_term);
     let mut entries = Vec::with_capacity(request.entries.len());
     for record in request.entries {
-        let entry = decode_entry(record).map_err(|e| Status::invalid_argument(format!("entry {next}: {e}")))?;
+        let entry = decode_entry(record)
+            .map_err(|e| Status::invalid_argument(format!("entry {next}: {e}")))?;
         let at = entry.id();
-        if at.index() != next || log_id_term(&at) < term || log_id_term(&at) > vote.leader_id().term {
-            return Err(Status::invalid_argument(format!("entry {at} is invalid at index {next} for leader {vote}")));
+        if at.index() != next || log_id_term(&at) < term || log_id_term(&at) > vote.leader_id().term
+        {
+            return Err(Status::invalid_argument(format!(
+                "entry {at} is invalid at index {next} for leader {vote}"
+            )));
         }
         term = log_id_term(&at);
         next = next.checked_add(1).ok_or_else(|| Status::invalid_argument("index overflow"))?;
@@ -107,22 +124,27 @@ pub(crate) fn decode_append_reply(
     match reply.outcome.ok_or_else(|| missing_field_error("outcome"))? {
         Outcome::Accepted(peer::Accepted { last: matched }) => {
             let matched = matched.as_ref().map(decode_log_id);
-            // Reject a reply that acknowledges more entries than were sent. Without this check, this node could commit entries that no
-            // quorum holds.
+            // Reject a reply that acknowledges more entries than were sent. Without this check,
+            // this node could commit entries that no quorum holds.
             if matched > last {
                 return Err(Status::invalid_argument("more entries were accepted than sent"));
             }
             Ok(Ok(matched))
         }
         Outcome::Conflict(at) => match previous {
-            Some(log_id) if log_id == decode_log_id(&at) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            Some(log_id) if log_id == decode_log_id(&at) => {
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
+            }
             _ => Err(Status::invalid_argument("the conflict is not at the requested position")),
         },
         Outcome::Higher(higher) => Ok(Err(AppendError::HigherVote(decode_ballot(Some(&higher))?))),
     }
 }
 
-pub(crate) fn encode_vote_request(route: peer::Route, request: &VoteRequest<TypeConfig>) -> peer::VoteRequest {
+pub(crate) fn encode_vote_request(
+    route: peer::Route,
+    request: &VoteRequest<TypeConfig>,
+) -> peer::VoteRequest {
     peer::VoteRequest {
         route: Some(route),
         ballot: Some(encode_ballot(&request.vote)),
@@ -131,11 +153,15 @@ pub(crate) fn encode_vote_request(route: peer::Route, request: &VoteRequest<Type
     }
 }
 
-pub(crate) fn decode_vote_request(request: &peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
+pub(crate) fn decode_vote_request(
+    request: &peer::VoteRequest,
+) -> Result<VoteRequest<TypeConfig>, Status> {
     let vote = decode_ballot(request.ballot.as_ref())?;
     let from = request.route.as_ref().map_or(0, |route| route.from);
     if vote.leader_id().voted_for != from || vote.is_committed() {
-        return Err(Status::invalid_argument("a candidate must ask for itself, with an uncommitted ballot"));
+        return Err(Status::invalid_argument(
+            "a candidate must ask for itself, with an uncommitted ballot",
+        ));
     }
     Ok(VoteRequest::new(vote, request.last.as_ref().map(decode_log_id)))
 }
@@ -148,8 +174,14 @@ pub(crate) fn encode_vote_reply(response: &VoteResponse<TypeConfig>) -> peer::Vo
     }
 }
 
-pub(crate) fn decode_vote_reply(reply: &peer::VoteReply) -> Result<VoteResponse<TypeConfig>, Status> {
-    Ok(VoteResponse::new(decode_ballot(reply.ballot.as_ref())?, reply.last.as_ref().map(decode_log_id), reply.granted))
+pub(crate) fn decode_vote_reply(
+    reply: &peer::VoteReply,
+) -> Result<VoteResponse<TypeConfig>, Status> {
+    Ok(VoteResponse::new(
+        decode_ballot(reply.ballot.as_ref())?,
+        reply.last.as_ref().map(decode_log_id),
+        reply.granted,
+    ))
 }
 
 pub(crate) fn encode_transfer_request(
@@ -177,8 +209,8 @@ pub(crate) fn unreachable_error(why: impl ToString) -> RpcError {
     RPCError::Unreachable(Unreachable::from_string(why))
 }
 
-/// Converts a gRPC status to an openraft error. If the peer is down or rejects this node, the returned error makes openraft back off.
-/// Otherwise openraft retries at once.
+/// Converts a gRPC status to an openraft error. If the peer is down or rejects this node, the
+/// returned error makes openraft back off. Otherwise openraft retries at once.
 pub(crate) fn status_to_rpc_error(status: &Status) -> RpcError {
     let text = format!("{}: {}", status.code(), status.message());
     match status.code() {
@@ -196,13 +228,15 @@ pub(crate) fn status_to_rpc_error(status: &Status) -> RpcError {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::{EncodedCommands, LogEntry};
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry;
 
+    use super::*;
+    use crate::types::{EncodedCommands, LogEntry};
+
     fn entry(term: u64, index: u64) -> bytes::Bytes {
-        LogEntry::new(log_id(term, index), EntryPayload::Normal(EncodedCommands("x".into()))).record()
+        LogEntry::new(log_id(term, index), EntryPayload::Normal(EncodedCommands("x".into())))
+            .record()
     }
 
     fn request(previous: Option<(u64, u64)>, entries: &[(u64, u64)]) -> peer::AppendRequest {
@@ -221,7 +255,10 @@ mod tests {
         let read = decode_append_request(wire.clone()).unwrap();
         assert_eq!(encode_append_request(None, &read), wire);
         let first = request(None, &[(0, 0)]);
-        assert_eq!(encode_append_request(None, &decode_append_request(first.clone()).unwrap()), first);
+        assert_eq!(
+            encode_append_request(None, &decode_append_request(first.clone()).unwrap()),
+            first
+        );
     }
 
     #[test]
@@ -242,7 +279,10 @@ mod tests {
             ),
             (
                 "nonsense",
-                peer::AppendRequest { entries: vec![bytes::Bytes::from_static(b"abc")], ..request(None, &[]) },
+                peer::AppendRequest {
+                    entries: vec![bytes::Bytes::from_static(b"abc")],
+                    ..request(None, &[])
+                },
             ),
         ] {
             assert!(decode_append_request(bad).is_err(), "{why}");

@@ -1,22 +1,26 @@
 //! Start-time fair queuing (Goyal, Vin and Cheng, SIGCOMM 1996).
 //!
-//! Each item belongs to a *flow*, such as the commands of one client. The queue keeps a virtual clock, which advances as items are taken.
-//! Each item gets a start time on that clock, and the earliest item is served first. A new item starts at the current virtual time or when
-//! the previous item of its flow finishes, whichever is later. An item's finish time is its start time plus its cost. So a flow with few
-//! items is served next, a flow with many items waits behind its own backlog, and each flow keeps its order. With one flow, this is a plain
-//! FIFO queue.
+//! Each item belongs to a *flow*, such as the commands of one client. The queue keeps a virtual
+//! clock, which advances as items are taken. Each item gets a start time on that clock, and the
+//! earliest item is served first. A new item starts at the current virtual time or when the
+//! previous item of its flow finishes, whichever is later. An item's finish time is its start time
+//! plus its cost. So a flow with few items is served next, a flow with many items waits behind its
+//! own backlog, and each flow keeps its order. With one flow, this is a plain FIFO queue.
 //!
-//! A flow that has used no more than its fair share is *sparse*, as in FQ-CoDel (RFC 8290). Its item starts at the current virtual time,
-//! and goes before the items of busy flows with the same start. So the head of the queue shows whether a sparse flow is waiting.
+//! A flow that has used no more than its fair share is *sparse*, as in FQ-CoDel (RFC 8290). Its
+//! item starts at the current virtual time, and goes before the items of busy flows with the same
+//! start. So the head of the queue shows whether a sparse flow is waiting.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 
-/// Maximum number of idle flows (flows with no queued item) to remember. It must exceed the number of flows that can have commands in
-/// flight at once. A flow that is forgotten too early counts as new, so it is served first again and again while other flows wait.
+/// Maximum number of idle flows (flows with no queued item) to remember. It must exceed the number
+/// of flows that can have commands in flight at once. A flow that is forgotten too early counts as
+/// new, so it is served first again and again while other flows wait.
 const IDLE_FLOWS_MAX: usize = 16 * 1024;
 
-/// A queue of items `T` that serves all flows fairly. A flow consists of the items that share a key `K`.
+/// A queue of items `T` that serves all flows fairly. A flow consists of the items that share a key
+/// `K`.
 pub struct FairQueue<K, T> {
     waiting: BTreeMap<QueuePosition, QueuedItem<K, T>>,
     flows: HashMap<K, Flow>,
@@ -30,7 +34,8 @@ pub struct FairQueue<K, T> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct QueuePosition {
     start: u64,
-    /// Whether the item's flow has used more than its fair share. Such items sort last among items with the same `start`.
+    /// Whether the item's flow has used more than its fair share. Such items sort last among items
+    /// with the same `start`.
     is_busy: bool,
     sequence: u64,
 }
@@ -83,8 +88,8 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
         Ticket(place)
     }
 
-    /// Removes an item if it is still queued. If the item was the newest one in its flow, the flow is no longer charged for the item's
-    /// cost.
+    /// Removes an item if it is still queued. If the item was the newest one in its flow, the flow
+    /// is no longer charged for the item's cost.
     pub fn withdraw(&mut self, ticket: Ticket) -> Option<T> {
         let gone = self.waiting.remove(&ticket.0)?;
         if let Some(flow) = self.flows.get_mut(&gone.flow) {
@@ -101,8 +106,8 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
         self.waiting.first_key_value().map(|(_, next)| &next.value)
     }
 
-    /// Returns the next item, but only if the item's flow is within its fair share. Checking the head of the queue is enough, because the
-    /// items of such flows always sort first.
+    /// Returns the next item, but only if the item's flow is within its fair share. Checking the
+    /// head of the queue is enough, because the items of such flows always sort first.
     pub fn peek_if_within_fair_share(&self) -> Option<&T> {
         let (place, next) = self.waiting.first_key_value()?;
         (!place.is_busy).then_some(&next.value)
@@ -116,7 +121,8 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
             flow.waiting -= next.cost;
         }
         if self.waiting.is_empty() {
-            // Forget the past usage of all flows, because nobody is waiting. The reset also keeps the virtual time from overflowing.
+            // Forget the past usage of all flows, because nobody is waiting. The reset also keeps
+            // the virtual time from overflowing.
             self.flows.clear();
             self.virtual_time = 0;
         } else if self.flows.len() > self.flows_max() {
@@ -129,7 +135,8 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
         2 * self.waiting.len() + IDLE_FLOWS_MAX
     }
 
-    /// Forgets the idle flows that have used no more than their fair share. If too many flows remain after that, it forgets all idle flows.
+    /// Forgets the idle flows that have used no more than their fair share. If too many flows
+    /// remain after that, it forgets all idle flows.
     fn evict_idle_flows(&mut self) {
         let virtual_time = self.virtual_time;
         self.flows.retain(|_, flow| flow.waiting > 0 || flow.finish > virtual_time);
@@ -245,7 +252,8 @@ mod tests {
         assert_eq!(pop_all(queue), [2]);
     }
 
-    /// A thousand flows that return as soon as they are served, and one with more expensive items: none starves.
+    /// A thousand flows that return as soon as they are served, and one with more expensive items:
+    /// none starves.
     #[test]
     fn no_flow_starves() {
         const STEPS: usize = 200_000;

@@ -1,30 +1,37 @@
-//! The proposal queue. It has one lane for the leader's own commands, one for client commands, and one for large client commands.
+//! The proposal queue. It has one lane for the leader's own commands, one for client commands, and
+//! one for large client commands.
 
-use super::fair::{FairQueue, Ticket};
-use crate::error::ProposeError;
 use parking_lot::Mutex;
 use sched_core::command::Reply;
 use sched_core::limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
 use sched_core::tables::codec::EncodedItem;
 use tokio::sync::{Notify, oneshot};
 
+use super::fair::{FairQueue, Ticket};
+use crate::error::ProposeError;
+
 /// Maximum number of commands in the proposal queue; more are rejected as overloaded.
 const QUEUE_ITEMS_MAX: usize = 32 * 1024;
 /// Maximum size of the commands in the proposal queue.
 const QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Approximate maximum number of client commands that are proposed and not yet applied. A new command may have to wait for this many
-/// earlier commands. Calls with many commands are split into parts of half this size. A higher limit raises the throughput with distant
-/// peers: with a round trip of 10 ms, a limit of 512 allows 51,000 commands per second. A lower limit shortens the time that a client
-/// with few commands waits behind busy clients.
+/// Approximate maximum number of client commands that are proposed and not yet applied. A new
+/// command may have to wait for this many earlier commands. Calls with many commands are split into
+/// parts of half this size. A higher limit raises the throughput with distant peers: with a round
+/// trip of 10 ms, a limit of 512 allows 51,000 commands per second. A lower limit shortens the time
+/// that a client with few commands waits behind busy clients.
 pub(super) const IN_FLIGHT_ITEMS_MAX: usize = 512;
-/// Delay that a caller should wait before it retries when the queue is full. It is about the time needed to commit a few dozen entries.
+/// Delay that a caller should wait before it retries when the queue is full. It is about the time
+/// needed to commit a few dozen entries.
 pub(super) const RETRY_AFTER_MS: u64 = 100;
-/// If both the leader and clients have commands queued, 1/n of each log entry is reserved for client commands, where n is this number.
+/// If both the leader and clients have commands queued, 1/n of each log entry is reserved for
+/// client commands, where n is this number.
 const CLIENT_SHARE_DIVISOR: usize = 4;
-/// Fair queuing counts this many bytes as one extra command, so that large commands cost more than small ones.
+/// Fair queuing counts this many bytes as one extra command, so that large commands cost more than
+/// small ones.
 const BYTES_PER_COST_UNIT: usize = 2048;
-/// Maximum number of commands per log entry that may bypass the in-flight limit. A client's commands may bypass the limit if the client is
-/// within its fair share. The number is small, so that these commands hardly delay the next entry.
+/// Maximum number of commands per log entry that may bypass the in-flight limit. A client's
+/// commands may bypass the limit if the client is within its fair share. The number is small, so
+/// that these commands hardly delay the next entry.
 const LOW_TRAFFIC_CLIENT_COMMANDS_MAX: usize = 64;
 
 /// The source of a proposal.
@@ -32,12 +39,13 @@ const LOW_TRAFFIC_CLIENT_COMMANDS_MAX: usize = 64;
 pub(crate) enum ProposalSource {
     /// One of the leader's background tasks (its duties).
     Internal,
-    /// One of the leader's background tasks (its duties), proposing commands that are not urgent. Such commands do not trigger a log entry,
-    /// but join the next entry that is proposed anyway.
+    /// One of the leader's background tasks (its duties), proposing commands that are not urgent.
+    /// Such commands do not trigger a log entry, but join the next entry that is proposed anyway.
     Rider,
     /// A client.
     Client(CommandOrigin),
-    /// A client with a large command. Only one entry of such commands is in flight, so other commands wait for at most one.
+    /// A client with a large command. Only one entry of such commands is in flight, so other
+    /// commands wait for at most one.
     Bulk(CommandOrigin),
 }
 
@@ -62,12 +70,14 @@ struct SourceQueues {
     clients: PerSourceQueue,
     bulk: PerSourceQueue,
     is_bulk_in_flight: bool,
-    /// Whether the previous entry came from `bulk`. The other lanes then go first, in case only one entry can be in flight.
+    /// Whether the previous entry came from `bulk`. The other lanes then go first, in case only one
+    /// entry can be in flight.
     was_bulk_last: bool,
-    /// Number of client commands proposed and not yet applied. Commands taken by [`SourceQueues::take_low_traffic_client_commands`] are not
-    /// counted.
+    /// Number of client commands proposed and not yet applied. Commands taken by
+    /// [`SourceQueues::take_low_traffic_client_commands`] are not counted.
     in_flight: usize,
-    /// Whether client commands go first into the next log entry. Set if the previous entry had no room for a waiting client proposal.
+    /// Whether client commands go first into the next log entry. Set if the previous entry had no
+    /// room for a waiting client proposal.
     clients_first: bool,
     closed: bool,
 }
@@ -98,7 +108,11 @@ impl Queue {
     }
 
     /// Queues a proposal for the next log entry, without waking the proposer.
-    pub(super) fn push(&self, lane: ProposalSource, proposal: Proposal) -> Result<Ticket, ProposeError> {
+    pub(super) fn push(
+        &self,
+        lane: ProposalSource,
+        proposal: Proposal,
+    ) -> Result<Ticket, ProposeError> {
         let mut lanes = self.lanes.lock();
         if lanes.closed {
             return Err(ProposeError::Stopped);
@@ -106,30 +120,38 @@ impl Queue {
         let (queue, client) = lanes.lane_mut(lane);
         let (items, bytes) = (queue.items + proposal.items.len(), queue.bytes + proposal.bytes);
         let full = items > self.items_max || bytes > self.bytes_max;
-        // Compute how much room the queue would have left after this proposal. If this client already occupies more than that, reject the
-        // proposal. This rule always leaves room for another client.
-        let room =
-            (self.items_max.saturating_sub(items)).min(self.bytes_max.saturating_sub(bytes) / BYTES_PER_COST_UNIT);
+        // Compute how much room the queue would have left after this proposal. If this client
+        // already occupies more than that, reject the proposal. This rule always leaves room for
+        // another client.
+        let room = (self.items_max.saturating_sub(items))
+            .min(self.bytes_max.saturating_sub(bytes) / BYTES_PER_COST_UNIT);
         let greedy = client.is_some_and(|origin| queue.proposals.queued_cost(origin) > room as u64);
-        // An empty queue accepts a proposal of any size. Without this exception, a proposal that is larger than the queue's limit would
-        // always be rejected.
+        // An empty queue accepts a proposal of any size. Without this exception, a proposal that is
+        // larger than the queue's limit would always be rejected.
         if (full || greedy) && !queue.proposals.is_empty() {
-            return Err(ProposeError::Overloaded { waiting: queue.items, retry_after_ms: RETRY_AFTER_MS });
+            return Err(ProposeError::Overloaded {
+                waiting: queue.items,
+                retry_after_ms: RETRY_AFTER_MS,
+            });
         }
         queue.items = items;
         queue.bytes = bytes;
         Ok(queue.proposals.push(client.unwrap_or_default(), proposal.cost(), proposal))
     }
 
-    /// Wakes the proposer after a [`push`](Self::push), unless the source is `Rider`, whose commands wait for the next log entry.
+    /// Wakes the proposer after a [`push`](Self::push), unless the source is `Rider`, whose
+    /// commands wait for the next log entry.
     ///
-    /// For a client's command, this function first yields, so that the other async tasks on this thread can queue their commands too.
-    /// Otherwise the proposer, which has its own thread, would create an entry for the first client alone. If no client command is in
-    /// flight, the function does not yield, so a lone client is not delayed.
+    /// For a client's command, this function first yields, so that the other async tasks on this
+    /// thread can queue their commands too. Otherwise the proposer, which has its own thread, would
+    /// create an entry for the first client alone. If no client command is in flight, the function
+    /// does not yield, so a lone client is not delayed.
     pub(super) async fn notify_proposer(&self, lane: ProposalSource) {
         match lane {
             ProposalSource::Rider => return,
-            ProposalSource::Client(_) if self.lanes.lock().in_flight > 0 => tokio::task::yield_now().await,
+            ProposalSource::Client(_) if self.lanes.lock().in_flight > 0 => {
+                tokio::task::yield_now().await
+            }
             ProposalSource::Client(_) | ProposalSource::Bulk(_) | ProposalSource::Internal => {}
         }
         self.flush();
@@ -142,7 +164,8 @@ impl Queue {
         }
     }
 
-    /// Removes a proposal from the queue. Returns true if it was still queued, in which case it will never be proposed.
+    /// Removes a proposal from the queue. Returns true if it was still queued, in which case it
+    /// will never be proposed.
     pub(super) fn withdraw(&self, lane: ProposalSource, ticket: Ticket) -> bool {
         let mut lanes = self.lanes.lock();
         let (queue, _) = lanes.lane_mut(lane);
@@ -154,7 +177,8 @@ impl Queue {
         true
     }
 
-    /// Waits until the proposer is woken and the queue contains commands. Then takes the commands for the next log entry.
+    /// Waits until the proposer is woken and the queue contains commands. Then takes the commands
+    /// for the next log entry.
     pub(super) async fn next_group(&self) -> ProposalGroup {
         loop {
             self.wake.notified().await;
@@ -165,11 +189,14 @@ impl Queue {
         }
     }
 
-    /// Takes as many commands as fit into one log entry. Drops commands whose callers have stopped waiting.
+    /// Takes as many commands as fit into one log entry. Drops commands whose callers have stopped
+    /// waiting.
     fn take_group(&self) -> ProposalGroup {
         let mut lanes = self.lanes.lock();
         let group = if lanes.was_bulk_last { None } else { lanes.take_bulk_group() };
-        let group = group.or_else(|| lanes.take_ordinary_group(self.in_flight_max)).or_else(|| lanes.take_bulk_group());
+        let group = group
+            .or_else(|| lanes.take_ordinary_group(self.in_flight_max))
+            .or_else(|| lanes.take_bulk_group());
         let Some(group) = group else { return ProposalGroup::default() };
         lanes.was_bulk_last = group.is_bulk;
         if lanes.items() > 0 {
@@ -179,8 +206,8 @@ impl Queue {
         group
     }
 
-    /// Subtracts applied client commands from the in-flight count. Wakes the proposer only if queued commands may be waiting for the count
-    /// to drop.
+    /// Subtracts applied client commands from the in-flight count. Wakes the proposer only if
+    /// queued commands may be waiting for the count to drop.
     pub(super) fn release_in_flight(&self, client_items: usize) {
         if client_items == 0 {
             return;
@@ -188,8 +215,9 @@ impl Queue {
         let mut lanes = self.lanes.lock();
         let was_full = lanes.in_flight >= self.in_flight_max;
         lanes.in_flight -= client_items;
-        // Also wake the proposer when nothing is in flight any more. A client stream under backpressure can stall between `push` and
-        // `notify_proposer`, and without this wake-up the proposer would not notice the stream's commands.
+        // Also wake the proposer when nothing is in flight any more. A client stream under
+        // backpressure can stall between `push` and `notify_proposer`, and without this wake-up the
+        // proposer would not notice the stream's commands.
         let is_awaited = (was_full || lanes.in_flight == 0) && !lanes.clients.proposals.is_empty();
         drop(lanes);
         if is_awaited {
@@ -256,17 +284,27 @@ impl SourceQueues {
         }
         let share = if self.clients.proposals.is_empty() { 0 } else { 1 };
         let room = |of: usize| of - of / CLIENT_SHARE_DIVISOR * share;
-        self.internal.move_fitting_proposals_to_group(&mut group, room(ENTRY_COMMANDS_MAX), room(ENTRY_BYTES_MAX));
+        self.internal.move_fitting_proposals_to_group(
+            &mut group,
+            room(ENTRY_COMMANDS_MAX),
+            room(ENTRY_BYTES_MAX),
+        );
         let had_clients = self.take_client_commands(&mut group, in_flight_max);
-        // If no client proposal fitted into this log entry, let clients go first in the next entry. Without this rule, a proposal would
-        // wait for ever if it exceeded the space reserved for clients.
+        // If no client proposal fitted into this log entry, let clients go first in the next entry.
+        // Without this rule, a proposal would wait for ever if it exceeded the space reserved for
+        // clients.
         self.clients_first = had_clients && group.client_items == 0;
-        self.internal.move_fitting_proposals_to_group(&mut group, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX);
+        self.internal.move_fitting_proposals_to_group(
+            &mut group,
+            ENTRY_COMMANDS_MAX,
+            ENTRY_BYTES_MAX,
+        );
         (!group.items.is_empty()).then_some(group)
     }
 
-    /// Adds client commands to `group` until the next command does not fit or the in-flight limit is reached. Returns false if no client
-    /// command was queued, or if the in-flight limit was already reached before this call.
+    /// Adds client commands to `group` until the next command does not fit or the in-flight limit
+    /// is reached. Returns false if no client command was queued, or if the in-flight limit was
+    /// already reached before this call.
     fn take_client_commands(&mut self, group: &mut ProposalGroup, in_flight_max: usize) -> bool {
         if self.clients.proposals.is_empty() {
             return false;
@@ -285,9 +323,10 @@ impl SourceQueues {
         true
     }
 
-    /// Adds commands from clients that are within their fair share, even though the limit on commands in flight is reached. Such a client
-    /// then waits only for the log entries that are already in flight, instead of also waiting for the next large entry. The number of
-    /// commands above the limit stays bounded, because only a limited number of entries can be in flight.
+    /// Adds commands from clients that are within their fair share, even though the limit on
+    /// commands in flight is reached. Such a client then waits only for the log entries that are
+    /// already in flight, instead of also waiting for the next large entry. The number of commands
+    /// above the limit stays bounded, because only a limited number of entries can be in flight.
     fn take_low_traffic_client_commands(&mut self, group: &mut ProposalGroup) {
         let items_max = ENTRY_COMMANDS_MAX.min(group.items.len() + LOW_TRAFFIC_CLIENT_COMMANDS_MAX);
         while let Some(next) = self.clients.proposals.peek_if_within_fair_share()
@@ -306,7 +345,12 @@ impl Proposal {
 }
 
 impl PerSourceQueue {
-    fn move_fitting_proposals_to_group(&mut self, group: &mut ProposalGroup, items_max: usize, bytes_max: usize) {
+    fn move_fitting_proposals_to_group(
+        &mut self,
+        group: &mut ProposalGroup,
+        items_max: usize,
+        bytes_max: usize,
+    ) {
         while let Some(next) = self.proposals.peek() {
             let fits = group.has_room(next, items_max, bytes_max);
             if !fits && !group.items.is_empty() && !next.reply.is_closed() {
@@ -316,7 +360,8 @@ impl PerSourceQueue {
         }
     }
 
-    /// Moves the next queued proposal into `group`, or drops it if its caller has stopped waiting for the reply.
+    /// Moves the next queued proposal into `group`, or drops it if its caller has stopped waiting
+    /// for the reply.
     fn move_next(&mut self, group: &mut ProposalGroup) {
         let Some(proposal) = self.proposals.pop() else {
             return;
@@ -362,21 +407,27 @@ impl ProposalGroup {
 /// The reply to one command.
 pub(crate) type ProposeResult = Result<Reply, ProposeError>;
 
-/// Identifies the sender of commands, for fair queuing. If an origin sends many commands, it mainly delays its own commands, not those of
-/// other origins. The caller decides what an origin represents, such as a connection or a user.
+/// Identifies the sender of commands, for fair queuing. If an origin sends many commands, it mainly
+/// delays its own commands, not those of other origins. The caller decides what an origin
+/// represents, such as a connection or a user.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct CommandOrigin(pub u64);
 
-pub(super) fn reply_with_error(reply: oneshot::Sender<Vec<ProposeResult>>, items: usize, error: &ProposeError) {
+pub(super) fn reply_with_error(
+    reply: oneshot::Sender<Vec<ProposeResult>>,
+    items: usize,
+    error: &ProposeError,
+) {
     // Ignore a send error, because the caller may have stopped waiting.
     let _ = reply.send(vec![Err(error.clone()); items]);
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::Command;
     use sched_core::command::CommandWithOrigin;
+
+    use super::*;
 
     const CLIENT: ProposalSource = ProposalSource::Client(CommandOrigin(1));
 
@@ -431,7 +482,8 @@ mod tests {
         drop(waiting);
     }
 
-    /// Both callers are ready at the same time, and the proposer runs as soon as the first one wakes it.
+    /// Both callers are ready at the same time, and the proposer runs as soon as the first one
+    /// wakes it.
     #[tokio::test]
     async fn ready_callers_share_an_entry_only_if_commands_are_in_flight() {
         for (in_flight, expected) in [(0, 1), (1, 2)] {
@@ -474,7 +526,8 @@ mod tests {
     fn clients_and_leader_do_not_starve_each_other() {
         let queue = queue(usize::MAX);
         let clients: Vec<_> = (0..2000).map(|_| push(&queue, CLIENT, 1, 10).unwrap()).collect();
-        let internal: Vec<_> = (0..2000).map(|_| push(&queue, ProposalSource::Internal, 1, 10).unwrap()).collect();
+        let internal: Vec<_> =
+            (0..2000).map(|_| push(&queue, ProposalSource::Internal, 1, 10).unwrap()).collect();
         let group = queue.take_group();
         assert_eq!(group.items.len(), ENTRY_COMMANDS_MAX);
         let lanes = queue.lanes.lock();
@@ -497,7 +550,10 @@ mod tests {
     fn full_client_queue_does_not_block_leader_commands() {
         let queue = queue(10);
         let waiting = push(&queue, CLIENT, 10, 10).unwrap();
-        assert!(matches!(push(&queue, CLIENT, 1, 1), Err(ProposeError::Overloaded { waiting: 10, .. })));
+        assert!(matches!(
+            push(&queue, CLIENT, 1, 1),
+            Err(ProposeError::Overloaded { waiting: 10, .. })
+        ));
         assert!(push(&queue, ProposalSource::Internal, 1, 1).is_ok());
         drop(waiting);
     }
@@ -505,7 +561,8 @@ mod tests {
     #[test]
     fn flooding_client_leaves_room_for_another() {
         let queue = queue(100);
-        let mut waiting: Vec<_> = (0..200).filter_map(|_| push(&queue, CLIENT, 1, 10).ok()).collect();
+        let mut waiting: Vec<_> =
+            (0..200).filter_map(|_| push(&queue, CLIENT, 1, 10).ok()).collect();
         assert!((50..=51).contains(&waiting.len()), "{}", waiting.len());
         waiting.push(push(&queue, ProposalSource::Client(CommandOrigin(2)), 1, 10).unwrap());
         let (second, reply) = (queue.take_group(), waiting.pop().unwrap());
@@ -570,8 +627,13 @@ mod tests {
         }
         assert!(sparse[0].try_recv().is_ok());
         assert!(queue.take_group().items.is_empty(), "its second command waits for its turn");
-        let large =
-            push(&queue, ProposalSource::Client(CommandOrigin(3)), LOW_TRAFFIC_CLIENT_COMMANDS_MAX + 1, 10).unwrap();
+        let large = push(
+            &queue,
+            ProposalSource::Client(CommandOrigin(3)),
+            LOW_TRAFFIC_CLIENT_COMMANDS_MAX + 1,
+            10,
+        )
+        .unwrap();
         assert!(queue.take_group().items.is_empty(), "so do many commands at once");
         drop((flood, sparse, large));
     }
@@ -580,7 +642,8 @@ mod tests {
     fn large_client_proposal_is_not_starved_by_the_leader() {
         let queue = queue(usize::MAX);
         let large = push(&queue, CLIENT, ENTRY_COMMANDS_MAX, 10).unwrap();
-        let internal: Vec<_> = (0..4000).map(|_| push(&queue, ProposalSource::Internal, 1, 10).unwrap()).collect();
+        let internal: Vec<_> =
+            (0..4000).map(|_| push(&queue, ProposalSource::Internal, 1, 10).unwrap()).collect();
         assert_eq!(queue.take_group().client_items, 0, "it exceeds the clients' share");
         assert_eq!(queue.take_group().client_items, ENTRY_COMMANDS_MAX, "so it goes next");
         drop((large, internal));
@@ -628,7 +691,9 @@ mod tests {
     fn small_command_waits_for_one_large_command_even_of_its_own_client() {
         use futures::FutureExt;
         let queue = queue(usize::MAX);
-        let large = [(); 4].map(|()| push(&queue, ProposalSource::Bulk(CommandOrigin(1)), 1, ENTRY_BYTES_MAX).unwrap());
+        let large = [(); 4].map(|()| {
+            push(&queue, ProposalSource::Bulk(CommandOrigin(1)), 1, ENTRY_BYTES_MAX).unwrap()
+        });
         let next = || queue.next_group().now_or_never().map(|group| group.bytes);
         let _first = push(&queue, CLIENT, 1, 10).unwrap();
         queue.flush();
@@ -637,7 +702,11 @@ mod tests {
         assert_eq!([next(), next()], [Some(ENTRY_BYTES_MAX), None]);
         let _second = push(&queue, CLIENT, 1, 20).unwrap();
         queue.release_bulk();
-        assert_eq!([next(), next(), next()], [Some(20), Some(ENTRY_BYTES_MAX), None], "the lanes take turns");
+        assert_eq!(
+            [next(), next(), next()],
+            [Some(20), Some(ENTRY_BYTES_MAX), None],
+            "the lanes take turns"
+        );
         queue.close();
         let [.., mut last] = large;
         assert!(matches!(last.try_recv().unwrap()[..], [Err(ProposeError::Stopped)]));

@@ -1,11 +1,13 @@
 //! Cluster bootstrap.
 
+use std::collections::BTreeMap;
+
+use sched_storage::{DataDir, Storage};
+
 use super::support::*;
 use crate::membership::agreement::BootstrapAgreement;
 use crate::types::MemberInfo;
 use crate::{BootstrapState, RaftError};
-use sched_storage::{DataDir, Storage};
-use std::collections::BTreeMap;
 
 // Tier: ci.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -14,7 +16,12 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
         let mut cluster = Cluster::new(3, |_| {});
         cluster.start(order[0]).await;
         cluster.start(order[1]).await;
-        let waiting = |f: &BootstrapState| matches!(f, BootstrapState::Waiting { waiting } if waiting.len() == 1);
+        let waiting = |f: &BootstrapState| {
+            matches!(
+                f,
+                BootstrapState::Waiting { waiting } if waiting.len() == 1
+            )
+        };
         for node in &order[..2] {
             let bootstrap = cluster.replica(*node).watch_bootstrap_state();
             wait_for_value("two of three to wait for the third", bootstrap, waiting).await;
@@ -23,9 +30,15 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
         cluster.start(order[2]).await;
         cluster.start(order[0]).await;
         cluster.wait_bootstrapped().await;
-        let results: Vec<_> =
-            cluster.nodes.iter().map(|n| n.replica().watch_bootstrap_state().borrow().clone()).collect();
-        assert!(results.iter().all(|f| matches!(f, BootstrapState::Done { .. }) && *f == results[0]), "{results:?}");
+        let results: Vec<_> = cluster
+            .nodes
+            .iter()
+            .map(|n| n.replica().watch_bootstrap_state().borrow().clone())
+            .collect();
+        assert!(
+            results.iter().all(|f| matches!(f, BootstrapState::Done { .. }) && *f == results[0]),
+            "{results:?}"
+        );
         for node in 0..3 {
             let members = cluster.replica(node).members();
             assert_eq!(members.iter().filter(|m| m.voter).count(), 3);
@@ -33,7 +46,9 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
         }
         // Once a node has data, its list of initial members is ignored.
         for node in 0..3 {
-            cluster.nodes[node].start(|options| options.initial_cluster = vec!["nowhere.invalid:1".to_owned()]).await;
+            cluster.nodes[node]
+                .start(|options| options.initial_cluster = vec!["nowhere.invalid:1".to_owned()])
+                .await;
         }
         cluster.wait_bootstrapped().await;
         cluster.stop_all().await;
@@ -73,14 +88,24 @@ async fn member_that_lost_its_folder_joins_without_a_vote() {
 async fn invalid_or_missing_initial_members_do_not_bootstrap() {
     let mut alone = Node::new();
     let (_other, address) = bind();
-    // The list names only another node, which has a different list. That difference is reported first.
+    // The list names only another node, which has a different list. That difference is reported
+    // first.
     let mut other = Node::new();
     let others = other.address.to_string();
     let list = vec![others.clone()];
-    let theirs = other.start(|options| options.initial_cluster = vec![others.clone(), address.to_string()]).await;
+    let theirs = other
+        .start(|options| options.initial_cluster = vec![others.clone(), address.to_string()])
+        .await;
     let replica = alone.start(|options| options.initial_cluster = list).await;
     let bootstrap = replica.watch_bootstrap_state();
-    let waits = |f: &BootstrapState| matches!(f, BootstrapState::Waiting { waiting } if waiting.iter().any(|w| w.contains("other initial members")));
+    let waits = |f: &BootstrapState| {
+        matches!(
+            f,
+            BootstrapState::Waiting { waiting } if waiting.iter().any(
+                |w| w.contains("other initial members")
+            )
+        )
+    };
     wait_for_value("the other list to be seen", bootstrap, waits).await;
     drop((replica, theirs));
     alone.stop().await;
@@ -92,9 +117,11 @@ async fn invalid_or_missing_initial_members_do_not_bootstrap() {
     alone.stop().await;
 }
 
-/// Prepares the data folders as after a crash of all nodes: `agreed` of them had stored the agreement, `belong` had adopted the cluster id.
+/// Prepares the data folders as after a crash of all nodes: `agreed` of them had stored the
+/// agreement, `belong` had adopted the cluster id.
 fn crash_during_bootstrap(cluster: &Cluster, agreed: usize, belong: usize, begun: bool) {
-    let folders: Vec<DataDir> = cluster.nodes.iter().map(|n| DataDir::open(n.dir.path()).unwrap()).collect();
+    let folders: Vec<DataDir> =
+        cluster.nodes.iter().map(|n| DataDir::open(n.dir.path()).unwrap()).collect();
     let addresses = |n: &Node| MemberInfo {
         peer_address: n.address.to_string(),
         client_address: "somewhere:7400".to_owned(),

@@ -1,10 +1,11 @@
 //! Proposals, reads, elections, snapshots.
 
-use super::support::*;
-use crate::{CommandOrigin, ProposeError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+
+use super::support::*;
+use crate::{CommandOrigin, ProposeError};
 
 fn keep_default_options(_: &mut crate::Options) {}
 
@@ -79,12 +80,17 @@ async fn leader_failure_neither_loses_nor_repeats_commands() {
         let leader = cluster.leader().await;
         let replica = cluster.replica(leader).clone();
         let key = new_request_key();
-        let first = task_id_from_reply(propose_one(&replica, submit_item(key.clone(), 10)).await).unwrap();
+        let first =
+            task_id_from_reply(propose_one(&replica, submit_item(key.clone(), 10)).await).unwrap();
         acknowledged.push(first);
         acknowledged.extend(submit_many(&replica, 20).await);
         drop(replica);
         cluster.stop(leader).await;
-        assert_eq!(submit_until_done(&cluster, key).await, first, "the answer is remembered by the next leader");
+        assert_eq!(
+            submit_until_done(&cluster, key).await,
+            first,
+            "the answer is remembered by the next leader"
+        );
         cluster.start(leader).await;
     }
     cluster.wait_bootstrapped().await;
@@ -108,7 +114,9 @@ async fn follower_read_sees_acknowledged_tasks() {
     }
     let answer = propose_one(&follower, submit_item(new_request_key(), 10)).await;
     let expected = cluster.replica(leader).node();
-    assert!(matches!(answer, Err(ProposeError::NotLeader { leader: Some(l) }) if l.node == expected));
+    assert!(
+        matches!(answer, Err(ProposeError::NotLeader { leader: Some(l) }) if l.node == expected)
+    );
     drop(follower);
     cluster.stop_all().await;
 }
@@ -128,7 +136,10 @@ async fn no_command_succeeds_without_quorum() {
     }
     let replica = cluster.replica(leader).clone();
     let answer = propose_one(&replica, submit_item(new_request_key(), 10)).await;
-    assert!(matches!(answer, Err(ProposeError::Unknown { .. } | ProposeError::NotLeader { .. })), "{answer:?}");
+    assert!(
+        matches!(answer, Err(ProposeError::Unknown { .. } | ProposeError::NotLeader { .. })),
+        "{answer:?}"
+    );
     assert!(replica.read_barrier().await.is_err());
     drop(replica);
     cluster.stop_all().await;
@@ -146,7 +157,8 @@ async fn node_without_quorum_begins_no_term() {
     let alone = cluster.nodes[leader].start(shortest_timeouts).await;
     let mut roles = alone.core().roles.subscribe();
     let term = roles.wait_for(|role| role.term > 0).await.unwrap().term;
-    // openraft 0.10.2 has an election timer that ignores `enable_tick`. With these options, it would fire every 48 ms.
+    // openraft 0.10.2 has an election timer that ignores `enable_tick`. With these options, it
+    // would fire every 48 ms.
     let election = roles.wait_for(|role| role.term > term);
     assert!(tokio::time::timeout(Duration::from_secs(1), election).await.is_err());
     drop(alone);
@@ -223,7 +235,8 @@ async fn lagging_node_catches_up_by_snapshot_under_load() {
 async fn effects_reach_every_node() {
     let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     let leader = cluster.leader().await;
-    let mut effects: Vec<_> = cluster.nodes.iter().map(|node| node.replica().subscribe_to_effects()).collect();
+    let mut effects: Vec<_> =
+        cluster.nodes.iter().map(|node| node.replica().subscribe_to_effects()).collect();
     let task = submit_one(cluster.replica(leader)).await.unwrap();
     for effects in &mut effects {
         wait_or_panic("the hint", async {

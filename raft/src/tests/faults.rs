@@ -1,14 +1,16 @@
 //! Invalid peers and failed nodes.
 
-use super::support::*;
-use crate::log::UNAPPLIED_BYTES_MAX;
-use crate::types::EncodedCommands;
+use std::net::SocketAddr;
+
 use sched_proto::peer;
 use sched_trust::NodeKey;
-use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::{Code, Status};
+
+use super::support::*;
+use crate::log::UNAPPLIED_BYTES_MAX;
+use crate::types::EncodedCommands;
 
 async fn send_and_wait_for_close(address: SocketAddr, parts: &[&[u8]]) {
     let mut stream = TcpStream::connect(address).await.unwrap();
@@ -61,14 +63,20 @@ async fn misrouted_messages_are_refused() {
         altered(|route| route.to += 1),
         altered(|route| route.from = route.to),
     ] {
-        let assert_refused = |status: Status| assert_eq!(status.code(), Code::FailedPrecondition, "{bad:?}");
-        let request =
-            peer::VoteRequest { route: bad.clone(), ballot: ballot(1, 5, false), last: None, transfer: false };
+        let assert_refused =
+            |status: Status| assert_eq!(status.code(), Code::FailedPrecondition, "{bad:?}");
+        let request = peer::VoteRequest {
+            route: bad.clone(),
+            ballot: ballot(1, 5, false),
+            last: None,
+            transfer: false,
+        };
         assert_refused(client.pre_vote(request.clone()).await.unwrap_err());
         assert_refused(client.vote(request).await.unwrap_err());
         let append = peer::AppendRequest { route: bad.clone(), ..Default::default() };
         assert_refused(client.append(futures::stream::iter([append.clone()])).await.unwrap_err());
-        let mut replies = client.append_stream(tokio_stream::iter([append])).await.unwrap().into_inner();
+        let mut replies =
+            client.append_stream(tokio_stream::iter([append])).await.unwrap().into_inner();
         assert_refused(replies.message().await.unwrap_err());
         let head = peer::SnapshotHead { route: bad.clone(), ..Default::default() };
         let part = peer::SnapshotPart { part: Some(peer::snapshot_part::Part::Head(head)) };
@@ -78,11 +86,27 @@ async fn misrouted_messages_are_refused() {
     }
     // A valid route with invalid content is refused, and the node keeps running.
     let entries = vec![bytes::Bytes::from_static(b"no record")];
-    let append =
-        peer::AppendRequest { route: Some(good.clone()), ballot: ballot(1, 5, true), entries, ..Default::default() };
-    assert_eq!(client.append(futures::stream::iter([append])).await.unwrap_err().code(), Code::InvalidArgument);
-    let vote = peer::VoteRequest { route: Some(good), ballot: ballot(9, 6, false), last: None, transfer: false };
-    assert_eq!(client.vote(vote).await.unwrap_err().code(), Code::InvalidArgument, "a candidate asks for itself");
+    let append = peer::AppendRequest {
+        route: Some(good.clone()),
+        ballot: ballot(1, 5, true),
+        entries,
+        ..Default::default()
+    };
+    assert_eq!(
+        client.append(futures::stream::iter([append])).await.unwrap_err().code(),
+        Code::InvalidArgument
+    );
+    let vote = peer::VoteRequest {
+        route: Some(good),
+        ballot: ballot(9, 6, false),
+        last: None,
+        transfer: false,
+    };
+    assert_eq!(
+        client.vote(vote).await.unwrap_err().code(),
+        Code::InvalidArgument,
+        "a candidate asks for itself"
+    );
     assert!(replica.metrics().peer_refused >= 4 * 6);
     submit_one(&replica).await.unwrap();
     drop((client, replica));
@@ -91,7 +115,8 @@ async fn misrouted_messages_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_entry_stops_the_node_with_advice() {
-    let mut cluster = Cluster::start_and_bootstrap(1, |options| options.propose_timeout_ms = 2_000).await;
+    let mut cluster =
+        Cluster::start_and_bootstrap(1, |options| options.propose_timeout_ms = 2_000).await;
     let replica = cluster.replica(0).clone();
     submit_one(&replica).await.unwrap();
     let junk = EncodedCommands(bytes::Bytes::from_static(b"written by a release of the future"));
@@ -107,7 +132,8 @@ async fn unreadable_entry_stops_the_node_with_advice() {
     cluster.stop_all().await;
 }
 
-/// A follower whose folder was restored from a backup is treated as unreachable; the leader continues with the others.
+/// A follower whose folder was restored from a backup is treated as unreachable; the leader
+/// continues with the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_with_restored_log_does_not_affect_others() {
     let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;

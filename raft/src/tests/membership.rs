@@ -1,16 +1,18 @@
 //! Joining, moving and removing members.
 
-use super::support::*;
-use crate::{Channel, Network, RaftError};
+use std::sync::Arc;
+
 use sched_core::NodeId;
 use sched_proto::peer::{Route, VoteRequest};
 use sched_trust::KeyHash;
-use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::http::Request;
 use tonic::service::Routes;
 use tower::ServiceExt;
+
+use super::support::*;
+use crate::{Channel, Network, RaftError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joined_node_replaces_a_voter() {
@@ -35,7 +37,10 @@ async fn joined_node_replaces_a_voter() {
     assert!(!is_member(&replica, old));
     cluster.stop(leaves).await;
     submit_one(&replica).await.unwrap();
-    assert!(matches!(replica.remove(old).await, Err(RaftError::Membership(_))), "it is already removed");
+    assert!(
+        matches!(replica.remove(old).await, Err(RaftError::Membership(_))),
+        "it is already removed"
+    );
     let stranger = replica.change_voters(vec![NodeId(77)]).await;
     assert!(matches!(stranger, Err(RaftError::Membership(_))), "{stranger:?}");
     drop((joined, replica));
@@ -53,7 +58,10 @@ async fn add_learner_verifies_the_address() {
     let (silent, address) = bind();
     let nobody = replica.add_learner(NodeId(4711), address.to_string()).await;
     assert!(matches!(nobody, Err(RaftError::Membership(_))), "{nobody:?}");
-    assert!(matches!(replica.add_learner(NodeId(1), "no address".to_owned()).await, Err(RaftError::Option { .. })));
+    assert!(matches!(
+        replica.add_learner(NodeId(1), "no address".to_owned()).await,
+        Err(RaftError::Option { .. })
+    ));
     drop((silent, replica));
     cluster.stop_all().await;
 }
@@ -73,7 +81,11 @@ async fn restarted_node_updates_its_address_in_membership() {
     wait_or_panic("the new address in the membership", async {
         let mut metrics = replica.core().raft.server_metrics();
         use openraft::async_runtime::watch::WatchReceiver;
-        while !replica.members().iter().any(|m| m.node == moved.node() && m.peer_address == address.to_string()) {
+        while !replica
+            .members()
+            .iter()
+            .any(|m| m.node == moved.node() && m.peer_address == address.to_string())
+        {
             metrics.changed().await.unwrap();
         }
     })
@@ -111,8 +123,10 @@ async fn restarted_node_knows_whether_members_have_its_new_address() {
     let node = &mut cluster.nodes[0];
     (node.address, node.listener) = (address, Some(listener));
     let moved = cluster.start(0).await;
-    wait_until("the old address from the log; alone, it can tell no leader", || !moved.is_own_address_published())
-        .await;
+    wait_until("the old address from the log; alone, it can tell no leader", || {
+        !moved.is_own_address_published()
+    })
+    .await;
     for node in 1..3 {
         cluster.start(node).await;
     }
@@ -126,7 +140,8 @@ async fn message_from_another_cluster_is_refused_with_short_advice() {
     let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
     let replica = cluster.replica(0).clone();
     let own = replica.core().peers.cluster().unwrap().to_vec();
-    let mut client = replica.core().peers.dial(&cluster.nodes[0].address.to_string(), None).unwrap();
+    let mut client =
+        replica.core().peers.dial(&cluster.nodes[0].address.to_string(), None).unwrap();
     let to = replica.node().0;
     for (cluster, to, problem) in [
         (vec![7; 16], to, "07070707070707070707070707070707"),
@@ -159,7 +174,11 @@ impl Network for GatedLogNetwork {
         self.inner.public_key_hash()
     }
 
-    fn connect(&self, address: &str, key: Option<KeyHash>) -> Result<Channel, tonic::transport::Error> {
+    fn connect(
+        &self,
+        address: &str,
+        key: Option<KeyHash>,
+    ) -> Result<Channel, tonic::transport::Error> {
         let (channel, is_open) = (self.inner.connect(address, key)?, self.is_open.clone());
         Ok(Channel::new(tower::service_fn(move |request: Request<_>| {
             let is_log = request.uri().path().ends_with("/AppendStream");

@@ -1,4 +1,5 @@
-//! Tests with full replicas in one process: real RocksDB in temporary folders, real sockets on the loopback interface.
+//! Tests with full replicas in one process: real RocksDB in temporary folders, real sockets on the
+//! loopback interface.
 
 mod bootstrap;
 mod cluster;

@@ -1,31 +1,42 @@
 //! Nodes that are not who they say they are, and nodes without the cluster key.
 
-use super::support::*;
-use crate::{Channel, EnrollError, KeyHolder, Replica, enroll};
-use parking_lot::Mutex;
-use sched_proto::peer::join_reply::Outcome;
-use sched_proto::peer::peer_client::PeerClient;
-use sched_proto::peer::{
-    Ballot, HelloRequest, JoinRequest, Route, SnapshotHead, SnapshotPart, VoteRequest, snapshot_part,
-};
-use sched_trust::{ClusterKey, NodeCertificate, NodeKey, Peer, TrustAnchor};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
+use sched_proto::peer::join_reply::Outcome;
+use sched_proto::peer::peer_client::PeerClient;
+use sched_proto::peer::{
+    Ballot, HelloRequest, JoinRequest, Route, SnapshotHead, SnapshotPart, VoteRequest,
+    snapshot_part,
+};
+use sched_trust::{ClusterKey, NodeCertificate, NodeKey, Peer, TrustAnchor};
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
+use super::support::*;
+use crate::{Channel, EnrollError, KeyHolder, Replica, enroll};
+
 /// Returns a client that can have any certificate or none.
-fn client_with_certificate(certificate: Option<&NodeCertificate>, address: SocketAddr) -> PeerClient<Channel> {
+fn client_with_certificate(
+    certificate: Option<&NodeCertificate>,
+    address: SocketAddr,
+) -> PeerClient<Channel> {
     let trusted = TrustAnchor::Cluster(CLUSTER_KEY.fingerprint());
-    let endpoint = sched_trust::endpoint(&address.to_string(), trusted, certificate, TEST_TIMEOUT).unwrap();
+    let endpoint =
+        sched_trust::endpoint(&address.to_string(), trusted, certificate, TEST_TIMEOUT).unwrap();
     let channel = endpoint.connect_lazy().map_err(|e| Status::from_error(e.into()));
     PeerClient::new(Channel::new(channel))
 }
 
 fn route_to(target: &Replica, from: u64) -> Option<Route> {
-    Some(Route { cluster: target.core().peers.cluster().unwrap().to_vec().into(), from, to: target.node().0 })
+    Some(Route {
+        cluster: target.core().peers.cluster().unwrap().to_vec().into(),
+        from,
+        to: target.node().0,
+    })
 }
 
 fn forged_ballot(node: u64, committed: bool) -> Option<Ballot> {
@@ -34,15 +45,28 @@ fn forged_ballot(node: u64, committed: bool) -> Option<Ballot> {
 }
 
 fn forged_vote(target: &Replica, from: u64) -> VoteRequest {
-    VoteRequest { route: route_to(target, from), ballot: forged_ballot(from, false), last: None, transfer: true }
+    VoteRequest {
+        route: route_to(target, from),
+        ballot: forged_ballot(from, false),
+        last: None,
+        transfer: true,
+    }
 }
 
-/// Sends votes, a snapshot and a new address as node `from`. Returns the answers. Each message has a connection of its own, because the
-/// first refusal closes it.
-async fn send_forged_messages(connect: impl Fn() -> PeerClient<Channel>, target: &Replica, from: u64) -> Vec<Status> {
+/// Sends votes, a snapshot and a new address as node `from`. Returns the answers. Each message has
+/// a connection of its own, because the first refusal closes it.
+async fn send_forged_messages(
+    connect: impl Fn() -> PeerClient<Channel>,
+    target: &Replica,
+    from: u64,
+) -> Vec<Status> {
     let route = route_to(target, from);
     let vote = forged_vote(target, from);
-    let head = SnapshotHead { route: route.clone(), ballot: forged_ballot(from, true), manifest: bytes::Bytes::new() };
+    let head = SnapshotHead {
+        route: route.clone(),
+        ballot: forged_ballot(from, true),
+        manifest: bytes::Bytes::new(),
+    };
     let snapshot = SnapshotPart { part: Some(snapshot_part::Part::Head(head)) };
     let join = JoinRequest { route, peer_address: "127.0.0.1:1".to_owned(), was_member: false };
     vec![
@@ -92,7 +116,8 @@ async fn messages_from_unauthenticated_peers_are_refused() {
         ("another member's number", Some(own), number(posed_as), "has the certificate of node"),
         ("a certificate for another member", Some(forged), number(posed_as), "the sender's key is"),
     ] {
-        let connect = || client_with_certificate(certificate.as_ref(), cluster.nodes[leader].address);
+        let connect =
+            || client_with_certificate(certificate.as_ref(), cluster.nodes[leader].address);
         for refused in send_forged_messages(connect, &replica, from).await {
             assert_eq!(refused.code(), Code::FailedPrecondition, "{what}: {refused}");
             assert!(refused.message().contains(expected), "{what}: {refused}");
@@ -101,7 +126,8 @@ async fn messages_from_unauthenticated_peers_are_refused() {
     assert_eq!(consensus_state(&replica), before);
 
     // A member is known by its key, whatever authority has certified it.
-    let mut client = client_with_certificate(Some(&of_other_cluster), cluster.nodes[leader].address);
+    let mut client =
+        client_with_certificate(Some(&of_other_cluster), cluster.nodes[leader].address);
     client.hello(HelloRequest::default()).await.unwrap();
     drop((client, replica));
     cluster.stop_all().await;
@@ -114,8 +140,9 @@ async fn removed_member_can_only_query_its_membership() {
     let leaves = cluster.follower(leader);
     let replica = cluster.replica(leader).clone();
     let removed = cluster.replica(leaves).node();
-    let certificate =
-        CLUSTER_KEY.issue_node_certificate(&node_key(cluster.nodes[leaves].dir.path()), removed.0).unwrap();
+    let certificate = CLUSTER_KEY
+        .issue_node_certificate(&node_key(cluster.nodes[leaves].dir.path()), removed.0)
+        .unwrap();
     let mut client = client_with_certificate(Some(&certificate), cluster.nodes[leader].address);
     client.hello(HelloRequest::default()).await.unwrap();
     cluster.stop(leaves).await;
@@ -130,7 +157,11 @@ async fn removed_member_can_only_query_its_membership() {
     let refused = client.vote(vote).await.unwrap_err();
     assert!(refused.message().contains("was removed from the cluster"), "{refused}");
     for was_member in [true, false] {
-        let request = JoinRequest { route: route.clone(), peer_address: "127.0.0.1:1".to_owned(), was_member };
+        let request = JoinRequest {
+            route: route.clone(),
+            peer_address: "127.0.0.1:1".to_owned(),
+            was_member,
+        };
         let mut client = client_with_certificate(Some(&certificate), cluster.nodes[leader].address);
         let answer = client.join(request).await.unwrap().into_inner();
         assert!(matches!(answer.outcome, Some(Outcome::Removed(_))), "{answer:?}");
@@ -149,15 +180,21 @@ async fn removed_member_can_only_query_its_membership() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_agree_on_their_keys() {
     let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
-    let expected: BTreeMap<String, _> =
-        cluster.nodes.iter().map(|node| (node.address.to_string(), node_key(node.dir.path()).hash())).collect();
+    let expected: BTreeMap<String, _> = cluster
+        .nodes
+        .iter()
+        .map(|node| (node.address.to_string(), node_key(node.dir.path()).hash()))
+        .collect();
     for node in &cluster.nodes {
         let mut others = expected.clone();
         others.remove(&node.address.to_string());
         assert_eq!(node.replica().peers().into_iter().collect::<BTreeMap<_, _>>(), others);
         for other in &cluster.nodes {
-            let peer =
-                Peer { node: other.replica().node().0, key: node_key(other.dir.path()).hash(), is_certified: false };
+            let peer = Peer {
+                node: other.replica().node().0,
+                key: node_key(other.dir.path()).hash(),
+                is_certified: false,
+            };
             assert!(node.replica().is_member(&peer));
             let number_of_another = Peer { node: 4711, ..peer };
             assert!(!node.replica().is_member(&number_of_another));
@@ -171,11 +208,13 @@ async fn client_refuses_server_with_another_cluster_key() {
     let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
     let (key, other) = (NodeKey::generate().unwrap(), ClusterKey::generate().unwrap());
     let certificate = Arc::new(other.issue_node_certificate(&key, 5).unwrap());
-    let identity = crate::Identity::new(key.hash(), certificate, &other, other.fingerprint()).unwrap();
+    let identity =
+        crate::Identity::new(key.hash(), certificate, &other, other.fingerprint()).unwrap();
     let mut client = client_with_identity(identity, cluster.nodes[0].address);
     let refused = client.hello(HelloRequest::default()).await.unwrap_err();
     let (theirs, own) = (CLUSTER_KEY.fingerprint(), other.fingerprint());
-    let expected = format!("has another cluster key: its fingerprint is {theirs}, that of this node {own}");
+    let expected =
+        format!("has another cluster key: its fingerprint is {theirs}, that of this node {own}");
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(refused.message().starts_with(&expected), "{refused}");
     cluster.stop_all().await;
@@ -187,7 +226,12 @@ struct SingleTokenKeyHolder(Mutex<Option<Peer>>);
 
 #[tonic::async_trait]
 impl KeyHolder for SingleTokenKeyHolder {
-    async fn redeem_join_token(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status> {
+    async fn redeem_join_token(
+        &self,
+        token: &str,
+        node: Peer,
+        address: Option<IpAddr>,
+    ) -> Result<(), Status> {
         assert!(address.is_some_and(|address| address.is_loopback()));
         match (token, *self.0.lock().get_or_insert(node)) {
             ("token", by) if by == node => Ok(()),
@@ -204,12 +248,15 @@ impl KeyHolder for SingleTokenKeyHolder {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_token_is_valid_for_only_one_node() {
     let holder = Arc::new(SingleTokenKeyHolder::default());
-    let mut cluster = Cluster::start_and_bootstrap(3, move |options| options.key_holder = Some(holder.clone())).await;
+    let mut cluster =
+        Cluster::start_and_bootstrap(3, move |options| options.key_holder = Some(holder.clone()))
+            .await;
     let leader = cluster.leader().await;
     let follower = &cluster.nodes[cluster.follower(leader)];
     let address = follower.address.to_string();
     let trusted = TrustAnchor::Cluster(CLUSTER_KEY.fingerprint());
-    let [first, second] = [7, 8].map(|node| NodeKey::generate().unwrap().self_signed_certificate(node).unwrap());
+    let [first, second] =
+        [7, 8].map(|node| NodeKey::generate().unwrap().self_signed_certificate(node).unwrap());
     // The follower names the leader. A node that did not get the answer asks again.
     for _ in 0..2 {
         let keys = enroll(&address, trusted, &first, "token").await.unwrap();
@@ -218,11 +265,17 @@ async fn join_token_is_valid_for_only_one_node() {
     }
     for (token, expected) in [("token", "already used"), ("", "use a join token")] {
         let refused = enroll(&address, trusted, &second, token).await.unwrap_err();
-        assert!(matches!(&refused, EnrollError::Refused(problem) if problem.contains(expected)), "{refused}");
+        assert!(
+            matches!(&refused, EnrollError::Refused(problem) if problem.contains(expected)),
+            "{refused}"
+        );
     }
     let other = TrustAnchor::Cluster(ClusterKey::generate().unwrap().fingerprint());
     let refused = enroll(&address, other, &second, "token").await.unwrap_err();
-    assert!(matches!(&refused, EnrollError::Refused(problem) if problem.contains("does not belong")), "{refused}");
+    assert!(
+        matches!(&refused, EnrollError::Refused(problem) if problem.contains("does not belong")),
+        "{refused}"
+    );
 
     // A member that has lost the cluster key still has its own.
     let key = node_key(follower.dir.path());
@@ -255,7 +308,8 @@ async fn new_node_accepts_a_leader_that_joined_after_the_start_of_the_log() {
     cluster.stop_all().await;
 }
 
-/// A node that sees its own removal asks whether it is still a member. The removal can commit while the leader checks its address.
+/// A node that sees its own removal asks whether it is still a member. The removal can commit while
+/// the leader checks its address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_member_that_still_answers_is_not_added_again() {
     let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
@@ -263,7 +317,8 @@ async fn removed_member_that_still_answers_is_not_added_again() {
     let leaves = cluster.follower(leader);
     let (replica, removed) = (cluster.replica(leader), cluster.replica(leaves).node());
     replica.remove(removed).await.unwrap();
-    let refused = replica.add_learner(removed, cluster.nodes[leaves].address.to_string()).await.unwrap_err();
+    let refused =
+        replica.add_learner(removed, cluster.nodes[leaves].address.to_string()).await.unwrap_err();
     assert!(refused.to_string().contains("was removed"), "{refused}");
     cluster.stop_all().await;
 }

@@ -1,5 +1,11 @@
 //! openraft's test suite for log storage and state machine, on RocksDB.
 
+use openraft::StorageError;
+use openraft::testing::log::{StoreBuilder, Suite};
+use sched_core::apply::apply_entry;
+use sched_storage::DataDir;
+use tempfile::TempDir;
+
 use super::support::open_group;
 use crate::fault::FirstFailureCell;
 use crate::log::Log;
@@ -8,11 +14,6 @@ use crate::shared::ApplyPublisher;
 use crate::timers::ElectionTimers;
 use crate::types::{Runtime, TypeConfig};
 use crate::views::TablesWithSharedView;
-use openraft::StorageError;
-use openraft::testing::log::{StoreBuilder, Suite};
-use sched_core::apply::apply_entry;
-use sched_storage::DataDir;
-use tempfile::TempDir;
 
 struct Builder;
 
@@ -26,7 +27,9 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, Guard> for Builder {
         let faults = FirstFailureCell::new(1, dir.path().display().to_string());
         let log = Log::new(group.log, faults.clone(), ElectionTimers::new(75, 250..500));
         let views = TablesWithSharedView::new(group.state);
-        let machine = StateMachine::open(views, group.snapshots, apply_entry, ApplyPublisher::new(), faults).unwrap();
+        let machine =
+            StateMachine::open(views, group.snapshots, apply_entry, ApplyPublisher::new(), faults)
+                .unwrap();
         Ok(((data, dir), log, machine))
     }
 }

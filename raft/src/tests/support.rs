@@ -1,9 +1,11 @@
 //! Test clusters.
 
-use crate::error::RaftError;
-use crate::membership::join::add_or_update_member;
-use crate::role::{BootstrapState, Role};
-use crate::{Channel, CommandOrigin, FatalError, Identity, Network, Options, ProposeError, Replica, Tcp};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use sched_core::access::Principal;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::schedule::Schedule;
@@ -13,13 +15,15 @@ use sched_core::{NodeId, RequestKey, TaskId, Timestamp};
 use sched_proto::peer::peer_client::PeerClient;
 use sched_storage::{DataDir, RaftGroupStorage, Storage};
 use sched_trust::{ClusterKey, NodeKey, paths};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tempfile::TempDir;
 use tokio::sync::watch;
+
+use crate::error::RaftError;
+use crate::membership::join::add_or_update_member;
+use crate::role::{BootstrapState, Role};
+use crate::{
+    Channel, CommandOrigin, FatalError, Identity, Network, Options, ProposeError, Replica, Tcp,
+};
 
 /// Timeout of all waits; only a failing test waits this long.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,8 +41,13 @@ impl Replica {
     }
 
     /// Adds a learner, as its request to join would.
-    pub(super) async fn add_learner(&self, node: NodeId, peer_address: String) -> Result<(), RaftError> {
-        add_or_update_member(self.core(), node.0, &peer_address, self.core().member_key(node.0)).await
+    pub(super) async fn add_learner(
+        &self,
+        node: NodeId,
+        peer_address: String,
+    ) -> Result<(), RaftError> {
+        add_or_update_member(self.core(), node.0, &peer_address, self.core().member_key(node.0))
+            .await
     }
 }
 
@@ -53,17 +62,19 @@ pub(super) fn now() -> Timestamp {
     Timestamp::from_millis(since.as_millis() as i64)
 }
 
-/// Returns a listener on a random loopback address, and the address. A stopped node must find its port free when it restarts; on 127.0.0.1,
-/// another connection could have taken it.
+/// Returns a listener on a random loopback address, and the address. A stopped node must find its
+/// port free when it restarts; on 127.0.0.1, another connection could have taken it.
 pub(super) fn bind() -> (TcpListener, SocketAddr) {
-    let host = Ipv4Addr::new(127, rand::random_range(1..255), rand::random(), rand::random_range(1..255));
+    let host =
+        Ipv4Addr::new(127, rand::random_range(1..255), rand::random(), rand::random_range(1..255));
     let listener = TcpListener::bind((host, 0)).unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
 }
 
 /// The key of all test clusters.
-pub(super) static CLUSTER_KEY: LazyLock<ClusterKey> = LazyLock::new(|| ClusterKey::generate().unwrap());
+pub(super) static CLUSTER_KEY: LazyLock<ClusterKey> =
+    LazyLock::new(|| ClusterKey::generate().unwrap());
 
 /// Returns the key of the node with this data folder.
 pub(super) fn node_key(dir: &Path) -> NodeKey {
@@ -95,7 +106,13 @@ impl Node {
     pub(super) fn new() -> Self {
         let (listener, address) = bind();
         let dir = tempfile::tempdir().unwrap();
-        Self { dir, address, listener: Some(listener), replica: None, fatal: Arc::new(watch::Sender::default()) }
+        Self {
+            dir,
+            address,
+            listener: Some(listener),
+            replica: None,
+            fatal: Arc::new(watch::Sender::default()),
+        }
     }
 
     /// Starts the node with options modified by `change`.
@@ -107,8 +124,12 @@ impl Node {
         let data = DataDir::open(self.dir.path()).unwrap();
         let identity = identity(&CLUSTER_KEY, &node_key(self.dir.path()), data.identity().node.0);
         let client = format!("client-of-{}:7400", self.address.port());
-        let mut options =
-            Options::new(Tcp::new(listener, identity).unwrap(), self.address.to_string(), client, Arc::new(now));
+        let mut options = Options::new(
+            Tcp::new(listener, identity).unwrap(),
+            self.address.to_string(),
+            client,
+            Arc::new(now),
+        );
         let fatal = self.fatal.clone();
         options.on_fatal = Arc::new(move |f| fatal.send_modify(|told| told.push(f.clone())));
         change(&mut options);
@@ -209,11 +230,16 @@ impl Cluster {
         wait_or_panic("a leader", async {
             loop {
                 let running = (0..self.nodes.len()).filter(|n| self.nodes[*n].is_running());
-                let mut roles: Vec<_> = running.map(|n| (n, self.replica(n).watch_role())).collect();
-                let seen: Vec<Role> = roles.iter_mut().map(|(_, role)| role.borrow_and_update().clone()).collect();
-                if let Some(leader) = seen.iter().position(|role| role.leading).map(|at| roles[at].0) {
+                let mut roles: Vec<_> =
+                    running.map(|n| (n, self.replica(n).watch_role())).collect();
+                let seen: Vec<Role> =
+                    roles.iter_mut().map(|(_, role)| role.borrow_and_update().clone()).collect();
+                if let Some(leader) =
+                    seen.iter().position(|role| role.leading).map(|at| roles[at].0)
+                {
                     let node = self.replica(leader).node();
-                    if seen.iter().all(|role| role.leader.as_ref().is_some_and(|l| l.node == node)) {
+                    if seen.iter().all(|role| role.leader.as_ref().is_some_and(|l| l.node == node))
+                    {
                         return leader;
                     }
                 }
@@ -226,7 +252,9 @@ impl Cluster {
 
     /// Returns a running node that is not `leader`.
     pub(super) fn follower(&self, leader: usize) -> usize {
-        (0..self.nodes.len()).find(|n| *n != leader && self.nodes[*n].is_running()).expect("another node runs")
+        (0..self.nodes.len())
+            .find(|n| *n != leader && self.nodes[*n].is_running())
+            .expect("another node runs")
     }
 
     pub(super) async fn stop_all(&mut self) {
@@ -238,7 +266,9 @@ impl Cluster {
 
 /// Waits for a future, or panics after [`TEST_TIMEOUT`].
 pub(super) async fn wait_or_panic<T>(what: &str, wait: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TEST_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("waited {TEST_TIMEOUT:?} for {what}"))
+    tokio::time::timeout(TEST_TIMEOUT, wait)
+        .await
+        .unwrap_or_else(|_| panic!("waited {TEST_TIMEOUT:?} for {what}"))
 }
 
 /// Polls a condition, or panics after [`TEST_TIMEOUT`].
@@ -293,7 +323,8 @@ pub(super) fn new_request_key() -> RequestKey {
 pub(super) fn submit_item(request: RequestKey, payload: usize) -> CommandWithOrigin {
     let action = EncodedAction { bytes: vec![7; payload], ..EncodedAction::default() };
     let spec = TaskSpec { owner: "tester".to_owned(), ..TaskSpec::new(Schedule::Manual, action) };
-    let command = Command::Submit { spec: Box::new(spec), policy: Box::default(), first: NextRun::Never };
+    let command =
+        Command::Submit { spec: Box::new(spec), policy: Box::default(), first: NextRun::Never };
     CommandWithOrigin {
         request: Some(request),
         content: 0,
@@ -305,7 +336,10 @@ pub(super) fn submit_item(request: RequestKey, payload: usize) -> CommandWithOri
 }
 
 /// Proposes one command and returns its answer.
-pub(super) async fn propose_one(replica: &Replica, item: CommandWithOrigin) -> Result<Reply, ProposeError> {
+pub(super) async fn propose_one(
+    replica: &Replica,
+    item: CommandWithOrigin,
+) -> Result<Reply, ProposeError> {
     replica.propose(CommandOrigin::default(), vec![item]).await.remove(0)
 }
 
@@ -323,7 +357,9 @@ pub(super) async fn submit_many(replica: &Replica, count: usize) -> Vec<TaskId> 
     tasks
 }
 
-pub(super) fn task_id_from_reply(answer: Result<Reply, ProposeError>) -> Result<TaskId, ProposeError> {
+pub(super) fn task_id_from_reply(
+    answer: Result<Reply, ProposeError>,
+) -> Result<TaskId, ProposeError> {
     match answer? {
         Reply::Task { id, .. } => Ok(id),
         other => panic!("a submit was answered by {other:?}"),

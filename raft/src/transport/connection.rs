@@ -1,9 +1,6 @@
-//! Tracks and limits the connections accepted on the peer port. Unauthenticated connections have a lower limit, because anyone can complete
-//! a TLS handshake.
+//! Tracks and limits the connections accepted on the peer port. Unauthenticated connections have a
+//! lower limit, because anyone can complete a TLS handshake.
 
-use super::{Identity, RemoteEnd};
-use parking_lot::Mutex;
-use sched_trust::Peer;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -11,18 +8,26 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
+
+use parking_lot::Mutex;
+use sched_trust::Peer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-/// Maximum number of connections: many times what the largest cluster needs, and far below the limit of file handles.
+use super::{Identity, RemoteEnd};
+
+/// Maximum number of connections: many times what the largest cluster needs, and far below the
+/// limit of file handles.
 const CONNECTIONS_MAX: usize = 512;
-/// Maximum number of unauthenticated connections. A connection is unauthenticated if the peer has no certificate from this cluster and none
-/// of its messages has been accepted yet. Each such connection can make this node buffer a full HTTP/2 flow-control window.
+/// Maximum number of unauthenticated connections. A connection is unauthenticated if the peer has
+/// no certificate from this cluster and none of its messages has been accepted yet. Each such
+/// connection can make this node buffer a full HTTP/2 flow-control window.
 const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 16;
-/// An unauthenticated peer must obtain the cluster key within this time, or its connection is closed.
+/// An unauthenticated peer must obtain the cluster key within this time, or its connection is
+/// closed.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait before closing a connection, so that the last reply can still reach the peer.
 const CLOSE_DELAY: Duration = Duration::from_millis(500);
@@ -45,7 +50,8 @@ impl Default for Connections {
 }
 
 impl Connections {
-    /// Registers an accepted stream as a connection. Returns `None` if too many connections are open.
+    /// Registers an accepted stream as a connection. Returns `None` if too many connections are
+    /// open.
     pub(super) fn add(
         &self,
         stream: TlsStream<TcpStream>,
@@ -55,12 +61,14 @@ impl Connections {
         let peer = Peer::from_tls_stream(&stream, identity.cluster_fingerprint());
         let is_known = peer.is_some_and(|peer| peer.is_certified);
         let place = self.places.clone().try_acquire_owned();
-        let stranger = if is_known { Ok(None) } else { self.strangers.clone().try_acquire_owned().map(Some) };
+        let stranger =
+            if is_known { Ok(None) } else { self.strangers.clone().try_acquire_owned().map(Some) };
         let (Ok(place), Ok(stranger)) = (place, stranger) else {
             tracing::debug!(%from, is_known, "too many peer connections, closed a new one");
             return None;
         };
-        let remote = RemoteEnd::with_unauthenticated_permit(peer, Some(from.ip().to_canonical()), stranger);
+        let remote =
+            RemoteEnd::with_unauthenticated_permit(peer, Some(from.ip().to_canonical()), stranger);
         let mut open = self.open.lock();
         open.retain(|remote| !remote.close_cancellation_token().is_cancelled());
         open.push(remote.clone());
@@ -119,7 +127,11 @@ impl Connected for Connection {
 }
 
 impl AsyncRead for Connection {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         if !self.is_ended {
             self.is_ended = self.end.as_mut().poll(cx).is_ready();
         }
@@ -131,7 +143,11 @@ impl AsyncRead for Connection {
 }
 
 impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 

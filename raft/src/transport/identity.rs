@@ -1,16 +1,19 @@
-//! A node's TLS identity: the certificate that it presents to its peers, and the fingerprint that it uses to verify the peers'
-//! certificates.
+//! A node's TLS identity: the certificate that it presents to its peers, and the fingerprint that
+//! it uses to verify the peers' certificates.
+
+use std::sync::Arc;
 
 use parking_lot::RwLock;
 use sched_trust::{
-    ClusterKey, Fingerprint, KeyHash, NodeCertificate, PlaintextHandler, ServerTls, TrustAnchor, TrustError,
+    ClusterKey, Fingerprint, KeyHash, NodeCertificate, PlaintextHandler, ServerTls, TrustAnchor,
+    TrustError,
 };
-use std::sync::Arc;
 
 /// Response body for `/readyz` on the peer port. Only the client port reports readiness.
 const READYZ_TEXT: &str = "this is the peer port; ask the client port\n";
 
-/// The keys that a node uses on the peer port. Clones share the keys, so that a new cluster key takes effect without restarting the server.
+/// The keys that a node uses on the peer port. Clones share the keys, so that a new cluster key
+/// takes effect without restarting the server.
 #[derive(Clone)]
 pub struct Identity(Arc<Inner>);
 
@@ -29,8 +32,8 @@ struct CurrentCredentials {
 }
 
 impl Identity {
-    /// Creates a node's identity from its `key` and `certificate`. Other nodes must have a certificate issued by the cluster whose
-    /// fingerprint is `trusted`.
+    /// Creates a node's identity from its `key` and `certificate`. Other nodes must have a
+    /// certificate issued by the cluster whose fingerprint is `trusted`.
     ///
     /// # Errors
     /// Fails if the certificate cannot be used.
@@ -76,8 +79,12 @@ impl Identity {
         self.0.current.read().cluster
     }
 
-    /// Returns the trust anchor for verifying the server, and the client certificate to present to the server.
-    pub(super) fn dial_credentials(&self, key: Option<KeyHash>) -> (TrustAnchor, Arc<NodeCertificate>) {
+    /// Returns the trust anchor for verifying the server, and the client certificate to present to
+    /// the server.
+    pub(super) fn dial_credentials(
+        &self,
+        key: Option<KeyHash>,
+    ) -> (TrustAnchor, Arc<NodeCertificate>) {
         let CurrentCredentials { cluster, certificate } = self.0.current.read().clone();
         (key.map_or(TrustAnchor::Cluster(cluster), TrustAnchor::Node), certificate)
     }

@@ -1,7 +1,8 @@
 //! The network layer, which carries messages between peers.
 //!
-//! A replica calls its peers and serves their calls through a [`Network`]. The production implementation is [`Tcp`]. Only `Tcp` opens and
-//! accepts connections, so it also handles encryption. The simulation passes its own implementation. An implementation only identifies the
+//! A replica calls its peers and serves their calls through a [`Network`]. The production
+//! implementation is [`Tcp`]. Only `Tcp` opens and accepts connections, so it also handles
+//! encryption. The simulation passes its own implementation. An implementation only identifies the
 //! sender of a request ([`RemoteEnd`]). `net/senders.rs` decides what the sender may do.
 
 mod connection;
@@ -30,15 +31,18 @@ pub trait Network: Send + Sync {
     /// Returns the hash of this node's public key, by which its peers recognize it.
     fn public_key_hash(&self) -> KeyHash;
 
-    /// Returns a connection to an address, `host:port`. The address is resolved and dialled on first use, and again after a failure.
+    /// Returns a connection to an address, `host:port`. The address is resolved and dialled on
+    /// first use, and again after a failure.
     ///
-    /// The hash of the server's public key must equal `key`. If `key` is `None`, the server may be any node of the cluster.
+    /// The hash of the server's public key must equal `key`. If `key` is `None`, the server may be
+    /// any node of the cluster.
     ///
     /// # Errors
     /// Fails if the address is invalid.
     fn connect(&self, address: &str, key: Option<KeyHash>) -> Result<Channel, Error>;
 
-    /// Serves calls from peers until `stop` is cancelled. Each request's extensions include the [`RemoteEnd`].
+    /// Serves calls from peers until `stop` is cancelled. Each request's extensions include the
+    /// [`RemoteEnd`].
     async fn serve(&self, routes: Routes, stop: CancellationToken);
 
     /// Closes the connections of a node that was removed from the cluster.

@@ -1,9 +1,10 @@
 //! The other end of a connection.
 
-use parking_lot::Mutex;
-use sched_trust::Peer;
 use std::net::IpAddr;
 use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sched_trust::Peer;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
@@ -15,14 +16,17 @@ pub struct RemoteEnd(Arc<Inner>);
 struct Inner {
     peer: Option<Peer>,
     address: Option<IpAddr>,
-    /// Permit that counts this connection towards the limit on unauthenticated connections. `None` once the peer is authenticated.
+    /// Permit that counts this connection towards the limit on unauthenticated connections. `None`
+    /// once the peer is authenticated.
     stranger: Mutex<Option<OwnedSemaphorePermit>>,
-    /// Cancelling this token requests that the connection be closed. The token is also cancelled when the connection is dropped.
+    /// Cancelling this token requests that the connection be closed. The token is also cancelled
+    /// when the connection is dropped.
     closed: CancellationToken,
 }
 
 impl RemoteEnd {
-    /// Creates the remote end of a connection. `peer` is the identity that its certificate proves. `address` is used for logging.
+    /// Creates the remote end of a connection. `peer` is the identity that its certificate proves.
+    /// `address` is used for logging.
     pub fn new(peer: Option<Peer>, address: Option<IpAddr>) -> Self {
         Self::with_unauthenticated_permit(peer, address, None)
     }
@@ -32,7 +36,12 @@ impl RemoteEnd {
         address: Option<IpAddr>,
         stranger: Option<OwnedSemaphorePermit>,
     ) -> Self {
-        Self(Arc::new(Inner { peer, address, stranger: Mutex::new(stranger), closed: CancellationToken::new() }))
+        Self(Arc::new(Inner {
+            peer,
+            address,
+            stranger: Mutex::new(stranger),
+            closed: CancellationToken::new(),
+        }))
     }
 
     pub(crate) fn peer(&self) -> Option<Peer> {
@@ -43,8 +52,8 @@ impl RemoteEnd {
         self.0.address
     }
 
-    /// Records that the peer may send messages. From then on, this connection is exempt from the limits on the number and the lifetime of
-    /// unauthenticated connections.
+    /// Records that the peer may send messages. From then on, this connection is exempt from the
+    /// limits on the number and the lifetime of unauthenticated connections.
     pub(crate) fn mark_authenticated(&self) {
         self.0.stranger.lock().take();
     }

@@ -1,23 +1,25 @@
-//! The production network: HTTP/2 over TLS over TCP. [`connect`](Network::connect) opens all outgoing peer connections, and
-//! [`serve`](Network::serve) accepts all incoming peer connections.
+//! The production network: HTTP/2 over TLS over TCP. [`connect`](Network::connect) opens all
+//! outgoing peer connections, and [`serve`](Network::serve) accepts all incoming peer connections.
 
-use super::connection::{Connection, Connections};
-use super::{Channel, Identity, Network};
-use crate::net::{
-    CONNECTION_WINDOW_BYTES, DIAL_TIMEOUT, FRAME_BYTES_MAX, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT,
-    STREAM_WINDOW_BYTES,
-};
+use std::io;
+use std::time::Duration;
+
 use futures::{Stream, stream};
 use parking_lot::Mutex;
 use sched_trust::{KeyHash, Listener, UntrustedServerError};
-use std::io;
-use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::{Error, Server};
 use tower::ServiceExt;
+
+use super::connection::{Connection, Connections};
+use super::{Channel, Identity, Network};
+use crate::net::{
+    CONNECTION_WINDOW_BYTES, DIAL_TIMEOUT, FRAME_BYTES_MAX, KEEP_ALIVE_INTERVAL,
+    KEEP_ALIVE_TIMEOUT, STREAM_WINDOW_BYTES,
+};
 
 /// Maximum number of concurrent calls per connection.
 const STREAMS_MAX: u32 = 256;
@@ -33,15 +35,19 @@ pub struct Tcp {
 }
 
 impl Tcp {
-    /// Creates a node's TCP transport, which accepts connections on `listener`. The caller binds the socket, so that a port conflict is
-    /// reported before the node opens its stored data.
+    /// Creates a node's TCP transport, which accepts connections on `listener`. The caller binds
+    /// the socket, so that a port conflict is reported before the node opens its stored data.
     ///
     /// # Errors
     /// Fails if the socket cannot be used by an async runtime.
     pub fn new(listener: std::net::TcpListener, identity: Identity) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
-        Ok(Self { listener: Mutex::new(Some(listener)), identity, connections: Connections::default() })
+        Ok(Self {
+            listener: Mutex::new(Some(listener)),
+            identity,
+            connections: Connections::default(),
+        })
     }
 
     /// Returns the accepted connections.
@@ -88,7 +94,8 @@ impl Network for Tcp {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_concurrent_streams(STREAMS_MAX)
             .max_frame_size(FRAME_BYTES_MAX)
-            // Only the dialling side must notice a dead connection soon, because only it can replace the connection.
+            // Only the dialling side must notice a dead connection soon, because only it can
+            // replace the connection.
             .http2_keepalive_interval(Some(5 * KEEP_ALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
             .add_routes(routes)
@@ -110,16 +117,20 @@ impl Network for Tcp {
     }
 }
 
-/// Converts a connection error to a gRPC status. If the server has an unexpected identity, the status is `FailedPrecondition`, because an
-/// operator must fix the cause. A peer returns the same status when it rejects a message.
+/// Converts a connection error to a gRPC status. If the server has an unexpected identity, the
+/// status is `FailedPrecondition`, because an operator must fix the cause. A peer returns the same
+/// status when it rejects a message.
 fn connect_error_status(error: Error) -> Status {
     match UntrustedServerError::find_in_error_chain(&error) {
-        // Use a special error message here. The usual message advises clients to use another token or fingerprint, and that advice does not
-        // help a node.
-        Some(UntrustedServerError::Cluster { expected, found }) => Status::failed_precondition(format!(
-            "has another cluster key: its fingerprint is {found}, that of this node {expected}; all nodes need the same key, so empty the data \
-             folder of the node with the wrong one, and start it with the right --cluster-key-file"
-        )),
+        // Use a special error message here. The usual message advises clients to use another token
+        // or fingerprint, and that advice does not help a node.
+        Some(UntrustedServerError::Cluster { expected, found }) => {
+            Status::failed_precondition(format!(
+                "has another cluster key: its fingerprint is {found}, that of this node \
+                 {expected}; all nodes need the same key, so empty the data folder of the node \
+                 with the wrong one, and start it with the right --cluster-key-file"
+            ))
+        }
         Some(reason) => Status::failed_precondition(reason.to_string()),
         None => Status::from_error(error.into()),
     }

@@ -1,19 +1,22 @@
 //! Ensures that only the owner of the data folder can access it.
 //!
-//! The files contain all task data, so other users must not read them. The folder must also contain nothing that another user has created,
-//! because a symbolic link or another user's file could make this process read or overwrite something else.
+//! The files contain all task data, so other users must not read them. The folder must also contain
+//! nothing that another user has created, because a symbolic link or another user's file could make
+//! this process read or overwrite something else.
 
 #![forbid(unsafe_code)]
 
-use rustix::process::geteuid;
 use std::fs::{self, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use rustix::process::geteuid;
+
 /// Permission bits of group and others.
 const GROUP_AND_OTHER_BITS: u32 = 0o077;
-/// Read and write permission bits of group and others. The execute bits, which allow traversing a folder, are left out.
+/// Read and write permission bits of group and others. The execute bits, which allow traversing a
+/// folder, are left out.
 const READ_AND_WRITE_BITS: u32 = 0o066;
 const WRITABLE_BY_ALL: u32 = 0o002;
 /// Name of a folder that the operating system creates in new file systems.
@@ -31,21 +34,25 @@ pub struct AccessError {
 
 type Result<T> = std::result::Result<T, AccessError>;
 
-fn io_error<'a>(path: &'a Path, action: &'static str) -> impl FnOnce(io::Error) -> AccessError + 'a {
+fn io_error<'a>(
+    path: &'a Path,
+    action: &'static str,
+) -> impl FnOnce(io::Error) -> AccessError + 'a {
     move |source| AccessError { path: path.to_owned(), problem: format!("{action}: {source}") }
 }
 
-/// Makes a data folder and its contents accessible only to the owner. `exempt` lists the subfolders in which runs keep their files. The
-/// contents of these subfolders are left unchanged. If this process runs as root, these subfolders can belong to the user that executes the
-/// runs.
+/// Makes a data folder and its contents accessible only to the owner. `exempt` lists the subfolders
+/// in which runs keep their files. The contents of these subfolders are left unchanged. If this
+/// process runs as root, these subfolders can belong to the user that executes the runs.
 ///
 /// # Errors
-/// Fails if the folder or a file in it belongs to another user, or if a file in it is a symbolic link.
+/// Fails if the folder or a file in it belongs to another user, or if a file in it is a symbolic
+/// link.
 pub fn restrict_to_owner(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
     // Follow symbolic links here, because the operator may have made the folder itself a link.
     let meta = fs::metadata(folder).map_err(io_error(folder, "read the owner"))?;
-    // Accept a folder that root owns, unless it is world-writable. Mounted volumes need this exception: root owns them, and this process
-    // gets access through the group permissions.
+    // Accept a folder that root owns, unless it is world-writable. Mounted volumes need this
+    // exception: root owns them, and this process gets access through the group permissions.
     let is_volume = meta.uid() == 0 && meta.mode() & WRITABLE_BY_ALL == 0;
     if !is_owned_by_current_user(&meta) && !is_volume {
         return Err(wrong_owner_error(folder, &meta));
@@ -61,10 +68,12 @@ fn restrict_entries(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
         if entry.file_name() == LOST_AND_FOUND {
             continue;
         }
-        // `entry.metadata()` below does not follow symbolic links, so it describes a link itself and not the link's target.
+        // `entry.metadata()` below does not follow symbolic links, so it describes a link itself
+        // and not the link's target.
         let is_exempt = exempt.contains(&path);
         let meta = match entry.metadata() {
-            // Ignore the error. A run can mount a file system on its folder, and that file system may deny access even to root.
+            // Ignore the error. A run can mount a file system on its folder, and that file system
+            // may deny access even to root.
             Err(_) if is_exempt => continue,
             meta => meta.map_err(io_error(&path, "read the owner"))?,
         };
@@ -94,8 +103,9 @@ fn is_owned_by_current_user(meta: &Metadata) -> bool {
     meta.uid() == geteuid().as_raw()
 }
 
-/// Removes the permissions of group and others. Root-owned folders on the path to an `exempt` folder keep their execute bits, because runs
-/// that execute as other users may need to traverse them.
+/// Removes the permissions of group and others. Root-owned folders on the path to an `exempt`
+/// folder keep their execute bits, because runs that execute as other users may need to traverse
+/// them.
 fn restrict_permissions(path: &Path, meta: &Metadata, exempt: &[PathBuf]) -> Result<()> {
     let mode = meta.mode() & 0o7777;
     let is_passable = meta.uid() == 0 && exempt.iter().any(|folder| folder.starts_with(path));
@@ -110,15 +120,17 @@ fn restrict_permissions(path: &Path, meta: &Metadata, exempt: &[PathBuf]) -> Res
 fn wrong_owner_error(path: &Path, meta: &Metadata) -> AccessError {
     let (owner, this) = (meta.uid(), geteuid().as_raw());
     let problem = format!(
-        "belongs to user {owner}, but this process runs as user {this}; run it as user {owner}, or change the file's owner"
+        "belongs to user {owner}, but this process runs as user {this}; run it as user {owner}, \
+         or change the file's owner"
     );
     foreign_file_error(path, problem)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::fs::{chown, symlink};
+
+    use super::*;
 
     fn mode(path: &Path) -> u32 {
         fs::metadata(path).unwrap().mode() & 0o7777
@@ -127,7 +139,8 @@ mod tests {
     #[test]
     fn only_the_owner_has_access() {
         let dir = tempfile::tempdir().unwrap();
-        let (inner, file, work) = (dir.path().join("a"), dir.path().join("a/b"), dir.path().join("work"));
+        let (inner, file, work) =
+            (dir.path().join("a"), dir.path().join("a/b"), dir.path().join("work"));
         for folder in [&inner, &work] {
             fs::create_dir(folder).unwrap();
         }
@@ -161,7 +174,8 @@ mod tests {
         chown(&link, Some(12), None).unwrap();
         let error = restrict_to_owner(dir.path(), &[]).unwrap_err().to_string();
         assert!(error.contains("IDENTITY: belongs to user 12"), "{error}");
-        restrict_to_owner(dir.path(), std::slice::from_ref(&link)).expect("the folder of runs belongs to their user");
+        restrict_to_owner(dir.path(), std::slice::from_ref(&link))
+            .expect("the folder of runs belongs to their user");
         fs::remove_file(&link).unwrap();
         chown(dir.path(), Some(12), None).unwrap();
         let error = restrict_to_owner(dir.path(), &[]).unwrap_err().to_string();

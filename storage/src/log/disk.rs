@@ -1,5 +1,13 @@
 //! The log's database.
 
+use std::collections::VecDeque;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use rocksdb::{ColumnFamily, DB, Direction, IteratorMode, ReadOptions, WriteBatch};
+use sched_core::tables::codec::{self, Kind};
+use serde::de::DeserializeOwned;
+
 use super::LogState;
 use super::inventory::{LogSummary, LogSummaryTracker, hash_entry};
 use super::reader::RangeRead;
@@ -7,12 +15,6 @@ use super::tail::Tail;
 use crate::error::{REMEDY_REJOIN, Result, StorageError};
 use crate::record::LogPosition;
 use crate::rocks::{self, LOG_ENTRIES_COLUMN_FAMILY, LOG_META_COLUMN_FAMILY};
-use bytes::Bytes;
-use rocksdb::{ColumnFamily, DB, Direction, IteratorMode, ReadOptions, WriteBatch};
-use sched_core::tables::codec::{self, Kind};
-use serde::de::DeserializeOwned;
-use std::collections::VecDeque;
-use std::path::PathBuf;
 
 const KEY_SUMMARY: &[u8] = b"standing";
 const KEY_COMMITTED: &[u8] = b"committed";
@@ -31,7 +33,9 @@ pub(super) fn encode_entry_key(index: u64) -> [u8; 8] {
 
 impl LogDb {
     pub(super) fn cf(&self, name: &'static str) -> Result<&ColumnFamily> {
-        self.db.cf_handle(name).ok_or_else(|| self.damaged_error(format!("column family {name:?} is missing")))
+        self.db
+            .cf_handle(name)
+            .ok_or_else(|| self.damaged_error(format!("column family {name:?} is missing")))
     }
 
     pub(super) fn convert_error(&self, action: &'static str, e: &rocksdb::Error) -> StorageError {
@@ -42,30 +46,51 @@ impl LogDb {
         StorageError::damaged(&self.folder, problem, REMEDY_REJOIN)
     }
 
-    fn read_meta<T: DeserializeOwned + Default>(&self, key: &'static [u8], kind: Kind) -> Result<T> {
+    fn read_meta<T: DeserializeOwned + Default>(
+        &self,
+        key: &'static [u8],
+        kind: Kind,
+    ) -> Result<T> {
         let bytes = self.db.get_cf(self.cf(LOG_META_COLUMN_FAMILY)?, key);
-        let Some(bytes) = bytes.map_err(|e| self.convert_error("read the log's markers", &e))? else {
+        let Some(bytes) = bytes.map_err(|e| self.convert_error("read the log's markers", &e))?
+        else {
             return Ok(T::default());
         };
-        let damaged = |e| self.damaged_error(format!("marker {:?}: {e}", String::from_utf8_lossy(key)));
+        let damaged =
+            |e| self.damaged_error(format!("marker {:?}: {e}", String::from_utf8_lossy(key)));
         codec::decode(kind, &bytes).map_err(damaged)
     }
 
-    /// Adds the log summary `standing` to `batch`. The summary must describe the log as it will be once the batch is written.
+    /// Adds the log summary `standing` to `batch`. The summary must describe the log as it will be
+    /// once the batch is written.
     pub(super) fn put_summary(&self, batch: &mut WriteBatch, standing: &LogSummary) -> Result<()> {
-        batch.put_cf(self.cf(LOG_META_COLUMN_FAMILY)?, KEY_SUMMARY, codec::encode(Kind::LogStanding, standing));
+        batch.put_cf(
+            self.cf(LOG_META_COLUMN_FAMILY)?,
+            KEY_SUMMARY,
+            codec::encode(Kind::LogStanding, standing),
+        );
         Ok(())
     }
 
     /// Adds the last known committed position to `batch`.
-    pub(super) fn put_committed(&self, batch: &mut WriteBatch, committed: Option<LogPosition>) -> Result<()> {
-        batch.put_cf(self.cf(LOG_META_COLUMN_FAMILY)?, KEY_COMMITTED, codec::encode(Kind::LogPosition, &committed));
+    pub(super) fn put_committed(
+        &self,
+        batch: &mut WriteBatch,
+        committed: Option<LogPosition>,
+    ) -> Result<()> {
+        batch.put_cf(
+            self.cf(LOG_META_COLUMN_FAMILY)?,
+            KEY_COMMITTED,
+            codec::encode(Kind::LogPosition, &committed),
+        );
         Ok(())
     }
 
     pub(super) fn flush(&self) -> Result<()> {
         let families = [&self.cf(LOG_ENTRIES_COLUMN_FAMILY)?, &self.cf(LOG_META_COLUMN_FAMILY)?];
-        self.db.flush_cfs_opt(&families, &Default::default()).map_err(|e| self.convert_error("flush the log", &e))
+        self.db
+            .flush_cfs_opt(&families, &Default::default())
+            .map_err(|e| self.convert_error("flush the log", &e))
     }
 
     /// Reads the log summary stored by the last write.
@@ -82,7 +107,11 @@ impl LogDb {
         options.set_iterate_lower_bound(encode_entry_key(standing.first).to_vec());
         options.set_readahead_size(READ_AHEAD_BYTES);
         options.fill_cache(false);
-        for item in self.db.iterator_cf_opt(self.cf(LOG_ENTRIES_COLUMN_FAMILY)?, options, IteratorMode::Start) {
+        for item in self.db.iterator_cf_opt(
+            self.cf(LOG_ENTRIES_COLUMN_FAMILY)?,
+            options,
+            IteratorMode::Start,
+        ) {
             let (found, bytes) = item.map_err(|e| self.convert_error("read the log", &e))?;
             let next = inventory.summary().next;
             if *found != encode_entry_key(next) {
@@ -111,8 +140,8 @@ impl LogDb {
         })
     }
 
-    /// Reads entries from disk, and stops before it reaches the index `before`. If an entry is missing, returns the index of the first
-    /// missing entry.
+    /// Reads entries from disk, and stops before it reaches the index `before`. If an entry is
+    /// missing, returns the index of the first missing entry.
     pub(super) fn read(&self, read: &mut RangeRead, before: u64) -> Result<Option<u64>> {
         let from = encode_entry_key(read.at);
         let mut options = ReadOptions::default();

@@ -1,14 +1,17 @@
 //! A summary of the log's contents, which detects lost or outdated entries at startup.
 //!
-//! RocksDB's checksums detect altered bytes, but not intact data that is outdated. A database with a truncated file list opens without an
-//! error, although entries are missing and overwritten entries have reappeared. So each write to the log also stores a summary: the log's
-//! range and the sum of all entries' fingerprints. At startup every entry is read and the sums are compared. This takes eight bytes of
-//! memory per entry.
+//! RocksDB's checksums detect altered bytes, but not intact data that is outdated. A database with
+//! a truncated file list opens without an error, although entries are missing and overwritten
+//! entries have reappeared. So each write to the log also stores a summary: the log's range and the
+//! sum of all entries' fingerprints. At startup every entry is read and the sums are compared. This
+//! takes eight bytes of memory per entry.
 
-use crate::record::LogPosition;
+use std::collections::VecDeque;
+
 use sched_core::tables::codec;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+
+use crate::record::LogPosition;
 
 /// Summary of the log, stored with each write.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -46,7 +49,8 @@ pub(super) fn hash_entry(index: u64, bytes: &[u8]) -> u64 {
 }
 
 impl LogSummaryTracker {
-    /// Returns a tracker for an empty log that begins at `standing.first`. The caller then adds the entries found on disk.
+    /// Returns a tracker for an empty log that begins at `standing.first`. The caller then adds the
+    /// entries found on disk.
     pub(super) fn empty_at(standing: &LogSummary) -> Self {
         let standing = LogSummary { next: standing.first, sum: 0, ..standing.clone() };
         Self { standing, prints: VecDeque::new() }
@@ -93,7 +97,8 @@ impl LogSummaryTracker {
         }
     }
 
-    /// Removes all entries up to and including `upto`. If `upto` is past the end of the log, the next entry will follow `upto`.
+    /// Removes all entries up to and including `upto`. If `upto` is past the end of the log, the
+    /// next entry will follow `upto`.
     pub(super) fn purge(&mut self, upto: LogPosition) {
         let first = upto.index + 1;
         while self.standing.first < first
@@ -137,7 +142,10 @@ mod tests {
         let mut inventory = inventory_with_entries(5..100);
         inventory.truncate(50);
         inventory.purge(position_at(19));
-        assert_eq!(range_and_sum(&inventory), (20, 50, inventory_with_entries(20..50).summary().sum));
+        assert_eq!(
+            range_and_sum(&inventory),
+            (20, 50, inventory_with_entries(20..50).summary().sum)
+        );
         inventory.truncate(7);
         assert_eq!(range_and_sum(&inventory), (7, 7, 0));
         let mut inventory = inventory_with_entries(5..9);
@@ -159,7 +167,8 @@ mod tests {
 
     #[test]
     fn entries_of_two_terms_have_different_hashes_although_each_ends_with_its_checksum() {
-        let [overwritten, current] = [1u64, 2].map(|term| hash_entry(7, &codec::encode(codec::Kind::LogEntry, &term)));
+        let [overwritten, current] =
+            [1u64, 2].map(|term| hash_entry(7, &codec::encode(codec::Kind::LogEntry, &term)));
         assert_ne!(overwritten, current);
     }
 }

@@ -1,10 +1,10 @@
 //! The Raft log: entries, vote, purged position and committed position.
 //!
 //! - Appended entries are readable at once, even before they are durable.
-//! - All writes form one stream. One thread takes all waiting writes, writes them as one batch, syncs once, and completes
-//!   them in order. Many writers share one sync.
-//! - The log rejects all writes after the first failure, because the disk contents after a failed sync are unknown. The
-//!   process must restart.
+//! - All writes form one stream. One thread takes all waiting writes, writes them as one batch,
+//!   syncs once, and completes them in order. Many writers share one sync.
+//! - The log rejects all writes after the first failure, because the disk contents after a failed
+//!   sync are unknown. The process must restart.
 //! - There is no gap between the first and the last entry.
 
 mod disk;
@@ -14,23 +14,25 @@ mod sync_marker;
 mod tail;
 mod writer;
 
+use std::collections::VecDeque;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+
+use bytes::Bytes;
+use disk::LogDb;
+use inventory::{LogSummaryTracker, hash_entry};
+use parking_lot::{Condvar, Mutex};
+use sync_marker::SyncMarker;
+use tail::Tail;
+use tokio::sync::oneshot;
+use writer::{Change, QueuedWrite, Writer};
+
 use crate::context::GroupContext;
 use crate::error::{IoContext, REMEDY_REJOIN, Result, StorageError};
 use crate::files;
 use crate::interface::{LogStats, LogStore, WriteCallback, WriteFuture};
 use crate::record::LogPosition;
-use bytes::Bytes;
-use disk::LogDb;
-use inventory::{LogSummaryTracker, hash_entry};
-use parking_lot::{Condvar, Mutex};
-use std::collections::VecDeque;
-use std::path::Path;
-use std::sync::Arc;
-use std::thread::{self, JoinHandle};
-use sync_marker::SyncMarker;
-use tail::Tail;
-use tokio::sync::oneshot;
-use writer::{Change, QueuedWrite, Writer};
 
 /// Name of the folder that holds the log's database. It is inside the Raft group's folder.
 const FOLDER: &str = "log";
@@ -60,26 +62,30 @@ struct LogState {
     committed: Option<LogPosition>,
     /// Whether `committed` has changed since it was last written.
     committed_changed: bool,
-    /// Writes that wait for the writer thread. The queue needs no limit of its own, because the Raft layer limits the entries in flight,
-    /// and an entry stays in flight until it is durable.
+    /// Writes that wait for the writer thread. The queue needs no limit of its own, because the
+    /// Raft layer limits the entries in flight, and an entry stays in flight until it is durable.
     queue: VecDeque<QueuedWrite>,
-    /// Number of truncations and purges so far. If this number changes during a read, the read starts again.
+    /// Number of truncations and purges so far. If this number changes during a read, the read
+    /// starts again.
     removals: u64,
     failure: Option<StorageError>,
     closing: bool,
 }
 
 impl RocksLog {
-    /// Opens the log, or creates it unless the group `has_tables`. Tables are created after the log, so they prove that there was a log.
+    /// Opens the log, or creates it unless the group `has_tables`. Tables are created after the
+    /// log, so they prove that there was a log.
     pub(crate) fn open(ctx: &GroupContext, has_tables: bool) -> Result<Self> {
         let folder = ctx.dir.join(FOLDER);
         let sync_marker_path = ctx.dir.join(SYNC_MARKER_FILE);
         let sync_marker = SyncMarker::open(&sync_marker_path)?;
-        // Create a database only for a new log, so that a damaged log is never mistaken for an empty log.
+        // Create a database only for a new log, so that a damaged log is never mistaken for an
+        // empty log.
         let create = sync_marker.is_none();
         if create && has_tables {
             // Without its stored vote, the node could vote twice in one term.
-            let problem = "the file is missing although there are tables, so the log and its vote may be lost";
+            let problem = "the file is missing although there are tables, so the log and its \
+                           vote may be lost";
             return Err(StorageError::damaged(&sync_marker_path, problem, REMEDY_REJOIN));
         }
         if create {
@@ -109,13 +115,18 @@ impl RocksLog {
             _context: ctx.clone(),
         });
         let writer = Writer { log: Arc::clone(&log), sync_marker };
-        let spawned = thread::Builder::new().name("raft-log".to_owned()).spawn(move || writer.run());
+        let spawned =
+            thread::Builder::new().name("raft-log".to_owned()).spawn(move || writer.run());
         let writer = spawned.context(&log.disk.folder, "start writer thread")?;
         Ok(Self { log, writer: Some(writer) })
     }
 
-    /// Applies a change in memory and queues its write, atomically. If `change` returns `None`, there is nothing to write.
-    fn submit_change(&self, change: impl FnOnce(&mut LogState) -> Result<Option<Change>>) -> WriteFuture {
+    /// Applies a change in memory and queues its write, atomically. If `change` returns `None`,
+    /// there is nothing to write.
+    fn submit_change(
+        &self,
+        change: impl FnOnce(&mut LogState) -> Result<Option<Change>>,
+    ) -> WriteFuture {
         let log = &self.log;
         let folder = log.disk.folder.clone();
         let mut state = log.state.lock();
@@ -124,19 +135,29 @@ impl RocksLog {
             None => change(&mut state),
         };
         let reply = changed.map(|change| {
-            // If nothing changed, queue an empty append anyway. This guarantees that all earlier writes are durable when the future
-            // completes, which the caller may rely on.
-            let change = change.unwrap_or(Change::Append { first: state.tail.next_index(), entries: Vec::new() });
+            // If nothing changed, queue an empty append anyway. This guarantees that all earlier
+            // writes are durable when the future completes, which the caller may rely on.
+            let change = change
+                .unwrap_or(Change::Append { first: state.tail.next_index(), entries: Vec::new() });
             let (sender, reply) = oneshot::channel();
             // The receiver may be gone; that is not an error.
-            log.enqueue_write(&mut state, change, Box::new(move |result| drop(sender.send(result))));
+            log.enqueue_write(
+                &mut state,
+                change,
+                Box::new(move |result| drop(sender.send(result))),
+            );
             reply
         });
         Box::pin(async move {
-            // The reply can be missing only if a callback panicked. In all other cases the writer thread replies to every write, even if
-            // the thread's own code panics (see `writer::CloseOnExit`).
-            let gone =
-                |_| StorageError::precondition_violated(&folder, "the log's writer thread ended without a reply");
+            // The reply can be missing only if a callback panicked. In all other cases the writer
+            // thread replies to every write, even if the thread's own code panics (see
+            // `writer::CloseOnExit`).
+            let gone = |_| {
+                StorageError::precondition_violated(
+                    &folder,
+                    "the log's writer thread ended without a reply",
+                )
+            };
             reply?.await.map_err(gone)?
         })
     }
@@ -145,8 +166,10 @@ impl RocksLog {
 impl LogStore for RocksLog {
     fn append(&self, entries: Vec<(u64, Bytes)>, done: WriteCallback) {
         let log = &self.log;
-        // Hash the entries before taking the lock, so that readers and the writer thread are not blocked meanwhile.
-        let prints: Vec<u64> = entries.iter().map(|(index, bytes)| hash_entry(*index, bytes)).collect();
+        // Hash the entries before taking the lock, so that readers and the writer thread are not
+        // blocked meanwhile.
+        let prints: Vec<u64> =
+            entries.iter().map(|(index, bytes)| hash_entry(*index, bytes)).collect();
         let mut state = log.state.lock();
         let first = match state.prepare_append(&log.disk.folder, &entries) {
             Ok(first) => first,
@@ -272,7 +295,11 @@ impl LogStore for RocksLog {
 impl Log {
     /// Queues a write whose change is already visible to readers.
     fn enqueue_write(&self, state: &mut LogState, change: Change, done: WriteCallback) {
-        debug_assert_eq!(state.tail.next_index(), state.inventory.summary().next, "tail and inventory agree");
+        debug_assert_eq!(
+            state.tail.next_index(),
+            state.inventory.summary().next,
+            "tail and inventory agree"
+        );
         let standing = state.inventory.next_write_summary();
         state.queue.push_back(QueuedWrite { standing, change, done });
         self.wake.notify_one();
@@ -284,7 +311,8 @@ impl LogState {
         self.failure.as_ref().map(|first| StorageError::Closed(Arc::new(first.clone())))
     }
 
-    /// Checks that entries follow the end of the log without a gap. Returns the index of the first new entry.
+    /// Checks that entries follow the end of the log without a gap. Returns the index of the first
+    /// new entry.
     fn prepare_append(&mut self, folder: &Path, entries: &[(u64, Bytes)]) -> Result<u64> {
         if let Some(e) = self.closed_error() {
             return Err(e);
@@ -296,7 +324,9 @@ impl LogState {
         let may_begin = self.inventory.is_empty() && self.inventory.summary().purged.is_none();
         let hole = entries.windows(2).find(|w| w[1].0 != w[0].0 + 1);
         let problem = match hole {
-            Some(w) => format!("cannot append entries with a gap between {} and {}", w[0].0, w[1].0),
+            Some(w) => {
+                format!("cannot append entries with a gap between {} and {}", w[0].0, w[1].0)
+            }
             None if *first != next && !may_begin => {
                 format!("cannot append entry {first}: expected entry {next}")
             }
@@ -318,7 +348,8 @@ fn check_not_shortened(folder: &Path, seen: u64, number: u64) -> Result<()> {
         return Ok(());
     }
     let problem = format!(
-        "the log ends with write {number}, but write {seen} was acknowledged: {} acknowledged writes are lost",
+        "the log ends with write {number}, but write {seen} was acknowledged: {} acknowledged \
+         writes are lost",
         seen - number
     );
     Err(StorageError::damaged(folder, problem, REMEDY_REJOIN))
@@ -329,8 +360,8 @@ impl Drop for RocksLog {
         self.log.state.lock().closing = true;
         self.log.wake.notify_one();
         if let Some(writer) = self.writer.take() {
-            // Do not let the writer thread join itself, which would happen if one of its callbacks drops the last handle. The thread then
-            // ends on its own.
+            // Do not let the writer thread join itself, which would happen if one of its callbacks
+            // drops the last handle. The thread then ends on its own.
             if writer.thread().id() != thread::current().id() && writer.join().is_err() {
                 tracing::error!("the log's writer thread panicked");
             }

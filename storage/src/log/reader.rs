@@ -1,8 +1,9 @@
 //! Reads log entries: recent ones from memory, older ones from disk.
 
+use bytes::Bytes;
+
 use super::{Log, LogState};
 use crate::error::Result;
-use bytes::Bytes;
 
 /// A read in progress.
 pub(super) struct RangeRead {
@@ -17,10 +18,17 @@ pub(super) struct RangeRead {
 impl RangeRead {
     fn start(state: &LogState, from: u64, to: u64, budget: usize) -> Self {
         let at = from.max(state.inventory.summary().first);
-        Self { at, to: to.min(state.tail.next_index()), budget, removals: state.removals, found: Vec::new() }
+        Self {
+            at,
+            to: to.min(state.tail.next_index()),
+            budget,
+            removals: state.removals,
+            found: Vec::new(),
+        }
     }
 
-    /// Adds the next entry, or returns false if it would exceed the byte limit. The first entry is always added.
+    /// Adds the next entry, or returns false if it would exceed the byte limit. The first entry is
+    /// always added.
     pub(super) fn try_push(&mut self, bytes: Bytes) -> bool {
         if !self.found.is_empty() && bytes.len() > self.budget {
             return false;
@@ -31,10 +39,13 @@ impl RangeRead {
         true
     }
 
-    /// Adds the entries that are in memory. If the next entry is only on disk, returns the index before which the disk must be read.
+    /// Adds the entries that are in memory. If the next entry is only on disk, returns the index
+    /// before which the disk must be read.
     fn read_from_memory(&mut self, state: &LogState) -> Option<u64> {
         while self.at < self.to {
-            let Some(bytes) = state.tail.get(self.at) else { return Some(state.tail.first_index().min(self.to)) };
+            let Some(bytes) = state.tail.get(self.at) else {
+                return Some(state.tail.first_index().min(self.to));
+            };
             if !self.try_push(bytes.clone()) {
                 break;
             }
@@ -53,7 +64,8 @@ impl Log {
             let missing = self.disk.read(&mut read, before)?;
             state = self.state.lock();
             if state.removals != read.removals {
-                // Entries were truncated or purged meanwhile, so those that were read may be outdated.
+                // Entries were truncated or purged meanwhile, so those that were read may be
+                // outdated.
                 read = RangeRead::start(&state, from, to, max_bytes);
             } else if let Some(index) = missing {
                 return Err(self.disk.damaged_error(format!("log entry {index} is missing")));

@@ -1,19 +1,21 @@
 //! The sync marker: a file beside the log that records the last synced write.
 //!
-//! RocksDB cannot tell a log truncated by damage from one truncated by a crash: both end in a record with a wrong checksum. So every write
-//! to the log has a sequence number. After each sync, the number overwrites the older of two slots in this file. The file is not synced, so
-//! after a power failure its number may be lower than the log's, but never higher. If the log ends before the sync marker's number, it has
-//! lost acknowledged writes, and the node must not vote or serve.
+//! RocksDB cannot tell a log truncated by damage from one truncated by a crash: both end in a
+//! record with a wrong checksum. So every write to the log has a sequence number. After each sync,
+//! the number overwrites the older of two slots in this file. The file is not synced, so after a
+//! power failure its number may be lower than the log's, but never higher. If the log ends before
+//! the sync marker's number, it has lost acknowledged writes, and the node must not vote or serve.
 //!
 //! ```text
 //! two slots, at 0 and 512: magic 8 bytes | number u64 little-endian | crc32c u32 little-endian of the 16 bytes before
 //! ```
 
-use crate::error::{IoContext, REMEDY_REJOIN, Result, StorageError};
-use crate::files;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+
+use crate::error::{IoContext, REMEDY_REJOIN, Result, StorageError};
+use crate::files;
 
 const MAGIC: [u8; 8] = *b"SYNCEDV1";
 const SLOT_BYTES: usize = 20;
@@ -28,7 +30,8 @@ pub(crate) struct SyncMarker {
 }
 
 impl SyncMarker {
-    /// Opens the sync marker, if it exists. Also returns the sequence number of the last write that it recorded as synced.
+    /// Opens the sync marker, if it exists. Also returns the sequence number of the last write that
+    /// it recorded as synced.
     pub(crate) fn open(path: &Path) -> Result<Option<(Self, u64)>> {
         if files::read_optional(path)?.is_none() {
             return Ok(None);
@@ -40,7 +43,11 @@ impl SyncMarker {
             [_, Some(b)] => (b, 0),
             [Some(a), None] => (a, 1),
             [None, None] => {
-                return Err(StorageError::damaged(path, "both records have a wrong checksum", REMEDY_REJOIN));
+                return Err(StorageError::damaged(
+                    path,
+                    "both records have a wrong checksum",
+                    REMEDY_REJOIN,
+                ));
             }
         };
         Ok(Some((Self { file, path: path.to_owned(), next }, seen)))

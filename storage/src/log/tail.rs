@@ -1,8 +1,9 @@
-//! An in-memory copy of the end of the log. It holds all entries that are not yet durable, and the newest durable entries up to a size
-//! limit.
+//! An in-memory copy of the end of the log. It holds all entries that are not yet durable, and the
+//! newest durable entries up to a size limit.
+
+use std::collections::VecDeque;
 
 use bytes::Bytes;
-use std::collections::VecDeque;
 
 /// Memory per entry in addition to its bytes.
 const ENTRY_OVERHEAD: usize = 64;
@@ -11,7 +12,8 @@ const SHRUNK_BYTES_MAX: usize = 64 << 10;
 
 struct Entry {
     bytes: Bytes,
-    /// Sequence number of the disk write that stores this entry. The entry can be evicted from memory once that write is durable.
+    /// Sequence number of the disk write that stores this entry. The entry can be evicted from
+    /// memory once that write is durable.
     write: u64,
 }
 
@@ -71,7 +73,8 @@ impl Tail {
         self.next = self.next.min(next);
     }
 
-    /// Removes all entries before `first`. If `first` is past the end of the log, the next entry gets the index `first`.
+    /// Removes all entries before `first`. If `first` is past the end of the log, the next entry
+    /// gets the index `first`.
     pub(super) fn purge(&mut self, first: u64) {
         while self.first_index() < first
             && let Some(entry) = self.entries.pop_front()
@@ -126,7 +129,10 @@ mod tests {
         t.evict(0);
         assert_eq!(t.first_index(), 5);
         t.evict(1);
-        assert_eq!((t.first_index(), t.get(5), t.get(6)), (6, None, Some(&Bytes::from_static(b"b"))));
+        assert_eq!(
+            (t.first_index(), t.get(5), t.get(6)),
+            (6, None, Some(&Bytes::from_static(b"b")))
+        );
         t.evict(3);
         assert_eq!((t.first_index(), t.next_index()), (7, 9));
     }

@@ -1,17 +1,20 @@
 //! The thread that writes the log.
 
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use rocksdb::{WriteBatch, WriteOptions};
+
 use super::disk::encode_entry_key;
 use super::inventory::LogSummary;
 use super::{Log, SyncMarker, WriteCallback};
 use crate::error::{Result, StorageError};
 use crate::record::LogPosition;
 use crate::rocks::LOG_ENTRIES_COLUMN_FAMILY;
-use bytes::Bytes;
-use rocksdb::{WriteBatch, WriteOptions};
-use std::sync::Arc;
-use std::time::Instant;
 
-/// Maximum size of a batch. In a larger batch, the first write would have to wait longer, and the load on the disk would be no lower.
+/// Maximum size of a batch. In a larger batch, the first write would have to wait longer, and the
+/// load on the disk would be no lower.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Room in a batch for keys and markers, so that they do not cause a copy of a large entry.
 const BATCH_OVERHEAD_BYTES: usize = 1024;
@@ -58,7 +61,8 @@ impl QueuedWrite {
 impl Writer {
     /// Runs until the last handle is dropped and the queue is empty, or until the first failure.
     pub(super) fn run(mut self) {
-        // This guard fails all queued writes when the thread ends, even if a callback panics. So no caller waits for a dead thread.
+        // This guard fails all queued writes when the thread ends, even if a callback panics. So no
+        // caller waits for a dead thread.
         let _answer = CloseOnExit { log: Arc::clone(&self.log) };
         while let Some(work) = self.next_batch() {
             let written = self.write(&work);
@@ -72,7 +76,8 @@ impl Writer {
     /// Waits for work. Returns `None` when the log is closed.
     fn next_batch(&self) -> Option<PendingBatch> {
         let mut state = self.log.state.lock();
-        // A change to the committed position alone does not trigger a write. It is stored with the next write, or at shutdown.
+        // A change to the committed position alone does not trigger a write. It is stored with the
+        // next write, or at shutdown.
         while state.queue.is_empty() {
             if state.closing {
                 if state.committed_changed {
@@ -109,9 +114,14 @@ impl Writer {
             self.log.disk.put_committed(&mut batch, committed)?;
         }
         let mut options = WriteOptions::default();
-        // Skip the sync if the batch contains only the committed position. If a crash loses that position, the leader sends it again.
+        // Skip the sync if the batch contains only the committed position. If a crash loses that
+        // position, the leader sends it again.
         options.set_sync(last.is_some());
-        self.log.disk.db.write_opt(batch, &options).map_err(|e| self.log.disk.convert_error("write the log", &e))?;
+        self.log
+            .disk
+            .db
+            .write_opt(batch, &options)
+            .map_err(|e| self.log.disk.convert_error("write the log", &e))?;
         if let Some(standing) = last {
             self.sync_marker.record_synced(standing.number)?;
             let elapsed = u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
@@ -132,8 +142,11 @@ impl Writer {
                 self.log.stats.lock().entries += entries.len() as u64;
             }
             Change::Vote => {}
-            Change::Truncate { from, to } => batch.delete_range_cf(log, encode_entry_key(*from), encode_entry_key(*to)),
-            // Starts at the first entry, not at zero, to keep the range deletion as small as possible.
+            Change::Truncate { from, to } => {
+                batch.delete_range_cf(log, encode_entry_key(*from), encode_entry_key(*to))
+            }
+            // Starts at the first entry, not at zero, to keep the range deletion as small as
+            // possible.
             Change::Purge { first, upto } if first <= upto => {
                 batch.delete_range_cf(log, encode_entry_key(*first), encode_entry_key(upto + 1))
             }
@@ -164,8 +177,13 @@ impl Writer {
         let Ok(cf) = self.log.disk.cf(LOG_ENTRIES_COLUMN_FAMILY) else {
             return;
         };
-        if let Err(e) = self.log.disk.db.delete_file_in_range_cf(cf, encode_entry_key(first), encode_entry_key(last)) {
-            // A warning is enough: the entries are already deleted, and the next compaction frees their space.
+        if let Err(e) = self.log.disk.db.delete_file_in_range_cf(
+            cf,
+            encode_entry_key(first),
+            encode_entry_key(last),
+        ) {
+            // A warning is enough: the entries are already deleted, and the next compaction frees
+            // their space.
             tracing::warn!(error = %e, "could not delete files of purged log entries");
         }
     }
@@ -188,8 +206,12 @@ impl Drop for CloseOnExit {
     fn drop(&mut self) {
         let (waiting, refusal) = {
             let mut state = self.log.state.lock();
-            let ended =
-                || StorageError::precondition_violated(&self.log.disk.folder, "the log's writer thread has ended");
+            let ended = || {
+                StorageError::precondition_violated(
+                    &self.log.disk.folder,
+                    "the log's writer thread has ended",
+                )
+            };
             let failure = state.failure.get_or_insert_with(ended).clone();
             (std::mem::take(&mut state.queue), StorageError::Closed(Arc::new(failure)))
         };

@@ -1,14 +1,16 @@
-//! Checks RocksDB's MANIFEST, which records the files that make up a database, before RocksDB reads it.
+//! Checks RocksDB's MANIFEST, which records the files that make up a database, before RocksDB reads
+//! it.
 //!
-//! RocksDB can hang when it opens a database with a damaged MANIFEST: version 11.8.1 was seen reading one record in an endless loop. The
-//! node would hang at startup without an error.
+//! RocksDB can hang when it opens a database with a damaged MANIFEST: version 11.8.1 was seen
+//! reading one record in an endless loop. The node would hang at startup without an error.
 //!
-//! The MANIFEST has the same format as RocksDB's write-ahead logs: blocks of 32 KiB that contain records of checksum, length, type and
-//! data.
+//! The MANIFEST has the same format as RocksDB's write-ahead logs: blocks of 32 KiB that contain
+//! records of checksum, length, type and data.
 
-use crate::error::{Result, StorageError};
 use std::fs;
 use std::path::Path;
+
+use crate::error::{Result, StorageError};
 
 const BLOCK_BYTES: usize = 32 << 10;
 /// Size of a record header: 4 bytes for the checksum, 2 for the length and 1 for the type.
@@ -36,8 +38,8 @@ pub(super) fn check(folder: &Path, remedy: &'static str) -> Result<()> {
     }
 }
 
-/// Returns the offset of the first damaged record. An incomplete record at the end of the file is ignored, because that is normal after a
-/// crash.
+/// Returns the offset of the first damaged record. An incomplete record at the end of the file is
+/// ignored, because that is normal after a crash.
 fn find_damaged_record(file: &[u8]) -> Option<usize> {
     for (number, block) in file.chunks(BLOCK_BYTES).enumerate() {
         let mut at = 0;
@@ -61,7 +63,8 @@ fn find_damaged_record(file: &[u8]) -> Option<usize> {
     None
 }
 
-/// Applies RocksDB's checksum mask, which avoids problems with checksums over data that contains checksums.
+/// Applies RocksDB's checksum mask, which avoids problems with checksums over data that contains
+/// checksums.
 fn mask_checksum(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
@@ -73,14 +76,16 @@ mod tests {
     fn record(data: &[u8]) -> Vec<u8> {
         let checked: Vec<u8> = [&[1], data].concat();
         let length = u16::try_from(data.len()).expect("a short record");
-        let header = [&mask_checksum(crc32c::crc32c(&checked)).to_le_bytes()[..], &length.to_le_bytes()];
+        let header =
+            [&mask_checksum(crc32c::crc32c(&checked)).to_le_bytes()[..], &length.to_le_bytes()];
         [header.concat(), checked].concat()
     }
 
     #[test]
     fn damage_is_found_and_a_torn_end_is_ignored() {
         let fill = BLOCK_BYTES - 2 * HEADER_BYTES - b"first".len();
-        let file = [record(b"first"), record(&vec![7; fill]), record(b"in the second block")].concat();
+        let file =
+            [record(b"first"), record(&vec![7; fill]), record(b"in the second block")].concat();
         assert_eq!(find_damaged_record(&file), None);
         for (at, start) in [(9, 0), (100, 12), (BLOCK_BYTES + 10, BLOCK_BYTES)] {
             let mut damaged = file.clone();

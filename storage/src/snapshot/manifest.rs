@@ -1,17 +1,19 @@
 //! Snapshot manifests.
 
-use crate::error::{IoContext, Result, StorageError};
-use crate::record::AppliedState;
-use ring::digest;
-use sched_core::tables::codec::{self, Kind};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-/// Maximum number of files in a snapshot. No real snapshot reaches it: each RocksDB file takes several megabytes, so no node could store
-/// this many.
+use ring::digest;
+use sched_core::tables::codec::{self, Kind};
+use serde::{Deserialize, Serialize};
+
+use crate::error::{IoContext, Result, StorageError};
+use crate::record::AppliedState;
+
+/// Maximum number of files in a snapshot. No real snapshot reaches it: each RocksDB file takes
+/// several megabytes, so no node could store this many.
 const FILES_MAX: usize = 100_000;
 /// Maximum length of the name of a snapshot or of a file in it.
 const NAME_BYTES_MAX: usize = 96;
@@ -46,8 +48,8 @@ impl Manifest {
         codec::encode(Kind::Manifest, self)
     }
 
-    /// Decodes and checks a manifest. The error names no remedy, because only the caller knows whether the manifest came from a stored
-    /// snapshot, a peer or a backup.
+    /// Decodes and checks a manifest. The error names no remedy, because only the caller knows
+    /// whether the manifest came from a stored snapshot, a peer or a backup.
     ///
     /// # Errors
     /// Fails if the bytes are damaged or contain invalid file names or sizes.
@@ -57,14 +59,17 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Validates the names and file sizes in the manifest. The check is needed because the names are used as paths, and the files will take
-    /// up disk space.
+    /// Validates the names and file sizes in the manifest. The check is needed because the names
+    /// are used as paths, and the files will take up disk space.
     pub(super) fn check(&self) -> Result<(), String> {
         if !is_plain_name(&self.id) {
             return Err(format!("invalid snapshot name {:?}", self.id));
         }
         if self.files.len() > FILES_MAX {
-            return Err(format!("the snapshot has {} files, maximum is {FILES_MAX}", self.files.len()));
+            return Err(format!(
+                "the snapshot has {} files, maximum is {FILES_MAX}",
+                self.files.len()
+            ));
         }
         let mut seen = BTreeSet::new();
         let mut total = 0u64;
@@ -113,17 +118,22 @@ impl ManifestFile {
     }
 }
 
-/// Returns whether a name consists of letters, digits, dots, dashes and underscores, and does not begin with a dot. Such a name is a
-/// single visible path component on every system.
+/// Returns whether a name consists of letters, digits, dots, dashes and underscores, and does not
+/// begin with a dot. Such a name is a single visible path component on every system.
 fn is_plain_name(name: &str) -> bool {
     let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
-    !name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.starts_with('.') && name.bytes().all(plain)
+    !name.is_empty()
+        && name.len() <= NAME_BYTES_MAX
+        && !name.starts_with('.')
+        && name.bytes().all(plain)
 }
 
-/// Returns the size and the SHA-256 of a file. It uses `ring`, which is faster than `sha2` on processors without instructions for SHA.
+/// Returns the size and the SHA-256 of a file. It uses `ring`, which is faster than `sha2` on
+/// processors without instructions for SHA.
 fn hash(path: &Path) -> Result<(u64, [u8; 32])> {
     let mut file = File::open(path).context(path, "open")?;
-    let (mut sha, mut size, mut buffer) = (digest::Context::new(&digest::SHA256), 0, vec![0; 256 << 10]);
+    let (mut sha, mut size, mut buffer) =
+        (digest::Context::new(&digest::SHA256), 0, vec![0; 256 << 10]);
     while let count @ 1.. = file.read(&mut buffer).context(path, "read")? {
         sha.update(&buffer[..count]);
         size += count as u64;
@@ -140,14 +150,32 @@ mod tests {
 
     fn manifest(id: &str, names: &[&str], size: u64) -> Manifest {
         let file = |name: &&str| ManifestFile { name: (*name).to_owned(), size, sha256: [0; 32] };
-        Manifest { id: id.to_owned(), applied: AppliedState::default(), files: names.iter().map(file).collect() }
+        Manifest {
+            id: id.to_owned(),
+            applied: AppliedState::default(),
+            files: names.iter().map(file).collect(),
+        }
     }
 
     #[test]
     fn invalid_names_and_sizes_are_refused() {
-        assert_eq!(manifest("7-1-ab", &["000012.sst", "MANIFEST-000005", "CURRENT"], 1).check(), Ok(()));
-        for bad in ["", ".", "..", "a/b", "/etc/passwd", "..\\x", "a\0", "SNAPSHOT", "LOCK", ".hidden", &"x".repeat(97)]
-        {
+        assert_eq!(
+            manifest("7-1-ab", &["000012.sst", "MANIFEST-000005", "CURRENT"], 1).check(),
+            Ok(())
+        );
+        for bad in [
+            "",
+            ".",
+            "..",
+            "a/b",
+            "/etc/passwd",
+            "..\\x",
+            "a\0",
+            "SNAPSHOT",
+            "LOCK",
+            ".hidden",
+            &"x".repeat(97),
+        ] {
             assert!(manifest("7", &[bad], 1).check().is_err(), "{bad:?}");
         }
         for bad in ["", "..", "a/b", ".x"] {
@@ -157,7 +185,8 @@ mod tests {
         assert!(manifest("7", &["a", "b"], u64::MAX).check().is_err());
     }
 
-    /// These bytes are in backups. If they differ, add a new version of the manifest instead of changing this one.
+    /// These bytes are in backups. If they differ, add a new version of the manifest instead of
+    /// changing this one.
     #[test]
     fn encoding_is_stable() {
         let position = LogPosition { term: 7, node: 0, index: 42 };
@@ -167,8 +196,8 @@ mod tests {
             applied: AppliedState { last: Some(position), membership: vec![1, 2] },
             files: vec![file],
         };
-        let golden = "240e0734322d372d61620107002a020102010a3030303031322e737374fb2c010909090909090909090909090909090909090909090909\
-             090909090909090909ca5559bf";
+        let golden = "240e0734322d372d61620107002a020102010a3030303031322e737374fb2c0109090909090\
+                      90909090909090909090909090909090909090909090909090909ca5559bf";
         assert_eq!(sched_core::text::hex(&manifest.encode()), golden);
     }
 
@@ -200,8 +229,12 @@ mod tests {
             bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
             match Manifest::decode(&bytes) {
                 Ok(manifest) => {
-                    let plain = |name: &str| !name.is_empty() && !name.contains(['/', '\0']) && !name.starts_with('.');
-                    assert!(plain(&manifest.id) && manifest.files.iter().all(|file| plain(&file.name)));
+                    let plain = |name: &str| {
+                        !name.is_empty() && !name.contains(['/', '\0']) && !name.starts_with('.')
+                    };
+                    assert!(
+                        plain(&manifest.id) && manifest.files.iter().all(|file| plain(&file.name))
+                    );
                     assert_eq!(Manifest::decode(&manifest.encode()).unwrap(), manifest);
                     format!("read, {} bytes", manifest.total_bytes())
                 }

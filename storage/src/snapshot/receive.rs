@@ -1,20 +1,23 @@
 //! Receives snapshots from peers.
 
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
 use super::RocksSnapshots;
 use super::manifest::Manifest;
 use crate::error::{IoContext, Result, StorageError};
 use crate::files::{self, ScratchDir};
 use crate::interface::{ReceivedSnapshot, SnapshotWriter};
 use crate::offload::run_at_low_priority;
-use std::fs::{File, OpenOptions};
-use std::os::unix::fs::FileExt;
-use std::path::Path;
 
 /// Remedy when received data does not match the manifest.
-const REMEDY_SEND_AGAIN: &str = "the transfer restarts; if this repeats, check the sender's disk and the network";
+const REMEDY_SEND_AGAIN: &str =
+    "the transfer restarts; if this repeats, check the sender's disk and the network";
 
-/// A snapshot file is synced each time this many bytes have been received. Syncs of the Raft log have to wait for each such sync. If the
-/// file were synced only once at the end, the log would stall until the whole file is on disk.
+/// A snapshot file is synced each time this many bytes have been received. Syncs of the Raft log
+/// have to wait for each such sync. If the file were synced only once at the end, the log would
+/// stall until the whole file is on disk.
 const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 
 /// A snapshot being received.
@@ -22,7 +25,8 @@ pub(super) struct IncomingSnapshot {
     snapshots: RocksSnapshots,
     manifest: Manifest,
     scratch: ScratchDir,
-    /// The file to which the previous chunk was written. It stays open, because chunks mostly arrive in order.
+    /// The file to which the previous chunk was written. It stays open, because chunks mostly
+    /// arrive in order.
     open: Option<(String, File)>,
     /// Bytes written since the last sync.
     unsynced: usize,
@@ -35,10 +39,17 @@ impl IncomingSnapshot {
     /// See [`crate::Snapshots::begin_receive`].
     pub(super) fn begin(snapshots: &RocksSnapshots, manifest: Manifest) -> Result<Self> {
         let ctx = snapshots.stored.context();
-        manifest.check().map_err(|problem| StorageError::precondition_violated(&snapshots.stored.folder(), problem))?;
-        check_free_space(&ctx.tmp, manifest.total_bytes(), ctx.shared.options().disk_reserve_bytes)?;
-        let scratch =
-            ScratchDir::new(ctx.tmp.join(format!("receive-{}", snapshots.new_snapshot_id(&manifest.applied)?)))?;
+        manifest.check().map_err(|problem| {
+            StorageError::precondition_violated(&snapshots.stored.folder(), problem)
+        })?;
+        check_free_space(
+            &ctx.tmp,
+            manifest.total_bytes(),
+            ctx.shared.options().disk_reserve_bytes,
+        )?;
+        let scratch = ScratchDir::new(
+            ctx.tmp.join(format!("receive-{}", snapshots.new_snapshot_id(&manifest.applied)?)),
+        )?;
         for file in &manifest.files {
             let path = scratch.path().join(&file.name);
             File::create_new(&path).context(&path, "create")?;
@@ -55,7 +66,8 @@ fn check_free_space(folder: &Path, bytes: u64, reserve_bytes: u64) -> Result<()>
         return Ok(());
     }
     let problem = format!(
-        "not enough disk space for a snapshot of {} MiB: {} MiB are free, of which {} MiB are reserved; free some space on this disk",
+        "not enough disk space for a snapshot of {} MiB: {} MiB are free, of which {} MiB are \
+         reserved; free some space on this disk",
         bytes >> 20,
         free >> 20,
         reserve_bytes >> 20
@@ -67,8 +79,10 @@ impl SnapshotWriter for IncomingSnapshot {
     fn write_chunk(&mut self, file: &str, offset: u64, bytes: &[u8]) -> Result<()> {
         let path = self.scratch.path().join(file);
         let Some(known) = self.manifest.file(file) else {
-            // Name the folder in the error instead of `path`. The peer chose the file name, so `path` could point anywhere.
-            let problem = format!("received a chunk of {file:?}, which is not in the snapshot's manifest");
+            // Name the folder in the error instead of `path`. The peer chose the file name, so
+            // `path` could point anywhere.
+            let problem =
+                format!("received a chunk of {file:?}, which is not in the snapshot's manifest");
             return Err(StorageError::precondition_violated(self.scratch.path(), problem));
         };
         if offset.checked_add(bytes.len() as u64).is_none_or(|end| end > known.size) {

@@ -1,12 +1,5 @@
 //! Snapshots on disk.
 
-use super::manifest::{MANIFEST_FILE, Manifest, ManifestFile};
-use crate::context::GroupContext;
-use crate::error::{IoContext, REMEDY_DROP_SNAPSHOT, Result, StorageError};
-use crate::files::{self, ScratchDir};
-use crate::interface::SnapshotReader;
-use bytes::Bytes;
-use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
@@ -14,6 +7,15 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::manifest::{MANIFEST_FILE, Manifest, ManifestFile};
+use crate::context::GroupContext;
+use crate::error::{IoContext, REMEDY_DROP_SNAPSHOT, Result, StorageError};
+use crate::files::{self, ScratchDir};
+use crate::interface::SnapshotReader;
 
 /// Name of the subfolder that holds the snapshots, inside the Raft group's folder.
 const FOLDER: &str = "snap";
@@ -31,7 +33,8 @@ pub(crate) struct StoredSnapshot {
     manifest: Manifest,
     /// Files verified against the manifest since startup.
     verified: Mutex<BTreeSet<String>>,
-    /// Whether newer snapshots have replaced this one. It is then removed when its last reader is dropped.
+    /// Whether newer snapshots have replaced this one. It is then removed when its last reader is
+    /// dropped.
     replaced: AtomicBool,
 }
 
@@ -67,8 +70,13 @@ impl StoredSnapshots {
         &self.context
     }
 
-    /// Stores the folder `files` as a new snapshot. The files in it must already be complete and durable.
-    pub(super) fn store(&self, files: ScratchDir, manifest: Manifest) -> Result<Arc<StoredSnapshot>> {
+    /// Stores the folder `files` as a new snapshot. The files in it must already be complete and
+    /// durable.
+    pub(super) fn store(
+        &self,
+        files: ScratchDir,
+        manifest: Manifest,
+    ) -> Result<Arc<StoredSnapshot>> {
         files::replace_file_atomically(&files.path().join(MANIFEST_FILE), &manifest.encode())?;
         let folder = self.folder().join(&manifest.id);
         files::rename(files.path(), &folder)?;
@@ -82,12 +90,13 @@ impl StoredSnapshots {
     /// Marks all but the newest snapshots for removal.
     pub(super) fn prune(&self) {
         let mut list = self.list.lock();
-        // Always keep the newest snapshot, because the log entries that it covers may already be purged.
+        // Always keep the newest snapshot, because the log entries that it covers may already be
+        // purged.
         let kept = self.context.shared.options().snapshots_kept.max(1);
         let old = list.len().saturating_sub(kept);
         let old: Vec<_> = list.drain(..old).collect();
-        // Release the lock before the old snapshots are dropped. Removing their files is slow, and would block async threads that ask for
-        // the newest snapshot.
+        // Release the lock before the old snapshots are dropped. Removing their files is slow, and
+        // would block async threads that ask for the newest snapshot.
         drop(list);
         for stored in old {
             stored.replaced.store(true, Ordering::Relaxed);
@@ -101,11 +110,13 @@ impl StoredSnapshot {
         Self { folder, tmp: ctx.tmp.clone(), manifest, verified, replaced }
     }
 
-    /// Reads the manifest and checks that all files exist with the expected size. Contents are verified before their first use.
+    /// Reads the manifest and checks that all files exist with the expected size. Contents are
+    /// verified before their first use.
     fn load(ctx: &GroupContext, folder: PathBuf) -> Result<Self> {
         let path = folder.join(MANIFEST_FILE);
         let damaged = |problem: String| StorageError::damaged(&path, problem, REMEDY_DROP_SNAPSHOT);
-        let bytes = files::read_optional(&path)?.ok_or_else(|| damaged("the file is missing".to_owned()))?;
+        let bytes = files::read_optional(&path)?
+            .ok_or_else(|| damaged("the file is missing".to_owned()))?;
         let manifest = Manifest::decode(&bytes).map_err(damaged)?;
         if folder.file_name().is_none_or(|name| name != manifest.id.as_str()) {
             return Err(damaged(format!("it belongs to snapshot {:?}", manifest.id)));
@@ -121,7 +132,8 @@ impl StoredSnapshot {
         (last.map(|l| l.index), last.map_or(0, |l| l.term))
     }
 
-    /// Verifies all files against the manifest. If a file is damaged, the error includes `remedy` as advice.
+    /// Verifies all files against the manifest. If a file is damaged, the error includes `remedy`
+    /// as advice.
     pub(crate) fn verify(&self, remedy: &'static str) -> Result<()> {
         self.manifest.files.iter().try_for_each(|file| self.verify_file(&file.name, remedy))
     }
@@ -145,8 +157,9 @@ impl StoredSnapshot {
         self.verified.lock().insert(name.to_owned());
     }
 
-    /// Checks whether `path` is a hard link to the `.sst` file called `name` in this snapshot. If so, returns that file's manifest entry.
-    /// The hash in the entry is valid for `path` too, because RocksDB never changes `.sst` files.
+    /// Checks whether `path` is a hard link to the `.sst` file called `name` in this snapshot. If
+    /// so, returns that file's manifest entry. The hash in the entry is valid for `path` too,
+    /// because RocksDB never changes `.sst` files.
     pub(super) fn find_hard_linked_file(&self, path: &Path, name: &str) -> Option<&ManifestFile> {
         let file = self.manifest.file(name).filter(|_| name.ends_with(".sst"))?;
         let (own, other) = (fs::metadata(self.folder.join(name)).ok()?, fs::metadata(path).ok()?);
@@ -162,7 +175,8 @@ impl StoredSnapshot {
         &self.folder
     }
 
-    /// Durably copies the snapshot to a database folder. Table files are hard-linked, because RocksDB never changes them.
+    /// Durably copies the snapshot to a database folder. Table files are hard-linked, because
+    /// RocksDB never changes them.
     pub(crate) fn copy_to(&self, folder: &Path) -> Result<()> {
         for file in &self.manifest.files {
             let (from, to) = (self.folder.join(&file.name), folder.join(&file.name));
@@ -181,8 +195,8 @@ impl Drop for StoredSnapshot {
         if !self.replaced.load(Ordering::Relaxed) {
             return;
         }
-        // Move the snapshot's folder away before deleting it. If a partly deleted snapshot stayed in place, the node would report it as
-        // damaged at the next start.
+        // Move the snapshot's folder away before deleting it. If a partly deleted snapshot stayed
+        // in place, the node would report it as damaged at the next start.
         let away = self.tmp.join(format!("gone-{}", self.manifest.id));
         let gone = files::remove_tree(&away).and_then(|()| files::rename(&self.folder, &away));
         if let Err(e) = gone.and_then(|()| files::remove_tree(&away)) {

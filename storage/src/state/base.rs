@@ -1,15 +1,18 @@
-//! The bottom layer of every view: the tables as RocksDB holds them at one moment. The write-back buffers are layered on top of it.
+//! The bottom layer of every view: the tables as RocksDB holds them at one moment. The write-back
+//! buffers are layered on top of it.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use rocksdb::perf::PerfContext;
+use rocksdb::{DBRawIterator, PerfMetric, ReadOptions, ReadTier, Snapshot};
+use sched_core::tables::{Pair, Table};
 
 use super::buffer::{Buffer, IsKeyOverriddenFn, NetChange, ScanQuery};
 use super::db::StateDb;
 use super::gaps::{EmptyKeyRanges, FoundEmptyRange, GAP_TOMBSTONES_MIN, successor_key};
 use crate::error::Result;
-use parking_lot::Mutex;
-use rocksdb::perf::PerfContext;
-use rocksdb::{DBRawIterator, PerfMetric, ReadOptions, ReadTier, Snapshot};
-use sched_core::tables::{Pair, Table};
-use std::ops::Range;
-use std::sync::{Arc, OnceLock};
 
 self_cell::self_cell!(
     /// A RocksDB snapshot together with its database, in one owned value.
@@ -20,11 +23,12 @@ self_cell::self_cell!(
     }
 );
 
-/// A key that sorts after all keys in the tables. Lookups for this key or a greater key bypass the cached empty range.
+/// A key that sorts after all keys in the tables. Lookups for this key or a greater key bypass the
+/// cached empty range.
 const KEY_UPPER_BOUND: [u8; 40] = [0xff; 40];
 
-/// Maximum number of consecutive tombstones (deletion markers) that a quick, memory-only read may skip. Skipping this many takes about 0.1
-/// ms.
+/// Maximum number of consecutive tombstones (deletion markers) that a quick, memory-only read may
+/// skip. Skipping this many takes about 0.1 ms.
 const TOMBSTONE_SKIPS_MAX: u64 = 1000;
 
 type EmptyRangesByTable = [Arc<EmptyKeyRanges>; Table::ALL.len()];
@@ -33,20 +37,23 @@ type EmptyRangesByTable = [Arc<EmptyKeyRanges>; Table::ALL.len()];
 #[derive(Clone, Copy)]
 pub(super) enum ReadScope {
     Disk,
-    /// Reads only from the write buffers and the block cache. The read fails if it needs the disk, or has to skip too many tombstones.
+    /// Reads only from the write buffers and the block cache. The read fails if it needs the disk,
+    /// or has to skip too many tombstones.
     Memory,
 }
 
-/// An immutable snapshot of the database. If the tables are replaced, the old tables stay on disk until this value is dropped.
+/// An immutable snapshot of the database. If the tables are replaced, the old tables stay on disk
+/// until this value is dropped.
 pub(super) struct DatabaseSnapshotLayer {
-    /// Options for single-key reads, indexed by [`ReadScope`]. They refer to `snapshot` and must be dropped first, so this field is
-    /// declared before `snapshot`.
+    /// Options for single-key reads, indexed by [`ReadScope`]. They refer to `snapshot` and must be
+    /// dropped first, so this field is declared before `snapshot`.
     options: [ReadOptions; 2],
     snapshot: OwnedSnapshot,
     gaps: Mutex<EmptyRangesByTable>,
-    /// For each table, a key range that is known to be empty. The range is recorded the first time that a lookup finds nothing, and
-    /// surrounds the missing key. Nearly all later lookups for missing keys fall into this range, because new keys, such as request keys,
-    /// are mostly ordered by time. Those lookups need no database read.
+    /// For each table, a key range that is known to be empty. The range is recorded the first time
+    /// that a lookup finds nothing, and surrounds the missing key. Nearly all later lookups for
+    /// missing keys fall into this range, because new keys, such as request keys, are mostly
+    /// ordered by time. Those lookups need no database read.
     vacant: [OnceLock<Range<Vec<u8>>>; Table::ALL.len()],
 }
 
@@ -55,7 +62,8 @@ impl DatabaseSnapshotLayer {
     pub(super) fn new(db: Arc<StateDb>) -> Result<Self> {
         let snapshot = OwnedSnapshot::try_new(db, |db| db.db().map(|db| db.snapshot()))?;
         Ok(Self {
-            options: [ReadScope::Disk, ReadScope::Memory].map(|reach| snapshot_read_options(&snapshot, reach)),
+            options: [ReadScope::Disk, ReadScope::Memory]
+                .map(|reach| snapshot_read_options(&snapshot, reach)),
             snapshot,
             gaps: Mutex::default(),
             vacant: Default::default(),
@@ -66,8 +74,8 @@ impl DatabaseSnapshotLayer {
         self.snapshot.borrow_owner()
     }
 
-    /// Writes a buffer to the database in one batch, and returns a snapshot of the result. The database must not have changed since `self`
-    /// was taken.
+    /// Writes a buffer to the database in one batch, and returns a snapshot of the result. The
+    /// database must not have changed since `self` was taken.
     pub(super) fn write(&self, buffer: &Buffer) -> Result<Self> {
         let db = self.db();
         let mut batch = StateDb::new_write_batch(buffer.batch_bytes(), buffer.applied());
@@ -82,7 +90,8 @@ impl DatabaseSnapshotLayer {
                 inline.copy_to(&mut key);
                 match outcome {
                     NetChange::Put(value) => batch.put_cf(cf, &key, value),
-                    // Skip the deletion if the key is not in the database, because this lookup costs less than writing a tombstone.
+                    // Skip the deletion if the key is not in the database, because this lookup
+                    // costs less than writing a tombstone.
                     NetChange::Transient if !self.contains(table, &key, &mut next_stored)? => {}
                     NetChange::Transient | NetChange::Deleted => batch.delete_cf(cf, &key),
                 }
@@ -92,42 +101,64 @@ impl DatabaseSnapshotLayer {
         Self::new(db.clone())
     }
 
-    /// Whether a table has `key`. Successive calls must pass ascending keys, and the same `next_stored`, which is empty at first.
+    /// Whether a table has `key`. Successive calls must pass ascending keys, and the same
+    /// `next_stored`, which is empty at first.
     ///
-    /// In the indexes that each call passes through, short-lived keys lie side by side. So one search answers for many of them.
+    /// In the indexes that each call passes through, short-lived keys lie side by side. So one
+    /// search answers for many of them.
     fn contains(&self, table: Table, key: &[u8], next_stored: &mut Vec<u8>) -> Result<bool> {
-        let is_queue = matches!(table, Table::Calls | Table::Backlog | Table::Ready | Table::Running);
+        let is_queue =
+            matches!(table, Table::Calls | Table::Backlog | Table::Ready | Table::Running);
         if !is_queue || key >= KEY_UPPER_BOUND.as_slice() {
             return Ok(self.get(table, key, ReadScope::Disk)?.is_some());
         }
         if next_stored.as_slice() < key {
-            let query = ScanQuery { table, from: key, to: &KEY_UPPER_BOUND, limit: 1, is_descending: false };
+            let query = ScanQuery {
+                table,
+                from: key,
+                to: &KEY_UPPER_BOUND,
+                limit: 1,
+                is_descending: false,
+            };
             let found = self.scan(query, &|_| false, ReadScope::Disk)?.pop();
             *next_stored = found.map_or_else(|| KEY_UPPER_BOUND.to_vec(), |(key, _)| key);
         }
         Ok(next_stored == key)
     }
 
-    /// Copies the key ranges that scans found to be empty in the previous snapshot, `before`. If the buffer `written` has since added a key
-    /// inside such a range, the range is split at that key.
+    /// Copies the key ranges that scans found to be empty in the previous snapshot, `before`. If
+    /// the buffer `written` has since added a key inside such a range, the range is split at that
+    /// key.
     pub(super) fn inherit_empty_ranges(&self, before: &Self, written: &Buffer) {
         let known = before.gaps.lock().clone();
-        let rest = |table: Table| known[table as usize].split_at_keys(|from, to| written.live_keys(table, from, to));
+        let rest = |table: Table| {
+            known[table as usize].split_at_keys(|from, to| written.live_keys(table, from, to))
+        };
         *self.gaps.lock() = Table::ALL.map(rest).map(Arc::new);
     }
 
-    pub(super) fn get(&self, table: Table, key: &[u8], reach: ReadScope) -> Result<Option<Vec<u8>>> {
+    pub(super) fn get(
+        &self,
+        table: Table,
+        key: &[u8],
+        reach: ReadScope,
+    ) -> Result<Option<Vec<u8>>> {
         let vacant = &self.vacant[table as usize];
-        if vacant.get().is_some_and(|range| range.start.as_slice() <= key && key < range.end.as_slice()) {
+        if vacant
+            .get()
+            .is_some_and(|range| range.start.as_slice() <= key && key < range.end.as_slice())
+        {
             return Ok(None);
         }
         let db = self.db();
-        let value = db.db()?.get_cf_opt(db.table_column_family(table)?, key, &self.options[reach as usize]);
+        let value =
+            db.db()?.get_cf_opt(db.table_column_family(table)?, key, &self.options[reach as usize]);
         let value = value.map_err(|e| db.convert_error("read the tables", &e))?;
         if value.is_none() && vacant.get().is_none() && key < KEY_UPPER_BOUND.as_slice() {
             let range = match (self.empty_range_around(table, key, reach), reach) {
-                // Ignore the error, and assume that any key may exist. The search for an empty range probably failed because it met too
-                // many tombstones. If the cause was a damaged file, a later read of that file will report the damage.
+                // Ignore the error, and assume that any key may exist. The search for an empty
+                // range probably failed because it met too many tombstones. If the cause was a
+                // damaged file, a later read of that file will report the damage.
                 (Err(_), ReadScope::Disk) => Range::default(),
                 (range, _) => range?,
             };
@@ -137,8 +168,14 @@ impl DatabaseSnapshotLayer {
         Ok(value)
     }
 
-    /// Given a `key` that does not exist, returns the empty range between the stored keys before and after it.
-    fn empty_range_around(&self, table: Table, key: &[u8], reach: ReadScope) -> Result<Range<Vec<u8>>> {
+    /// Given a `key` that does not exist, returns the empty range between the stored keys before
+    /// and after it.
+    fn empty_range_around(
+        &self,
+        table: Table,
+        key: &[u8],
+        reach: ReadScope,
+    ) -> Result<Range<Vec<u8>>> {
         let nearest = |from, to, is_descending| {
             let query = ScanQuery { table, from, to, limit: 1, is_descending };
             let mut options = snapshot_read_options(&self.snapshot, reach);
@@ -150,8 +187,8 @@ impl DatabaseSnapshotLayer {
             ..next.unwrap_or_else(|| KEY_UPPER_BOUND.to_vec()))
     }
 
-    /// Returns the key-value pairs that match `query`, except for keys that a newer layer overrides (`is_hidden`). Caches the empty key
-    /// ranges that the scan finds.
+    /// Returns the key-value pairs that match `query`, except for keys that a newer layer overrides
+    /// (`is_hidden`). Caches the empty key ranges that the scan finds.
     pub(super) fn scan(
         &self,
         query: ScanQuery<'_>,
@@ -178,7 +215,8 @@ impl DatabaseSnapshotLayer {
             counters: PerfContext::default(),
         };
         let pairs = if query.is_descending { scan.backward(&known) } else { scan.forward(&known) };
-        // Check the status, because the iterator stops both at the end of the range and when a read fails.
+        // Check the status, because the iterator stops both at the end of the range and when a read
+        // fails.
         let status = scan.iterator.status();
         status.map_err(|e| db.convert_error("scan the tables", &e))?;
         if !scan.found.is_empty() {
@@ -243,14 +281,16 @@ impl Scan<'_> {
                 break;
             }
             let skipped = count_skipped_tombstones(&self.counters, || match jump {
-                // `start` lies in the empty range, so this seek finds the last key before that range.
+                // `start` lies in the empty range, so this seek finds the last key before that
+                // range.
                 Some(start) => self.iterator.seek_for_prev(start),
                 None if self.iterator.valid() => self.iterator.prev(),
                 None => self.iterator.seek_to_last(),
             });
             let key = self.iterator.key();
             if should_cache_empty_range(skipped, jump.is_some()) {
-                let (from, to) = (key.map_or_else(|| self.query.from.to_vec(), successor_key), before);
+                let (from, to) =
+                    (key.map_or_else(|| self.query.from.to_vec(), successor_key), before);
                 self.found.push(FoundEmptyRange { from, to, skipped });
             }
             let Some(key) = key else { break };
@@ -260,15 +300,16 @@ impl Scan<'_> {
         pairs
     }
 
-    /// Returns the key-value pair at the iterator's position, unless a newer layer overrides the key.
+    /// Returns the key-value pair at the iterator's position, unless a newer layer overrides the
+    /// key.
     fn current_visible_pair(&self) -> Option<Pair> {
         let (key, value) = self.iterator.item()?;
         (!(self.is_hidden)(key)).then(|| (key.to_vec(), value.to_vec()))
     }
 }
 
-/// Whether an empty key range is worth caching: either the scan skipped many tombstones in it, or it extends a range that is already
-/// cached.
+/// Whether an empty key range is worth caching: either the scan skipped many tombstones in it, or
+/// it extends a range that is already cached.
 fn should_cache_empty_range(skipped: u64, has_jumped: bool) -> bool {
     skipped >= GAP_TOMBSTONES_MIN || (has_jumped && skipped > 0)
 }

@@ -1,23 +1,31 @@
 //! The write-back buffer: the newest changes of the tables, before RocksDB gets them.
 //!
-//! Most changes are short-lived. A run is written when it is created, assigned and completed, and enters and leaves three indexes on the
-//! way. Without the buffer, RocksDB would store, flush and compact every version, and a tombstone for each index entry. With the buffer,
-//! RocksDB gets only the last version of each key. It never sees a key that was created and then deleted within the buffer.
+//! Most changes are short-lived. A run is written when it is created, assigned and completed, and
+//! enters and leaves three indexes on the way. Without the buffer, RocksDB would store, flush and
+//! compact every version, and a tombstone for each index entry. With the buffer, RocksDB gets only
+//! the last version of each key. It never sees a key that was created and then deleted within the
+//! buffer.
 //!
-//! The buffer itself keeps all versions, numbered by their batch, so that a view stays consistent while later batches are added.
+//! The buffer itself keeps all versions, numbered by their batch, so that a view stays consistent
+//! while later batches are added.
 
-use crate::record::AppliedState;
-use crate::rocks::CALL_INDEXES;
-use sched_core::tables::{Change, Changes, InlineKey, Pair, Table};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Estimated memory for one key in a B-tree. It is twice the key's size, because the tree's nodes are about half full.
+use sched_core::tables::{Change, Changes, InlineKey, Pair, Table};
+
+use crate::record::AppliedState;
+use crate::rocks::CALL_INDEXES;
+
+/// Estimated memory for one key in a B-tree. It is twice the key's size, because the tree's nodes
+/// are about half full.
 const MEMORY_BYTES_PER_KEY: usize = 2 * size_of::<InlineKey>();
-/// The buffer counts as full once it holds this many deletions for one table. Deletions are limited because a scan has to step over each
-/// deleted key. The indexes of calls are exempt: a call leaves them four times, and their frequent scans begin at a stored position.
+/// The buffer counts as full once it holds this many deletions for one table. Deletions are limited
+/// because a scan has to step over each deleted key. The indexes of calls are exempt: a call leaves
+/// them four times, and their frequent scans begin at a stored position.
 const DELETIONS_MAX: usize = 4096;
-/// Number of range deletions at which the buffer counts as full. They are limited because a read has to check every deleted range.
+/// Number of range deletions at which the buffer counts as full. They are limited because a read
+/// has to check every deleted range.
 const RANGE_DELETIONS_MAX: usize = 16;
 /// A larger value keeps its allocation, because copying it would cost more than freeing it.
 const COPIED_BYTES_MAX: usize = 16 * 1024;
@@ -31,9 +39,11 @@ pub(super) struct Buffer {
     /// For each table, maps a key to the index of its newest version in `versions`.
     keys: [BTreeMap<InlineKey, usize>; Table::ALL.len()],
     versions: Vec<KeyVersion>,
-    /// The bytes of the small values, concatenated. Freeing one allocation is much faster than freeing an allocation per value.
+    /// The bytes of the small values, concatenated. Freeing one allocation is much faster than
+    /// freeing an allocation per value.
     values: Vec<u8>,
-    /// Deleted key ranges. Reads ignore any keys in these ranges that older buffers or the database still contain.
+    /// Deleted key ranges. Reads ignore any keys in these ranges that older buffers or the database
+    /// still contain.
     ranges: Vec<DeletedRange>,
     deletions: [usize; Table::ALL.len()],
     /// Size of the keys and values.
@@ -70,8 +80,8 @@ pub(super) struct DeletedRange {
 pub(super) enum NetChange<'a> {
     Put(&'a [u8]),
     Deleted,
-    /// This buffer's first change to the key was a write, and its last change was a deletion. The key most likely does not exist in the
-    /// database either.
+    /// This buffer's first change to the key was a write, and its last change was a deletion. The
+    /// key most likely does not exist in the database either.
     Transient,
 }
 
@@ -94,8 +104,8 @@ impl Buffer {
         Self { applied, ..Self::default() }
     }
 
-    /// Returns the empty buffer that takes over from `self`. The new buffer reserves a little more space than `self` uses, so it will
-    /// probably need no reallocation.
+    /// Returns the empty buffer that takes over from `self`. The new buffer reserves a little more
+    /// space than `self` uses, so it will probably need no reallocation.
     pub(super) fn new_next_buffer(&self) -> Self {
         Self {
             versions: Vec::with_capacity(self.versions.len() + self.versions.len() / 8),
@@ -131,7 +141,8 @@ impl Buffer {
                 Change::Delete { table, key } => self.set(table, &key, None),
                 Change::DeleteRange { from, to, .. } if from >= to => {}
                 Change::DeleteRange { table, from, to } => {
-                    let inside = self.keys[table as usize].range(InlineKey::new(&from)..InlineKey::new(&to));
+                    let inside =
+                        self.keys[table as usize].range(InlineKey::new(&from)..InlineKey::new(&to));
                     let inside: Vec<Vec<u8>> = inside.map(|(key, _)| key.to_vec()).collect();
                     inside.iter().for_each(|key| self.set(table, key, None));
                     let batch = self.batches;
@@ -146,7 +157,8 @@ impl Buffer {
         if older.is_none() {
             self.bytes += MEMORY_BYTES_PER_KEY.max(key.len());
         }
-        self.deletions[table as usize] += usize::from(value.is_none() && !CALL_INDEXES.contains(&table));
+        self.deletions[table as usize] +=
+            usize::from(value.is_none() && !CALL_INDEXES.contains(&table));
         let value = value.map(|value| {
             self.bytes += value.len();
             if value.len() > COPIED_BYTES_MAX {
@@ -161,11 +173,13 @@ impl Buffer {
 
     /// Returns the versions of a key, the newest first.
     fn key_versions(&self, newest: usize) -> impl Iterator<Item = &KeyVersion> {
-        std::iter::successors(self.versions.get(newest), |version| self.versions.get(version.older?))
+        std::iter::successors(self.versions.get(newest), |version| {
+            self.versions.get(version.older?)
+        })
     }
 
-    /// Returns a key's value as of `batch`. Returns `Some(None)` if the key is deleted, and `None` if all its versions in this buffer come
-    /// from later batches.
+    /// Returns a key's value as of `batch`. Returns `Some(None)` if the key is deleted, and `None`
+    /// if all its versions in this buffer come from later batches.
     fn value_at_batch(&self, newest: usize, batch: BatchNumber) -> Option<Option<&[u8]>> {
         let version = self.key_versions(newest).find(|version| version.batch <= batch)?;
         Some(version.value.as_ref().map(|value| match value {
@@ -174,25 +188,42 @@ impl Buffer {
         }))
     }
 
-    fn deleted_ranges_at_batch(&self, table: Table, batch: BatchNumber) -> impl Iterator<Item = &DeletedRange> {
+    fn deleted_ranges_at_batch(
+        &self,
+        table: Table,
+        batch: BatchNumber,
+    ) -> impl Iterator<Item = &DeletedRange> {
         let applies = move |range: &&DeletedRange| range.table == table && range.batch <= batch;
         self.ranges.iter().filter(applies)
     }
 
-    /// Returns the value of a key as of `batch`. Returns `Some(None)` if the key is deleted, and `None` if this buffer has not changed the
-    /// key up to that batch.
-    pub(super) fn get(&self, table: Table, key: &[u8], batch: BatchNumber) -> Option<Option<&[u8]>> {
+    /// Returns the value of a key as of `batch`. Returns `Some(None)` if the key is deleted, and
+    /// `None` if this buffer has not changed the key up to that batch.
+    pub(super) fn get(
+        &self,
+        table: Table,
+        key: &[u8],
+        batch: BatchNumber,
+    ) -> Option<Option<&[u8]>> {
         let newest = self.keys[table as usize].get(&InlineKey::new(key));
         newest.and_then(|newest| self.value_at_batch(*newest, batch)).or_else(|| {
             let mut ranges = self.deleted_ranges_at_batch(table, batch);
-            let is_deleted = ranges.any(|range| range.from.as_slice() <= key && key < range.to.as_slice());
+            let is_deleted =
+                ranges.any(|range| range.from.as_slice() <= key && key < range.to.as_slice());
             is_deleted.then_some(None)
         })
     }
 
-    /// Returns the key-value pairs in this buffer that match `query`, as of `batch`. The query's key range must not be empty.
-    pub(super) fn scan(&self, query: ScanQuery<'_>, batch: BatchNumber, is_hidden: IsKeyOverriddenFn<'_>) -> Vec<Pair> {
-        let keys = self.keys[query.table as usize].range(InlineKey::new(query.from)..InlineKey::new(query.to));
+    /// Returns the key-value pairs in this buffer that match `query`, as of `batch`. The query's
+    /// key range must not be empty.
+    pub(super) fn scan(
+        &self,
+        query: ScanQuery<'_>,
+        batch: BatchNumber,
+        is_hidden: IsKeyOverriddenFn<'_>,
+    ) -> Vec<Pair> {
+        let keys = self.keys[query.table as usize]
+            .range(InlineKey::new(query.from)..InlineKey::new(query.to));
         let pair = |(key, newest): (&InlineKey, &usize)| {
             let value = self.value_at_batch(*newest, batch)??;
             let key = key.to_vec();
@@ -205,9 +236,15 @@ impl Buffer {
         }
     }
 
-    /// Returns the parts of the query's key range that no range deletion covers as of `batch`. The parts are in scan order.
-    pub(super) fn undeleted_ranges(&self, query: ScanQuery<'_>, batch: BatchNumber) -> Vec<Range<Vec<u8>>> {
-        let mut deleted: Vec<&DeletedRange> = self.deleted_ranges_at_batch(query.table, batch).collect();
+    /// Returns the parts of the query's key range that no range deletion covers as of `batch`. The
+    /// parts are in scan order.
+    pub(super) fn undeleted_ranges(
+        &self,
+        query: ScanQuery<'_>,
+        batch: BatchNumber,
+    ) -> Vec<Range<Vec<u8>>> {
+        let mut deleted: Vec<&DeletedRange> =
+            self.deleted_ranges_at_batch(query.table, batch).collect();
         deleted.sort_by_key(|range| &range.from);
         let (mut parts, mut from) = (Vec::new(), query.from);
         for range in deleted {
@@ -222,7 +259,8 @@ impl Buffer {
         parts
     }
 
-    /// Returns, in order, the keys in `from..to` that still have a value after this buffer's newest batch. The range must not be empty.
+    /// Returns, in order, the keys in `from..to` that still have a value after this buffer's newest
+    /// batch. The range must not be empty.
     pub(super) fn live_keys(
         &self,
         table: Table,
@@ -230,7 +268,8 @@ impl Buffer {
         to: &[u8],
     ) -> impl DoubleEndedIterator<Item = Vec<u8>> + use<'_> {
         let keys = self.keys[table as usize].range(InlineKey::new(from)..InlineKey::new(to));
-        let put = keys.filter(|(_, newest)| self.value_at_batch(**newest, self.batches).flatten().is_some());
+        let put = keys
+            .filter(|(_, newest)| self.value_at_batch(**newest, self.batches).flatten().is_some());
         put.map(|(key, _)| key.to_vec())
     }
 
@@ -240,9 +279,13 @@ impl Buffer {
     }
 
     /// Returns the changed keys of a table, in order.
-    pub(super) fn net_changes(&self, table: Table) -> impl Iterator<Item = (&InlineKey, NetChange<'_>)> {
+    pub(super) fn net_changes(
+        &self,
+        table: Table,
+    ) -> impl Iterator<Item = (&InlineKey, NetChange<'_>)> {
         self.keys[table as usize].iter().map(|(key, newest)| {
-            let was_put = || self.key_versions(*newest).last().is_some_and(|first| first.value.is_some());
+            let was_put =
+                || self.key_versions(*newest).last().is_some_and(|first| first.value.is_some());
             let outcome = match self.value_at_batch(*newest, self.batches).flatten() {
                 Some(value) => NetChange::Put(value),
                 None if was_put() => NetChange::Transient,
@@ -252,7 +295,8 @@ impl Buffer {
         })
     }
 
-    /// Returns an upper bound for the size of a RocksDB write batch that holds this buffer's changes. Range deletions are not counted.
+    /// Returns an upper bound for the size of a RocksDB write batch that holds this buffer's
+    /// changes. Range deletions are not counted.
     pub(super) fn batch_bytes(&self) -> usize {
         self.bytes
     }

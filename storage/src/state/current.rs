@@ -1,13 +1,15 @@
-//! The file CURRENT, which contains the number of the folder that holds the tables. When the tables are replaced, the file is rewritten
-//! atomically.
+//! The file CURRENT, which contains the number of the folder that holds the tables. When the tables
+//! are replaced, the file is rewritten atomically.
+
+use std::path::{Path, PathBuf};
 
 use crate::error::{REMEDY_REBUILD, Result, StorageError};
 use crate::files;
-use std::path::{Path, PathBuf};
 
 const FILE: &str = "CURRENT";
 
-/// Points to the numbered folder that holds the current tables. Each new folder gets a higher number.
+/// Points to the numbered folder that holds the current tables. Each new folder gets a higher
+/// number.
 pub(crate) struct CurrentFolderPointer {
     state: PathBuf,
     number: Option<u64>,
@@ -33,8 +35,8 @@ impl CurrentFolderPointer {
         Ok(Self { state: state.to_owned(), number })
     }
 
-    /// Returns the number of the folder that holds the current tables. Returns `None` if there are no tables yet, or if an operator removed
-    /// them for a rebuild.
+    /// Returns the number of the folder that holds the current tables. Returns `None` if there are
+    /// no tables yet, or if an operator removed them for a rebuild.
     pub(crate) fn number(&self) -> Option<u64> {
         self.number
     }
@@ -58,7 +60,8 @@ impl CurrentFolderPointer {
         Ok(())
     }
 
-    /// Removes all numbered folders except the current folder. They hold replaced or incomplete tables.
+    /// Removes all numbered folders except the current folder. They hold replaced or incomplete
+    /// tables.
     pub(crate) fn remove_other_folders(&self) -> Result<()> {
         let own = self.number.map(|n| n.to_string());
         for name in files::list_names(&self.state)? {

@@ -1,23 +1,26 @@
 //! Gaps: key ranges of a table that are known to be empty.
 //!
-//! Most tables are queues: keys are added at one end and removed at the other. RocksDB keeps a tombstone for each removed key until a
-//! compaction drops it, and every scan reads them all. After some hundred thousand runs, reading the head of the queue would take tens of
-//! milliseconds. So a scan that read many tombstones records the gap, and later scans skip it.
+//! Most tables are queues: keys are added at one end and removed at the other. RocksDB keeps a
+//! tombstone for each removed key until a compaction drops it, and every scan reads them all. After
+//! some hundred thousand runs, reading the head of the queue would take tens of milliseconds. So a
+//! scan that read many tombstones records the gap, and later scans skip it.
 //!
-//! Gaps are valid for one snapshot of the database. The next snapshot inherits the gaps, split at the keys that were written in the
-//! meantime.
+//! Gaps are valid for one snapshot of the database. The next snapshot inherits the gaps, split at
+//! the keys that were written in the meantime.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-/// Minimum number of consecutive tombstones for which a scan records an empty key range. Stepping over fewer tombstones is cheaper than
-/// seeking past them.
+/// Minimum number of consecutive tombstones for which a scan records an empty key range. Stepping
+/// over fewer tombstones is cheaper than seeking past them.
 pub(super) const GAP_TOMBSTONES_MIN: u64 = 32;
-/// Maximum number of gaps (empty key ranges) per table. If there are more, the gap that skips the fewest tombstones is dropped.
+/// Maximum number of gaps (empty key ranges) per table. If there are more, the gap that skips the
+/// fewest tombstones is dropped.
 const GAPS_MAX: usize = 64;
-/// Maximum number of times that new keys can split a gap (an empty key range). Each key that is written into a gap splits the gap in two.
-/// Once this limit is reached, the remaining new keys are handled together: the whole range from the last split to the greatest new key no
-/// longer counts as empty.
+/// Maximum number of times that new keys can split a gap (an empty key range). Each key that is
+/// written into a gap splits the gap in two. Once this limit is reached, the remaining new keys are
+/// handled together: the whole range from the last split to the greatest new key no longer counts
+/// as empty.
 const SPLIT_KEYS_MAX: usize = 16;
 
 /// The key ranges (gaps) that are known to be empty in one table at one point in time.
@@ -46,19 +49,22 @@ impl EmptyKeyRanges {
         (at < end.as_slice()).then_some(end)
     }
 
-    /// Finds the empty key range that contains the key `end` or ends at that key, and returns the range's start.
+    /// Finds the empty key range that contains the key `end` or ends at that key, and returns the
+    /// range's start.
     pub(super) fn gap_start(&self, end: &[u8]) -> Option<&[u8]> {
-        let (start, (range_end, _)) = self.ranges.range::<[u8], _>((Unbounded, Excluded(end))).next_back()?;
+        let (start, (range_end, _)) =
+            self.ranges.range::<[u8], _>((Unbounded, Excluded(end))).next_back()?;
         (end <= range_end.as_slice()).then_some(start)
     }
 
-    /// Adds a gap, which is a range that contains no keys. Merges it with existing gaps that touch or overlap it.
+    /// Adds a gap, which is a range that contains no keys. Merges it with existing gaps that touch
+    /// or overlap it.
     fn insert(&mut self, mut from: Vec<u8>, mut to: Vec<u8>, mut saves: u64) {
         if from >= to {
             return;
         }
-        // Search backwards from the end of the new gap. Existing gaps do not touch each other, so the search can stop at the first gap that
-        // ends before the new gap starts.
+        // Search backwards from the end of the new gap. Existing gaps do not touch each other, so
+        // the search can stop at the first gap that ends before the new gap starts.
         while let Some((start, (end, _))) =
             self.ranges.range::<[u8], _>((Unbounded, Included(to.as_slice()))).next_back()
             && *end >= from
@@ -73,14 +79,18 @@ impl EmptyKeyRanges {
         }
         self.ranges.insert(from, (to, saves));
         if self.ranges.len() > GAPS_MAX
-            && let Some(least) = self.ranges.iter().min_by_key(|(_, (_, saves))| *saves).map(|(start, _)| start.clone())
+            && let Some(least) = self
+                .ranges
+                .iter()
+                .min_by_key(|(_, (_, saves))| *saves)
+                .map(|(start, _)| start.clone())
         {
             self.ranges.remove(&least);
         }
     }
 
-    /// Returns the empty ranges that remain after new keys were written. `put_in(from, to)` must return the new keys in that range, in
-    /// ascending order.
+    /// Returns the empty ranges that remain after new keys were written. `put_in(from, to)` must
+    /// return the new keys in that range, in ascending order.
     pub(super) fn split_at_keys<K: DoubleEndedIterator<Item = Vec<u8>>>(
         &self,
         put_in: impl Fn(&[u8], &[u8]) -> K,
@@ -89,8 +99,9 @@ impl EmptyKeyRanges {
         for (start, (end, saves)) in &self.ranges {
             let (mut keys, mut from, mut saves) = (put_in(start, end), start.clone(), *saves);
             for (number, key) in keys.by_ref().take(SPLIT_KEYS_MAX).enumerate() {
-                // The new keys split the range into parts. Assume that half of the range's tombstones lie before the first new key, and
-                // half after the last. This is a good estimate, because queues get new keys at their ends.
+                // The new keys split the range into parts. Assume that half of the range's
+                // tombstones lie before the first new key, and half after the last. This is a good
+                // estimate, because queues get new keys at their ends.
                 let share = if number == 0 { saves / 2 } else { 0 };
                 saves -= share;
                 rest.insert(std::mem::replace(&mut from, successor_key(&key)), key, share);
@@ -111,10 +122,12 @@ impl EmptyKeyRanges {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::collections::BTreeSet;
+
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
-    use std::collections::BTreeSet;
+
+    use super::*;
 
     fn key(i: u64) -> Vec<u8> {
         i.to_be_bytes().to_vec()
@@ -133,7 +146,9 @@ mod tests {
     #[test]
     fn adjacent_empty_ranges_are_merged() {
         assert_eq!(ranges(&gaps_from_ranges(&[(1, 3), (5, 7)])).len(), 2);
-        for joined in [&[(1, 3), (3, 9)][..], &[(3, 9), (1, 3)], &[(1, 5), (2, 9)], &[(2, 3), (5, 6), (1, 9)]] {
+        for joined in
+            [&[(1, 3), (3, 9)][..], &[(3, 9), (1, 3)], &[(1, 5), (2, 9)], &[(2, 3), (5, 6), (1, 9)]]
+        {
             assert_eq!(ranges(&gaps_from_ranges(joined)), [(key(1), key(9))], "{joined:?}");
         }
         assert_eq!(ranges(&gaps_from_ranges(&[(4, 4), (9, 2)])), []);
@@ -145,7 +160,10 @@ mod tests {
         let end = |at| known.gap_end(&key(at)).map(<[u8]>::to_vec);
         let start = |at| known.gap_start(&key(at)).map(<[u8]>::to_vec);
         assert_eq!([end(9), end(10), end(19), end(20)], [None, Some(key(20)), Some(key(20)), None]);
-        assert_eq!([start(10), start(11), start(20), start(21)], [None, Some(key(10)), Some(key(10)), None]);
+        assert_eq!(
+            [start(10), start(11), start(20), start(21)],
+            [None, Some(key(10)), Some(key(10)), None]
+        );
         assert_eq!([end(35), start(35)], [Some(key(40)), Some(key(30))]);
     }
 
@@ -160,7 +178,10 @@ mod tests {
         assert_eq!(split, [(key(1), key(5)), (successor_key(&key(5)), key(900))]);
         let split = ranges(&split_gaps(&gaps, &(100..800).map(key).collect()));
         assert_eq!(split.len(), SPLIT_KEYS_MAX + 1);
-        assert_eq!((&split[0], &split[SPLIT_KEYS_MAX]), (&(key(1), key(100)), &(successor_key(&key(799)), key(900))));
+        assert_eq!(
+            (&split[0], &split[SPLIT_KEYS_MAX]),
+            (&(key(1), key(100)), &(successor_key(&key(799)), key(900)))
+        );
     }
 
     #[test]
@@ -174,7 +195,8 @@ mod tests {
                 gaps.insert_all(vec![FoundEmptyRange { from, to, skipped: 40 }]);
             }
             live.retain(|_| rng.random_bool(0.5));
-            let put: BTreeSet<_> = (0..rng.random_range(0..60)).map(|_| key(rng.random_range(0..2000))).collect();
+            let put: BTreeSet<_> =
+                (0..rng.random_range(0..60)).map(|_| key(rng.random_range(0..2000))).collect();
             gaps = split_gaps(&gaps, &put);
             live.extend(put);
             assert!(gaps.ranges.len() <= GAPS_MAX);

@@ -1,14 +1,17 @@
-//! The state tables. Their content is derived entirely from the log. They are stored so that a restart does not have to replay the whole
-//! log.
+//! The state tables. Their content is derived entirely from the log. They are stored so that a
+//! restart does not have to replay the whole log.
 //!
-//! Table writes are not synced and have no write-ahead log, because the Raft log already serves as one: after a crash, its entries are
-//! applied again. Each batch records its log position, and all column families are flushed together (`atomic_flush`). So after a crash the
-//! tables are in a consistent earlier state with a known position. The log is purged only up to a durable snapshot, and taking a snapshot
-//! flushes the tables. So the log still has every entry that the tables lack, unless a file is lost. A write-ahead log would write every
-//! change twice, only to avoid replaying what was in the write buffers.
+//! Table writes are not synced and have no write-ahead log, because the Raft log already serves as
+//! one: after a crash, its entries are applied again. Each batch records its log position, and all
+//! column families are flushed together (`atomic_flush`). So after a crash the tables are in a
+//! consistent earlier state with a known position. The log is purged only up to a durable snapshot,
+//! and taking a snapshot flushes the tables. So the log still has every entry that the tables lack,
+//! unless a file is lost. A write-ahead log would write every change twice, only to avoid replaying
+//! what was in the write buffers.
 //!
-//! A batch goes to a write-back buffer in memory first (`buffer.rs`). A full buffer is written to RocksDB as one batch, in the background
-//! (`writer.rs`). A view reads the two newest buffers, and below them the database as it was before those buffers (`view.rs`, `base.rs`).
+//! A batch goes to a write-back buffer in memory first (`buffer.rs`). A full buffer is written to
+//! RocksDB as one batch, in the background (`writer.rs`). A view reads the two newest buffers, and
+//! below them the database as it was before those buffers (`view.rs`, `base.rs`).
 
 mod base;
 mod buffer;
@@ -18,21 +21,23 @@ mod gaps;
 mod view;
 mod writer;
 
-use crate::context::GroupContext;
-use crate::error::{REMEDY_DROP_SNAPSHOT, REMEDY_REBUILD, REMEDY_REJOIN, Result, StorageError};
-use crate::files;
-use crate::interface::{SnapshotReader, StateStore, StateView};
-use crate::record::{AppliedState, LogPosition};
-use crate::snapshot::{StoredSnapshot, StoredSnapshots};
+use std::sync::Arc;
+
 use arc_swap::ArcSwap;
 use base::ReadScope;
 use current::CurrentFolderPointer;
 use db::StateDb;
 use parking_lot::Mutex;
 use sched_core::tables::Changes;
-use std::sync::Arc;
 use view::{LayeredView, Layers};
 use writer::Writer;
+
+use crate::context::GroupContext;
+use crate::error::{REMEDY_DROP_SNAPSHOT, REMEDY_REBUILD, REMEDY_REJOIN, Result, StorageError};
+use crate::files;
+use crate::interface::{SnapshotReader, StateStore, StateView};
+use crate::record::{AppliedState, LogPosition};
+use crate::snapshot::{StoredSnapshot, StoredSnapshots};
 
 /// Name of the subfolder that holds the tables, inside the Raft group's folder.
 const FOLDER: &str = "state";
@@ -44,10 +49,11 @@ pub(crate) struct RocksState {
 }
 
 struct Inner {
-    /// The writer's current buffers and database snapshot, published here so that readers need no lock.
+    /// The writer's current buffers and database snapshot, published here so that readers need no
+    /// lock.
     layers: ArcSwap<Layers>,
-    /// The writer, and the pointer to the tables' current folder. The lock is held while the tables are written or replaced, so that no
-    /// batch goes to tables that have already been replaced.
+    /// The writer, and the pointer to the tables' current folder. The lock is held while the tables
+    /// are written or replaced, so that no batch goes to tables that have already been replaced.
     writing: Mutex<(Writer, CurrentFolderPointer)>,
     context: GroupContext,
 }
@@ -59,14 +65,16 @@ impl Inner {
         Ok(())
     }
 
-    /// Writes all buffered batches to the database, and returns the database. New batches can be added meanwhile.
+    /// Writes all buffered batches to the database, and returns the database. New batches can be
+    /// added meanwhile.
     fn write_buffers_to_database(&self) -> Result<Arc<StateDb>> {
         let before = self.writing.lock().0.pending_buffer_flush();
         before.finish()?;
         let last = {
             let writer = &mut self.writing.lock().0;
-            // Rotate the write buffer only if the pending flush is still `before`. A different pending flush means that another thread has
-            // already rotated the buffer or replaced the tables.
+            // Rotate the write buffer only if the pending flush is still `before`. A different
+            // pending flush means that another thread has already rotated the buffer or replaced
+            // the tables.
             if Arc::ptr_eq(&writer.pending_buffer_flush(), &before) {
                 self.rotate_write_buffer(writer)?;
             }
@@ -79,7 +87,11 @@ impl Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         if let Err(e) = self.write_buffers_to_database() {
-            tracing::warn!(error = %e, "could not write the newest changes of the tables; the next start applies them again");
+            tracing::warn!(
+                error = %e,
+                "could not write the newest changes of the tables; the next start applies them \
+                 again"
+            );
         }
     }
 }
@@ -90,7 +102,11 @@ impl RocksState {
     }
 
     /// Opens or creates the tables.
-    pub(crate) fn open(ctx: &GroupContext, purged: Option<LogPosition>, snapshots: &StoredSnapshots) -> Result<Self> {
+    pub(crate) fn open(
+        ctx: &GroupContext,
+        purged: Option<LogPosition>,
+        snapshots: &StoredSnapshots,
+    ) -> Result<Self> {
         let folder = ctx.dir.join(FOLDER);
         files::make_dir(&folder)?;
         let mut current = CurrentFolderPointer::read(&folder)?;
@@ -101,9 +117,12 @@ impl RocksState {
         let applied = db.applied()?;
         if applied.index() < purged.map(|p| p.index) {
             let snapshot = find_covering_snapshot(&folder, &applied, purged, snapshots)?;
-            tracing::warn!(snapshot = %snapshot.manifest().id, "rebuilding tables from snapshot and log");
-            // If this snapshot is damaged, the node must rejoin the cluster, because it has no other copy of the data from the purged log
-            // entries.
+            tracing::warn!(
+                snapshot = %snapshot.manifest().id,
+                "rebuilding tables from snapshot and log"
+            );
+            // If this snapshot is damaged, the node must rejoin the cluster, because it has no
+            // other copy of the data from the purged log entries.
             snapshot.verify(REMEDY_REJOIN)?;
             db = StateDb::from_snapshot(ctx, &mut current, &snapshot, REMEDY_REJOIN)?;
         }
@@ -117,8 +136,8 @@ impl RocksState {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Creates a RocksDB checkpoint in the new folder `to`, and returns the checkpoint's log position. It includes at least all batches
-    /// written before the call.
+    /// Creates a RocksDB checkpoint in the new folder `to`, and returns the checkpoint's log
+    /// position. It includes at least all batches written before the call.
     pub(crate) fn checkpoint(&self, to: &std::path::Path) -> Result<AppliedState> {
         self.inner.write_buffers_to_database()?.checkpoint(self.context(), to)
     }
@@ -132,10 +151,12 @@ impl RocksState {
         writer.layers().open.read().is_full(bytes_max)
     }
 
-    /// Atomically replaces the tables with the contents of a stored, verified snapshot. The change is durable when this returns.
+    /// Atomically replaces the tables with the contents of a stored, verified snapshot. The change
+    /// is durable when this returns.
     pub(crate) fn replace(&self, snapshot: &StoredSnapshot) -> Result<()> {
         let (writer, current) = &mut *self.inner.writing.lock();
-        let db = StateDb::from_snapshot(&self.inner.context, current, snapshot, REMEDY_DROP_SNAPSHOT)?;
+        let db =
+            StateDb::from_snapshot(&self.inner.context, current, snapshot, REMEDY_DROP_SNAPSHOT)?;
         let replaced = std::mem::replace(writer, Writer::new(db)?);
         replaced.layers().base.db().remove_when_closed();
         self.inner.layers.store(writer.layers().clone());
@@ -162,7 +183,8 @@ impl StateStore for RocksState {
     }
 
     fn compact(&self, has_room: &dyn Fn() -> bool) -> Result<Vec<String>> {
-        // Write twice, because views read the database as it was before the last write, and so keep its deleted records alive.
+        // Write twice, because views read the database as it was before the last write, and so keep
+        // its deleted records alive.
         self.inner.write_buffers_to_database()?;
         self.inner.write_buffers_to_database()?.compact(has_room)
     }
@@ -178,12 +200,14 @@ impl StateStore for RocksState {
     fn nonblocking_view(&self) -> Option<StateView> {
         let writer = &self.inner.writing.lock().0;
         let must_wait = writer.is_flush_in_progress() && self.is_write_buffer_full(writer);
-        (!must_wait).then(|| Box::new(LayeredView::new(writer.layers().clone(), ReadScope::Memory)) as StateView)
+        (!must_wait).then(|| {
+            Box::new(LayeredView::new(writer.layers().clone(), ReadScope::Memory)) as StateView
+        })
     }
 }
 
-/// Returns the newest snapshot, from which the tables can recover the entries that were purged from the log. Fails if there is no snapshot
-/// that includes all purged entries.
+/// Returns the newest snapshot, from which the tables can recover the entries that were purged from
+/// the log. Fails if there is no snapshot that includes all purged entries.
 fn find_covering_snapshot(
     folder: &std::path::Path,
     applied: &AppliedState,
@@ -197,7 +221,8 @@ fn find_covering_snapshot(
     {
         return Ok(snapshot);
     }
-    let describe = |index: Option<u64>| index.map_or("nothing".to_owned(), |i| format!("entry {i}"));
+    let describe =
+        |index: Option<u64>| index.map_or("nothing".to_owned(), |i| format!("entry {i}"));
     let problem = format!(
         "the tables end at {} and the newest snapshot at {}, but the log was purged up to {}",
         describe(applied.index()),

@@ -1,30 +1,35 @@
 //! Views of the tables: two write-back buffers on top of the database.
 
-use super::base::{DatabaseSnapshotLayer, ReadScope};
-use super::buffer::{BatchNumber, Buffer, IsKeyOverriddenFn, ScanQuery};
-use crate::error::Result;
+use std::sync::Arc;
+
 use parking_lot::RwLock;
 use sched_core::StorageFault;
 use sched_core::tables::{Pair, Table, View};
-use std::sync::Arc;
+
+use super::base::{DatabaseSnapshotLayer, ReadScope};
+use super::buffer::{BatchNumber, Buffer, IsKeyOverriddenFn, ScanQuery};
+use crate::error::Result;
 
 type ReadResult<T> = Result<T, StorageFault>;
 
-/// A buffer that views can read while new batches are being added to it. A view never holds the buffer's lock while it reads from disk.
+/// A buffer that views can read while new batches are being added to it. A view never holds the
+/// buffer's lock while it reads from disk.
 pub(super) type SharedBuffer = Arc<RwLock<Buffer>>;
 
 /// The layers that together hold the tables' data, from newest to oldest.
 pub(super) struct Layers {
     /// The buffer that gets new batches.
     pub(super) open: SharedBuffer,
-    /// The previous buffer, which takes no more batches. It is written to the database in the background, and afterwards serves as a cache.
+    /// The previous buffer, which takes no more batches. It is written to the database in the
+    /// background, and afterwards serves as a cache.
     pub(super) sealed: SharedBuffer,
     /// A snapshot of the database that does not include the changes in either buffer.
     pub(super) base: Arc<DatabaseSnapshotLayer>,
 }
 
-/// A consistent, owned view of the tables, which is cheap to create. As long as the view exists, it keeps the buffers that it reads in
-/// memory. It also keeps the tables on disk, even if newer tables have replaced them.
+/// A consistent, owned view of the tables, which is cheap to create. As long as the view exists, it
+/// keeps the buffers that it reads in memory. It also keeps the tables on disk, even if newer
+/// tables have replaced them.
 pub(super) struct LayeredView {
     layers: Arc<Layers>,
     /// Number of the newest batch that this view can see in the open buffer.
@@ -61,8 +66,8 @@ impl LayeredView {
         pairs.map_err(|e| StorageFault::Storage(e.to_string()))
     }
 
-    /// Scans the first buffer in `buffers`, and merges the result with the key-value pairs from the older buffers and the database. A
-    /// change in a newer layer hides the key in all older layers.
+    /// Scans the first buffer in `buffers`, and merges the result with the key-value pairs from the
+    /// older buffers and the database. A change in a newer layer hides the key in all older layers.
     fn merge_layers(
         &self,
         buffers: &[Layer<'_>],
@@ -76,11 +81,13 @@ impl LayeredView {
         let (table, limit) = (query.table, query.limit);
         let mut rest = query;
         if let Some((last, _)) = pairs.get(limit - 1) {
-            // The buffer already supplies `limit` pairs, so the scan of the lower layers can stop at the key of the last pair.
+            // The buffer already supplies `limit` pairs, so the scan of the lower layers can stop
+            // at the key of the last pair.
             *(if query.is_descending { &mut rest.from } else { &mut rest.to }) = last;
         }
         let parts = buffer.read().undeleted_ranges(rest, batch);
-        let is_hidden = |key: &[u8]| is_hidden(key) || buffer.read().get(table, key, batch).is_some();
+        let is_hidden =
+            |key: &[u8]| is_hidden(key) || buffer.read().get(table, key, batch).is_some();
         for part in &parts {
             let (from, to) = (part.start.as_slice(), part.end.as_slice());
             let below = self.merge_layers(older, ScanQuery { from, to, ..query }, &is_hidden)?;
@@ -90,7 +97,8 @@ impl LayeredView {
                 break;
             }
         }
-        // `pairs` consists of two lists that are each sorted already, so the stable sort only has to merge them in one pass.
+        // `pairs` consists of two lists that are each sorted already, so the stable sort only has
+        // to merge them in one pass.
         pairs.sort_by(|(a, _), (b, _)| if query.is_descending { b.cmp(a) } else { a.cmp(b) });
         pairs.truncate(limit);
         Ok(pairs)
@@ -112,7 +120,13 @@ impl View for LayeredView {
         self.scan_pairs(table, from, to, limit, false)
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> ReadResult<Vec<Pair>> {
+    fn scan_back(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> ReadResult<Vec<Pair>> {
         self.scan_pairs(table, from, to, limit, true)
     }
 }

@@ -1,23 +1,27 @@
-//! Adds batches to the open buffer, and writes full buffers to the database in the background, one at a time.
+//! Adds batches to the open buffer, and writes full buffers to the database in the background, one
+//! at a time.
+
+use std::sync::{Arc, OnceLock};
+use std::thread::{self, JoinHandle};
+
+use parking_lot::RwLock;
 
 use super::base::DatabaseSnapshotLayer;
 use super::buffer::Buffer;
 use super::db::StateDb;
 use super::view::Layers;
 use crate::error::Result;
-use parking_lot::RwLock;
-use std::sync::{Arc, OnceLock};
-use std::thread::{self, JoinHandle};
 
-/// A job that writes a sealed buffer to the database. A buffer is sealed once it takes no more batches.
+/// A job that writes a sealed buffer to the database. A buffer is sealed once it takes no more
+/// batches.
 pub(super) struct BufferFlush {
     layers: Arc<Layers>,
     written: OnceLock<Result<Arc<DatabaseSnapshotLayer>>>,
 }
 
 impl BufferFlush {
-    /// Writes the sealed buffer to the database, and returns a snapshot that includes its changes. Only the first caller does the write.
-    /// Other callers wait for its result.
+    /// Writes the sealed buffer to the database, and returns a snapshot that includes its changes.
+    /// Only the first caller does the write. Other callers wait for its result.
     pub(super) fn finish(&self) -> Result<Arc<DatabaseSnapshotLayer>> {
         let write = || {
             let sealed = self.layers.sealed.read();
@@ -44,7 +48,10 @@ impl Writer {
             sealed: Arc::new(RwLock::new(Buffer::new(applied))),
             base: Arc::new(DatabaseSnapshotLayer::new(Arc::new(db))?),
         };
-        let write_back = BufferFlush { written: OnceLock::from(Ok(layers.base.clone())), layers: Arc::new(layers) };
+        let write_back = BufferFlush {
+            written: OnceLock::from(Ok(layers.base.clone())),
+            layers: Arc::new(layers),
+        };
         Ok(Self { write_back: Arc::new(write_back), thread: None })
     }
 
@@ -52,7 +59,8 @@ impl Writer {
         &self.write_back.layers
     }
 
-    /// Returns the job that writes the sealed buffer to the database. The job may already be finished.
+    /// Returns the job that writes the sealed buffer to the database. The job may already be
+    /// finished.
     pub(super) fn pending_buffer_flush(&self) -> Arc<BufferFlush> {
         self.write_back.clone()
     }
@@ -62,31 +70,40 @@ impl Writer {
         self.write_back.written.get().is_none()
     }
 
-    /// Waits until the previous (sealed) buffer is in the database. Then seals the open buffer, and starts writing it in the background.
+    /// Waits until the previous (sealed) buffer is in the database. Then seals the open buffer, and
+    /// starts writing it in the background.
     ///
     /// # Errors
-    /// Fails if the previous buffer could not be written. Nothing changes then, and all later calls fail too.
+    /// Fails if the previous buffer could not be written. Nothing changes then, and all later calls
+    /// fail too.
     pub(super) fn rotate_write_buffer(&mut self) -> Result<()> {
         let base = self.write_back.finish()?;
         self.join_flush_thread();
         base.inherit_empty_ranges(&self.layers().base, &self.layers().sealed.read());
         let sealed = self.layers().open.clone();
         let open = Arc::new(RwLock::new(sealed.read().new_next_buffer()));
-        let next = Arc::new(BufferFlush { layers: Arc::new(Layers { open, sealed, base }), written: OnceLock::new() });
+        let next = Arc::new(BufferFlush {
+            layers: Arc::new(Layers { open, sealed, base }),
+            written: OnceLock::new(),
+        });
         let before = std::mem::replace(&mut self.write_back, next.clone());
         let write = move || {
-            // Free the old buffer on this background thread, because freeing it takes a millisecond.
+            // Free the old buffer on this background thread, because freeing it takes a
+            // millisecond.
             drop(before);
-            // The result can be ignored here, because it is stored and the next call to `finish` returns it.
+            // The result can be ignored here, because it is stored and the next call to `finish`
+            // returns it.
             let _ = next.finish();
         };
-        // Ignore a failure to start the thread, because the next call to `finish` then writes the buffer itself.
+        // Ignore a failure to start the thread, because the next call to `finish` then writes the
+        // buffer itself.
         self.thread = thread::Builder::new().name("write-back".to_owned()).spawn(write).ok();
         Ok(())
     }
 
     fn join_flush_thread(&mut self) {
-        // Ignore a panic in the thread, because the next call to `finish` then writes the buffer again.
+        // Ignore a panic in the thread, because the next call to `finish` then writes the buffer
+        // again.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }

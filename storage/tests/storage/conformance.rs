@@ -1,6 +1,7 @@
 //! Conformance tests for table stores, run on the tables in memory and on RocksDB.
 //!
-//! Each rule for stores is a case here. A failed case panics with a message; faults of the store are returned.
+//! Each rule for stores is a case here. A failed case panics with a message; faults of the store
+//! are returned.
 
 use sched_core::StorageFault;
 use sched_core::tables::{Change, Changes, MemTables, Pair, StagedView, Table, View};
@@ -84,7 +85,11 @@ fn dump(view: &impl View, table: Table) -> Result<Vec<Pair>, StorageFault> {
 }
 
 #[track_caller]
-fn assert_pairs(view: &impl View, expected: &[(&str, &str)], case: &str) -> Result<(), StorageFault> {
+fn assert_pairs(
+    view: &impl View,
+    expected: &[(&str, &str)],
+    case: &str,
+) -> Result<(), StorageFault> {
     assert_eq!(dump(view, TABLE)?, pairs(expected), "{case}");
     Ok(())
 }
@@ -112,9 +117,17 @@ fn keys_are_set_replaced_and_removed(mut store: impl Store) -> Result<(), Storag
 }
 
 fn tables_are_independent(mut store: impl Store) -> Result<(), StorageFault> {
-    let one = |table: Table| Change::Put { table, key: b"k".to_vec(), value: table.name().as_bytes().to_vec() };
+    let one = |table: Table| Change::Put {
+        table,
+        key: b"k".to_vec(),
+        value: table.name().as_bytes().to_vec(),
+    };
     store.write(Table::ALL.map(one).to_vec())?;
-    store.write(vec![Change::DeleteRange { table: Table::Spool, from: Vec::new(), to: END_KEY.to_vec() }])?;
+    store.write(vec![Change::DeleteRange {
+        table: Table::Spool,
+        from: Vec::new(),
+        to: END_KEY.to_vec(),
+    }])?;
     let view = store.view()?;
     for table in Table::ALL {
         let wanted = (table != Table::Spool).then(|| table.name().as_bytes().to_vec());
@@ -127,7 +140,8 @@ fn scans_keep_order_bounds_and_limit(mut store: impl Store) -> Result<(), Storag
     store.write(["c", "a", "e", "b", "d"].map(|k| put(k.as_bytes(), b"v")).to_vec())?;
     let view = store.view()?;
     let keys = |found: Vec<Pair>| {
-        String::from_utf8_lossy(&found.into_iter().flat_map(|(k, _)| k).collect::<Vec<_>>()).into_owned()
+        String::from_utf8_lossy(&found.into_iter().flat_map(|(k, _)| k).collect::<Vec<_>>())
+            .into_owned()
     };
     for (from, to, limit, up, down) in [
         ("", "z", 9, "abcde", "edcba"),
@@ -159,14 +173,21 @@ fn any_bytes_may_be_key_or_value(mut store: impl Store) -> Result<(), StorageFau
         assert_eq!(view.get(TABLE, key)?, Some(Vec::new()), "empty value of {key:?}");
     }
     assert_eq!(view.get(TABLE, b"long")?, Some(long), "a long value");
-    let found: Vec<_> = dump(&view, TABLE)?.into_iter().map(|(k, _)| k).filter(|k| k != b"long").collect();
+    let found: Vec<_> =
+        dump(&view, TABLE)?.into_iter().map(|(k, _)| k).filter(|k| k != b"long").collect();
     assert_eq!(found, keys, "bytes sort as unsigned");
     Ok(())
 }
 
 fn changes_of_a_batch_apply_in_order(mut store: impl Store) -> Result<(), StorageFault> {
     store.write(vec![put(b"a", b"1"), delete(b"a"), put(b"b", b"1"), put(b"b", b"2")])?;
-    store.write(vec![put(b"c", b"1"), delete_range(b"c", b"d"), put(b"d", b"1"), delete(b"x"), put(b"x", b"2")])?;
+    store.write(vec![
+        put(b"c", b"1"),
+        delete_range(b"c", b"d"),
+        put(b"d", b"1"),
+        delete(b"x"),
+        put(b"x", b"2"),
+    ])?;
     assert_pairs(&store.view()?, &[("b", "2"), ("d", "1"), ("x", "2")], "in order")?;
     store.write(vec![delete_range(b"", END_KEY), put(b"c", b"9")])?;
     assert_pairs(&store.view()?, &[("c", "9")], "set after its range was removed")?;
@@ -201,7 +222,8 @@ struct TestRng(u64);
 
 impl TestRng {
     fn random_below(&mut self, sides: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 =
+            self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % sides
     }
 
@@ -219,19 +241,33 @@ impl TestRng {
         match self.random_below(10) {
             0 => Change::DeleteRange { table, from: self.key(), to: self.key() },
             1..=3 => Change::Delete { table, key: self.key() },
-            _ => Change::Put { table, key: self.key(), value: self.random_below(1000).to_be_bytes().to_vec() },
+            _ => Change::Put {
+                table,
+                key: self.key(),
+                value: self.random_below(1000).to_be_bytes().to_vec(),
+            },
         }
     }
 }
 
 /// Compares all tables, and some random scans.
-fn assert_same(view: &impl View, model: &MemTables, dice: &mut TestRng, case: &str) -> Result<(), StorageFault> {
+fn assert_same(
+    view: &impl View,
+    model: &MemTables,
+    dice: &mut TestRng,
+    case: &str,
+) -> Result<(), StorageFault> {
     for table in Table::ALL {
         assert_eq!(dump(view, table)?, model.dump(table), "{case}: {table:?}");
     }
     for _ in 0..6 {
-        let (table, from, to, limit) = (dice.table(), dice.key(), dice.key(), dice.random_below(20) as usize);
-        assert_eq!(view.scan(table, &from, &to, limit)?, model.scan(table, &from, &to, limit)?, "{case}: scan");
+        let (table, from, to, limit) =
+            (dice.table(), dice.key(), dice.key(), dice.random_below(20) as usize);
+        assert_eq!(
+            view.scan(table, &from, &to, limit)?,
+            model.scan(table, &from, &to, limit)?,
+            "{case}: scan"
+        );
         assert_eq!(
             view.scan_back(table, &from, &to, limit)?,
             model.scan_back(table, &from, &to, limit)?,
@@ -254,7 +290,10 @@ fn random_batches_match_the_model(mut store: impl Store, seed: u64) -> Result<()
     Ok(())
 }
 
-fn staged_reads_match_the_written_state(mut store: impl Store, seed: u64) -> Result<(), StorageFault> {
+fn staged_reads_match_the_written_state(
+    mut store: impl Store,
+    seed: u64,
+) -> Result<(), StorageFault> {
     let (mut model, mut dice) = (MemTables::new(), TestRng(seed));
     for _ in 0..20 {
         let mut staged = StagedView::new(store.view()?);

@@ -1,19 +1,23 @@
-//! Crash test with SIGKILL: no acknowledged operation is lost, and the data on disk is a consistent earlier state.
+//! Crash test with SIGKILL: no acknowledged operation is lost, and the data on disk is a consistent
+//! earlier state.
 //!
-//! The test starts itself as a child process. The child runs a fixed sequence of operations from a seed, keeps many of them
-//! in flight, and prints a line for each acknowledged one. The parent kills it after some lines, opens the folder, and looks
-//! for the one point in the sequence, at or after the last acknowledged operation, whose log matches the log on disk. The
-//! next child continues from there.
+//! The test starts itself as a child process. The child runs a fixed sequence of operations from a
+//! seed, keeps many of them in flight, and prints a line for each acknowledged one. The parent
+//! kills it after some lines, opens the folder, and looks for the one point in the sequence, at or
+//! after the last acknowledged operation, whose log matches the log on disk. The next child
+//! continues from there.
 
-use crate::support::*;
-use bytes::Bytes;
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
-use sched_storage::{LogPosition, Manifest, RaftGroupStorage};
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
+
+use bytes::Bytes;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use sched_storage::{LogPosition, Manifest, RaftGroupStorage};
+
+use crate::support::*;
 
 /// Environment variable that passes the folder, the seed and the first operation to a child.
 const CHILD_ENV_VAR: &str = "SCHED_STORAGE_CRASH_CHILD";
@@ -52,13 +56,20 @@ impl Model {
         match dice.random_range(0..100) {
             0..60 => {
                 let count = if dice.random_bool(0.1) { 200 } else { dice.random_range(1..8) };
-                let text =
-                    |i: u64| Bytes::from(format!("{i} by {}: {}", self.ops, "y".repeat(self.ops as usize % 300)));
+                let text = |i: u64| {
+                    Bytes::from(format!(
+                        "{i} by {}: {}",
+                        self.ops,
+                        "y".repeat(self.ops as usize % 300)
+                    ))
+                };
                 Op::Append((next..next + count).map(|i| (i, text(i))).collect())
             }
             60..70 => Op::Vote(Bytes::from(format!("vote {}", self.ops))),
             // Never truncate applied entries, as Raft never does.
-            70..80 => Op::Truncate((next - 1).saturating_sub(dice.random_range(0..20)).max(self.applied)),
+            70..80 => {
+                Op::Truncate((next - 1).saturating_sub(dice.random_range(0..20)).max(self.applied))
+            }
             80..95 => Op::Apply((next - 1).min(self.applied + dice.random_range(0..200))),
             95..97 => Op::Install,
             _ => Op::Purge(position(self.applied)),
@@ -113,7 +124,9 @@ fn install(group: &RaftGroupStorage, name: String) {
     let manifest = Manifest { id: name, ..reader.manifest().clone() };
     let mut writer = group.snapshots.begin_receive(manifest.clone()).unwrap();
     for file in &manifest.files {
-        writer.write_chunk(&file.name, 0, &reader.read(&file.name, 0, usize::MAX).unwrap()).unwrap();
+        writer
+            .write_chunk(&file.name, 0, &reader.read(&file.name, 0, usize::MAX).unwrap())
+            .unwrap();
     }
     writer.finish().unwrap().install().unwrap();
 }
@@ -165,7 +178,10 @@ fn child() {
             Op::Purge(upto) => {
                 catch_up(&group, upto.index);
                 if upto.index > 0 {
-                    assert!(group.snapshots.build().unwrap().manifest().applied.index() >= Some(upto.index));
+                    assert!(
+                        group.snapshots.build().unwrap().manifest().applied.index()
+                            >= Some(upto.index)
+                    );
                     block_on(group.log.purge(upto)).unwrap();
                 }
                 acknowledge(number);
@@ -175,7 +191,8 @@ fn child() {
     }
 }
 
-/// Runs a child, kills it after a number of acknowledgements, and returns the last acknowledged operation.
+/// Runs a child, kills it after a number of acknowledgements, and returns the last acknowledged
+/// operation.
 fn run_child(path: &Path, seed: u64, ops: u64, acknowledgements: usize) -> Option<u64> {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "crash::child", "--nocapture", "--test-threads=1"])
@@ -184,8 +201,9 @@ fn run_child(path: &Path, seed: u64, ops: u64, acknowledgements: usize) -> Optio
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let number =
-        |line: std::io::Result<String>| line.unwrap().split_once("ack ").map(|(_, n)| n.parse::<u64>().unwrap());
+    let number = |line: std::io::Result<String>| {
+        line.unwrap().split_once("ack ").map(|(_, n)| n.parse::<u64>().unwrap())
+    };
     let mut last = lines.by_ref().filter_map(number).take(acknowledgements).last();
     // SIGKILL.
     child.kill().unwrap();
@@ -218,7 +236,8 @@ fn no_acknowledged_operation_is_lost_after_sigkill() {
         while !model.has_same_log(&on_disk) {
             assert!(
                 model.ops < acknowledged.ops + 5000,
-                "round {round}: operation {last:?} was acknowledged, but the log on disk matches no later point: {:?}, {:?}",
+                "round {round}: operation {last:?} was acknowledged, but the log on disk matches \
+                 no later point: {:?}, {:?}",
                 on_disk.entries.front().zip(on_disk.entries.back()),
                 acknowledged.entries.front().zip(acknowledged.entries.back())
             );

@@ -1,14 +1,17 @@
-//! Damage to any file is either reported with the file's name or repaired without loss. It never causes a panic or silent loss.
+//! Damage to any file is either reported with the file's name or repaired without loss. It never
+//! causes a panic or silent loss.
 
-use crate::support::*;
-use bytes::Bytes;
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
-use sched_storage::StorageError;
 use std::collections::BTreeMap;
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use sched_storage::StorageError;
+
+use crate::support::*;
 
 const LOG_END_INDEX: u64 = 1500;
 const SNAPSHOT_INDEX: u64 = 600;
@@ -93,7 +96,8 @@ fn all_files(path: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Returns damaged versions of a file: a description, and the new contents or `None` if it is deleted.
+/// Returns damaged versions of a file: a description, and the new contents or `None` if it is
+/// deleted.
 fn damaged_variants(bytes: &[u8], rng: &mut StdRng) -> Vec<(String, Option<Vec<u8>>)> {
     let mut all = vec![("deleted".to_owned(), None)];
     if bytes.is_empty() {
@@ -171,7 +175,10 @@ fn damage_is_reported_or_repaired() {
                     count.1 += 1;
                     let said = e.to_string();
                     assert!(e.is_damage() || said.contains("damaged"), "{case}: {said}");
-                    assert!(said.contains(copy.to_str().unwrap()), "{case}: the error names no file: {said}");
+                    assert!(
+                        said.contains(copy.to_str().unwrap()),
+                        "{case}: the error names no file: {said}"
+                    );
                 }
             }
         }

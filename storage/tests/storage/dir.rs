@@ -1,9 +1,11 @@
 //! The data folder: identity, lock, layout.
 
-use crate::support::*;
-use sched_storage::{DataDir, StorageError, StorageOptions};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+
+use sched_storage::{DataDir, StorageError, StorageOptions};
+
+use crate::support::*;
 
 #[test]
 fn the_node_id_is_stable_and_the_cluster_is_set_once() {
@@ -30,12 +32,18 @@ fn the_folder_stays_locked_while_anything_is_open() {
     let tmp = temp_folder();
     let (dir, group) = open(tmp.path()).unwrap();
     assert!(matches!(DataDir::open(tmp.path()), Err(StorageError::InUse { .. })));
-    assert!(matches!(dir.open_raft_group(), Err(StorageError::InUse { .. })), "a group can be opened only once");
+    assert!(
+        matches!(dir.open_raft_group(), Err(StorageError::InUse { .. })),
+        "a group can be opened only once"
+    );
     drop(dir);
     assert!(matches!(DataDir::open(tmp.path()), Err(StorageError::InUse { .. })));
     let view = group.state.view();
     drop(group);
-    assert!(matches!(DataDir::open(tmp.path()), Err(StorageError::InUse { .. })), "a view keeps the folder locked");
+    assert!(
+        matches!(DataDir::open(tmp.path()), Err(StorageError::InUse { .. })),
+        "a view keeps the folder locked"
+    );
     drop(view);
     open(tmp.path()).unwrap();
 }
@@ -138,10 +146,15 @@ fn an_unknown_format_or_damaged_identity_stops_the_node() {
 fn cache_and_buffer_sizes_add_up_to_memory_budget() {
     for mib in [32, 160, 1 << 10, 1 << 20] {
         let options = StorageOptions::for_memory(mib << 20);
-        let buffers = 3 * options.log_buffer_bytes + 2 * options.state_buffer_bytes + 3 * options.write_back_bytes;
+        let buffers = 3 * options.log_buffer_bytes
+            + 2 * options.state_buffer_bytes
+            + 3 * options.write_back_bytes;
         let all = 2 * options.log_cache_bytes + options.block_cache_bytes + buffers;
         assert_eq!(all as u64, mib << 20);
-        assert!(options.state_buffer_bytes >= 4 << 20 && options.block_cache_bytes >= 4 << 20, "{options:?}");
+        assert!(
+            options.state_buffer_bytes >= 4 << 20 && options.block_cache_bytes >= 4 << 20,
+            "{options:?}"
+        );
         // What is in them must be applied again after a crash.
         assert!(options.state_buffer_bytes <= 128 << 20, "{options:?}");
     }

@@ -2,11 +2,13 @@
 //!
 //! A file size limit simulates the full disk, because the write fails at the same place.
 
-use crate::support::*;
-use bytes::Bytes;
-use sched_storage::{DataDir, StorageError, StorageOptions};
 use std::path::Path;
 use std::process::Command;
+
+use bytes::Bytes;
+use sched_storage::{DataDir, StorageError, StorageOptions};
+
+use crate::support::*;
 
 const CHILD_ENV_VAR: &str = "SCHED_STORAGE_FULL_CHILD";
 
@@ -29,7 +31,10 @@ fn child() {
         };
         println!("refused {first}");
         assert!(matches!(first, StorageError::Database { .. }), "{first}");
-        for again in [append(&log, large_entry(i)).recv().unwrap(), block_on(log.save_vote(Bytes::from_static(b"v")))] {
+        for again in [
+            append(&log, large_entry(i)).recv().unwrap(),
+            block_on(log.save_vote(Bytes::from_static(b"v"))),
+        ] {
             let closed = again.unwrap_err();
             assert!(matches!(closed, StorageError::Closed(_)), "{closed}");
         }
@@ -43,11 +48,19 @@ fn child() {
 fn a_full_disk_closes_the_log_without_losing_entries() {
     let tmp = temp_folder();
     let exe = std::env::current_exe().unwrap();
-    let script = "trap '' XFSZ; ulimit -f 4000; exec \"$0\" --exact full::child --nocapture --test-threads=1";
-    let out = Command::new("sh").arg("-c").arg(script).arg(exe).env(CHILD_ENV_VAR, tmp.path()).output().unwrap();
+    let script = "trap '' XFSZ; ulimit -f 4000; exec \"$0\" --exact full::child --nocapture \
+                  --test-threads=1";
+    let out = Command::new("sh")
+        .arg("-c")
+        .arg(script)
+        .arg(exe)
+        .env(CHILD_ENV_VAR, tmp.path())
+        .output()
+        .unwrap();
     let said = String::from_utf8_lossy(&out.stdout);
     assert!(out.status.success(), "{said}\n{}", String::from_utf8_lossy(&out.stderr));
-    let acknowledged: Vec<u64> = said.lines().filter_map(|l| l.split_once("ack ")?.1.parse().ok()).collect();
+    let acknowledged: Vec<u64> =
+        said.lines().filter_map(|l| l.split_once("ack ")?.1.parse().ok()).collect();
     assert!(acknowledged.len() > 20 && said.contains("refused"), "{said}");
     let (_dir, group) = open(tmp.path()).unwrap();
     let found = group.log.read(0, u64::MAX, usize::MAX).unwrap();

@@ -1,10 +1,12 @@
 //! The log: order, visibility, and contents after reopening.
 
-use crate::support::*;
-use bytes::Bytes;
-use sched_storage::{DataDir, StorageOptions};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Barrier};
+
+use bytes::Bytes;
+use sched_storage::{DataDir, StorageOptions};
+
+use crate::support::*;
 
 #[test]
 fn entries_are_readable_before_they_are_durable_and_after_reopening() {
@@ -39,7 +41,11 @@ fn reads_are_limited_in_bytes_but_return_at_least_one_entry() {
     for from in [0, 10, 44, 45, 46, 47, 48] {
         assert_eq!(group.log.read(from, 50, 0).unwrap(), [big(from)], "from {from}");
         assert_eq!(group.log.read(from, 50, 1999).unwrap(), [big(from)], "from {from}");
-        assert_eq!(group.log.read(from, 50, 2000).unwrap(), [big(from), big(from + 1)], "from {from}");
+        assert_eq!(
+            group.log.read(from, 50, 2000).unwrap(),
+            [big(from), big(from + 1)],
+            "from {from}"
+        );
     }
     assert_eq!(group.log.read(40, 50, usize::MAX).unwrap(), (40..50).map(big).collect::<Vec<_>>());
     assert_eq!(group.log.read(50, 60, usize::MAX).unwrap(), []);
@@ -98,7 +104,10 @@ fn purged_entries_are_removed_and_the_log_continues() {
     {
         let (_dir, group) = open(tmp.path()).unwrap();
         let log = &group.log;
-        assert_eq!((log.first_index(), log.last_purged_position()), (Some(101), Some(position(100))));
+        assert_eq!(
+            (log.first_index(), log.last_purged_position()),
+            (Some(101), Some(position(100)))
+        );
         assert_eq!(log.read(0, 400, usize::MAX).unwrap(), entries(101..300));
         // A snapshot from a peer may end after the log.
         apply(&group.state, 101..=1000);
@@ -128,7 +137,8 @@ fn purging_frees_disk_space() {
         from += 200;
     };
     (0..100).for_each(|_| more());
-    // 20 MB were written. Only a few write buffers of 256 KiB and files that await compaction may remain.
+    // 20 MB were written. Only a few write buffers of 256 KiB and files that await compaction may
+    // remain.
     for _ in 0..2000 {
         if on_disk() < 2 << 20 {
             return;
@@ -201,13 +211,17 @@ fn readers_never_see_mixed_entries_during_truncation() {
                 assert!(found.windows(2).all(|w| w[0].0 + 1 == w[1].0), "no gap");
                 let Some((first, bytes)) = found.first() else { continue };
                 assert_eq!(*first, 40);
-                assert!(found.iter().all(|(_, b)| of(b) == of(bytes)), "one round, complete or its beginning");
+                assert!(
+                    found.iter().all(|(_, b)| of(b) == of(bytes)),
+                    "one round, complete or its beginning"
+                );
                 assert!(of(bytes) >= last, "never backwards");
                 last = of(bytes);
             }
         }
     };
-    let threads: Vec<_> = (0..readers).map(|_| std::thread::spawn(read(log.clone(), Arc::clone(&start)))).collect();
+    let threads: Vec<_> =
+        (0..readers).map(|_| std::thread::spawn(read(log.clone(), Arc::clone(&start)))).collect();
     start.wait();
     for round in 1..=rounds {
         let cut = log.truncate_after(Some(39));

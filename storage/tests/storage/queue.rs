@@ -2,14 +2,16 @@
 //!
 //! Tier: ci.
 
-use crate::support::*;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use sched_core::tables::{Change, Changes, MemTables, Table, View};
 use sched_storage::{AppliedState, StateStore, StateView};
-use std::collections::VecDeque;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+
+use crate::support::*;
 
 const TABLE: Table = Table::Ready;
 
@@ -34,13 +36,20 @@ fn assert_matches_model(view: &impl View, model: &MemTables, rng: &mut StdRng, k
     };
     for _ in 0..4 {
         let (from, to, limit) = (edge(rng), edge(rng), rng.random_range(0..40));
-        let (up, down) = (view.scan(TABLE, &from, &to, limit), view.scan_back(TABLE, &from, &to, limit));
+        let (up, down) =
+            (view.scan(TABLE, &from, &to, limit), view.scan_back(TABLE, &from, &to, limit));
         assert!(up == model.scan(TABLE, &from, &to, limit), "{from:?}..{to:?}, {limit}");
-        assert!(down == model.scan_back(TABLE, &from, &to, limit), "back {from:?}..{to:?}, {limit}");
+        assert!(
+            down == model.scan_back(TABLE, &from, &to, limit),
+            "back {from:?}..{to:?}, {limit}"
+        );
         let key = key(rng.random_range(0..keys));
         assert_eq!(view.get(TABLE, &key), model.get(TABLE, &key), "{key:?}");
     }
-    assert!(view.scan(TABLE, &[], KEY_UPPER_BOUND, 5) == model.scan(TABLE, &[], KEY_UPPER_BOUND, 5), "the head");
+    assert!(
+        view.scan(TABLE, &[], KEY_UPPER_BOUND, 5) == model.scan(TABLE, &[], KEY_UPPER_BOUND, 5),
+        "the head"
+    );
 }
 
 /// Returns a batch that clears a key range, fills one, or changes a few keys.
@@ -53,7 +62,9 @@ fn random_batch(rng: &mut StdRng, keys: u64) -> Changes {
         4 => vec![Change::DeleteRange { table: TABLE, from: key(from), to: key(to) }],
         // The same key twice in a batch, in either order.
         5 => vec![put(from), delete(from), delete(to), put(to)],
-        _ => (0..5).map(|_| if rng.random_bool(0.4) { put } else { delete }(rng.random_range(0..keys))).collect(),
+        _ => (0..5)
+            .map(|_| if rng.random_bool(0.4) { put } else { delete }(rng.random_range(0..keys)))
+            .collect(),
     }
 }
 
@@ -66,7 +77,8 @@ fn old_and_new_views_stay_consistent() {
     let (_dir, group) = open(tmp.path()).unwrap();
     let (state, mut model) = (&group.state, MemTables::new());
     let mut older: VecDeque<(StateView, MemTables)> = VecDeque::new();
-    // Each step reads more deleted keys than the one before. `make prove` sets `PROVE`, and has an optimised RocksDB.
+    // Each step reads more deleted keys than the one before. `make prove` sets `PROVE`, and has an
+    // optimised RocksDB.
     let steps = if std::env::var_os("PROVE").is_some() { 1500 } else { 400 };
     for _ in 0..steps {
         let batch = random_batch(&mut rng, KEYS);
@@ -85,7 +97,8 @@ fn old_and_new_views_stay_consistent() {
     }
 }
 
-/// Takes items from the head of a queue and adds others at its end. Returns the total time spent reading the head.
+/// Takes items from the head of a queue and adds others at its end. Returns the total time spent
+/// reading the head.
 fn churn(state: &Arc<dyn StateStore>, rounds: u64, urgent: bool) -> Duration {
     const DEPTH: u64 = 200;
     const ROUND: u64 = 50;
@@ -93,8 +106,10 @@ fn churn(state: &Arc<dyn StateStore>, rounds: u64, urgent: bool) -> Duration {
     let mut looking = Duration::ZERO;
     for round in 0..rounds {
         let from = base + round * ROUND;
-        let mut changes: Changes =
-            (from..from + ROUND).map(|i| put(i + DEPTH)).chain((from..from + ROUND).map(delete)).collect();
+        let mut changes: Changes = (from..from + ROUND)
+            .map(|i| put(i + DEPTH))
+            .chain((from..from + ROUND).map(delete))
+            .collect();
         if urgent {
             // An item that sorts before all others is added and removed.
             changes.push(put(round));
@@ -158,7 +173,11 @@ fn reading_first_queue_entry_stays_fast_after_many_removals() {
         churn(&group.state, 20, urgent);
         let early = churn(&group.state, 200, urgent);
         let late = churn(&group.state, 2000, urgent) / 10;
-        // Without gap tracking, later reads would skip a hundred thousand tombstones and take a hundred times as long.
-        assert!(late < early * 8 + Duration::from_millis(20), "urgent {urgent}: {early:?}, then {late:?}");
+        // Without gap tracking, later reads would skip a hundred thousand tombstones and take a
+        // hundred times as long.
+        assert!(
+            late < early * 8 + Duration::from_millis(20),
+            "urgent {urgent}: {early:?}, then {late:?}"
+        );
     }
 }

@@ -1,12 +1,16 @@
 //! Snapshots: building, sending, receiving, installing, pruning, and rebuilding tables from them.
 
-use crate::support::*;
-use sched_core::tables::{Table, View};
-use sched_storage::{Manifest, ManifestFile, RaftGroupStorage, ReceivedSnapshot, SnapshotReader, StorageError};
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+
+use sched_core::tables::{Table, View};
+use sched_storage::{
+    Manifest, ManifestFile, RaftGroupStorage, ReceivedSnapshot, SnapshotReader, StorageError,
+};
+
+use crate::support::*;
 
 fn build(group: &RaftGroupStorage) -> Manifest {
     group.snapshots.build().unwrap().manifest().clone()
@@ -32,7 +36,10 @@ fn send(
 }
 
 /// Sends a snapshot in chunks, out of order and with duplicates.
-fn transfer(reader: &dyn SnapshotReader, to: &RaftGroupStorage) -> Result<Box<dyn ReceivedSnapshot>, StorageError> {
+fn transfer(
+    reader: &dyn SnapshotReader,
+    to: &RaftGroupStorage,
+) -> Result<Box<dyn ReceivedSnapshot>, StorageError> {
     const CHUNK: u64 = 7001;
     let manifest = Manifest::decode(&reader.manifest().encode()).unwrap();
     let mut writer = to.snapshots.begin_receive(manifest.clone())?;
@@ -54,8 +61,10 @@ fn table_file(manifest: &Manifest) -> &ManifestFile {
 }
 
 fn list_names(path: &Path) -> Vec<String> {
-    let mut names: Vec<_> =
-        fs::read_dir(path).unwrap().map(|e| e.unwrap().file_name().to_string_lossy().into_owned()).collect();
+    let mut names: Vec<_> = fs::read_dir(path)
+        .unwrap()
+        .map(|e| e.unwrap().file_name().to_string_lossy().into_owned())
+        .collect();
     names.sort();
     names
 }
@@ -105,7 +114,10 @@ fn a_snapshot_of_empty_tables_can_be_installed() {
     let info = build(&from);
     apply(&to.state, 1..=5);
     send(&from, &to, &info).unwrap().install().unwrap();
-    assert_eq!((to.state.applied_state().unwrap().index(), dump(&to.state.view())), (None, expected_tables(0)));
+    assert_eq!(
+        (to.state.applied_state().unwrap().index(), dump(&to.state.view())),
+        (None, expected_tables(0))
+    );
 }
 
 #[test]
@@ -135,7 +147,8 @@ fn a_snapshot_taken_during_writes_matches_its_log_position() {
     }
 }
 
-/// A follower installs the leader's snapshots while it builds its own, which is outdated as soon as it is stored.
+/// A follower installs the leader's snapshots while it builds its own, which is outdated as soon as
+/// it is stored.
 #[test]
 fn snapshot_outdated_on_creation_is_still_readable() {
     let (a, b) = (temp_folder(), temp_folder());
@@ -206,7 +219,9 @@ fn invalid_data_from_a_peer_is_refused() {
 
     let mut writer = to.snapshots.begin_receive(manifest.clone()).unwrap();
     let file = table_file(&manifest);
-    for (name, offset) in [("../IDENTITY", 0), ("no-such-file", 0), (&file.name, file.size), (&file.name, u64::MAX)] {
+    for (name, offset) in
+        [("../IDENTITY", 0), ("no-such-file", 0), (&file.name, file.size), (&file.name, u64::MAX)]
+    {
         assert!(writer.write_chunk(name, offset, b"x").is_err(), "{name} at {offset}");
     }
     for file in &manifest.files {
@@ -261,7 +276,8 @@ fn a_damaged_snapshot_is_not_sent() {
     assert!(e.is_damage() && e.to_string().contains(&name), "{e}");
 }
 
-/// A snapshot keeps the hashes of files that it shares with the previous one, so it does not declare damaged files correct.
+/// A snapshot keeps the hashes of files that it shares with the previous one, so it does not
+/// declare damaged files correct.
 #[test]
 fn a_file_that_was_damaged_since_the_last_snapshot_is_not_sent() {
     let tmp = temp_folder();
@@ -284,7 +300,8 @@ fn a_file_that_was_damaged_since_the_last_snapshot_is_not_sent() {
     assert_eq!(reader.read(&new.name, 0, usize::MAX).unwrap().len() as u64, new.size);
 }
 
-/// Tables and snapshot are links to one file, so the advice must not be to replace one of them by the other.
+/// Tables and snapshot are links to one file, so the advice must not be to replace one of them by
+/// the other.
 #[test]
 fn error_for_damaged_file_shared_by_tables_and_snapshot_advises_rejoining() {
     const ADVICE: &str = "with an empty data folder and add it to the cluster as a new member";
@@ -348,7 +365,9 @@ fn lost_tables_are_rebuilt_from_the_snapshot_and_the_purged_log() {
     let e = open(tmp.path()).err().unwrap();
     let said = e.to_string();
     assert!(
-        e.is_damage() && said.contains("purged up to entry 120") && said.contains("add it to the cluster"),
+        e.is_damage()
+            && said.contains("purged up to entry 120")
+            && said.contains("add it to the cluster"),
         "{said}"
     );
 }

@@ -1,12 +1,14 @@
 //! The tables on disk: the conformance suite shared with the in-memory tables, and reopening.
 
-use crate::conformance;
-use crate::support::*;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use sched_core::StorageFault;
 use sched_core::tables::{Change, Changes, Table, View};
 use sched_storage::{AppliedState, DataDir, StateView};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::conformance;
+use crate::support::*;
 
 struct DiskStore {
     state: Arc<dyn sched_storage::StateStore>,
@@ -17,7 +19,9 @@ impl conformance::Store for DiskStore {
     type View = StateView;
 
     fn write(&mut self, changes: Changes) -> Result<(), StorageFault> {
-        self.state.write(changes, &AppliedState::default()).map_err(|e| StorageFault::Storage(e.to_string()))
+        self.state
+            .write(changes, &AppliedState::default())
+            .map_err(|e| StorageFault::Storage(e.to_string()))
     }
 
     fn view(&self) -> Result<StateView, StorageFault> {
@@ -100,7 +104,11 @@ fn missing_tables_are_rebuilt_from_an_unpurged_log() {
     }
     std::fs::remove_dir_all(tmp.path().join("groups/0/state")).unwrap();
     let (_dir, group) = open(tmp.path()).unwrap();
-    assert_eq!(group.state.applied_state().unwrap(), AppliedState::default(), "all entries are to be applied again");
+    assert_eq!(
+        group.state.applied_state().unwrap(),
+        AppliedState::default(),
+        "all entries are to be applied again"
+    );
     assert_eq!(group.log.read(0, 10, usize::MAX).unwrap(), entries(0..10));
 }
 
@@ -126,10 +134,15 @@ fn compaction_frees_the_space_of_a_few_large_records_if_the_disk_has_room() {
     group.state.write(puts.collect(), &applied_at(1)).unwrap();
     let full = group.snapshots.build().unwrap().manifest().total_bytes();
     let files = group.state.compact(&|| true).unwrap();
-    group.state.write((1..8).map(|key| Change::Delete { table, key: vec![key] }).collect(), &applied_at(2)).unwrap();
+    group
+        .state
+        .write((1..8).map(|key| Change::Delete { table, key: vec![key] }).collect(), &applied_at(2))
+        .unwrap();
     assert_eq!(group.state.compact(&|| false).unwrap(), files);
     group.state.compact(&|| true).unwrap();
-    assert!(group.snapshots.build().unwrap().manifest().total_bytes() < full - 6 * value.len() as u64);
+    assert!(
+        group.snapshots.build().unwrap().manifest().total_bytes() < full - 6 * value.len() as u64
+    );
     assert_eq!(group.state.view().get(table, &[0]).unwrap(), Some(value));
 }
 
@@ -142,9 +155,17 @@ fn key_that_is_written_and_deleted_in_one_buffer_also_leaves_the_database() {
     };
     let put = |table, key| Change::Put { table, key: vec![key], value: Vec::new() };
     write(&|table| [2, 3, 5, 7].map(|key| put(table, key)).into());
-    write(&|table| [1, 2, 3, 4, 7, 8].map(|key| [put(table, key), Change::Delete { table, key: vec![key] }]).concat());
+    write(&|table| {
+        [1, 2, 3, 4, 7, 8]
+            .map(|key| [put(table, key), Change::Delete { table, key: vec![key] }])
+            .concat()
+    });
     let (_dir, group) = open(tmp.path()).unwrap();
     for table in Table::ALL {
-        assert_eq!(group.state.view().scan(table, b"", KEY_UPPER_BOUND, 9).unwrap(), [(vec![5], vec![])], "{table:?}");
+        assert_eq!(
+            group.state.view().scan(table, b"", KEY_UPPER_BOUND, 9).unwrap(),
+            [(vec![5], vec![])],
+            "{table:?}"
+        );
     }
 }

@@ -1,18 +1,20 @@
 //! Shared test helpers: folders, entries, changes and waiting for the log.
 
-use bytes::Bytes;
-use sched_core::tables::{Change, Changes, Pair, Table, View};
-use sched_storage::{
-    AppliedState, DataDir, LogPosition, LogStore, RaftGroupStorage, StateStore, StorageError, StorageOptions,
-};
-// Its methods are used in every file.
-pub(crate) use sched_storage::Storage;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
+
+use bytes::Bytes;
+use sched_core::tables::{Change, Changes, Pair, Table, View};
+// Its methods are used in every file.
+pub(crate) use sched_storage::Storage;
+use sched_storage::{
+    AppliedState, DataDir, LogPosition, LogStore, RaftGroupStorage, StateStore, StorageError,
+    StorageOptions,
+};
 
 pub(crate) const KEY_UPPER_BOUND: &[u8] = &[0xff; 40];
 
@@ -30,8 +32,8 @@ pub(crate) fn small_options() -> StorageOptions {
     }
 }
 
-/// Creates a test folder, in memory if possible: there, syncs cost nothing and SIGKILL loses nothing. These tests do not cover power
-/// failures.
+/// Creates a test folder, in memory if possible: there, syncs cost nothing and SIGKILL loses
+/// nothing. These tests do not cover power failures.
 pub(crate) fn temp_folder() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
@@ -79,7 +81,10 @@ pub(crate) fn entries(range: std::ops::Range<u64>) -> Vec<(u64, Bytes)> {
 }
 
 /// Appends without waiting. The receiver gets the result.
-pub(crate) fn append(log: &Arc<dyn LogStore>, entries: Vec<(u64, Bytes)>) -> Receiver<Result<(), StorageError>> {
+pub(crate) fn append(
+    log: &Arc<dyn LogStore>,
+    entries: Vec<(u64, Bytes)>,
+) -> Receiver<Result<(), StorageError>> {
     let (tell, told) = channel();
     log.append(entries, Box::new(move |result| drop(tell.send(result))));
     told
@@ -98,11 +103,17 @@ pub(crate) fn applied_at(index: u64) -> AppliedState {
     AppliedState { last: Some(position(index)), membership: b"members".to_vec() }
 }
 
-/// Returns the changes of entry `index`: a function of the index, over several tables, including deletions.
+/// Returns the changes of entry `index`: a function of the index, over several tables, including
+/// deletions.
 pub(crate) fn changes(index: u64) -> Changes {
     let key = |i: u64| i.to_be_bytes().to_vec();
-    let put = |table, i: u64| Change::Put { table, key: key(i), value: format!("{index}").repeat(20).into_bytes() };
-    let mut changes = vec![put(Table::Tasks, index), put(Table::Waiting, index), put(Table::Meta, 0)];
+    let put = |table, i: u64| Change::Put {
+        table,
+        key: key(i),
+        value: format!("{index}").repeat(20).into_bytes(),
+    };
+    let mut changes =
+        vec![put(Table::Tasks, index), put(Table::Waiting, index), put(Table::Meta, 0)];
     if index >= 3 {
         changes.push(Change::Delete { table: Table::Waiting, key: key(index - 3) });
     }
@@ -125,7 +136,10 @@ pub(crate) fn apply(state: &Arc<dyn StateStore>, range: std::ops::RangeInclusive
 
 /// Returns the contents of all tables of a view.
 pub(crate) fn dump(view: &impl View) -> Vec<Vec<Pair>> {
-    Table::ALL.iter().map(|table| view.scan(*table, b"", KEY_UPPER_BOUND, 1_000_000).unwrap()).collect()
+    Table::ALL
+        .iter()
+        .map(|table| view.scan(*table, b"", KEY_UPPER_BOUND, 1_000_000).unwrap())
+        .collect()
 }
 
 /// Returns the expected contents of all tables after applying the entries up to `last`.

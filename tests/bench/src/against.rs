@@ -1,19 +1,22 @@
-//! Compares two builds by measuring them in turns. The speed of a machine varies, so only consecutive measurements are comparable.
+//! Compares two builds by measuring them in turns. The speed of a machine varies, so only
+//! consecutive measurements are comparable.
 //!
-//! Each build is measured by its own `bench`, which speaks the protocol of its nodes. The two need only agree on the names of rows and
-//! figures, and on where results are written.
+//! Each build is measured by its own `bench`, which speaks the protocol of its nodes. The two need
+//! only agree on the names of rows and figures, and on where results are written.
 
-use super::idle::{self, IdleUsage};
-use super::row::format_number;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_tests::binaries;
 use serde::Serialize;
 use serde_json::Value;
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::timeout;
+
+use super::idle::{self, IdleUsage};
+use super::row::format_number;
 
 /// Default parts.
 const DEFAULT_PARTS: [&str; 4] = ["enqueue", "cycle", "failover", IDLE_PART];
@@ -44,11 +47,17 @@ pub struct Comparison {
     pub now: Vec<f64>,
 }
 
-/// Measures `parts` of this build and of the one in `folder`, `rounds` times each, and returns the figures that both have.
+/// Measures `parts` of this build and of the one in `folder`, `rounds` times each, and returns the
+/// figures that both have.
 ///
 /// # Errors
 /// There is no build in the folder, or a measurement failed.
-pub async fn compare(folder: &Path, parts: &[&str], duration: Duration, rounds: usize) -> Result<Vec<Comparison>> {
+pub async fn compare(
+    folder: &Path,
+    parts: &[&str],
+    duration: Duration,
+    rounds: usize,
+) -> Result<Vec<Comparison>> {
     let parts: &[&str] = if parts.is_empty() { &DEFAULT_PARTS } else { parts };
     let (other, this) = (Build::from_folder(folder)?, Build::current()?);
     let mut all: Vec<Comparison> = Vec::new();
@@ -87,13 +96,17 @@ impl Build {
         })
     }
 
-    /// Finds a build by the folder of its programs. Its `bench` is there, or where `make bench` puts it.
+    /// Finds a build by the folder of its programs. Its `bench` is there, or where `make bench`
+    /// puts it.
     fn from_folder(folder: &Path) -> Result<Self> {
         let folder = folder.canonicalize().with_context(|| folder.display().to_string())?;
         let mut places = [folder.join("bench"), folder.join("../prove/bench")].into_iter();
         let bench = places.find(|place| place.is_file()).with_context(|| {
             let folder = folder.display();
-            format!("{folder} has no `bench`; run `make bench BENCH=--help` in the checkout of this build")
+            format!(
+                "{folder} has no `bench`; run `make bench BENCH=--help` in the checkout of this \
+                 build"
+            )
         })?;
         ensure!(folder.join("schednode").is_file(), "{} has no `schednode`", folder.display());
         Ok(Self { folder, bench })
@@ -107,7 +120,8 @@ impl Build {
             found = self.run(&own, duration).await?;
         }
         if own.len() < parts.len() {
-            let IdleUsage { cpu_percent, resident_mib } = idle::measure(&self.folder, duration).await?;
+            let IdleUsage { cpu_percent, resident_mib } =
+                idle::measure(&self.folder, duration).await?;
             let name = |figure: &str| ["a node without work", "3 nodes", figure].map(str::to_owned);
             found.push((name("processor, % of a core"), cpu_percent));
             found.push((name("RSS, MiB"), resident_mib));
@@ -132,10 +146,12 @@ impl Build {
             .kill_on_drop(true);
         let name = self.bench.display();
         let status = timeout(TIMEOUT, bench.status()).await;
-        let status = status.with_context(|| format!("{name} has not ended within {TIMEOUT:?}"))??;
+        let status =
+            status.with_context(|| format!("{name} has not ended within {TIMEOUT:?}"))??;
         ensure!(status.success(), "{name} ended with {status}");
         let text = std::fs::read_to_string(&file).with_context(|| file.display().to_string())?;
-        parse_figures(&serde_json::from_str(&text)?).with_context(|| format!("{} has another form", file.display()))
+        parse_figures(&serde_json::from_str(&text)?)
+            .with_context(|| format!("{} has another form", file.display()))
     }
 }
 
@@ -160,7 +176,8 @@ fn parse_figures(results: &Value) -> Option<Vec<(FigureName, f64)>> {
 }
 
 impl Comparison {
-    /// Returns the median, lowest and highest ratio of a round, this build to the other; `None` if the other has only zeros.
+    /// Returns the median, lowest and highest ratio of a round, this build to the other; `None` if
+    /// the other has only zeros.
     pub fn ratios(&self) -> Option<(f64, f64, f64)> {
         let pairs = self.before.iter().zip(&self.now).filter(|(before, _)| **before != 0.0);
         let ratios = sorted(pairs.map(|(before, now)| now / before));
@@ -169,7 +186,9 @@ impl Comparison {
 
     /// Formats the row as Markdown.
     pub fn to_markdown(&self) -> String {
-        let middle = |values: &[f64]| format_number(median(&sorted(values.iter().copied())).unwrap_or_default());
+        let middle = |values: &[f64]| {
+            format_number(median(&sorted(values.iter().copied())).unwrap_or_default())
+        };
         let ratios = match self.ratios() {
             Some((ratio, low, high)) => format!("{ratio:.2}× | {low:.2} to {high:.2}×"),
             None => "- | -".to_owned(),
@@ -192,8 +211,9 @@ fn median(sorted: &[f64]) -> Option<f64> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn ratios_are_computed_per_benchmark_round() {

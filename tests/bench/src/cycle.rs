@@ -1,6 +1,9 @@
-//! Full cycle of a task: enqueue, fire, assign, run and complete. Each step is replicated and durable.
+//! Full cycle of a task: enqueue, fire, assign, run and complete. Each step is replicated and
+//! durable.
 
-use super::{Figure, Row, Settings};
+use std::process::Stdio;
+use std::time::Duration;
+
 use anyhow::{Context, Result, bail, ensure};
 use sched_proto::v1;
 use sched_proto::v1::action::Kind;
@@ -11,15 +14,16 @@ use sched_tests::load::figures::{BATCH_TASKS, PAYLOAD_BYTES, submit_batch};
 use sched_tests::load::{Meter, Report};
 use sched_tests::stats::Samples;
 use sched_tests::{Cluster, Plan, tasks};
-use std::process::Stdio;
-use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// Slots of each worker for `sample` tasks. With the default of 64, workers wait for the log more than they run.
+use super::{Figure, Row, Settings};
+
+/// Slots of each worker for `sample` tasks. With the default of 64, workers wait for the log more
+/// than they run.
 pub(super) const SLOTS: &str = "1000";
 /// Accepted tasks that have not ended: enough to keep every step busy.
 const TASKS_IN_FLIGHT: u64 = 2_000;
@@ -43,7 +47,8 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     // `xargs` is measured before and after the tasks, because the speed of a machine varies.
     let before = measure_xargs_rate().await?;
     let process = || tasks::command(vec![TRUE_PROGRAM.to_owned()]);
-    let processes = measure_on_new_cluster(settings, Plan::nodes(3), process, TASKS_IN_FLIGHT).await?;
+    let processes =
+        measure_on_new_cluster(settings, Plan::nodes(3), process, TASKS_IN_FLIGHT).await?;
     let alone = f64::midpoint(before, measure_xargs_rate().await?);
     let share = processes.ops_per_second / alone;
     let process_figures = vec![
@@ -82,7 +87,8 @@ async fn measure_on_new_cluster(
     Ok(report)
 }
 
-/// Returns how many processes per second `xargs` runs on all processors. It does nothing else, so a scheduler can hardly be faster.
+/// Returns how many processes per second `xargs` runs on all processors. It does nothing else, so a
+/// scheduler can hardly be faster.
 async fn measure_xargs_rate() -> Result<f64> {
     let cores = std::thread::available_parallelism()?.to_string();
     let mut command = Command::new("xargs");
@@ -100,7 +106,12 @@ async fn measure_xargs_rate() -> Result<f64> {
 }
 
 /// Keeps `under_way` tasks in progress for `duration` and counts those that end.
-async fn measure_cycle(cluster: &Cluster, make: ActionFactory, under_way: u64, duration: Duration) -> Result<Report> {
+async fn measure_cycle(
+    cluster: &Cluster,
+    make: ActionFactory,
+    under_way: u64,
+    duration: Duration,
+) -> Result<Report> {
     let leader = cluster.leader().await?;
     let mut api = cluster.nodes[leader].api();
     let feed = TaskFeed::start(cluster.nodes[leader].api(), make);
@@ -180,7 +191,8 @@ impl TaskFeed {
         let answers = tokio::spawn(async move {
             let (mut wanted, mut calls) = (Vec::new(), JoinSet::new());
             while received.recv_many(&mut wanted, BATCH_TASKS).await > 0 {
-                let specs = wanted.drain(..).map(|()| tasks::task(Form::Now(v1::NowSchedule {}), make()));
+                let specs =
+                    wanted.drain(..).map(|()| tasks::task(Form::Now(v1::NowSchedule {}), make()));
                 calls.spawn(submit_batch(api.clone(), specs.collect()));
                 while let Some(result) = calls.try_join_next() {
                     result??;

@@ -1,6 +1,7 @@
 //! Lateness of starts: tasks due at a steady rate, and recurring.
 
-use super::{Figure, Row, Settings};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::schedule::Form;
@@ -9,8 +10,9 @@ use sched_tests::keys::Link;
 use sched_tests::load::{Lateness, Meter, Report, figures};
 use sched_tests::stats::Samples;
 use sched_tests::{Cluster, Plan, promptly, tasks};
-use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
+
+use super::{Figure, Row, Settings};
 
 /// Slots of each worker.
 const SLOTS: &str = "1000";
@@ -27,7 +29,12 @@ pub(super) async fn lateness_rows(settings: &Settings) -> Result<Vec<Row>> {
     for rate in [200.0, 5_000.0] {
         let cluster = Cluster::new(Plan::nodes(3).with_option("--slots", SLOTS)).await?;
         let leader = cluster.leader().await?;
-        let load = Lateness { rate, duration: settings.duration, lead: Duration::from_secs(3), pids: cluster.pids() };
+        let load = Lateness {
+            rate,
+            duration: settings.duration,
+            lead: Duration::from_secs(3),
+            pids: cluster.pids(),
+        };
         let report = load.run(&mut cluster.nodes[leader].api(), "lateness").await?;
         eprintln!("{report}");
         let figures = vec![
@@ -48,11 +55,13 @@ pub(super) async fn recurring_rows(settings: &Settings) -> Result<Vec<Row>> {
     sleep_until(Instant::now() + RECURRING_INTERVAL * 2).await;
     let (report, mut figures) = measure_recurring(&cluster, settings.duration).await?;
     figures.push(Figure::new("rate", report.ops_per_second, " runs/s").at_least(990.0));
-    let setting = format!("{RECURRING_TASKS} tasks every 10 s for {:.0} s", settings.duration.as_secs_f64());
+    let setting =
+        format!("{RECURRING_TASKS} tasks every 10 s for {:.0} s", settings.duration.as_secs_f64());
     Ok(vec![Row::from_report("recurring", &setting, report, figures)])
 }
 
-/// Creates `count` tasks that recur after `every`, with due times spread evenly over it. Returns the highest id.
+/// Creates `count` tasks that recur after `every`, with due times spread evenly over it. Returns
+/// the highest id.
 async fn submit_recurring_tasks(cluster: &Cluster, count: usize, every: Duration) -> Result<u64> {
     let every_ms = u64::try_from(every.as_millis())?;
     submit_sample_tasks(cluster, count, move |index| {
@@ -62,7 +71,8 @@ async fn submit_recurring_tasks(cluster: &Cluster, count: usize, every: Duration
     .await
 }
 
-/// Measures recurring tasks for some time. Returns the report, and the figures that do not depend on the number of tasks.
+/// Measures recurring tasks for some time. Returns the report, and the figures that do not depend
+/// on the number of tasks.
 async fn measure_recurring(cluster: &Cluster, duration: Duration) -> Result<(Report, Vec<Figure>)> {
     let mut api = cluster.nodes[cluster.leader().await?].api();
     let pids = cluster.pids();
@@ -98,11 +108,16 @@ async fn submit_sample_tasks(
     count: usize,
     form: impl Fn(usize) -> Form + Clone + Send + 'static,
 ) -> Result<u64> {
-    figures::submit_all(cluster, count, move |index| tasks::task(form(index), tasks::sample(0, 0))).await
+    figures::submit_all(cluster, count, move |index| tasks::task(form(index), tasks::sample(0, 0)))
+        .await
 }
 
 /// Waits until `count` runs have finished.
-pub(super) async fn wait_for_finished_runs(api: &mut SchedulerClient<Link>, count: u64, limit: Duration) -> Result<()> {
+pub(super) async fn wait_for_finished_runs(
+    api: &mut SchedulerClient<Link>,
+    count: u64,
+    limit: Duration,
+) -> Result<()> {
     promptly("every task has run", limit, async || {
         let status = api.clone().status(v1::StatusRequest {}).await?.into_inner();
         ensure!(status.finished >= count, "{} of {count}", status.finished);

@@ -1,16 +1,21 @@
 //! Rate and latency of acknowledged enqueues: one caller, many callers, and batches.
 
-use super::{Figure, Row, Settings};
 use anyhow::Result;
 use sched_tests::load::figures::{WRITERS, closed_load};
 use sched_tests::load::{Report, SubmitMode};
 use sched_tests::{Cluster, Plan};
 
+use super::{Figure, Row, Settings};
+
 /// Unacknowledged tasks over all batches, as in the load generators of the peers.
 const TASKS_IN_FLIGHT: usize = 8 * 128;
 
 /// Runs a closed load on the leader of a new cluster and returns the median of the rounds.
-pub(super) async fn measure_closed_loop(settings: &Settings, callers: usize, way: SubmitMode) -> Result<Report> {
+pub(super) async fn measure_closed_loop(
+    settings: &Settings,
+    callers: usize,
+    way: SubmitMode,
+) -> Result<Report> {
     let cluster = Cluster::new(Plan::nodes(3)).await?;
     let mut rounds = Vec::new();
     for _ in 0..settings.rounds.max(1) {
@@ -26,9 +31,16 @@ pub(super) async fn measure_closed_loop(settings: &Settings, callers: usize, way
 pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     let alone = measure_closed_loop(settings, 1, SubmitMode::Unary).await?;
-    let figures =
-        vec![Figure::new("p50", alone.latency.p50_ms, " ms"), Figure::new("p99", alone.latency.p99_ms, " ms")];
-    rows.push(Row::from_report("acknowledged enqueue", "1 caller, a call each, 256 B", alone, figures));
+    let figures = vec![
+        Figure::new("p50", alone.latency.p50_ms, " ms"),
+        Figure::new("p99", alone.latency.p99_ms, " ms"),
+    ];
+    rows.push(Row::from_report(
+        "acknowledged enqueue",
+        "1 caller, a call each, 256 B",
+        alone,
+        figures,
+    ));
     let table = [
         (WRITERS, SubmitMode::Unary, "256 callers, a call each, 256 B"),
         (8, SubmitMode::Batch(WRITERS / 8), "8 callers, batches of 32, 256 B"),

@@ -1,11 +1,13 @@
 //! Ten thousand workers lose their leader.
 
-use super::{Figure, Row};
+use std::time::Duration;
+
 use anyhow::Result;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use sched_tests::{Cluster, Fleet, Plan, procfs, promptly};
-use std::time::Duration;
 use tokio::time::{Instant, sleep};
+
+use super::{Figure, Row};
 
 /// Workers, with a connection each.
 const WORKERS: usize = 10_000;
@@ -33,8 +35,13 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
     let leader = &cluster.nodes[new];
     let figures = vec![
         Figure::new("all are back after", seconds, " s"),
-        Figure::new("expired", leader.metric("sched_sessions_expired_total").await?, "").at_most(0.0),
-        Figure::new("longest time without contact", fleet.stats().oldest_contact.as_secs_f64(), " s"),
+        Figure::new("expired", leader.metric("sched_sessions_expired_total").await?, "")
+            .at_most(0.0),
+        Figure::new(
+            "longest time without contact",
+            fleet.stats().oldest_contact.as_secs_f64(),
+            " s",
+        ),
         Figure::new("RSS of the leader", procfs::resident_mib(leader.pid()?)?, " MiB"),
     ];
     Ok(vec![Row::new("failover", "10,000 idle workers", figures)])

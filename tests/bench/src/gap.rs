@@ -1,16 +1,18 @@
 //! Time without acknowledgements after the leader is killed under load.
 
-use super::{Figure, Row, Settings};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use sched_client::Options;
 use sched_tests::stats::Samples;
 use sched_tests::{Cluster, Plan, tasks};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 use tokio_util::sync::CancellationToken;
+
+use super::{Figure, Row, Settings};
 
 /// Enqueues per second.
 const RATE: f64 = 2_000.0;
@@ -41,7 +43,9 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     ];
     let setting = format!("leader killed with -9, {RATE:.0} enqueues/s, {kills} kills");
     let row = Row::new("failover", &setting, figures);
-    Ok(vec![row.with_remarks(format!("{acknowledged} acknowledged, {failed} calls failed in 30 s"))])
+    Ok(vec![
+        row.with_remarks(format!("{acknowledged} acknowledged, {failed} calls failed in 30 s")),
+    ])
 }
 
 /// Submits tasks at a steady rate and records the time of each acknowledgement.
@@ -68,8 +72,10 @@ impl SteadyLoad {
                     sleep_until(next).await;
                     next += step;
                     let due = tasks::now_ms() + 3_600_000;
-                    let Ok(submission) = tasks::submission(tasks::task(tasks::schedule_at(due), tasks::sample(0, 0)))
-                    else {
+                    let Ok(submission) = tasks::submission(tasks::task(
+                        tasks::schedule_at(due),
+                        tasks::sample(0, 0),
+                    )) else {
                         failed += 1;
                         continue;
                     };

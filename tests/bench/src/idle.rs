@@ -1,15 +1,18 @@
 //! Processor time and memory of a cluster without work.
 //!
-//! This also measures releases with another protocol: the nodes get only arguments that every release has, and no calls of the API.
+//! This also measures releases with another protocol: the nodes get only arguments that every
+//! release has, and no calls of the API.
 
-use super::{Figure, Row, Settings};
-use anyhow::{Context, Result, ensure};
-use sched_tests::{Cluster, Plan, binaries, http, keys, ports, procfs, promptly};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use sched_tests::{Cluster, Plan, binaries, http, keys, ports, procfs, promptly};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep_until};
+
+use super::{Figure, Row, Settings};
 
 const NODES: usize = 3;
 /// Longest wait for the cluster to form.
@@ -51,7 +54,12 @@ pub(super) async fn measure(folder: &Path, duration: Duration) -> Result<IdleUsa
         command.arg("--data-dir").arg(cluster.file(&name));
         // The nodes share a home folder, in which the first one creates the cluster key.
         keys::isolate_environment(&mut command, &cluster.file("home-idle"));
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).kill_on_drop(true);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .process_group(0)
+            .kill_on_drop(true);
         let node = command.spawn().with_context(|| format!("starting {name}"))?;
         let pid = node.id().context("it runs")?;
         cluster.kill_at_end(pid)?;

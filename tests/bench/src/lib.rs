@@ -2,8 +2,9 @@
 //! Each part starts its own cluster, so that no part slows the next.
 //! Only the last ones share a cluster, because it takes long to fill ([`LongQueue`]).
 //!
-//! A row holds the setting, the targets and the measured figures. Nodes, load generator and measurement share this machine's cores;
-//! `foreign_cores` is what other programs used. Quote only rows where it is low.
+//! A row holds the setting, the targets and the measured figures. Nodes, load generator and
+//! measurement share this machine's cores; `foreign_cores` is what other programs used. Quote only
+//! rows where it is low.
 //!
 //! Tier: ci.
 #![forbid(unsafe_code)]
@@ -23,12 +24,12 @@ mod queue;
 mod rolling;
 mod row;
 
+use std::time::Duration;
+
 pub use against::{Comparison, compare};
+use anyhow::{Result, bail};
 pub use long::LongQueue;
 pub use row::{Figure, Row};
-
-use anyhow::{Result, bail};
-use std::time::Duration;
 
 /// Extent of the measurements.
 #[derive(Clone, Debug)]

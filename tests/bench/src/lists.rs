@@ -1,12 +1,14 @@
 //! Latency of list pages with many tasks and runs.
 
-use super::long::LongQueue;
-use super::{Figure, Row, Settings};
+use std::time::Instant;
+
 use anyhow::Result;
 use sched_proto::v1;
 use sched_tests::stats::Samples;
 use sched_tests::tasks;
-use std::time::Instant;
+
+use super::long::LongQueue;
+use super::{Figure, Row, Settings};
 
 /// Pages read of each list.
 const PAGES_PER_LIST: usize = 300;
@@ -17,12 +19,16 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
     let filled = long.get_or_fill_with_runs(settings).await?;
     let (cluster, count) = (&filled.cluster, filled.count);
     let mut api = cluster.nodes[cluster.leader().await?].api();
-    let (mut lists, mut runs, mut states) = (Samples::default(), Samples::default(), Samples::default());
+    let (mut lists, mut runs, mut states) =
+        (Samples::default(), Samples::default(), Samples::default());
     let (mut tasks_cursor, mut runs_cursor) = (String::new(), String::new());
     for _ in 0..PAGES_PER_LIST {
         let start = Instant::now();
-        let request =
-            v1::ListTasksRequest { limit: PAGE_SIZE, cursor: tasks_cursor, ..v1::ListTasksRequest::default() };
+        let request = v1::ListTasksRequest {
+            limit: PAGE_SIZE,
+            cursor: tasks_cursor,
+            ..v1::ListTasksRequest::default()
+        };
         tasks_cursor = api.list_tasks(request).await?.into_inner().cursor;
         lists.record(start.elapsed());
         let start = Instant::now();
@@ -38,7 +44,9 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
         api.status(v1::StatusRequest {}).await?;
         states.record(start.elapsed());
     }
-    let p99 = |name: &str, samples: &Samples| Figure::new(name, samples.summary().p99_ms, " ms").at_most(20.0);
+    let p99 = |name: &str, samples: &Samples| {
+        Figure::new(name, samples.summary().p99_ms, " ms").at_most(20.0)
+    };
     let figures = vec![p99("list p99", &lists), p99("runs p99", &runs), p99("status p99", &states)];
     let setting = format!("{count} queued tasks, {count} ended runs, pages of {PAGE_SIZE}");
     let row = Row::new("a page of a list", &setting, figures);

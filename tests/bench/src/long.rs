@@ -1,13 +1,15 @@
 //! A cluster with a long queue. It is filled once, and the parts that need one use it in turn.
 
-use super::{Settings, cycle, due};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result};
 use sched_proto::v1;
 use sched_proto::v1::schedule::Form;
 use sched_tests::load::figures;
 use sched_tests::{Cluster, Plan, tasks};
-use std::path::Path;
-use std::time::{Duration, Instant};
+
+use super::{Settings, cycle, due};
 
 /// Longest wait for all runs to end.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -42,7 +44,10 @@ impl LongQueue {
     }
 
     /// Returns the cluster with as many ended runs as queued tasks.
-    pub(super) async fn get_or_fill_with_runs(&mut self, settings: &Settings) -> Result<&mut FilledCluster> {
+    pub(super) async fn get_or_fill_with_runs(
+        &mut self,
+        settings: &Settings,
+    ) -> Result<&mut FilledCluster> {
         let filled = self.get_or_fill(settings).await?;
         if !filled.has_runs {
             let now = |_| tasks::task(Form::Now(v1::NowSchedule {}), tasks::sample(0, 0));
@@ -61,7 +66,14 @@ impl FilledCluster {
         let empty = disk_bytes(&cluster.nodes[0].data)?;
         let begin = Instant::now();
         let last = figures::fill_queue(&cluster, count).await?;
-        Ok(Self { cluster, count, last, rate: count as f64 / begin.elapsed().as_secs_f64(), empty, has_runs: false })
+        Ok(Self {
+            cluster,
+            count,
+            last,
+            rate: count as f64 / begin.elapsed().as_secs_f64(),
+            empty,
+            has_runs: false,
+        })
     }
 }
 
@@ -72,7 +84,11 @@ pub(super) fn disk_bytes(folder: &Path) -> Result<f64> {
         let entry = entry?;
         // RocksDB may delete files meanwhile; skip them.
         let Ok(meta) = entry.metadata() else { continue };
-        bytes += if meta.is_dir() { disk_bytes(&entry.path()).unwrap_or(0.0) } else { meta.len() as f64 };
+        bytes += if meta.is_dir() {
+            disk_bytes(&entry.path()).unwrap_or(0.0)
+        } else {
+            meta.len() as f64
+        };
     }
     Ok(bytes)
 }

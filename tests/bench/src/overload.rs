@@ -1,14 +1,17 @@
-//! Overload: more callers than the cluster can serve, and fairness between a light and a heavy client.
+//! Overload: more callers than the cluster can serve, and fairness between a light and a heavy
+//! client.
 
-use super::{Figure, Row, Settings};
+use std::process::Stdio;
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use sched_tests::load::figures::{PAYLOAD_BYTES, WRITERS, closed_load};
 use sched_tests::load::{Enqueue, SubmitMode};
 use sched_tests::{Cluster, Plan};
 use serde_json::Value;
-use std::process::Stdio;
-use std::time::Duration;
 use tokio::process::{Child, Command};
+
+use super::{Figure, Row, Settings};
 
 /// Callers per connection.
 const CALLERS_PER_CONNECTION: usize = 80;
@@ -31,7 +34,8 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     let term = leader_term(&cluster).await?;
     for times in OVERLOAD_FACTORS {
         let callers = WRITERS * times;
-        let report = build_load(&cluster, callers, settings.duration).await?.run("overload").await?;
+        let report =
+            build_load(&cluster, callers, settings.duration).await?.run("overload").await?;
         eprintln!("{report}");
         let elections = self::leader_term(&cluster).await? - term;
         let goodput = report.ops_per_second / peak.ops_per_second;
@@ -62,13 +66,19 @@ async fn build_load(cluster: &Cluster, callers: usize, duration: Duration) -> Re
 }
 
 /// Measures one caller alone, then beside a heavy client.
-async fn measure_fairness(settings: &Settings, setting: &str, callers: usize, way: SubmitMode) -> Result<Row> {
+async fn measure_fairness(
+    settings: &Settings,
+    setting: &str,
+    callers: usize,
+    way: SubmitMode,
+) -> Result<Row> {
     let cluster = Cluster::new(Plan::nodes(3)).await?;
     let mut one = build_load(&cluster, 1, settings.duration).await?;
     let alone = one.run("alone").await?;
     eprintln!("{alone}");
     let flood = Flood::start(&cluster, callers, way, settings.duration).await?;
-    // Counted with the nodes, so that the heavy client is not reported as foreign load. This row reports no cost per call.
+    // Counted with the nodes, so that the heavy client is not reported as foreign load. This row
+    // reports no cost per call.
     one.pids.extend(flood.process.id());
     let beside = one.run("beside a flood").await?;
     let flooded = flood.finish().await?;
@@ -98,14 +108,22 @@ struct FloodReport {
 
 impl Flood {
     /// Loads the leader while the light client warms up and is measured, and one second longer.
-    async fn start(cluster: &Cluster, callers: usize, way: SubmitMode, duration: Duration) -> Result<Self> {
+    async fn start(
+        cluster: &Cluster,
+        callers: usize,
+        way: SubmitMode,
+        duration: Duration,
+    ) -> Result<Self> {
         let (mode, window) = match way {
             SubmitMode::Unary => ("unary", 1),
             SubmitMode::Batch(size) => ("batch", size),
         };
         let leader = &cluster.nodes[cluster.leader().await?].client;
-        // Cargo builds it beside this program; SCHED_TEST_BINARIES may name another folder for the nodes.
-        let program = std::env::current_exe().context("the path of the running program")?.with_file_name("load");
+        // Cargo builds it beside this program; SCHED_TEST_BINARIES may name another folder for the
+        // nodes.
+        let program = std::env::current_exe()
+            .context("the path of the running program")?
+            .with_file_name("load");
         let process = Command::new(program)
             .arg(mode)
             .args(["--endpoint", leader])
@@ -126,7 +144,8 @@ impl Flood {
     /// Waits for the process to end.
     async fn finish(self) -> Result<FloodReport> {
         let output = self.process.wait_with_output().await?;
-        let report: Value = serde_json::from_slice(&output.stdout).context("what the flood printed")?;
+        let report: Value =
+            serde_json::from_slice(&output.stdout).context("what the flood printed")?;
         let figure = |figure: &Value| figure.as_f64().context("a figure of the flood");
         Ok(FloodReport {
             per_second: figure(&report["ops_per_second"])?,

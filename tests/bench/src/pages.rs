@@ -1,23 +1,26 @@
 //! Pages of the dashboard, the HTTP API and the metrics, with many tasks, failures and ended runs.
 //!
-//! Imitates a browser with one connection, which loads pages, and loads them again when the node reports a change.
+//! Imitates a browser with one connection, which loads pages, and loads them again when the node
+//! reports a change.
 
-use super::long::{FilledCluster, LongQueue};
-use super::{Figure, Row, Settings};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::schedule::Form;
 use sched_tests::load::figures;
 use sched_tests::stats::Samples;
 use sched_tests::{Cluster, keys, procfs, promptly, tasks};
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
 use tonic::codegen::{Body as _, Bytes, Service, http};
 use tonic::transport::Channel;
+
+use super::long::{FilledCluster, LongQueue};
+use super::{Figure, Row, Settings};
 
 /// Number of queued tasks for each failing one.
 const QUEUED_TASKS_PER_FAILING_TASK: usize = 10;
@@ -29,7 +32,8 @@ const ROUNDS: usize = 100;
 const ROUNDS_TIME_LIMIT: Duration = Duration::from_secs(60);
 /// Viewers of the dashboard at once.
 const VIEWERS: usize = 20;
-/// Pairs of periods without and with viewers. In a single pair, one compaction or forecast would decide the result.
+/// Pairs of periods without and with viewers. In a single pair, one compaction or forecast would
+/// decide the result.
 const VIEWER_ROUNDS: u32 = 6;
 const KIB: f64 = 1024.0;
 
@@ -89,14 +93,19 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
         Figure::new("20 viewers", viewers, " % of a core").at_most(5.0),
     ];
     Ok(vec![
-        Row::new("dashboard", &setting, dashboard).with_remarks(format!("slowest: `{}`", pages.slowest)),
+        Row::new("dashboard", &setting, dashboard)
+            .with_remarks(format!("slowest: `{}`", pages.slowest)),
         Row::new(
             "HTTP API",
             &setting,
             vec![Figure::new("first byte p99 of each path", api.p99_ms, " ms").at_most(100.0)],
         )
         .with_remarks(format!("slowest: `{}`", api.slowest)),
-        Row::new("metrics page", &setting, vec![Figure::new("p99", metrics.p99_ms, " ms").at_most(20.0)]),
+        Row::new(
+            "metrics page",
+            &setting,
+            vec![Figure::new("p99", metrics.p99_ms, " ms").at_most(20.0)],
+        ),
     ])
 }
 
@@ -104,8 +113,10 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
 async fn submit_page_fixtures(cluster: &Cluster, failing: usize) -> Result<()> {
     let mut api = cluster.nodes[cluster.leader().await?].api();
     let every_second = Form::Every(v1::EverySchedule { every_ms: 1000, anchor_unix_ms: None });
-    let heartbeat =
-        v1::TaskSpec { name: Some("heartbeat".to_owned()), ..tasks::task(every_second, tasks::sample(0, 0)) };
+    let heartbeat = v1::TaskSpec {
+        name: Some("heartbeat".to_owned()),
+        ..tasks::task(every_second, tasks::sample(0, 0))
+    };
     api.submit(tasks::submit_request(heartbeat)).await?;
     figures::submit_all(cluster, failing, tasks::failing_task).await?;
     promptly("all of them have failed", TIMEOUT, async || {
@@ -172,7 +183,10 @@ impl Browser {
     async fn open(cluster: &Cluster, node: usize) -> Result<Self> {
         let token = cluster.keys.admin();
         let endpoint = keys::endpoint(&cluster.nodes[node].client, token.cluster, None)?;
-        Ok(Self { channel: endpoint.connect().await?, authorization: format!("Bearer {}", *token.to_text()) })
+        Ok(Self {
+            channel: endpoint.connect().await?,
+            authorization: format!("Bearer {}", *token.to_text()),
+        })
     }
 
     /// Sends a request, and returns the response when it begins.
@@ -207,8 +221,11 @@ impl Browser {
             for (path, waited) in paths.iter().zip(&mut waited) {
                 // A new URL each time, because the node keeps a rendered page for a second.
                 let mark = if path.contains('?') { '&' } else { '?' };
-                let path =
-                    if path.starts_with("/ui/") { format!("{path}{mark}round={round}") } else { (*path).to_owned() };
+                let path = if path.starts_with("/ui/") {
+                    format!("{path}{mark}round={round}")
+                } else {
+                    (*path).to_owned()
+                };
                 let loaded = self.load(&path).await?;
                 waited.record(loaded.waited);
                 all.bytes = all.bytes.max(loaded.bytes);

@@ -1,13 +1,17 @@
 //! A long queue: memory and disk use, restart times, and the snapshot for a new node.
 
-use super::long::{LongQueue, disk_bytes};
-use super::{Figure, Row, Settings};
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
-use sched_tests::load::figures::{self, BACKGROUND_ENQUEUES_PER_SECOND, PAYLOAD_BYTES, background_load};
+use sched_tests::load::figures::{
+    self, BACKGROUND_ENQUEUES_PER_SECOND, PAYLOAD_BYTES, background_load,
+};
 use sched_tests::{Cluster, procfs, promptly};
-use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
+
+use super::long::{LongQueue, disk_bytes};
+use super::{Figure, Row, Settings};
 
 /// Longest wait for a snapshot to be installed.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -16,7 +20,8 @@ const MIB: f64 = 1024.0 * 1024.0;
 pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Vec<Row>> {
     let filled = long.get_or_fill(settings).await?;
     let (cluster, count, rate) = (&mut filled.cluster, filled.count, filled.rate);
-    let resident: Vec<f64> = cluster.pids().iter().filter_map(|pid| procfs::resident_mib(*pid).ok()).collect();
+    let resident: Vec<f64> =
+        cluster.pids().iter().filter_map(|pid| procfs::resident_mib(*pid).ok()).collect();
     let largest = resident.iter().copied().fold(0.0, f64::max);
     // The size of the log is bounded by its settings. The size of the tables is the cost per task.
     let (tables, all) = (
@@ -34,7 +39,10 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
                 Figure::new("tables beyond payload", each, " B each").at_most(400.0),
             ],
         )
-        .with_remarks(format!("filled at {rate:.0}/s; {:.0} MiB on disk with log and snapshots", all / MIB)),
+        .with_remarks(format!(
+            "filled at {rate:.0}/s; {:.0} MiB on disk with log and snapshots",
+            all / MIB
+        )),
     ];
     rows.push(measure_snapshot_install(cluster, &setting).await?);
     rows.push(measure_backup(cluster, &setting).await?);
@@ -68,7 +76,8 @@ async fn measure_snapshot_install(cluster: &mut Cluster, setting: &str) -> Resul
     promptly("the new node has everything", INSTALL_TIMEOUT, async || {
         let reply = cluster.nodes[leader].api().nodes(v1::NodesRequest {}).await?.into_inner();
         let node = reply.nodes.iter().find(|node| node.client_address == address);
-        let lag = node.context("it is no member yet")?.lag_entries.context("its lag is not known")?;
+        let lag =
+            node.context("it is no member yet")?.lag_entries.context("its lag is not known")?;
         ensure!(lag < 100, "{lag} entries behind");
         Ok(())
     })
@@ -82,10 +91,12 @@ async fn measure_snapshot_install(cluster: &mut Cluster, setting: &str) -> Resul
     cluster.kill9(new).await?;
     let figures = vec![
         Figure::new("installed in", seconds, " s").at_most(30.0),
-        Figure::new("p99 of enqueues during it", during / before.max(0.001), "× before").at_most(2.0),
+        Figure::new("p99 of enqueues during it", during / before.max(0.001), "× before")
+            .at_most(2.0),
     ];
     Ok(Row::from_report("snapshot to a new node", setting, report, figures).with_remarks(format!(
-        "enqueues at {BACKGROUND_ENQUEUES_PER_SECOND:.0}/s beside it: p99 {before:.1} ms before, {during:.1} ms during"
+        "enqueues at {BACKGROUND_ENQUEUES_PER_SECOND:.0}/s beside it: p99 {before:.1} ms before, \
+         {during:.1} ms during"
     )))
 }
 
@@ -96,10 +107,12 @@ async fn measure_backup(cluster: &Cluster, setting: &str) -> Result<Row> {
     let figures = vec![
         Figure::new("backup", done.backup_seconds, " s").at_most(10.0),
         Figure::new("restore", done.restore_seconds, " s").at_most(30.0),
-        Figure::new("p99 of enqueues during backups", during / before.max(0.001), "× before").at_most(1.5),
+        Figure::new("p99 of enqueues during backups", during / before.max(0.001), "× before")
+            .at_most(1.5),
     ];
     Ok(Row::new("backup and restore", setting, figures).with_remarks(format!(
-        "{:.0} MiB; enqueues at {BACKGROUND_ENQUEUES_PER_SECOND:.0}/s beside it: p99 {before:.1} ms before, {during:.1} ms during",
+        "{:.0} MiB; enqueues at {BACKGROUND_ENQUEUES_PER_SECOND:.0}/s beside it: p99 {before:.1} \
+         ms before, {during:.1} ms during",
         done.bytes as f64 / MIB
     )))
 }

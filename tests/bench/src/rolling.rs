@@ -1,11 +1,14 @@
-//! A rolling restart, as for an upgrade: each node is stopped cleanly and started again, one after the other.
+//! A rolling restart, as for an upgrade: each node is stopped cleanly and started again, one after
+//! the other.
 
-use super::{Figure, Row};
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::load::Lateness;
 use sched_tests::{Cluster, Plan, promptly};
-use std::time::{Duration, Instant};
+
+use super::{Figure, Row};
 
 /// Tasks due per second.
 const RATE: f64 = 200.0;
@@ -41,7 +44,10 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
         cluster.start_and_wait(node).await?;
     }
     let seconds = begin.elapsed().as_secs_f64();
-    ensure!(seconds < DURATION.as_secs_f64() - 1.0, "the restarts took {seconds:.1} s, longer than tasks were due");
+    ensure!(
+        seconds < DURATION.as_secs_f64() - 1.0,
+        "the restarts took {seconds:.1} s, longer than tasks were due"
+    );
     let report = load.await.context("the load panicked")??;
     eprintln!("{report}");
     let latency = &report.latency;

@@ -66,8 +66,12 @@ impl Figure {
     /// Returns the factor by which the target was missed, or `None` if it was met or there is none.
     pub fn miss_factor(&self) -> Option<f64> {
         match self.bound? {
-            Bound::AtLeast(bound) if self.value < bound => Some(bound / self.value.max(f64::MIN_POSITIVE)),
-            Bound::AtMost(bound) if self.value > bound => Some(self.value / bound.max(f64::MIN_POSITIVE)),
+            Bound::AtLeast(bound) if self.value < bound => {
+                Some(bound / self.value.max(f64::MIN_POSITIVE))
+            }
+            Bound::AtMost(bound) if self.value > bound => {
+                Some(self.value / bound.max(f64::MIN_POSITIVE))
+            }
             _ => None,
         }
     }
@@ -83,7 +87,8 @@ impl Figure {
 
     fn format_measurement(&self) -> String {
         let Self { name, unit, value, .. } = self;
-        let miss = self.miss_factor().map_or_else(String::new, |by| format!(" (**missed**, by {by:.2}×)"));
+        let miss =
+            self.miss_factor().map_or_else(String::new, |by| format!(" (**missed**, by {by:.2}×)"));
         format!("{name} {}{unit}{miss}", format_number(*value))
     }
 }
@@ -93,7 +98,8 @@ pub(super) fn format_number(value: f64) -> String {
     match value.abs() {
         v if v >= 1000.0 => {
             let digits = format!("{value:.0}");
-            let (sign, digits) = digits.strip_prefix('-').map_or(("", &digits[..]), |rest| ("-", rest));
+            let (sign, digits) =
+                digits.strip_prefix('-').map_or(("", &digits[..]), |rest| ("-", rest));
             let mut out = String::new();
             for (index, digit) in digits.chars().enumerate() {
                 if index > 0 && (digits.len() - index) % 3 == 0 {
@@ -152,7 +158,8 @@ impl Row {
         };
         let targets = join(self.figures.iter().map(Figure::format_target).collect());
         let measured = join(self.figures.iter().map(Figure::format_measurement).collect());
-        let foreign = self.foreign_cores.map_or_else(|| "-".to_owned(), |cores| format!("{cores:.2}"));
+        let foreign =
+            self.foreign_cores.map_or_else(|| "-".to_owned(), |cores| format!("{cores:.2}"));
         let Self { what, setting, beside, .. } = self;
         format!("| {what} | {setting} | {targets} | {measured} | {beside} | {foreign} |")
     }
@@ -177,7 +184,13 @@ mod tests {
 
     #[test]
     fn number_precision_depends_on_magnitude() {
-        let table = [(0.123, "0.12"), (12.34, "12.3"), (123.4, "123"), (1234.0, "1,234"), (1_234_567.0, "1,234,567")];
+        let table = [
+            (0.123, "0.12"),
+            (12.34, "12.3"),
+            (123.4, "123"),
+            (1234.0, "1,234"),
+            (1_234_567.0, "1,234,567"),
+        ];
         for (value, text) in table {
             assert_eq!(format_number(value), text);
         }

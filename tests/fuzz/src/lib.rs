@@ -1,9 +1,11 @@
 //! A fuzzer for parsers that runs in ordinary tests on the stable toolchain.
 //!
-//! A target is a function from input bytes to a text that describes the outcome. [`run`] gives it the saved corpus
-//! (`tests/fuzz/corpus/TARGET/`, one input per file) and then random mutations, and prints the seed. An input with a new outcome is also mutated
-//! for the rest of the run. This replaces coverage measurement, which needs an instrumented build: the text of an error shows which branch
-//! returned it. No input may panic or take longer than [`CPU_TIME_MAX`]. Inputs that do are saved. Add them to the corpus once the bug is fixed.
+//! A target is a function from input bytes to a text that describes the outcome. [`run`] gives it
+//! the saved corpus (`tests/fuzz/corpus/TARGET/`, one input per file) and then random mutations,
+//! and prints the seed. An input with a new outcome is also mutated for the rest of the run. This
+//! replaces coverage measurement, which needs an instrumented build: the text of an error shows
+//! which branch returned it. No input may panic or take longer than [`CPU_TIME_MAX`]. Inputs that
+//! do are saved. Add them to the corpus once the bug is fixed.
 //!
 //! `FUZZ_SECONDS=n` sets the duration, `SEED=n` replays a run.
 //!
@@ -12,20 +14,23 @@
 
 mod mutate;
 
-use mutate::{Random, mutate};
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-/// Maximum processor time per input. The slowest recurrence rules are guaranteed to take at most 10 ms in optimised builds.
+use mutate::{Random, mutate};
+
+/// Maximum processor time per input. The slowest recurrence rules are guaranteed to take at most
+/// 10 ms in optimised builds.
 pub const CPU_TIME_MAX: Duration = Duration::from_secs(1);
 /// Wall-clock time after which an input counts as an endless loop.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of mutated inputs if no duration is set. The slowest target needs seconds for them.
 const INPUT_COUNT_DEFAULT: u64 = 4_000;
-/// Maximum length of a mutated input. It exceeds every limit except those on whole files, which have their own tests.
+/// Maximum length of a mutated input. It exceeds every limit except those on whole files, which
+/// have their own tests.
 const BYTES_MAX: usize = 4096;
 
 /// Maximum number of inputs kept during a run: 200 MiB at maximum length.
@@ -36,13 +41,18 @@ pub fn corpus(target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target)
 }
 
-/// Runs `target` with the corpus and `seeds`, and then with mutations of them that also contain `words`.
+/// Runs `target` with the corpus and `seeds`, and then with mutations of them that also contain
+/// `words`.
 ///
 /// # Panics
 /// An input made the target panic or took too long. The message says where the input is saved.
 pub fn run(name: &str, seeds: &[Vec<u8>], words: &[&str], target: impl Fn(&[u8]) -> String) {
-    let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(seed_from_clock);
-    let seconds: Option<u64> = std::env::var("FUZZ_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
+    let seed = std::env::var("SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok())
+        .unwrap_or_else(seed_from_clock);
+    let seconds: Option<u64> =
+        std::env::var("FUZZ_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
     let mut inputs = load_corpus(name);
     let kept = inputs.len();
     assert!(kept > 0, "no corpus in {}", corpus(name).display());
@@ -55,7 +65,9 @@ pub fn run(name: &str, seeds: &[Vec<u8>], words: &[&str], target: impl Fn(&[u8])
     let started = Instant::now();
     let mut random = Random(seed);
     let mut generated = 0;
-    while seconds.map_or(generated < INPUT_COUNT_DEFAULT, |seconds| started.elapsed().as_secs() < seconds) {
+    while seconds
+        .map_or(generated < INPUT_COUNT_DEFAULT, |seconds| started.elapsed().as_secs() < seconds)
+    {
         let input = mutate(&mut random, &inputs, words, BYTES_MAX);
         let outcome = normalize_outcome(&run_input(name, &input, &watchdog, &target), &input);
         if inputs.len() < KEPT_INPUTS_MAX && outcomes.insert(outcome) {
@@ -66,7 +78,10 @@ pub fn run(name: &str, seeds: &[Vec<u8>], words: &[&str], target: impl Fn(&[u8])
     if std::env::var_os("FUZZ_SHOW").is_some() {
         outcomes.iter().for_each(|outcome| println!("fuzz: {name}: {outcome}"));
     }
-    println!("fuzz: {name}: {kept} saved and {generated} generated inputs, {} outcomes; SEED={seed}", outcomes.len());
+    println!(
+        "fuzz: {name}: {kept} saved and {generated} generated inputs, {} outcomes; SEED={seed}",
+        outcomes.len()
+    );
 }
 
 fn seed_from_clock() -> u64 {
@@ -83,13 +98,19 @@ fn load_corpus(name: &str) -> Vec<Vec<u8>> {
     files.iter().filter_map(|file| std::fs::read(file).ok()).collect()
 }
 
-fn run_input(name: &str, input: &[u8], watchdog: &Watchdog, target: &impl Fn(&[u8]) -> String) -> String {
+fn run_input(
+    name: &str,
+    input: &[u8],
+    watchdog: &Watchdog,
+    target: &impl Fn(&[u8]) -> String,
+) -> String {
     watchdog.arm(input);
     let started = cpu_time();
     let outcome = catch_unwind(AssertUnwindSafe(|| target(input)));
     let mut took = cpu_time() - started;
     if outcome.is_ok() && took > CPU_TIME_MAX {
-        // Page faults or other programs may have caused this, so take the better of two measurements.
+        // Page faults or other programs may have caused this, so take the better of two
+        // measurements.
         let started = cpu_time();
         let _ = catch_unwind(AssertUnwindSafe(|| target(input)));
         took = took.min(cpu_time() - started);
@@ -97,7 +118,9 @@ fn run_input(name: &str, input: &[u8], watchdog: &Watchdog, target: &impl Fn(&[u
     watchdog.disarm();
     match outcome {
         Ok(word) if took <= CPU_TIME_MAX => word,
-        Ok(_) => panic!("{name}: an input took {took:?} of processor time; {}", save_input(name, input)),
+        Ok(_) => {
+            panic!("{name}: an input took {took:?} of processor time; {}", save_input(name, input))
+        }
         Err(_) => panic!("{name}: an input panicked; {}", save_input(name, input)),
     }
 }
@@ -116,15 +139,20 @@ fn save_input(name: &str, input: &[u8]) -> String {
     }
     let file = std::env::temp_dir().join(format!("fuzz-{name}-{hash:016x}"));
     match std::fs::write(&file, input) {
-        Ok(()) => format!("saved in {}; fix the bug and add the file to tests/fuzz/corpus/{name}/", file.display()),
+        Ok(()) => format!(
+            "saved in {}; fix the bug and add the file to tests/fuzz/corpus/{name}/",
+            file.display()
+        ),
         Err(error) => format!("could not save it ({error}): {input:?}"),
     }
 }
 
-/// Returns the words of an outcome, without numbers and without words from the input. Errors with the same shape come from the same branch.
+/// Returns the words of an outcome, without numbers and without words from the input. Errors with
+/// the same shape come from the same branch.
 fn normalize_outcome(outcome: &str, input: &[u8]) -> String {
     let input = String::from_utf8_lossy(input).to_lowercase();
-    let words = outcome.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| word.len() > 1).take(60);
+    let words =
+        outcome.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| word.len() > 1).take(60);
     let ours: Vec<&str> = words.filter(|word| !input.contains(&word.to_lowercase())).collect();
     ours.join(" ")
 }
@@ -181,7 +209,9 @@ mod tests {
             while cpu_time() - started < CPU_TIME_MAX + Duration::from_millis(50) {}
             String::new()
         };
-        assert!(catch_unwind(AssertUnwindSafe(|| run_input("self", b"y", &watchdog, &slow))).is_err());
+        assert!(
+            catch_unwind(AssertUnwindSafe(|| run_input("self", b"y", &watchdog, &slow))).is_err()
+        );
         assert_eq!(run_input("self", b"z", &watchdog, &|input| format!("{input:?}")), "[122]");
     }
 

@@ -1,6 +1,7 @@
 //! Creates new inputs by mutation.
 
-/// SplitMix64 random number generator (Steele, Lea, Flood 2014). Small, and the same on every machine.
+/// SplitMix64 random number generator (Steele, Lea, Flood 2014). Small, and the same on every
+/// machine.
 pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
@@ -37,9 +38,11 @@ const BOUNDARY_NUMBERS: [&str; 14] = [
 ];
 
 /// Bytes at the limits of number encodings.
-const BOUNDARY_BYTES: [u8; 12] = [0, 1, 0x7f, 0x80, 0xc0, 0xfa, 0xfb, 0xfc, 0xfd, 0xfe, 0xff, b'\n'];
+const BOUNDARY_BYTES: [u8; 12] =
+    [0, 1, 0x7f, 0x80, 0xc0, 0xfa, 0xfb, 0xfc, 0xfd, 0xfe, 0xff, b'\n'];
 
-/// Largest numbers in bincode's encoding, with 64, 32 and 16 bits. For signed types they are the smallest and the largest.
+/// Largest numbers in bincode's encoding, with 64, 32 and 16 bits. For signed types they are the
+/// smallest and the largest.
 const BOUNDARY_VARINTS: [&[u8]; 4] = [
     &[0xfd, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff],
     &[0xfd, 0xfe, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff],
@@ -48,7 +51,12 @@ const BOUNDARY_VARINTS: [&[u8]; 4] = [
 ];
 
 /// Returns a mutation of one of the inputs.
-pub(crate) fn mutate(random: &mut Random, inputs: &[Vec<u8>], words: &[&str], longest: usize) -> Vec<u8> {
+pub(crate) fn mutate(
+    random: &mut Random,
+    inputs: &[Vec<u8>],
+    words: &[&str],
+    longest: usize,
+) -> Vec<u8> {
     let mut input = inputs[random.below(inputs.len())].clone();
     for _ in 0..=random.below(5) {
         let at = random.below(input.len() + 1);
@@ -67,8 +75,12 @@ pub(crate) fn mutate(random: &mut Random, inputs: &[Vec<u8>], words: &[&str], lo
                 let to = (from + 1 + random.below(16)).min(input.len());
                 input.drain(from..to);
             }
-            4 => insert_text(&mut input, at, BOUNDARY_NUMBERS[random.below(BOUNDARY_NUMBERS.len())]),
-            5 | 6 if !words.is_empty() => insert_text(&mut input, at, words[random.below(words.len())]),
+            4 => {
+                insert_text(&mut input, at, BOUNDARY_NUMBERS[random.below(BOUNDARY_NUMBERS.len())])
+            }
+            5 | 6 if !words.is_empty() => {
+                insert_text(&mut input, at, words[random.below(words.len())])
+            }
             // Repeats a part of the input, sometimes many times.
             7 if !input.is_empty() => {
                 let from = random.below(input.len());
@@ -89,7 +101,10 @@ pub(crate) fn mutate(random: &mut Random, inputs: &[Vec<u8>], words: &[&str], lo
                     _ => 1,
                 };
                 let to = (from + length).min(input.len());
-                input.splice(from..to, BOUNDARY_VARINTS[random.below(BOUNDARY_VARINTS.len())].iter().copied());
+                input.splice(
+                    from..to,
+                    BOUNDARY_VARINTS[random.below(BOUNDARY_VARINTS.len())].iter().copied(),
+                );
             }
             // Joins the beginning of this input and the end of another.
             9 => {

@@ -1,15 +1,18 @@
 //! Mutants of `apply`: they change its input, or what it has written.
 
-use crate::environment::env;
-use crate::mutants::Mutant;
 use sched_core::StorageFault;
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::command::{Command, CommandWithOrigin, Entry, Outcome};
 use sched_core::ids::{AttemptToken, RunId, TaskId};
 use sched_core::run::Run;
 use sched_core::tables::codec::{Kind, encode};
-use sched_core::tables::{Key, SchedulerMetadata, StagedView, Table, View, WaitingEntry, read_record};
+use sched_core::tables::{
+    Key, SchedulerMetadata, StagedView, Table, View, WaitingEntry, read_record,
+};
 use sched_core::task::{NextRun, TaskStatus};
+
+use crate::environment::env;
+use crate::mutants::Mutant;
 
 /// Operations of the spool that are reversed at once.
 const REVERSED_OPERATIONS_MAX: u64 = 64;
@@ -34,7 +37,11 @@ pub(crate) fn apply<V: View>(
         Mutant::DrainOutOfOrder if has_drain_command(&entry) => reverse_spool(staged)?,
         _ => {}
     }
-    let cursors = if mutant == Mutant::CursorNotMoved { next_runs_before_fire(staged, &entry)? } else { Vec::new() };
+    let cursors = if mutant == Mutant::CursorNotMoved {
+        next_runs_before_fire(staged, &entry)?
+    } else {
+        Vec::new()
+    };
     let outcomes = apply_entry(staged, at, &entry)?;
     for (task, next) in cursors {
         reset_next_run(staged, task, next)?;
@@ -48,11 +55,18 @@ fn current_token<V: View>(
     named: AttemptToken,
 ) -> Result<AttemptToken, StorageFault> {
     let run: Option<Run> = read_record(staged, &Key::Run(run))?;
-    Ok(run.and_then(|run| run.state.current_attempt_and_session()).map_or(named, |(token, _)| token))
+    Ok(run
+        .and_then(|run| run.state.current_attempt_and_session())
+        .map_or(named, |(token, _)| token))
 }
 
-fn ignore_token<V: View>(staged: &StagedView<V>, item: &mut CommandWithOrigin) -> Result<(), StorageFault> {
-    if let Command::Complete { run, token, .. } | Command::Nack { run, token, .. } = &mut item.command {
+fn ignore_token<V: View>(
+    staged: &StagedView<V>,
+    item: &mut CommandWithOrigin,
+) -> Result<(), StorageFault> {
+    if let Command::Complete { run, token, .. } | Command::Nack { run, token, .. } =
+        &mut item.command
+    {
         *token = current_token(staged, *run, *token)?;
     }
     Ok(())
@@ -93,7 +107,11 @@ fn next_runs_before_fire<V: View>(
 }
 
 /// Resets a task's next run time, in its record and in the waiting queue.
-fn reset_next_run<V: View>(staged: &mut StagedView<V>, task: TaskId, next: NextRun) -> Result<(), StorageFault> {
+fn reset_next_run<V: View>(
+    staged: &mut StagedView<V>,
+    task: TaskId,
+    next: NextRun,
+) -> Result<(), StorageFault> {
     let status: Option<TaskStatus> = read_record(staged, &Key::Status(task))?;
     let Some(mut status) = status else { return Ok(()) };
     let (NextRun::At(old), NextRun::At(new)) = (next, status.next) else {
@@ -101,13 +119,19 @@ fn reset_next_run<V: View>(staged: &mut StagedView<V>, task: TaskId, next: NextR
     };
     let priority = status.policy.run.priority;
     if status.pause.is_some()
-        || staged.get(Table::Waiting, &Key::Waiting(priority, new, WaitingEntry::Task(task)).encode())?.is_none()
+        || staged
+            .get(Table::Waiting, &Key::Waiting(priority, new, WaitingEntry::Task(task)).encode())?
+            .is_none()
     {
         return Ok(());
     }
     status.next = next;
     staged.delete(Table::Waiting, Key::Waiting(priority, new, WaitingEntry::Task(task)).encode());
-    staged.put(Table::Waiting, Key::Waiting(priority, old, WaitingEntry::Task(task)).encode(), Vec::new());
+    staged.put(
+        Table::Waiting,
+        Key::Waiting(priority, old, WaitingEntry::Task(task)).encode(),
+        Vec::new(),
+    );
     staged.put(Table::Status, Key::Status(task).encode(), encode(Kind::TaskStatus, &status));
     Ok(())
 }

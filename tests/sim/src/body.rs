@@ -1,20 +1,24 @@
-//! The body of a stream: frames arrive in order, each after a delay. They stall while the link is cut, and the stream breaks when that lasts.
+//! The body of a stream: frames arrive in order, each after a delay. They stall while the link is
+//! cut, and the stream breaks when that lasts.
 
-use crate::environment::{Environment, env};
-use crate::net::{KEEP_ALIVE_TIMEOUT, Link};
-use bytes::Bytes;
-use http_body::Frame;
-use http_body_util::BodyExt;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http_body::Frame;
+use http_body_util::BodyExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
-/// Maximum number of frames on the way. The sender waits when it is reached, as with a flow control window.
+use crate::environment::{Environment, env};
+use crate::net::{KEEP_ALIVE_TIMEOUT, Link};
+
+/// Maximum number of frames on the way. The sender waits when it is reached, as with a flow control
+/// window.
 const FRAMES_MAX: usize = 64;
 
 type StreamFrame = Result<Frame<Bytes>, Status>;
@@ -26,7 +30,8 @@ struct DelayedBody {
     next: Option<(Pin<Box<Sleep>>, StreamFrame)>,
 }
 
-/// Returns the body as it arrives at the other end of the link. The stream breaks when one of the two processes ends.
+/// Returns the body as it arrives at the other end of the link. The stream breaks when one of the
+/// two processes ends.
 pub(crate) fn delay_body(body: Body, link: Link, lives: [CancellationToken; 2]) -> Body {
     let (tx, frames) = mpsc::channel(FRAMES_MAX);
     tokio::spawn(async move {
@@ -47,7 +52,12 @@ fn error_frame(why: &'static str) -> ScheduledFrame {
     (Instant::now(), Err(Status::unavailable(why)))
 }
 
-async fn forward_frames(env: &Environment, mut body: Body, link: &Link, tx: &mpsc::Sender<ScheduledFrame>) {
+async fn forward_frames(
+    env: &Environment,
+    mut body: Body,
+    link: &Link,
+    tx: &mpsc::Sender<ScheduledFrame>,
+) {
     let mut arrives = Instant::now();
     loop {
         // Keep-alive also breaks an idle connection whose link is cut.
@@ -83,7 +93,9 @@ impl http_body::Body for DelayedBody {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<StreamFrame>> {
         if self.next.is_none() {
             match self.frames.poll_recv(cx) {
-                Poll::Ready(Some((at, frame))) => self.next = Some((Box::pin(sleep_until(at)), frame)),
+                Poll::Ready(Some((at, frame))) => {
+                    self.next = Some((Box::pin(sleep_until(at)), frame))
+                }
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Pending => return Poll::Pending,
             }

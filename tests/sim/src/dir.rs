@@ -1,13 +1,15 @@
 //! A data folder without files.
 
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use sched_storage::{Identity, LogStore, RaftGroupStorage, Storage, StorageError};
+
 use crate::disk::Disk;
 use crate::log::Log;
 use crate::snapshots::SnapshotStore;
 use crate::tables::Tables;
-use sched_storage::{Identity, LogStore, RaftGroupStorage, Storage, StorageError};
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 pub(crate) type Result<T> = std::result::Result<T, StorageError>;
 
@@ -22,7 +24,11 @@ pub(crate) struct DataDir {
 impl DataDir {
     /// Opens a disk for the process that starts now.
     pub(crate) fn open(disk: &Arc<Disk>) -> Self {
-        Self { disk: disk.clone(), life: disk.incarnation(), path: PathBuf::from(format!("/sim/{}", disk.node)) }
+        Self {
+            disk: disk.clone(),
+            life: disk.incarnation(),
+            path: PathBuf::from(format!("/sim/{}", disk.node)),
+        }
     }
 
     pub(crate) fn is_alive(&self) -> bool {

@@ -1,14 +1,16 @@
 //! What a crash leaves of a node: everything that was synced, and perhaps a little more.
 
-use crate::log::Image as LogImage;
-use crate::snapshots::StoredSnapshot;
-use crate::tables::Image;
-use parking_lot::{Mutex, MutexGuard};
-use sched_core::NodeId;
-use sched_storage::Identity;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use sched_core::NodeId;
+use sched_storage::Identity;
+
+use crate::log::Image as LogImage;
+use crate::snapshots::StoredSnapshot;
+use crate::tables::Image;
 
 /// Format of the data folder. Nothing depends on it here.
 const FORMAT: u32 = 1;

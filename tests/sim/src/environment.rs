@@ -1,18 +1,21 @@
-//! What all hosts of one seed share: random numbers, clocks, the network, the trace and the findings.
+//! What all hosts of one seed share: random numbers, clocks, the network, the trace and the
+//! findings.
 
-use crate::chance::SeededRng;
-use crate::mutants::Mutant;
-use crate::net::Net;
-use crate::tables::Image;
-use parking_lot::Mutex;
-use sched_core::check::Checker;
-use sched_core::tables::Change;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
+use sched_core::check::Checker;
+use sched_core::tables::Change;
 use tokio::time::Instant;
+
+use crate::chance::SeededRng;
+use crate::mutants::Mutant;
+use crate::net::Net;
+use crate::tables::Image;
 
 /// True time at the start: 1 January 2026, in milliseconds since 1970.
 pub const EPOCH_MS: i64 = 1_767_225_600_000;
@@ -29,8 +32,8 @@ thread_local! {
     static ENVIRONMENT: RefCell<Option<Arc<Environment>>> = const { RefCell::new(None) };
 }
 
-/// Returns the environment of this thread. Each seed runs on one thread, and `apply` and the random choices of the network have no other way
-/// to find it.
+/// Returns the environment of this thread. Each seed runs on one thread, and `apply` and the random
+/// choices of the network have no other way to find it.
 ///
 /// # Panics
 /// Outside a simulation.
@@ -102,7 +105,8 @@ impl Environment {
         with(&mut self.chance.lock())
     }
 
-    /// Returns a new stream of random numbers, so that the draws of one host do not depend on those of another.
+    /// Returns a new stream of random numbers, so that the draws of one host do not depend on those
+    /// of another.
     pub fn fork_rng(&self) -> SeededRng {
         SeededRng::new(self.with_rng(SeededRng::next_u64))
     }
@@ -231,7 +235,8 @@ impl Environment {
         }
     }
 
-    /// Checks the tables of a node at a log index: all invariants hold, and every node has the same tables there.
+    /// Checks the tables of a node at a log index: all invariants hold, and every node has the same
+    /// tables there.
     pub(crate) fn check_applied_state(&self, node: u64, image: &Image, checker: &Checker) {
         let index = image.applied.index().unwrap_or(0);
         self.trace_event("applied", node, index);
@@ -240,7 +245,9 @@ impl Environment {
         match known {
             Some((hash, first)) => {
                 if hash != image.hash() {
-                    self.record_finding(format!("nodes {first} and {node} differ at index {index}"));
+                    self.record_finding(format!(
+                        "nodes {first} and {node} differ at index {index}"
+                    ));
                 }
             }
             None => {
@@ -250,7 +257,8 @@ impl Environment {
                     watched.checks += 1;
                     watched.checks
                 };
-                // The checker follows the changes. Some states are read completely and compared with it.
+                // The checker follows the changes. Some states are read completely and compared
+                // with it.
                 if checks.is_multiple_of(FULL_CHECK_INTERVAL)
                     && Checker::read(image.tables()).ok().as_ref() != Some(checker)
                 {

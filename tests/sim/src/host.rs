@@ -1,12 +1,13 @@
 //! A simulated node: a disk that stays, and processes that start and crash on it.
 
-use crate::apply::apply;
-use crate::chance::SeededRng;
-use crate::dir::DataDir;
-use crate::disk::Disk;
-use crate::environment::{Environment, env};
-use crate::mutants::Mutant;
-use crate::net::{Port, peer_address};
+use std::convert::Infallible;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use parking_lot::{Mutex, MutexGuard};
@@ -18,22 +19,24 @@ use schednode::config::{Config, Settings};
 use schednode::keys::Keys;
 use schednode::services::Services;
 use schednode::zones::SystemZones;
-use std::convert::Infallible;
-use std::future::Future;
-use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
-use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service;
 
+use crate::apply::apply;
+use crate::chance::SeededRng;
+use crate::dir::DataDir;
+use crate::disk::Disk;
+use crate::environment::{Environment, env};
+use crate::mutants::Mutant;
+use crate::net::{Port, peer_address};
+
 /// The zone data of this machine. No seed depends on it.
 static ZONES: OnceLock<Arc<SystemZones>> = OnceLock::new();
-/// The key of all simulated clusters. The state depends on its fingerprint, so it is always the same.
+/// The key of all simulated clusters. The state depends on its fingerprint, so it is always the
+/// same.
 const CLUSTER_KEY: &str = include_str!("cluster.key");
 /// Part of the message of a failed disk.
 const DISK_FAULT_MESSAGE: &str = "input/output error";
@@ -51,7 +54,8 @@ pub struct ClusterSetup {
     pub log_keep_entries: u64,
 }
 
-/// Work in progress. Boxed, so that consensus is compiled with this crate, and not again with every test.
+/// Work in progress. Boxed, so that consensus is compiled with this crate, and not again with every
+/// test.
 pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// A node.
@@ -158,7 +162,8 @@ impl Host {
             Ok(keys) => Arc::new(keys),
             Err(e) => return env.record_finding(format!("{}: has no keys: {e}", self.name)),
         };
-        let services = Services::start(config(self.id), replica.clone(), clock, zones, keys, connect);
+        let services =
+            Services::start(config(self.id), replica.clone(), clock, zones, keys, connect);
         tokio::spawn(watch_role_and_bootstrap(env, self.id, replica.clone(), port.life.clone()));
         let routes = services.grpc();
         port.register(&client_address(self.id), ClientPortService { routes });
@@ -167,9 +172,11 @@ impl Host {
 
     fn options(self: &Arc<Self>, port: &Port, clock: Arc<Clock>) -> Options {
         let now = Arc::new(move || clock.entry_timestamp());
-        let mut options = Options::new(port.clone(), peer_address(&self.name), client_address(self.id), now);
+        let mut options =
+            Options::new(port.clone(), peer_address(&self.name), client_address(self.id), now);
         options.name.clone_from(&self.name);
-        options.initial_cluster = (1..=self.setup.nodes).map(|id| peer_address(&format!("n{id}"))).collect();
+        options.initial_cluster =
+            (1..=self.setup.nodes).map(|id| peer_address(&format!("n{id}"))).collect();
         options.snapshot_entries = self.setup.snapshot_entries;
         options.log_keep_entries = self.setup.log_keep_entries;
         options.seed = env().with_rng(SeededRng::next_u64);
@@ -184,7 +191,10 @@ impl Host {
             let env = env();
             env.log_event(format!("{}: stops itself: {}", host.name, fatal.problem));
             if !fatal.problem.contains(DISK_FAULT_MESSAGE) {
-                env.record_finding(format!("{}: a fatal failure without a fault: {}", host.name, fatal.problem));
+                env.record_finding(format!(
+                    "{}: a fatal failure without a fault: {}",
+                    host.name, fatal.problem
+                ));
             }
             host.crash();
         });
@@ -211,8 +221,14 @@ fn clock(host: &str) -> Clock {
     Clock::new(|| env().uptime(), move || Timestamp::from_millis(env().wall_ms(&host)))
 }
 
-/// Records leadership changes, and reports a failed bootstrap as a finding, unless a simulated disk fault stopped it.
-async fn watch_role_and_bootstrap(env: Arc<Environment>, node: u64, replica: Replica, life: CancellationToken) {
+/// Records leadership changes, and reports a failed bootstrap as a finding, unless a simulated disk
+/// fault stopped it.
+async fn watch_role_and_bootstrap(
+    env: Arc<Environment>,
+    node: u64,
+    replica: Replica,
+    life: CancellationToken,
+) {
     let (mut roles, mut bootstrap) = (replica.watch_role(), replica.watch_bootstrap_state());
     loop {
         {
@@ -270,7 +286,8 @@ impl Service<Request<Body>> for ClientPortService {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let premature = env().has_mutant(Mutant::AckBeforeCommit) && request.uri().path().ends_with("/Submit");
+        let premature =
+            env().has_mutant(Mutant::AckBeforeCommit) && request.uri().path().ends_with("/Submit");
         let answer = self.routes.call(request);
         Box::pin(async move {
             if !premature {

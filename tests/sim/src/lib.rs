@@ -1,7 +1,9 @@
-//! The simulation environment: virtual time, seeded randomness, disks that lose what was not synced, and a network with faults.
+//! The simulation environment: virtual time, seeded randomness, disks that lose what was not
+//! synced, and a network with faults.
 //!
-//! Nodes run the product's own crates, which take their storage, network and clock as arguments. A [`Host`] passes them simulated ones, and
-//! starts and crashes the node. The test in `tests/simulation/` adds workers, clients and faults, and checks the result.
+//! Nodes run the product's own crates, which take their storage, network and clock as arguments. A
+//! [`Host`] passes them simulated ones, and starts and crashes the node. The test in
+//! `tests/simulation/` adds workers, clients and faults, and checks the result.
 //!
 //! | file | content |
 //! |---|---|

@@ -1,16 +1,20 @@
 //! The Raft log, on a disk that loses what was not synced.
 
-use crate::dir::{DataDir, Result};
-use crate::environment::{Environment, env};
-use crate::mutants::Mutant;
-use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
-use sched_storage::{LogPosition, LogStats, LogStore, Storage, StorageError, WriteCallback, WriteFuture};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use sched_storage::{
+    LogPosition, LogStats, LogStore, Storage, StorageError, WriteCallback, WriteFuture,
+};
 use tokio::sync::{Notify, oneshot};
+
+use crate::dir::{DataDir, Result};
+use crate::environment::{Environment, env};
+use crate::mutants::Mutant;
 
 /// Time until writes reach the disk when syncs are skipped.
 const UNSYNCED_WRITE_DELAY: Duration = Duration::from_secs(30);
@@ -146,12 +150,15 @@ impl LogStore for Log {
         let mut now = self.lock_state();
         let next = now.image.next_index();
         let problem = match (entries.first(), next) {
-            (Some((first, _)), Some(next)) if *first != next => Some(format!("entry {first} after {next}")),
+            (Some((first, _)), Some(next)) if *first != next => {
+                Some(format!("entry {first} after {next}"))
+            }
             _ if entries.windows(2).any(|w| w[1].0 != w[0].0 + 1) => Some("a gap".to_owned()),
             _ => None,
         };
         let refusal =
-            now.closed_error().or(problem.map(|problem| StorageError::precondition_violated(self.dir.path(), problem)));
+            now.closed_error().or(problem
+                .map(|problem| StorageError::precondition_violated(self.dir.path(), problem)));
         if let Some(e) = refusal {
             drop(now);
             return done(Err(e));
@@ -168,11 +175,13 @@ impl LogStore for Log {
     }
 
     fn purge(&self, upto: LogPosition) -> WriteFuture {
-        self.submit_change(if self.last_purged_position().is_none_or(|purged| purged.index < upto.index) {
-            Change::Purge(upto)
-        } else {
-            Change::Append(Vec::new())
-        })
+        self.submit_change(
+            if self.last_purged_position().is_none_or(|purged| purged.index < upto.index) {
+                Change::Purge(upto)
+            } else {
+                Change::Append(Vec::new())
+            },
+        )
     }
 
     fn save_committed(&self, committed: Option<LogPosition>) -> Result<()> {
@@ -222,7 +231,11 @@ impl LogStore for Log {
     }
 
     fn damaged_entry_error(&self, index: u64, problem: &str) -> StorageError {
-        StorageError::damaged(self.dir.path(), format!("log entry {index}: {problem}"), DAMAGE_REMEDY)
+        StorageError::damaged(
+            self.dir.path(),
+            format!("log entry {index}: {problem}"),
+            DAMAGE_REMEDY,
+        )
     }
 
     fn stats(&self) -> LogStats {
@@ -241,7 +254,8 @@ async fn run_writer(log: Arc<Log>, env: Arc<Environment>) {
         }
         tokio::time::sleep(disk.sync_time()).await;
         if !log.dir.is_alive() {
-            // The machine crashed during the sync. Any prefix of the writes may have reached the disk.
+            // The machine crashed during the sync. Any prefix of the writes may have reached the
+            // disk.
             let some = env.with_rng(|chance| chance.next_below(batch.len() as u64 + 1));
             if !env.has_mutant(Mutant::FsyncSkipped) && log.dir.may_persist_pending_writes() {
                 let some = usize::try_from(some).unwrap_or(0);
@@ -251,7 +265,8 @@ async fn run_writer(log: Arc<Log>, env: Arc<Environment>) {
         }
         if disk.take_sync_failure() {
             env.log_event(format!("n{}: a sync fails", disk.node));
-            let error = StorageError::io(log.dir.path(), "sync", io::Error::other("input/output error"));
+            let error =
+                StorageError::io(log.dir.path(), "sync", io::Error::other("input/output error"));
             return log.fail_writes(batch, &error);
         }
         if env.has_mutant(Mutant::FsyncSkipped) {

@@ -1,4 +1,5 @@
-//! Faults of the product that the simulation must find, one at a time. Each is made where the product meets its environment.
+//! Faults of the product that the simulation must find, one at a time. Each is made where the
+//! product meets its environment.
 
 /// An injected fault.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

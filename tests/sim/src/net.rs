@@ -1,15 +1,9 @@
-//! Calls between hosts. A call is one exchange of HTTP messages, as gRPC makes it. Nothing below that is simulated.
+//! Calls between hosts. A call is one exchange of HTTP messages, as gRPC makes it. Nothing below
+//! that is simulated.
 //!
-//! Single calls may be lost on the way there or back, repeated, and overtake each other. Streams keep their order, stall while the link is
-//! cut, and break when that lasts, as TCP connections do.
+//! Single calls may be lost on the way there or back, repeated, and overtake each other. Streams
+//! keep their order, stall while the link is cut, and break when that lasts, as TCP connections do.
 
-use crate::body::delay_body;
-use crate::environment::{Environment, env};
-use http::{Request, Response};
-use http_body_util::{BodyExt, Full};
-use parking_lot::{Mutex, MutexGuard};
-use sched_raft::{Channel, Network, RemoteEnd};
-use sched_trust::{KeyHash, Peer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::Future;
@@ -17,6 +11,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
+
+use http::{Request, Response};
+use http_body_util::{BodyExt, Full};
+use parking_lot::{Mutex, MutexGuard};
+use sched_raft::{Channel, Network, RemoteEnd};
+use sched_trust::{KeyHash, Peer};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -24,6 +24,9 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::transport::Error;
 use tower::Service;
+
+use crate::body::delay_body;
+use crate::environment::{Environment, env};
 
 /// Streaming calls. All others have one message in each direction.
 const STREAMING_METHODS: [&str; 5] = ["Append", "AppendStream", "Snapshot", "Connect", "Logs"];
@@ -56,7 +59,11 @@ impl Port {
     /// Serves an address until the process ends.
     pub(crate) fn register<S>(&self, address: &str, service: S)
     where
-        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
+        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
+            + Clone
+            + Send
+            + Sync
+            + 'static,
         S::Future: Send,
     {
         let handler: Handler = Arc::new(move |request| {
@@ -75,7 +82,8 @@ impl Port {
     }
 }
 
-/// Returns the node that runs on a host, with the key that it would prove. Clients and workers have none.
+/// Returns the node that runs on a host, with the key that it would prove. Clients and workers have
+/// none.
 fn peer_for_host(host: &str) -> Option<Peer> {
     let node: u64 = host.strip_prefix('n')?.parse().ok()?;
     let mut key = [0; 32];
@@ -137,7 +145,8 @@ pub(crate) struct Net {
 #[derive(Default)]
 struct Inner {
     served: BTreeMap<String, (Port, Handler)>,
-    /// Links that are cut, from one host to another, by the fault that cut them. Each fault heals separately.
+    /// Links that are cut, from one host to another, by the fault that cut them. Each fault heals
+    /// separately.
     cut: BTreeMap<String, BTreeSet<(String, String)>>,
     weather: NetworkConditions,
 }
@@ -252,7 +261,10 @@ impl Connection {
     async fn exchange(self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let env = env();
         let path = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
-        let there = Link { from: self.from.host.clone(), to: self.to.split(':').next().unwrap_or_default().into() };
+        let there = Link {
+            from: self.from.host.clone(),
+            to: self.to.split(':').next().unwrap_or_default().into(),
+        };
         let back = there.reverse();
         env.trace_event(&path, hash_host_name(&there.from), hash_host_name(&there.to));
         let stream = STREAMING_METHODS.contains(&path.as_str());
@@ -283,7 +295,8 @@ impl Connection {
         let response = answer.ok_or_else(|| Status::unavailable("connection reset"))?;
         transmit(&env, &back, stream).await?;
         let (parts, body) = response.into_parts();
-        let body = if stream { delay_body(body, back, lives) } else { Body::new(body.collect().await?) };
+        let body =
+            if stream { delay_body(body, back, lives) } else { Body::new(body.collect().await?) };
         Ok(Response::from_parts(parts, body))
     }
 }
@@ -292,15 +305,25 @@ impl Connection {
 async fn transmit(env: &Environment, link: &Link, stream: bool) -> Result<(), Status> {
     let loss_permille = env.net.inner().weather.loss_permille;
     if !stream && env.with_rng(|chance| chance.chance_permille(loss_permille)) {
-        tokio::time::sleep(Duration::from_millis(env.with_rng(|chance| chance.range(50, 6_000)))).await;
+        tokio::time::sleep(Duration::from_millis(env.with_rng(|chance| chance.range(50, 6_000))))
+            .await;
         return Err(Status::unavailable("connection reset"));
     }
     tokio::time::sleep(env.random_delay()).await;
-    if env.net.wait_until_open(link).await { Ok(()) } else { Err(Status::unavailable("connection timed out")) }
+    if env.net.wait_until_open(link).await {
+        Ok(())
+    } else {
+        Err(Status::unavailable("connection timed out"))
+    }
 }
 
-/// Runs a handler on its host. It ends with the host's process, not with the caller. Returns `None` if the host has crashed.
-async fn run_handler(port: &Port, handler: &Handler, request: Request<Body>) -> Option<Response<Body>> {
+/// Runs a handler on its host. It ends with the host's process, not with the caller. Returns `None`
+/// if the host has crashed.
+async fn run_handler(
+    port: &Port,
+    handler: &Handler,
+    request: Request<Body>,
+) -> Option<Response<Body>> {
     let (sender, answer) = oneshot::channel();
     let (life, response) = (port.life.clone(), handler(request));
     tokio::spawn(async move {

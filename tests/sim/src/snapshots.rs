@@ -1,17 +1,19 @@
 //! Snapshots: one file each, durable before they are reported.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sched_storage::{
+    AppliedState, Manifest, ManifestFile, ReceivedSnapshot, SnapshotReader, SnapshotWriter,
+    Snapshots, Storage, StorageError,
+};
+use sha2::{Digest, Sha256};
+
 use crate::chance::SeededRng;
 use crate::dir::{DataDir, Result};
 use crate::environment::env;
 use crate::mutants::Mutant;
 use crate::tables::{Image, Tables};
-use bytes::Bytes;
-use sched_storage::{
-    AppliedState, Manifest, ManifestFile, ReceivedSnapshot, SnapshotReader, SnapshotWriter, Snapshots, Storage,
-    StorageError,
-};
-use sha2::{Digest, Sha256};
-use std::sync::Arc;
 
 /// Name of the only file of a snapshot.
 const FILE: &str = "TABLES";
@@ -104,7 +106,10 @@ impl Snapshots for SnapshotStore {
     fn begin_receive(&self, manifest: Manifest) -> Result<Box<dyn SnapshotWriter>> {
         self.dir.check_alive()?;
         let [file] = &manifest.files[..] else {
-            return Err(StorageError::precondition_violated(self.dir.path(), "a snapshot has one file"));
+            return Err(StorageError::precondition_violated(
+                self.dir.path(),
+                "a snapshot has one file",
+            ));
         };
         Ok(Box::new(IncomingSnapshot {
             snapshots: self.clone(),

@@ -1,13 +1,15 @@
 //! The state tables, in memory. Like those of RocksDB, writes are not synced.
 
-use crate::dir::{DataDir, Result};
-use crate::environment::env;
+use std::sync::Arc;
+
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::StorageFault;
 use sched_core::check::Checker;
 use sched_core::tables::{Change, Changes, MemTables, Pair, Table, View};
 use sched_storage::{AppliedState, LogPosition, StateStore, StateView, Storage, StorageError};
-use std::sync::Arc;
+
+use crate::dir::{DataDir, Result};
+use crate::environment::env;
 
 /// Of a thousand batches, this many reach the disk without a checkpoint.
 const FLUSHED_PERMILLE: u64 = 30;
@@ -46,14 +48,22 @@ impl Image {
         self.hash
     }
 
-    fn remove_from_hash(&mut self, table: Table, key: &[u8]) -> std::result::Result<(), StorageFault> {
+    fn remove_from_hash(
+        &mut self,
+        table: Table,
+        key: &[u8],
+    ) -> std::result::Result<(), StorageFault> {
         if let Some(old) = self.tables.get(table, key)? {
             self.hash = self.hash.wrapping_sub(hash_pair(table, key, &old));
         }
         Ok(())
     }
 
-    fn write(&mut self, changes: Changes, checker: &mut Checker) -> std::result::Result<(), StorageFault> {
+    fn write(
+        &mut self,
+        changes: Changes,
+        checker: &mut Checker,
+    ) -> std::result::Result<(), StorageFault> {
         for change in changes {
             checker.apply_change(&self.tables, &change)?;
             match &change {
@@ -91,7 +101,10 @@ impl Image {
     }
 
     /// Decodes the tables written by [`encode`](Self::encode).
-    pub(crate) fn decode(bytes: &[u8], applied: AppliedState) -> std::result::Result<Self, StorageFault> {
+    pub(crate) fn decode(
+        bytes: &[u8],
+        applied: AppliedState,
+    ) -> std::result::Result<Self, StorageFault> {
         let mut image = Self { applied, ..Self::default() };
         let mut rest = bytes;
         let mut next = || {
@@ -102,7 +115,11 @@ impl Image {
         };
         let mut changes = Vec::new();
         while let Some(number) = next() {
-            let pair = number.first().and_then(|number| Table::ALL.get(usize::from(*number))).zip(next()).zip(next());
+            let pair = number
+                .first()
+                .and_then(|number| Table::ALL.get(usize::from(*number)))
+                .zip(next())
+                .zip(next());
             let Some(((table, key), value)) = pair else {
                 return Err(StorageFault::Inconsistent("a snapshot ends early".into()));
             };
@@ -147,7 +164,10 @@ impl Tables {
         let behind = |applied: &AppliedState| applied.index() < purged.map(|purged| purged.index);
         if behind(&image.applied) {
             let Some(stored) = newest.filter(|stored| !behind(stored.applied())) else {
-                return Err(damaged_error(dir, "the tables end before the log begins, and no snapshot closes the gap"));
+                return Err(damaged_error(
+                    dir,
+                    "the tables end before the log begins, and no snapshot closes the gap",
+                ));
             };
             image = Arc::new(stored.image(dir)?);
             dir.disk.durable_data().tables = image.clone();
@@ -220,7 +240,13 @@ impl View for ImageView {
         self.0.tables.scan(table, from, to, limit)
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> ReadResult<Vec<Pair>> {
+    fn scan_back(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> ReadResult<Vec<Pair>> {
         self.0.tables.scan_back(table, from, to, limit)
     }
 }

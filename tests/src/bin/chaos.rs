@@ -1,13 +1,15 @@
-//! Fault tests with real processes: `make chaos MINUTES=N`. Prints a table and writes `target/chaos/*.json`.
+//! Fault tests with real processes: `make chaos MINUTES=N`. Prints a table and writes
+//! `target/chaos/*.json`.
 #![forbid(unsafe_code)]
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Error, Result, bail, ensure};
 use clap::Parser;
 use sched_tests::binaries;
 use sched_tests::chaos::{self, Figures, MIXES, Mix, Outcome, sandbox};
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 /// Runs fault scenarios and checks their results.
 #[derive(Parser)]
@@ -46,13 +48,18 @@ fn main() -> Result<ExitCode> {
 
 /// Runs one scenario and writes its outcome to a file.
 fn run_inside_sandbox(flags: &Flags) -> Result<ExitCode> {
-    let (mixes, seed, folder) =
-        (select_mixes(&flags.mixes)?, flags.seed.context("inside, --seed is given")?, output_folder()?);
+    let (mixes, seed, folder) = (
+        select_mixes(&flags.mixes)?,
+        flags.seed.context("inside, --seed is given")?,
+        output_folder()?,
+    );
     let [mix] = mixes.as_slice() else {
         bail!("inside, one scenario is given");
     };
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let outcome = runtime.block_on(chaos::run(mix, Duration::from_secs(flags.seconds), seed, &folder));
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let outcome =
+        runtime.block_on(chaos::run(mix, Duration::from_secs(flags.seconds), seed, &folder));
     let outcome = outcome.map_err(|error| format!("{error:#}"));
     std::fs::write(outcome_file(&folder, mix, seed), serde_json::to_vec(&outcome)?)?;
     Ok(ExitCode::SUCCESS)
@@ -62,8 +69,9 @@ fn outcome_file(folder: &Path, mix: &Mix, seed: u64) -> PathBuf {
     folder.join(format!("{}-{seed}.json", mix.name))
 }
 
-/// Runs scenarios in turn, each in its own sandbox: every one once, and then as many as fit into the given time. None is repeated
-/// after one could not run, because a fault of the set-up would come back at once.
+/// Runs scenarios in turn, each in its own sandbox: every one once, and then as many as fit into
+/// the given time. None is repeated after one could not run, because a fault of the set-up would
+/// come back at once.
 fn run_scenarios(flags: &Flags) -> Result<bool> {
     let (mixes, folder) = (select_mixes(&flags.mixes)?, output_folder()?);
     let (start, limit) = (Instant::now(), Duration::from_secs(60 * flags.minutes));
@@ -91,7 +99,8 @@ fn run_scenarios(flags: &Flags) -> Result<bool> {
         _ => "all",
     };
     let file = folder.join(format!("{name}.json"));
-    std::fs::write(&file, serde_json::to_string_pretty(&figures)?).with_context(|| file.display().to_string())?;
+    std::fs::write(&file, serde_json::to_string_pretty(&figures)?)
+        .with_context(|| file.display().to_string())?;
     println!("\n{}", figures.table());
     broken.iter().for_each(|broken| println!("BROKEN: {broken}"));
     eprintln!("written: {}", file.display());
@@ -104,7 +113,8 @@ fn run_in_new_sandbox(mix: &Mix, seed: u64, seconds: u64, folder: &Path) -> Resu
     if file.exists() {
         std::fs::remove_file(&file)?;
     }
-    let arguments = ["--mixes", mix.name, "--seed", &seed.to_string(), "--seconds", &seconds.to_string()];
+    let arguments =
+        ["--mixes", mix.name, "--seed", &seed.to_string(), "--seconds", &seconds.to_string()];
     let status = sandbox::enter(&arguments.map(str::to_owned))?;
     ensure!(status.success(), "ended with {status}, see above");
     let outcome = std::fs::read(&file).with_context(|| file.display().to_string())?;
@@ -113,7 +123,8 @@ fn run_in_new_sandbox(mix: &Mix, seed: u64, seconds: u64, folder: &Path) -> Resu
 }
 
 fn select_mixes(names: &[String]) -> Result<Vec<Mix>> {
-    let unknown: Vec<_> = names.iter().filter(|name| MIXES.iter().all(|mix| mix.name != **name)).collect();
+    let unknown: Vec<_> =
+        names.iter().filter(|name| MIXES.iter().all(|mix| mix.name != **name)).collect();
     ensure!(unknown.is_empty(), "no such scenario: {unknown:?}; --list shows them");
     let wanted = |mix: &Mix| names.is_empty() || names.iter().any(|name| name == mix.name);
     Ok(MIXES.into_iter().filter(wanted).collect())

@@ -1,14 +1,17 @@
-//! Checks saved histories again: `sched-check FILE…`. The chaos runs save the histories of failed scenarios.
+//! Checks saved histories again: `sched-check FILE…`. The chaos runs save the histories of failed
+//! scenarios.
 //!
-//! Exit status: 0 all passed, 1 violations found, 2 a file could not be read, 3 a history proves nothing.
+//! Exit status: 0 all passed, 1 violations found, 2 a file could not be read, 3 a history proves
+//! nothing.
 #![forbid(unsafe_code)]
+
+use std::io::BufReader;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Parser;
 use sched_tests::checker::{self, History, Report, Verdict};
-use std::io::BufReader;
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 /// Checks saved histories of test runs under faults.
 #[derive(Parser)]
@@ -35,7 +38,14 @@ fn main() -> ExitCode {
         match check(file) {
             Ok(report) => {
                 if arguments.json {
-                    println!("{}", serde_json::json!({ "file": file, "verdict": report.verdict(), "report": report }));
+                    println!(
+                        "{}",
+                        serde_json::json!({
+                            "file": file,
+                            "verdict": report.verdict(),
+                            "report": report,
+                        })
+                    );
                 } else {
                     println!("{}: {report}", file.display());
                 }

@@ -1,29 +1,31 @@
-//! Soak test: runs a cluster for a long time with kills and frequent snapshots (`make soak`). Prints a table and writes
-//! `target/soak.json`.
+//! Soak test: runs a cluster for a long time with kills and frequent snapshots (`make soak`).
+//! Prints a table and writes `target/soak.json`.
 #![forbid(unsafe_code)]
+
+use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Parser;
 use sched_tests::binaries;
 use sched_tests::load::soak::{self, ResourceSample, SoakResult};
 use sched_tests::wait::run_until_signal;
-use std::process::ExitCode;
-use std::time::Duration;
 
 /// Maximum growth of resident memory after the warm-up, in percent of its mean per hour.
 const RESIDENT_SLOPE_MAX: f64 = 2.0;
-/// The same for open files. Flushes and compactions move their number by a third, so its range says nothing about leaks. One file for each
-/// kill would be over 40 % an hour.
+/// The same for open files. Flushes and compactions move their number by a third, so its range says
+/// nothing about leaks. One file for each kill would be over 40 % an hour.
 const FILES_SLOPE_MAX: f64 = 10.0;
-/// Maximum ratio between the largest and smallest size of the data folder: logs are purged and tables compacted in steps.
+/// Maximum ratio between the largest and smallest size of the data folder: logs are purged and
+/// tables compacted in steps.
 const DISK_RATIO_MAX: f64 = 3.0;
 
-/// Shortest run whose slopes can be judged by the hour. Memory wanders by some MiB, and the number of
-/// open files by a third, which a shorter run would take for growth.
+/// Shortest run whose slopes can be judged by the hour. Memory wanders by some MiB, and the number
+/// of open files by a third, which a shorter run would take for growth.
 const LONG_RUN_MINUTES: u64 = 60;
-/// Maximum growth of resident memory in a short run, in bytes for each run of a task. In 18 minutes,
-/// that is twice the 10 MiB by which memory wanders. It finds a leaked record, and also a leak for
-/// each snapshot or kill that amounts to as much.
+/// Maximum growth of resident memory in a short run, in bytes for each run of a task. In 18
+/// minutes, that is twice the 10 MiB by which memory wanders. It finds a leaked record, and also a
+/// leak for each snapshot or kill that amounts to as much.
 const RESIDENT_BYTES_PER_RUN_MAX: f64 = 250.0;
 /// Maximum ratio between the largest and smallest number of open files in a short run.
 const FILES_RATIO_MAX: f64 = 2.0;
@@ -34,7 +36,8 @@ type Row = (&'static str, String, String, bool);
 /// Runs a cluster for a long time and looks for leaks.
 #[derive(Parser)]
 struct Flags {
-    /// Length of the run in minutes. Below an hour, only larger leaks are found; below 18 minutes, the warm-up counts as one.
+    /// Length of the run in minutes. Below an hour, only larger leaks are found; below 18 minutes,
+    /// the warm-up counts as one.
     #[arg(long, default_value_t = 100)]
     minutes: u64,
 }
@@ -46,8 +49,10 @@ async fn main() -> Result<ExitCode> {
 
 async fn run(flags: Flags) -> Result<ExitCode> {
     let soaked = soak::soak(Duration::from_secs(60 * flags.minutes)).await?;
-    let file = binaries::folder()?.parent().context("the build folder has a parent")?.join("soak.json");
-    std::fs::write(&file, serde_json::to_vec(&soaked)?).with_context(|| file.display().to_string())?;
+    let file =
+        binaries::folder()?.parent().context("the build folder has a parent")?.join("soak.json");
+    std::fs::write(&file, serde_json::to_vec(&soaked)?)
+        .with_context(|| file.display().to_string())?;
     eprintln!("written: {}", file.display());
     Ok(if print_table(&soaked, flags.minutes) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -61,7 +66,12 @@ fn judge_long_run(soaked: &SoakResult) -> [Row; 2] {
         (what, format!("grows by at most {limit} % an hour"), measured, slope <= limit)
     };
     [
-        growth("resident memory of the node that is never killed", RESIDENT_SLOPE_MAX, "MiB", |look| look.resident_mib),
+        growth(
+            "resident memory of the node that is never killed",
+            RESIDENT_SLOPE_MAX,
+            "MiB",
+            |look| look.resident_mib,
+        ),
         growth("its open files", FILES_SLOPE_MAX, "files", |look| look.files as f64),
     ]
 }
@@ -88,10 +98,12 @@ fn judge_short_run(soaked: &SoakResult) -> [Row; 2] {
 
 /// Prints the table and returns whether all limits were kept.
 fn print_table(soaked: &SoakResult, minutes: u64) -> bool {
-    let [memory, files] = if minutes < LONG_RUN_MINUTES { judge_short_run(soaked) } else { judge_long_run(soaked) };
+    let [memory, files] =
+        if minutes < LONG_RUN_MINUTES { judge_short_run(soaked) } else { judge_long_run(soaked) };
     let disk = soaked.range(|look| look.disk_mib);
     println!(
-        "{} minutes, {} kills, {} snapshots; {} one-shots acknowledged, {} calls failed; {} runs kept as finished, {} as failed",
+        "{} minutes, {} kills, {} snapshots; {} one-shots acknowledged, {} calls failed; {} runs \
+         kept as finished, {} as failed",
         (soaked.looks.last().map_or(0.0, |look| look.at_s) / 60.0).round(),
         soaked.kills,
         soaked.snapshots,
@@ -109,8 +121,18 @@ fn print_table(soaked: &SoakResult, minutes: u64) -> bool {
             format!("{:.1} to {:.1} MiB", disk.0, disk.1),
             disk.1 <= disk.0 * DISK_RATIO_MAX,
         ),
-        ("calls that failed in 30 s", "0".to_owned(), soaked.failed.to_string(), soaked.failed == 0),
-        ("runs that failed", "0".to_owned(), soaked.runs_failed.to_string(), soaked.runs_failed == 0),
+        (
+            "calls that failed in 30 s",
+            "0".to_owned(),
+            soaked.failed.to_string(),
+            soaked.failed == 0,
+        ),
+        (
+            "runs that failed",
+            "0".to_owned(),
+            soaked.runs_failed.to_string(),
+            soaked.runs_failed == 0,
+        ),
         (
             "violations in calls of jobs",
             "0".to_owned(),

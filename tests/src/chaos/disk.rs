@@ -1,13 +1,17 @@
-//! A file system for each node, in an image file. It can be full, and it can lose power and all unsynced data.
+//! A file system for each node, in an image file. It can be full, and it can lose power and all
+//! unsynced data.
 
-use super::net::run_tool;
-use anyhow::{Context, Result};
-use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Size of the image. XFS needs at least 300 MiB. The file is sparse, so it takes only what is written.
+use anyhow::{Context, Result};
+use rustix::fs::{FallocateFlags, fallocate};
+
+use super::net::run_tool;
+
+/// Size of the image. XFS needs at least 300 MiB. The file is sparse, so it takes only what is
+/// written.
 const SIZE_BYTES: u64 = 3 << 30;
 /// Free space left on a full disk: less than any write of a node.
 const FULL_DISK_FREE_BYTES: u64 = 64 << 10;
@@ -83,12 +87,13 @@ impl Disk {
         let mut size = balloon.metadata()?.len();
         let mut most = u64::MAX;
         loop {
-            let more = self.free_bytes()?.saturating_sub(left_bytes.max(FULL_DISK_FREE_BYTES)).min(most);
+            let more =
+                self.free_bytes()?.saturating_sub(left_bytes.max(FULL_DISK_FREE_BYTES)).min(most);
             if more <= FULL_DISK_FREE_BYTES {
                 return Ok(());
             }
-            // The node also writes, and the file system reserves some space: the allocation may fail despite enough free space. Retry with
-            // less, then allocate the rest.
+            // The node also writes, and the file system reserves some space: the allocation may
+            // fail despite enough free space. Retry with less, then allocate the rest.
             match fallocate(&balloon, FallocateFlags::empty(), size, more) {
                 Ok(()) => size += more,
                 Err(_) => most = more / 8 * 7,

@@ -1,15 +1,17 @@
 //! Fault injection, with evidence that each fault took place.
 
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use tokio::time::Instant;
+
 use super::net::Link;
 use super::watch;
 use super::world::{Death, World};
 use crate::checker::{self, Evidence, EvidenceKind, Fault, FaultKind};
 use crate::{eventually, procfs};
-use anyhow::{Context, Result, ensure};
-use std::os::unix::process::ExitStatusExt;
-use std::process::ExitStatus;
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// Longest time for a process to end after a kill or a disk failure.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -39,13 +41,21 @@ impl World {
         let latest = self.faults.iter().rev().take(4).map(|fault| {
             let ago_ms = now_ms - fault.applied_at_ms;
             let healed = fault.healed_at_ms.map(|at_ms| now_ms - at_ms);
-            format!("{:?} of {} {ago_ms} ms ago, healed {healed:?} ms ago", fault.kind, fault.target)
+            format!(
+                "{:?} of {} {ago_ms} ms ago, healed {healed:?} ms ago",
+                fault.kind, fault.target
+            )
         });
         format!("newest faults: {}", latest.collect::<Vec<_>>().join("; "))
     }
 
     /// Records evidence of a fault.
-    pub(super) fn record_evidence(&mut self, fault: FaultId, kind: EvidenceKind, detail: impl Into<String>) {
+    pub(super) fn record_evidence(
+        &mut self,
+        fault: FaultId,
+        kind: EvidenceKind,
+        detail: impl Into<String>,
+    ) {
         let at_ms = self.clock.now_ms();
         self.faults[fault.0].evidence.push(Evidence { at_ms, kind, detail: detail.into() });
     }
@@ -57,15 +67,21 @@ impl World {
 
     /// Returns the names of nodes, for display.
     pub(super) fn node_names(&self, nodes: &[usize]) -> String {
-        let names: Vec<&str> = nodes.iter().map(|node| self.cluster.nodes[*node].name.as_str()).collect();
+        let names: Vec<&str> =
+            nodes.iter().map(|node| self.cluster.nodes[*node].name.as_str()).collect();
         names.join(",")
     }
 
-    /// Kills the machines of nodes: daemons, supervisors and commands. `leader` is the leader before that.
+    /// Kills the machines of nodes: daemons, supervisors and commands. `leader` is the leader
+    /// before that.
     ///
     /// # Errors
     /// A node does not run, or does not end.
-    pub(super) async fn kill(&mut self, nodes: &[usize], leader: usize) -> Result<(FaultId, Instant)> {
+    pub(super) async fn kill(
+        &mut self,
+        nodes: &[usize],
+        leader: usize,
+    ) -> Result<(FaultId, Instant)> {
         let at_ms = self.clock.now_ms();
         let killed = self.kill_daemons(nodes).await?;
         for node in nodes {
@@ -82,7 +98,11 @@ impl World {
     pub(super) fn kill_survivors(&mut self, node: usize) -> Result<()> {
         let from_ms = self.clock.now_ms();
         procfs::kill_survivors(&self.cluster.nodes[node].data)?;
-        self.deaths.push(checker::Death { worker: self.node_names(&[node]), from_ms, to_ms: self.clock.now_ms() });
+        self.deaths.push(checker::Death {
+            worker: self.node_names(&[node]),
+            from_ms,
+            to_ms: self.clock.now_ms(),
+        });
         Ok(())
     }
 
@@ -181,7 +201,11 @@ impl World {
         let packets = self.network.cut_packets()?;
         // Without dropped packets there was no partition, and the history is rejected.
         if packets > 0 {
-            self.record_evidence(fault, EvidenceKind::TrafficBlocked, format!("{packets} packets dropped"));
+            self.record_evidence(
+                fault,
+                EvidenceKind::TrafficBlocked,
+                format!("{packets} packets dropped"),
+            );
         }
         self.network.heal()?;
         self.cluster.wait_until_ready().await?;
@@ -195,18 +219,24 @@ impl World {
     /// The node does not read the new time.
     pub(super) async fn set_clock(&mut self, node: usize, ahead_ms: i64) -> Result<FaultId> {
         let before = self.shims[node].clock_reads()?;
-        let fault = self.begin_fault(FaultKind::ClockJump, format!("{} by {ahead_ms} ms", self.node_names(&[node])));
+        let fault = self.begin_fault(
+            FaultKind::ClockJump,
+            format!("{} by {ahead_ms} ms", self.node_names(&[node])),
+        );
         self.shims[node].set_clock(ahead_ms)?;
         let (shim, running) = (&self.shims[node], self.cluster.nodes[node].api_as_member()?);
-        let (reads, says) = eventually("the node reads the other clock", EVIDENCE_TIMEOUT, async || {
-            let reads = shim.clock_reads()? - before;
-            ensure!(reads > 0, "it has not read its wall clock");
-            Ok((reads, watch::local_status(&mut running.clone()).await?.now_unix_ms))
-        })
-        .await?;
+        let (reads, says) =
+            eventually("the node reads the other clock", EVIDENCE_TIMEOUT, async || {
+                let reads = shim.clock_reads()? - before;
+                ensure!(reads > 0, "it has not read its wall clock");
+                Ok((reads, watch::local_status(&mut running.clone()).await?.now_unix_ms))
+            })
+            .await?;
         // A leader does not use its wall clock: it continues from the time at which its term began.
         let off = says - self.clock.now_ms();
-        let detail = format!("{reads} reads of the changed clock; the node reports a time that is {off} ms off");
+        let detail = format!(
+            "{reads} reads of the changed clock; the node reports a time that is {off} ms off"
+        );
         self.record_evidence(fault, EvidenceKind::ClockOffset, detail);
         Ok(fault)
     }

@@ -1,11 +1,13 @@
 //! Results of the scenarios, as a table of the project's promises and as JSON.
 
-use crate::checker::{self, Report, Verdict, ViolationClass};
-use crate::stats::Samples;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::checker::{self, Report, Verdict, ViolationClass};
+use crate::stats::Samples;
 
 /// Result of a scenario.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -96,16 +98,29 @@ impl Figures {
         let total = self.total();
         let zero = |what, classes: &[ViolationClass], of: String| {
             let count = self.count_violations(classes);
-            Row { what, promised: "0".to_owned(), measured: format!("{count} of {of}"), kept: count == 0 }
+            Row {
+                what,
+                promised: "0".to_owned(),
+                measured: format!("{count} of {of}"),
+                kept: count == 0,
+            }
         };
         let mut rows = vec![
-            zero("acknowledged calls lost", &[ViolationClass::LostAcknowledgement], total.acknowledged.to_string()),
+            zero(
+                "acknowledged calls lost",
+                &[ViolationClass::LostAcknowledgement],
+                total.acknowledged.to_string(),
+            ),
             zero(
                 "occurrences missed, early, orphan",
                 &[ViolationClass::Missed, ViolationClass::Early, ViolationClass::Orphan],
                 total.occurrences.to_string(),
             ),
-            zero("at-most-once double starts", &[ViolationClass::Doubled], total.at_most_once.to_string()),
+            zero(
+                "at-most-once double starts",
+                &[ViolationClass::Doubled],
+                total.at_most_once.to_string(),
+            ),
             zero(
                 "overlap of at-least-once runs not flagged; false successes",
                 &[ViolationClass::UnflaggedOverlap, ViolationClass::FalseSuccess],
@@ -131,9 +146,11 @@ impl Figures {
             ),
         ];
         rows.extend(self.leaderless_rows());
-        rows.extend(self.max_duration_row("at-least-once run started again after its worker died", 12_000, |o| {
-            o.restarted_ms.clone()
-        }));
+        rows.extend(self.max_duration_row(
+            "at-least-once run started again after its worker died",
+            12_000,
+            |o| o.restarted_ms.clone(),
+        ));
         rows.extend(self.max_duration_row("the same, when the leader died with it", 15_000, |o| {
             o.restarted_with_leader_ms.clone()
         }));
@@ -146,7 +163,9 @@ impl Figures {
                 total.after_heal_ms_max
             ),
         ));
-        rows.extend(self.max_duration_row("serving after a power cut of all nodes", 10_000, |o| o.serving_ms.clone()));
+        rows.extend(self.max_duration_row("serving after a power cut of all nodes", 10_000, |o| {
+            o.serving_ms.clone()
+        }));
         rows.extend(self.damage_row());
         rows
     }
@@ -164,7 +183,9 @@ impl Figures {
         }
         let each: Vec<String> = by_fault
             .iter()
-            .map(|(fault, samples)| format!("{fault} {}: p50 {:.0}", samples.len(), samples.summary().p50_ms))
+            .map(|(fault, samples)| {
+                format!("{fault} {}: p50 {:.0}", samples.len(), samples.summary().p50_ms)
+            })
             .collect();
         let summary = all.summary();
         vec![Row {
@@ -177,11 +198,17 @@ impl Figures {
                 summary.count,
                 each.join(", ")
             ),
-            kept: summary.count < PERCENTILE_SAMPLES_MIN || (summary.p50_ms <= 1000.0 && summary.p99_ms <= 2000.0),
+            kept: summary.count < PERCENTILE_SAMPLES_MIN
+                || (summary.p50_ms <= 1000.0 && summary.p99_ms <= 2000.0),
         }]
     }
 
-    fn max_duration_row(&self, what: &'static str, limit_ms: u64, of: impl Fn(&Outcome) -> Vec<u64>) -> Option<Row> {
+    fn max_duration_row(
+        &self,
+        what: &'static str,
+        limit_ms: u64,
+        of: impl Fn(&Outcome) -> Vec<u64>,
+    ) -> Option<Row> {
         let samples = self.samples(of);
         let summary = samples.summary();
         (!samples.is_empty()).then(|| Row {
@@ -202,7 +229,8 @@ impl Figures {
         for (end, count) in self.outcomes.iter().flat_map(|outcome| &outcome.damages) {
             *by_end.entry(end).or_default() += count;
         }
-        let ends: Vec<String> = by_end.iter().map(|(end, count)| format!("{count} {end}")).collect();
+        let ends: Vec<String> =
+            by_end.iter().map(|(end, count)| format!("{count} {end}")).collect();
         let wrong = self
             .outcomes
             .iter()
@@ -210,7 +238,9 @@ impl Figures {
             .any(|outcome| !outcome.wrongs.is_empty());
         (!by_end.is_empty()).then(|| Row {
             what: "bit flips and truncations on a minority",
-            promised: "no wrong answer, no crash loop; the node stops itself and says how to replace it".to_owned(),
+            promised: "no wrong answer, no crash loop; the node stops itself and says how to \
+                       replace it"
+                .to_owned(),
             measured: format!("{}: {}", by_end.values().sum::<u64>(), ends.join(", ")),
             kept: !wrong,
         })

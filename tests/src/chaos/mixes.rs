@@ -8,15 +8,17 @@ mod network;
 mod nodes;
 mod power;
 
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use tokio::time::Instant;
+
 use super::figures::Outcome;
 use super::workload::Rates;
 use super::world::{self, Setting, World};
 use crate::checker::{self, FaultKind};
-use anyhow::{Context, Result};
-use std::collections::BTreeMap;
-use std::path::Path;
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// Longest time for a scenario to finish after its load.
 const TIMEOUT: Duration = Duration::from_secs(240);
@@ -68,7 +70,8 @@ pub const MIXES: [Mix; 10] = [
     },
     Mix {
         name: "partition",
-        about: "five nodes: the leader alone, halves, one-way, a ring, two groups with one node in common",
+        about: "five nodes: the leader alone, halves, one-way, a ring, two groups with one node \
+                in common",
         intended: &[FaultKind::Partition],
         setting: SETTING_WITH_FIVE_NODES,
     },
@@ -110,13 +113,17 @@ pub const MIXES: [Mix; 10] = [
     },
 ];
 
-/// Runs a scenario with a load of this length. If it fails, writes its history and logs to a folder.
+/// Runs a scenario with a load of this length. If it fails, writes its history and logs to a
+/// folder.
 ///
 /// # Errors
-/// The machine lacks something, or the cluster did not recover from a fault. Violations are in the outcome.
+/// The machine lacks something, or the cluster did not recover from a fault. Violations are in the
+/// outcome.
 pub async fn run(mix: &Mix, length: Duration, seed: u64, folder: &Path) -> Result<Outcome> {
     let start = Instant::now();
-    let mut world = World::new(mix.setting, length, seed).await.with_context(|| format!("{}: the start", mix.name))?;
+    let mut world = World::new(mix.setting, length, seed)
+        .await
+        .with_context(|| format!("{}: the start", mix.name))?;
     let driven = tokio::time::timeout(length + TIMEOUT, async {
         while world.has_time_for_fault() {
             inject_next_fault(mix, &mut world).await?;
@@ -128,7 +135,11 @@ pub async fn run(mix: &Mix, length: Duration, seed: u64, folder: &Path) -> Resul
         Ok(driven) => driven,
         Err(error) => {
             world.save_logs(folder, mix.name)?;
-            return Err(error.context(format!("logs are in {}; {}", folder.display(), world.describe_last_faults())));
+            return Err(error.context(format!(
+                "logs are in {}; {}",
+                folder.display(),
+                world.describe_last_faults()
+            )));
         }
     };
     let report = checker::check(&history);

@@ -1,10 +1,12 @@
-//! A network with one namespace per node, connected by a bridge. Faults affect packets in the receiver's namespace, where they are counted.
+//! A network with one namespace per node, connected by a bridge. Faults affect packets in the
+//! receiver's namespace, where they are counted.
 
-use anyhow::{Context, Result, bail, ensure};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, bail, ensure};
 
 /// Address of the bridge, through which the test reaches the nodes, and the nodes its proxies.
 pub(super) const BRIDGE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 254);
@@ -78,7 +80,10 @@ impl Network {
             let mut rules = "*filter\n:LOSE - [0:0]\n".to_owned();
             // All packets: those through a proxy have the proxy's address.
             if share > 0.0 {
-                writeln!(rules, "-A LOSE -i eth0 -m statistic --mode random --probability {share:.4} -j DROP")?;
+                writeln!(
+                    rules,
+                    "-A LOSE -i eth0 -m statistic --mode random --probability {share:.4} -j DROP"
+                )?;
             }
             rules.push_str("COMMIT\n");
             add_firewall_rules(to, &rules)?;
@@ -90,7 +95,12 @@ impl Network {
     ///
     /// # Errors
     /// The firewall rejects the rule.
-    pub(super) fn divert(&self, node: usize, from: (Ipv4Addr, u16), to: (Ipv4Addr, u16)) -> Result<()> {
+    pub(super) fn divert(
+        &self,
+        node: usize,
+        from: (Ipv4Addr, u16),
+        to: (Ipv4Addr, u16),
+    ) -> Result<()> {
         let rule = format!(
             "*nat\n-A OUTPUT -p tcp -d {} --dport {} -j DNAT --to-destination {}:{}\nCOMMIT\n",
             from.0, from.1, to.0, to.1

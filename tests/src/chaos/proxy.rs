@@ -1,13 +1,14 @@
-//! A TCP proxy per directed link that delays data. The kernel of the test machines has no delay of its own.
+//! A TCP proxy per directed link that delays data. The kernel of the test machines has no delay of
+//! its own.
 
-use super::net::{self, BRIDGE_ADDRESS, Link, Network};
-use anyhow::{Context, Result};
-use rand::Rng;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use anyhow::{Context, Result};
+use rand::Rng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -15,7 +16,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
-/// Maximum number of delayed chunks per connection and direction. Beyond it, the proxy stops reading.
+use super::net::{self, BRIDGE_ADDRESS, Link, Network};
+
+/// Maximum number of delayed chunks per connection and direction. Beyond it, the proxy stops
+/// reading.
 const DELAYED_CHUNKS_MAX: usize = 1024;
 /// Maximum chunk size.
 const CHUNK_BYTES: usize = 16 * 1024;
@@ -49,7 +53,8 @@ impl Proxies {
         let links = (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to)));
         for (from, to) in links.filter(|link: &Link| link.0 != link.1) {
             for port in ports {
-                let listener = TcpListener::bind((BRIDGE_ADDRESS, 0)).await.context("a port for a proxy")?;
+                let listener =
+                    TcpListener::bind((BRIDGE_ADDRESS, 0)).await.context("a port for a proxy")?;
                 let own = listener.local_addr()?.port();
                 network.divert(from, (net::address(to), *port), (BRIDGE_ADDRESS, own))?;
                 let target = SocketAddr::new(IpAddr::V4(net::address(to)), *port);
@@ -83,7 +88,8 @@ async fn serve(listener: TcpListener, target: SocketAddr, orders: Arc<DelayContr
     for number in 0_u64.. {
         let Ok((near, _)) = listener.accept().await else { return };
         connections.retain(|_, pump: &mut AbortOnDrop| !pump.0.is_finished());
-        connections.insert(number, AbortOnDrop(tokio::spawn(connect(near, target, orders.clone()))));
+        connections
+            .insert(number, AbortOnDrop(tokio::spawn(connect(near, target, orders.clone()))));
     }
 }
 
@@ -118,7 +124,8 @@ async fn copy_with_delay(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, orders
         while let Ok(count) = from.read(&mut buffer).await
             && count > 0
         {
-            let (delay, jitter) = (orders.delay_ms.load(Ordering::Relaxed), orders.jitter_ms.load(Ordering::Relaxed));
+            let (delay, jitter) =
+                (orders.delay_ms.load(Ordering::Relaxed), orders.jitter_ms.load(Ordering::Relaxed));
             let wait = delay + rand::rng().random_range(0..=jitter);
             if wait > 0 {
                 orders.held_bytes.fetch_add(count as u64, Ordering::Relaxed);

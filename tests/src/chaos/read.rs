@@ -1,13 +1,15 @@
 //! Reads the state of a single node.
 
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result};
+use sched_core::jobs::APP_LABEL;
+use sched_proto::{metadata, v1};
+
 use super::recorder::Clock;
 use super::workload::CALLS_PREFIX;
 use crate::Node;
 use crate::checker::{Replica, StoredRun, StoredTask};
-use anyhow::{Context, Result};
-use sched_core::jobs::APP_LABEL;
-use sched_proto::{metadata, v1};
-use std::collections::BTreeMap;
 
 /// Entries per page.
 const PAGE_SIZE: u32 = 1000;
@@ -36,7 +38,8 @@ async fn tasks(node: &Node) -> Result<BTreeMap<u64, StoredTask>> {
     let mut found = BTreeMap::new();
     let mut cursor = String::new();
     loop {
-        let request = v1::ListTasksRequest { limit: PAGE_SIZE, cursor, ..v1::ListTasksRequest::default() };
+        let request =
+            v1::ListTasksRequest { limit: PAGE_SIZE, cursor, ..v1::ListTasksRequest::default() };
         let reply = node.api().list_tasks(request).await?.into_inner();
         for task in reply.tasks {
             let state = strip_enum_prefix(task.state().as_str_name(), "TASK_STATE_");
@@ -73,7 +76,8 @@ async fn ledger(node: &Node, id: u64) -> Result<Vec<(i64, i64)>> {
 async fn runs(node: &Node, tasks: &mut BTreeMap<u64, StoredTask>) -> Result<()> {
     let mut cursor = String::new();
     loop {
-        let request = v1::ListRunsRequest { limit: PAGE_SIZE, cursor, ..v1::ListRunsRequest::default() };
+        let request =
+            v1::ListRunsRequest { limit: PAGE_SIZE, cursor, ..v1::ListRunsRequest::default() };
         // Read this node's own state, not the leader's.
         let mut request = tonic::Request::new(request);
         metadata::set_local_read(request.metadata_mut());
@@ -93,7 +97,8 @@ async fn runs(node: &Node, tasks: &mut BTreeMap<u64, StoredTask>) -> Result<()> 
 }
 
 fn to_stored_run(run: &v1::Run, id: v1::RunId) -> StoredRun {
-    let token = |attempt: &v1::Attempt| format!("{}.{}", attempt.token_index, attempt.token_position);
+    let token =
+        |attempt: &v1::Attempt| format!("{}.{}", attempt.token_index, attempt.token_position);
     let succeeded = |attempt: &&v1::Attempt| attempt.ended() == v1::AttemptEnd::Success;
     StoredRun {
         run: format!("{}:{}", id.task, id.number),

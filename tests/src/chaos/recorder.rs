@@ -1,20 +1,23 @@
 //! Records the start and end of each task process, outside the cluster and unaffected by faults.
 
-use crate::checker::Process;
-use crate::share;
-use anyhow::{Context, Result, ensure};
-use parking_lot::{Mutex, MutexGuard};
-use rustix::time::{ClockId, clock_gettime};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use parking_lot::{Mutex, MutexGuard};
+use rustix::time::{ClockId, clock_gettime};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Clock of a history: reads the system time once and is monotonic from there. Processes that report to the recorder use the same clock.
+use crate::checker::Process;
+use crate::share;
+
+/// Clock of a history: reads the system time once and is monotonic from there. Processes that
+/// report to the recorder use the same clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     wall_us: i64,
@@ -74,7 +77,8 @@ impl Recorder {
     /// # Errors
     /// The socket cannot be created.
     pub(super) fn bind(socket: PathBuf, clock: Clock) -> Result<Self> {
-        let listener = UnixListener::bind(&socket).with_context(|| format!("socket {}", socket.display()))?;
+        let listener =
+            UnixListener::bind(&socket).with_context(|| format!("socket {}", socket.display()))?;
         share::allow_command_access(&socket)?;
         let (counted, count) = watch::channel(0);
         let heard = Arc::new(RecorderState {

@@ -1,8 +1,9 @@
 //! Network, mount and process namespaces for one scenario. Everything in them ends with it.
 
-use anyhow::{Context, Result, bail};
 use std::path::Path;
 use std::process::{Command, ExitStatus};
+
+use anyhow::{Context, Result, bail};
 
 /// Environment variable that is set inside the sandbox.
 const SANDBOX_VARIABLE: &str = "CHAOS_SANDBOX";
@@ -53,12 +54,21 @@ pub fn check_requirements() -> Result<()> {
 /// The program cannot be started.
 pub fn enter(arguments: &[String]) -> Result<ExitStatus> {
     let program = std::env::current_exe().context("the path of the running program")?;
-    // A shell is the first process of the namespace, because it reaps orphaned processes. It mounts a private /run for the names of network
-    // namespaces and the mounts of disks.
+    // A shell is the first process of the namespace, because it reaps orphaned processes. It mounts
+    // a private /run for the names of network namespaces and the mounts of disks.
     let script = r#"mount -t tmpfs -o mode=755 chaos /run && mkdir -p /run/netns && "$@"; exit $?"#;
     let mut command = Command::new("unshare");
     command
-        .args(["--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child", "--propagation", "private"])
+        .args([
+            "--net",
+            "--mount",
+            "--pid",
+            "--fork",
+            "--mount-proc",
+            "--kill-child",
+            "--propagation",
+            "private",
+        ])
         .args(["--", "/bin/sh", "-c", script, "sandbox"])
         .arg(program)
         .args(arguments)

@@ -1,13 +1,15 @@
 //! Fakes the wall clock and sync errors for one node, with a preloaded library.
 
-use anyhow::{Context, Result};
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// Sources, compiled at the start of a scenario. Any machine that can build the project has a C compiler.
+use anyhow::{Context, Result};
+
+/// Sources, compiled at the start of a scenario. Any machine that can build the project has a C
+/// compiler.
 const SHIM_SOURCE: &str = include_str!("tools/shim.c");
 const WITNESS_SOURCE: &str = include_str!("tools/witness.c");
 
@@ -64,14 +66,18 @@ impl Shim {
     /// # Errors
     /// The file cannot be created.
     pub fn new(path: PathBuf) -> Result<Self> {
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
+        let file =
+            OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
         file.set_len(32)?;
         Ok(Self { path, file })
     }
 
     /// Returns the environment variables for the node.
     pub fn environment(&self, library: &Path) -> Vec<(String, PathBuf)> {
-        vec![("CHAOS_SHIM".to_owned(), self.path.clone()), ("LD_PRELOAD".to_owned(), library.to_owned())]
+        vec![
+            ("CHAOS_SHIM".to_owned(), self.path.clone()),
+            ("LD_PRELOAD".to_owned(), library.to_owned()),
+        ]
     }
 
     /// Sets the wall clock ahead by this many milliseconds, or back if negative.

@@ -1,9 +1,10 @@
 //! Load on the cluster during faults, with the answers.
 
-use super::recorder::{Clock, Recorder};
-use super::shim::Tools;
-use crate::checker::{Answer, Call, Delivery, Operation, Plan, Reply, SubmittedTask};
-use crate::{Cluster, tasks};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -12,15 +13,17 @@ use sched_client::{Client, ClientError, Options};
 use sched_core::ids::TaskRef;
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// Key prefix of tasks that exist only for the calls on them. They are checked as calls, not as tasks.
+use super::recorder::{Clock, Recorder};
+use super::shim::Tools;
+use crate::checker::{Answer, Call, Delivery, Operation, Plan, Reply, SubmittedTask};
+use crate::{Cluster, tasks};
+
+/// Key prefix of tasks that exist only for the calls on them. They are checked as calls, not as
+/// tasks.
 pub(super) const CALLS_PREFIX: &str = "call-";
 /// Key prefix of tasks whose runs outlast the lease of a session.
 pub(super) const LONG_LEASE_PREFIX: &str = "lasting-";
@@ -30,7 +33,8 @@ const LONG_LEASE_RUN_TIME: Duration = Duration::from_secs(20);
 const RETAINED_RUNS: u32 = 100_000;
 /// A day: later than the end of any scenario.
 const FAR_FUTURE_MS: i64 = 24 * 3600 * 1000;
-/// Deadline of calls: longer than an election and shorter than some faults, so that both kinds of answers occur.
+/// Deadline of calls: longer than an election and shorter than some faults, so that both kinds of
+/// answers occur.
 const DEADLINE: Duration = Duration::from_secs(8);
 /// Calls per caller on one task. Few, so that the linearizability search stays short.
 const CALLS_PER_TASK: u32 = 8;
@@ -52,7 +56,8 @@ pub(super) struct Rates {
 
 impl Rates {
     /// Rates for three nodes on two cores.
-    pub(super) const DEFAULT: Self = Self { periodic: 20, one_shots: 12.0, submits: 250.0, long: 1.0, callers: 3 };
+    pub(super) const DEFAULT: Self =
+        Self { periodic: 20, one_shots: 12.0, submits: 250.0, long: 1.0, callers: 3 };
 }
 
 /// Calls and answers so far.
@@ -83,7 +88,8 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    /// Submits the periodic tasks, whose last occurrence is before `until_ms`, and starts the callers.
+    /// Submits the periodic tasks, whose last occurrence is before `until_ms`, and starts the
+    /// callers.
     ///
     /// # Errors
     /// A periodic task was not accepted, although there is no fault yet.
@@ -141,7 +147,11 @@ impl Workload {
 impl Shared {
     /// Makes every other task at-most-once, if nodes support that.
     fn delivery(&self, number: u64) -> Delivery {
-        if number.is_multiple_of(2) || !self.at_most_once { Delivery::AtLeastOnce } else { Delivery::AtMostOnce }
+        if number.is_multiple_of(2) || !self.at_most_once {
+            Delivery::AtLeastOnce
+        } else {
+            Delivery::AtMostOnce
+        }
     }
 
     fn record_task(&self, task: SubmittedTask) {
@@ -159,7 +169,8 @@ impl Shared {
         hold: Duration,
         delivery: Delivery,
     ) -> v1::TaskSpec {
-        let mut task = tasks::task(form, tasks::command(self.recorder.argv(&self.witness, key, hold, 0)));
+        let mut task =
+            tasks::task(form, tasks::command(self.recorder.argv(&self.witness, key, hold, 0)));
         task.name = Some(key.to_owned());
         let delivery = match delivery {
             Delivery::AtLeastOnce => "at-least-once",
@@ -187,7 +198,12 @@ impl Shared {
             every_ms: every_ms.unsigned_abs(),
             anchor_unix_ms: Some(first_ms),
         });
-        let mut task = self.recorded_task_spec(&key, form, Duration::from_millis(u64::from(number % 3) * 20), delivery);
+        let mut task = self.recorded_task_spec(
+            &key,
+            form,
+            Duration::from_millis(u64::from(number % 3) * 20),
+            delivery,
+        );
         task.bounds = Some(v1::Bounds {
             not_before_unix_ms: Some(first_ms),
             until_unix_ms: Some(until_ms),
@@ -214,7 +230,13 @@ impl Shared {
         // The task still runs if it is accepted late.
         task.policy.push(v1::Param::new("grace", "1h"));
         let answer = self.classify_reply(&self.client.submit(tasks::submission(task)?).await);
-        self.record_task(submitted_task(key, asked_at_ms, answer, delivery, Plan::Times(vec![due_ms])));
+        self.record_task(submitted_task(
+            key,
+            asked_at_ms,
+            answer,
+            delivery,
+            Plan::Times(vec![due_ms]),
+        ));
         Ok(())
     }
 
@@ -232,18 +254,31 @@ fn lease_ms(key: &str) -> i64 {
     if key.starts_with(LONG_LEASE_PREFIX) { 50_000 } else { 10_000 }
 }
 
-fn submitted_task(key: String, asked_at_ms: i64, answer: Answer, delivery: Delivery, plan: Plan) -> SubmittedTask {
-    SubmittedTask { lease_ms: lease_ms(&key), ..SubmittedTask::new(key, asked_at_ms, answer, delivery, plan) }
+fn submitted_task(
+    key: String,
+    asked_at_ms: i64,
+    answer: Answer,
+    delivery: Delivery,
+    plan: Plan,
+) -> SubmittedTask {
+    SubmittedTask {
+        lease_ms: lease_ms(&key),
+        ..SubmittedTask::new(key, asked_at_ms, answer, delivery, plan)
+    }
 }
 
 /// Tests for support with a task that is not part of the history.
 async fn supports_at_most_once(client: &Client) -> Result<bool> {
-    let mut task = tasks::task(tasks::schedule_at(tasks::now_ms() + FAR_FUTURE_MS), tasks::sample(0, 0));
+    let mut task =
+        tasks::task(tasks::schedule_at(tasks::now_ms() + FAR_FUTURE_MS), tasks::sample(0, 0));
     task.name = Some(format!("{CALLS_PREFIX}at-most-once"));
     task.policy = vec![v1::Param::new("delivery", "at-most-once")];
     match client.submit(tasks::submission(task)?).await {
         Ok(_) => Ok(true),
-        Err(error) if error.refusal() == Some(v1::FailureKind::Invalid) || matches!(error, ClientError::Invalid(_)) => {
+        Err(error)
+            if error.refusal() == Some(v1::FailureKind::Invalid)
+                || matches!(error, ClientError::Invalid(_)) =>
+        {
             Ok(false)
         }
         Err(error) => Err(error.into()),
@@ -302,7 +337,8 @@ async fn submit_one_shots(shared: Arc<Shared>, rate: f64, until_ms: i64, seed: u
     join_all(under_way).await
 }
 
-/// Submits runs of some seconds. Every third one lasts longer and has a long lease, with either delivery.
+/// Submits runs of some seconds. Every third one lasts longer and has a long lease, with either
+/// delivery.
 async fn submit_long_runs(shared: Arc<Shared>, rate: f64, until_ms: i64) -> Result<()> {
     let mut ticks = interval_for_rate(rate);
     let mut under_way = JoinSet::new();
@@ -363,7 +399,13 @@ async fn submit_batch(shared: Arc<Shared>, numbers: std::ops::Range<u64>) -> Res
     };
     for (key, result) in keys.into_iter().zip(results) {
         let answer = shared.classify_reply(&result);
-        let task = submitted_task(key, asked_at_ms, answer, Delivery::AtLeastOnce, Plan::Times(vec![due_ms]));
+        let task = submitted_task(
+            key,
+            asked_at_ms,
+            answer,
+            Delivery::AtLeastOnce,
+            Plan::Times(vec![due_ms]),
+        );
         shared.record_task(SubmittedTask { watched: false, ..task });
     }
     Ok(())
@@ -384,7 +426,14 @@ async fn send_random_calls(shared: Arc<Shared>, caller: u32, seed: u64) -> Resul
             let called_at_us = shared.clock.now_us();
             let reply = execute_call(&shared.client, &key, &call).await?;
             let answered_at_us = (reply != Reply::Unknown).then(|| shared.clock.now_us());
-            let operation = Operation { key: key.clone(), client: caller, called_at_us, answered_at_us, call, reply };
+            let operation = Operation {
+                key: key.clone(),
+                client: caller,
+                called_at_us,
+                answered_at_us,
+                call,
+                reply,
+            };
             shared.asked.lock().operations.push(operation);
             // Let callers meet at the same task, and leave capacity for other load.
             sleep(Duration::from_millis(rng.random_range(0..120))).await;
@@ -448,7 +497,12 @@ fn reply_from_get(reply: Result<v1::GetTaskReply, ClientError>) -> Reply {
         Some(v1::schedule::Form::At(at)) => Some(at.at_unix_ms),
         _ => None,
     });
-    Reply::Found { id: task.id, generation: task.generation, paused: task.pause.map(|pause| pause.note), at_ms }
+    Reply::Found {
+        id: task.id,
+        generation: task.generation,
+        paused: task.pause.map(|pause| pause.note),
+        at_ms,
+    }
 }
 
 fn reply_from_error(error: &ClientError) -> Reply {
@@ -457,7 +511,9 @@ fn reply_from_error(error: &ClientError) -> Reply {
     };
     match failure.kind() {
         v1::FailureKind::NotFound => Reply::NotFound,
-        v1::FailureKind::NameTaken => Reply::NameTaken { by: failure.existing_task.unwrap_or_default() },
+        v1::FailureKind::NameTaken => {
+            Reply::NameTaken { by: failure.existing_task.unwrap_or_default() }
+        }
         v1::FailureKind::WrongState => Reply::WrongState,
         _ => Reply::NotDone,
     }

@@ -1,5 +1,15 @@
 //! A cluster in its sandbox, with its load, faults and recorder.
 
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use tokio::time::{Instant, sleep};
+
 use super::disk::Disk;
 use super::net::{self, Network};
 use super::proxy::Proxies;
@@ -7,23 +17,18 @@ use super::recorder::{Clock, Recorder};
 use super::shim::{Shim, Tools};
 use super::workload::{LONG_LEASE_PREFIX, Rates, Workload};
 use super::{read, watch};
-use crate::checker::{self, Bounds, FORMAT_VERSION, Fault, FaultKind, History, Process, last_heal_ms};
+use crate::checker::{
+    self, Bounds, FORMAT_VERSION, Fault, FaultKind, History, Process, last_heal_ms,
+};
 use crate::load::applications::Applications;
 use crate::{Cluster, Node, Plan, Site, eventually};
-use anyhow::{Context, Result, ensure};
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
-use std::collections::BTreeMap;
-use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 /// Client port of every node.
 pub(super) const CLIENT_PORT: u16 = 7400;
 /// Peer port of every node.
 pub(super) const PEER_PORT: u16 = 7500;
-/// Longest wait for due runs to end after the load: a long lease, and a long run. The checker reports what did not end.
+/// Longest wait for due runs to end after the load: a long lease, and a long run. The checker
+/// reports what did not end.
 const RUNS_END_TIMEOUT: Duration = Duration::from_secs(70);
 /// Longest time to read all pages of one node.
 const READ_LIMIT: Duration = Duration::from_secs(60);
@@ -104,7 +109,8 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Creates the network, the disks and the cluster, waits until the cluster is ready, and starts the load for `length`.
+    /// Creates the network, the disks and the cluster, waits until the cluster is ready, and starts
+    /// the load for `length`.
     ///
     /// # Errors
     /// A tool is missing, or the cluster does not form.
@@ -118,7 +124,8 @@ impl World {
         let mut sites = Vec::new();
         for node in 0..setting.nodes + setting.spares {
             let address = net::address(node);
-            let mut site = Site::new(format!("{address}:{CLIENT_PORT}"), format!("{address}:{PEER_PORT}"));
+            let mut site =
+                Site::new(format!("{address}:{CLIENT_PORT}"), format!("{address}:{PEER_PORT}"));
             site.prefix = net::nsenter_prefix(node);
             let shim = Shim::new(folder.join(format!("{}.shim", net::name(node))))?;
             site.environment = shim.environment(&tools.shim);
@@ -156,7 +163,10 @@ impl World {
         let load_ends = Instant::now() + length;
         let heard = (clock, recorder.clone(), &tools);
         let workload = Workload::start(&cluster, heard, setting.rates, until_ms, seed).await?;
-        recorder.wait_for_more_starts(20, Duration::from_secs(30)).await.context("before any fault")?;
+        recorder
+            .wait_for_more_starts(20, Duration::from_secs(30))
+            .await
+            .context("before any fault")?;
         Ok(Self {
             cluster,
             network,
@@ -208,17 +218,24 @@ impl World {
     /// # Errors
     /// Nothing runs.
     pub(super) async fn wait_for_progress(&self) -> Result<()> {
-        // A slow fault, such as a disk that fills, can outlast the load. The checker still requires all due runs.
+        // A slow fault, such as a disk that fills, can outlast the load. The checker still requires
+        // all due runs.
         if Instant::now() + Duration::from_secs(1) >= self.load_ends {
             return Ok(());
         }
-        self.recorder.wait_for_more_starts(20, Duration::from_secs(40)).await.context("the cluster did not resume work")
+        self.recorder
+            .wait_for_more_starts(20, Duration::from_secs(40))
+            .await
+            .context("the cluster did not resume work")
     }
 
     /// Returns the running nodes except those in `but`.
     pub(super) fn running_nodes_except(&self, but: &[usize]) -> Vec<&Node> {
         let nodes = self.cluster.nodes.iter().enumerate();
-        nodes.filter(|(index, node)| !but.contains(index) && node.is_running()).map(|(_, node)| node).collect()
+        nodes
+            .filter(|(index, node)| !but.contains(index) && node.is_running())
+            .map(|(_, node)| node)
+            .collect()
     }
 
     /// Waits for a leader among the nodes not in `but`, and records the time without one.
@@ -241,7 +258,11 @@ impl World {
     ///
     /// # Errors
     /// A node does not run, or does not answer.
-    pub(super) async fn finish(&mut self, label: &str, intended: &[FaultKind]) -> Result<(History, Measurements)> {
+    pub(super) async fn finish(
+        &mut self,
+        label: &str,
+        intended: &[FaultKind],
+    ) -> Result<(History, Measurements)> {
         self.cluster.wait_until_ready().await?;
         let bounds = Bounds::default();
         tokio::time::sleep_until(self.load_ends).await;
@@ -269,7 +290,9 @@ impl World {
             node.check_alive()?;
             let node = &*node;
             // An election may interrupt the read on a busy machine.
-            let read = eventually("the tables of a node", READ_LIMIT, async || read::replica(node, &self.clock).await);
+            let read = eventually("the tables of a node", READ_LIMIT, async || {
+                read::replica(node, &self.clock).await
+            });
             replicas.push(read.await?);
             nodes.push(node.name.clone());
         }
@@ -305,9 +328,14 @@ impl World {
     }
 }
 
-/// Returns how long interrupted runs took to start again after their worker died, in milliseconds: first where the leader survived, then
-/// where it died too. Deaths followed by another fault are skipped, because a new leader renews all leases in full.
-pub(super) fn restart_delays(processes: &[Process], deaths: &[Death], faults: &[Fault]) -> (Vec<u64>, Vec<u64>) {
+/// Returns how long interrupted runs took to start again after their worker died, in milliseconds:
+/// first where the leader survived, then where it died too. Deaths followed by another fault are
+/// skipped, because a new leader renews all leases in full.
+pub(super) fn restart_delays(
+    processes: &[Process],
+    deaths: &[Death],
+    faults: &[Fault],
+) -> (Vec<u64>, Vec<u64>) {
     /// The processes of a machine die within this time.
     const KILL_WINDOW_MS: i64 = 3000;
     /// Longer than a lease and an election.
@@ -329,7 +357,8 @@ pub(super) fn restart_delays(processes: &[Process], deaths: &[Death], faults: &[
             let Some(ended) = pair[0].ended_at_ms.filter(|_| pair[0].exit_code.is_none()) else {
                 continue;
             };
-            let killed = |death: &&&Death| (death.at_ms..death.at_ms + KILL_WINDOW_MS).contains(&ended);
+            let killed =
+                |death: &&&Death| (death.at_ms..death.at_ms + KILL_WINDOW_MS).contains(&ended);
             let Some(death) = deaths.iter().find(killed) else {
                 continue;
             };

@@ -1,9 +1,11 @@
-//! Checks the attempts of one run: double starts, unflagged overlaps, false successes, and restarts after a loss.
+//! Checks the attempts of one run: double starts, unflagged overlaps, false successes, and restarts
+//! after a loss.
+
+use std::collections::BTreeMap;
 
 use super::case::{ObservedRun, TaskCase};
 use super::history::{Delivery, Process, StoredRun};
 use super::report::{Report, ViolationClass};
-use std::collections::BTreeMap;
 
 pub(super) fn check(case: &TaskCase<'_>, report: &mut Report) {
     for seen in &case.seen {
@@ -29,14 +31,15 @@ fn succeeded(case: &TaskCase<'_>, process: &Process) -> bool {
     process.exit_code.is_some_and(|code| case.task.success_codes.contains(&code))
 }
 
-/// An at-most-once run may start again only after an attempt that is known to have failed, and only if its policy allows more tries.
+/// An at-most-once run may start again only after an attempt that is known to have failed, and only
+/// if its policy allows more tries.
 fn check_double_start(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Report) {
     for pair in seen.processes.windows(2) {
         let (first, second) = (pair[0], pair[1]);
         let failed = first.exit_code.is_some() && !succeeded(case, first);
-        let over = first
-            .ended_at_ms
-            .is_some_and(|ended| ended <= second.started_at_ms.saturating_add(case.history.bounds.overlap_ms_max));
+        let over = first.ended_at_ms.is_some_and(|ended| {
+            ended <= second.started_at_ms.saturating_add(case.history.bounds.overlap_ms_max)
+        });
         if !(case.task.tries_max > 1 && failed && over) {
             let detail = format!(
                 "started at {} under {} and again at {} under {}; the first ended {:?} with {:?}",
@@ -58,14 +61,19 @@ fn check_overlap(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Repor
     let mut longest: Option<&Process> = None;
     for process in &seen.processes {
         if let Some(before) = longest
-            && end_time_ms(before).saturating_sub(case.history.bounds.overlap_ms_max) > process.started_at_ms
+            && end_time_ms(before).saturating_sub(case.history.bounds.overlap_ms_max)
+                > process.started_at_ms
         {
             if flagged {
                 report.figures.flagged_overlaps += 1;
             } else {
                 let detail = format!(
                     "{} from {} to {:?} and {} from {}",
-                    before.token, before.started_at_ms, before.ended_at_ms, process.token, process.started_at_ms
+                    before.token,
+                    before.started_at_ms,
+                    before.ended_at_ms,
+                    process.token,
+                    process.started_at_ms
                 );
                 report.add_violation(ViolationClass::UnflaggedOverlap, seen.run, detail);
             }
@@ -80,23 +88,35 @@ fn end_time_ms(process: &Process) -> i64 {
     process.ended_at_ms.unwrap_or(i64::MAX)
 }
 
-/// A FINISHED run needs a successful process: the one with the run's success token, if the run has one.
-fn check_success(case: &TaskCase<'_>, found: &StoredRun, processes: &[&Process], report: &mut Report) {
+/// A FINISHED run needs a successful process: the one with the run's success token, if the run has
+/// one.
+fn check_success(
+    case: &TaskCase<'_>,
+    found: &StoredRun,
+    processes: &[&Process],
+    report: &mut Report,
+) {
     let succeeded_once = processes.iter().any(|process| {
-        succeeded(case, process) && found.success_token.as_ref().is_none_or(|token| *token == process.token)
+        succeeded(case, process)
+            && found.success_token.as_ref().is_none_or(|token| *token == process.token)
     });
     if !succeeded_once {
-        let ended: Vec<String> =
-            processes.iter().map(|process| format!("{} with {:?}", process.token, process.exit_code)).collect();
+        let ended: Vec<String> = processes
+            .iter()
+            .map(|process| format!("{} with {:?}", process.token, process.exit_code))
+            .collect();
         let by = found.success_token.as_deref().unwrap_or("unknown");
-        let detail = format!("FINISHED by {by}, but its processes ended with: [{}]", ended.join(", "));
+        let detail =
+            format!("FINISHED by {by}, but its processes ended with: [{}]", ended.join(", "));
         report.add_violation(ViolationClass::FalseSuccess, &found.run, detail);
     }
 }
 
 /// If a process ends without completing its run, the next attempt must start in time.
 fn check_restarts(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Report) {
-    let by = |ended, unseen| case.allow_for_unseen_attempts(seen.found, case.restart_deadline(ended), ended, unseen);
+    let by = |ended, unseen| {
+        case.allow_for_unseen_attempts(seen.found, case.restart_deadline(ended), ended, unseen)
+    };
     let mut over = i64::MIN;
     for pair in seen.processes.windows(2) {
         over = over.max(end_time_ms(pair[0]));
@@ -120,7 +140,8 @@ fn check_restarts(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Repo
     let deadline = by(over, found.attempts.saturating_sub(last_seen));
     if open && deadline.at_ms < case.read_at_ms {
         let detail = format!(
-            "no attempt runs since {over}; it is {} at {}, expected to be running or terminal by {}",
+            "no attempt runs since {over}; it is {} at {}, expected to be running or terminal by \
+             {}",
             found.state, case.read_at_ms, deadline.at_ms
         );
         report.add_violation(ViolationClass::Stuck, seen.run, detail);
@@ -129,7 +150,8 @@ fn check_restarts(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Repo
 
 /// An attempt token is started only once, over all runs.
 pub(super) fn check_unique_tokens(case: &TaskCase<'_>, report: &mut Report) {
-    let mut processes: Vec<&Process> = case.seen.iter().flat_map(|seen| seen.processes.iter().copied()).collect();
+    let mut processes: Vec<&Process> =
+        case.seen.iter().flat_map(|seen| seen.processes.iter().copied()).collect();
     processes.sort_by(|a, b| a.token.cmp(&b.token));
     for pair in processes.windows(2) {
         if pair[0].token == pair[1].token {

@@ -1,8 +1,9 @@
 //! Everything known about one task.
 
+use std::collections::BTreeMap;
+
 use super::history::{History, Process, StoredRun, StoredTask, SubmittedTask};
 use super::timeline::{Deadline, Timeline};
-use std::collections::BTreeMap;
 
 /// A run, as seen by the recorder.
 #[derive(Debug)]
@@ -41,9 +42,11 @@ impl<'a> TaskCase<'a> {
         self.found.map_or(&[], |found| &found.runs)
     }
 
-    /// Returns the deadline for the next attempt, if one ended at this time without completing its run.
+    /// Returns the deadline for the next attempt, if one ended at this time without completing its
+    /// run.
     pub(super) fn restart_deadline(&self, ended_ms: i64) -> Deadline {
-        // A dead worker is given up when the lease expires. The shortest one takes about as long as recovery after a heal.
+        // A dead worker is given up when the lease expires. The shortest one takes about as long as
+        // recovery after a heal.
         let bound = self.history.bounds.heal_ms_max.max(self.history.bounds.start_ms_max);
         let longer = self.task.lease_ms.saturating_sub(10_000).max(0);
         let paused = ended_ms.saturating_add(self.task.retry_delay_ms_max);
@@ -51,11 +54,13 @@ impl<'a> TaskCase<'a> {
         self.timeline.deadline_within(since, bound)
     }
 
-    /// Extends the deadline of a start of `run` that was due from `since_ms` on, for `unseen` attempts before it that have no process.
+    /// Extends the deadline of a start of `run` that was due from `since_ms` on, for `unseen`
+    /// attempts before it that have no process.
     ///
-    /// A machine can die after an attempt was granted and before the recorder hears of it. The cluster must then wait for the lease. Each
-    /// such attempt needs a death of its own before its deadline, and must count as a loss or as running. Attempts that were never granted
-    /// do not, nor do lost at-most-once attempts.
+    /// A machine can die after an attempt was granted and before the recorder hears of it. The
+    /// cluster must then wait for the lease. Each such attempt needs a death of its own before its
+    /// deadline, and must count as a loss or as running. Attempts that were never granted do not,
+    /// nor do lost at-most-once attempts.
     pub(super) fn allow_for_unseen_attempts(
         &self,
         run: Option<&StoredRun>,
@@ -63,10 +68,12 @@ impl<'a> TaskCase<'a> {
         mut since_ms: i64,
         unseen: u32,
     ) -> Deadline {
-        let granted = run.map_or(0, |run| run.losses.saturating_add(u32::from(run.state == "RUNNING")));
+        let granted =
+            run.map_or(0, |run| run.losses.saturating_add(u32::from(run.state == "RUNNING")));
         for _ in 0..unseen.min(granted) {
             let deaths = self.history.deaths.iter().map(|death| death.to_ms);
-            let Some(died) = deaths.filter(|at| since_ms < *at && *at <= deadline.at_ms).max() else {
+            let Some(died) = deaths.filter(|at| since_ms < *at && *at <= deadline.at_ms).max()
+            else {
                 break;
             };
             deadline.at_ms = deadline.at_ms.max(self.restart_deadline(died).at_ms);
@@ -79,7 +86,10 @@ impl<'a> TaskCase<'a> {
 /// Returns a case for each task, and the processes that belong to no task.
 ///
 /// The first replica is checked; the others are compared with it.
-pub(super) fn cases<'a>(history: &'a History, timeline: &'a Timeline) -> (Vec<TaskCase<'a>>, Vec<&'a Process>) {
+pub(super) fn cases<'a>(
+    history: &'a History,
+    timeline: &'a Timeline,
+) -> (Vec<TaskCase<'a>>, Vec<&'a Process>) {
     let mut by_key: BTreeMap<&str, BTreeMap<&str, Vec<&Process>>> = BTreeMap::new();
     for process in &history.processes {
         by_key.entry(&process.key).or_default().entry(&process.run).or_default().push(process);
@@ -93,7 +103,9 @@ pub(super) fn cases<'a>(history: &'a History, timeline: &'a Timeline) -> (Vec<Ta
     let mut found: BTreeMap<&str, &StoredTask> = BTreeMap::new();
     for task in replica.iter().flat_map(|replica| &replica.tasks) {
         // Two tasks with one key are reported elsewhere. Here, check the accepted one.
-        if !found.contains_key(task.key.as_str()) || accepted.get(task.key.as_str()) == Some(&task.id) {
+        if !found.contains_key(task.key.as_str())
+            || accepted.get(task.key.as_str()) == Some(&task.id)
+        {
             found.insert(&task.key, task);
         }
     }
@@ -102,8 +114,11 @@ pub(super) fn cases<'a>(history: &'a History, timeline: &'a Timeline) -> (Vec<Ta
         .iter()
         .map(|task| {
             let found = found.get(task.key.as_str()).copied();
-            let runs: BTreeMap<&str, &StoredRun> =
-                found.iter().flat_map(|task| &task.runs).map(|run| (run.run.as_str(), run)).collect();
+            let runs: BTreeMap<&str, &StoredRun> = found
+                .iter()
+                .flat_map(|task| &task.runs)
+                .map(|run| (run.run.as_str(), run))
+                .collect();
             let mut seen: Vec<ObservedRun<'_>> = by_key
                 .remove(task.key.as_str())
                 .unwrap_or_default()

@@ -1,10 +1,12 @@
 //! History of a test run under faults: the complete input of the checker.
 //!
-//! All times are in milliseconds since the Unix epoch, by **one** clock, the recorder's. It reads the system clock once, at the start, and
-//! is monotonic from there. The recorder runs outside the cluster and is not affected by faults. Field names end in their unit.
+//! All times are in milliseconds since the Unix epoch, by **one** clock, the recorder's. It reads
+//! the system clock once, at the start, and is monotonic from there. The recorder runs outside the
+//! cluster and is not affected by faults. Field names end in their unit.
+
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use std::fmt;
 
 /// Format version of a saved history. Other versions are rejected.
 pub const FORMAT_VERSION: u32 = 2;
@@ -32,7 +34,8 @@ pub struct History {
     pub tasks: Vec<SubmittedTask>,
     /// Processes seen by the recorder, in any order.
     pub processes: Vec<Process>,
-    /// Fault kinds that the scenario must inject. If one is missing from [`History::faults`], the history is rejected.
+    /// Fault kinds that the scenario must inject. If one is missing from [`History::faults`], the
+    /// history is rejected.
     pub intended: Vec<FaultKind>,
     /// Injected faults.
     pub faults: Vec<Fault>,
@@ -49,9 +52,11 @@ pub struct History {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Bounds {
-    /// Longest time from due to start without faults. Far above the usual lateness: a start after it counts as missed.
+    /// Longest time from due to start without faults. Far above the usual lateness: a start after
+    /// it counts as missed.
     pub start_ms_max: i64,
-    /// An occurrence may start this much early, because leader time and the clocks of a quorum may differ by as much.
+    /// An occurrence may start this much early, because leader time and the clocks of a quorum may
+    /// differ by as much.
     pub early_ms_max: i64,
     /// After a heal, everything due must be running or terminal within this time.
     pub heal_ms_max: i64,
@@ -69,7 +74,8 @@ impl Default for Bounds {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SubmittedTask {
-    /// Unique key, passed to each of its processes. Joins processes, tasks and replicas. The task's name serves well.
+    /// Unique key, passed to each of its processes. Joins processes, tasks and replicas. The task's
+    /// name serves well.
     pub key: String,
     /// Time before the first call was sent.
     pub asked_at_ms: i64,
@@ -81,23 +87,26 @@ pub struct SubmittedTask {
     pub lease_ms: i64,
     /// Schedule.
     pub plan: Plan,
-    /// Whether its processes report to the recorder. For other tasks, only the replicas are checked.
+    /// Whether its processes report to the recorder. For other tasks, only the replicas are
+    /// checked.
     #[serde(default = "yes")]
     pub watched: bool,
     /// Exit codes of a successful process.
     #[serde(default = "zero")]
     pub success_codes: Vec<i32>,
-    /// Maximum number of tries. Above 1, an at-most-once run may start again after a process that is known to have failed.
+    /// Maximum number of tries. Above 1, an at-most-once run may start again after a process that
+    /// is known to have failed.
     #[serde(default = "one")]
     pub tries_max: u32,
-    /// Whether the ledger may report occurrences as skipped or missed (overlap policy `skip`, a short grace, a pause). If not, such a
-    /// ledger line is a violation.
+    /// Whether the ledger may report occurrences as skipped or missed (overlap policy `skip`, a
+    /// short grace, a pause). If not, such a ledger line is a violation.
     #[serde(default)]
     pub may_skip: bool,
     /// Longest delay between two tries, by its policy; 0 if failures are not retried.
     #[serde(default)]
     pub retry_delay_ms_max: i64,
-    /// A call that dequeued the task. Later occurrences need not run, and live runs may end in any way.
+    /// A call that dequeued the task. Later occurrences need not run, and live runs may end in any
+    /// way.
     #[serde(default)]
     pub dequeued: Option<RecordedCall>,
     /// Calls that triggered the task. Each creates one run.
@@ -106,8 +115,15 @@ pub struct SubmittedTask {
 }
 
 impl SubmittedTask {
-    /// Returns a watched task with one try and the shortest lease, which was neither triggered nor dequeued.
-    pub fn new(key: String, asked_at_ms: i64, answer: Answer, delivery: Delivery, plan: Plan) -> Self {
+    /// Returns a watched task with one try and the shortest lease, which was neither triggered nor
+    /// dequeued.
+    pub fn new(
+        key: String,
+        asked_at_ms: i64,
+        answer: Answer,
+        delivery: Delivery,
+        plan: Plan,
+    ) -> Self {
         Self {
             key,
             asked_at_ms,
@@ -182,8 +198,8 @@ pub enum Delivery {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Plan {
-    /// At these times, ascending. A time that had passed when the task was accepted counts from then. For a task due at once, use
-    /// [`SubmittedTask::asked_at_ms`].
+    /// At these times, ascending. A time that had passed when the task was accepted counts from
+    /// then. For a task due at once, use [`SubmittedTask::asked_at_ms`].
     Times(Vec<i64>),
     /// Every `every_ms` from `first_ms` to `last_ms`.
     Every {
@@ -200,8 +216,9 @@ pub enum Plan {
 
 /// A process of an attempt, as seen by the recorder.
 ///
-/// The recorder must notice the end of a process by itself, for example by a closed connection, even if the process was killed. A process
-/// without an end counts as running until the end of the history.
+/// The recorder must notice the end of a process by itself, for example by a closed connection,
+/// even if the process was killed. A process without an end counts as running until the end of the
+/// history.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Process {
@@ -402,14 +419,16 @@ pub struct StoredTask {
 pub struct StoredRun {
     /// `task:number`.
     pub run: String,
-    /// State, as named by the API: `PENDING`, `ASSIGNED`, `RUNNING`, `LOST`, `FINISHED`, `FAILED`, `TERMINATED`.
+    /// State, as named by the API: `PENDING`, `ASSIGNED`, `RUNNING`, `LOST`, `FINISHED`, `FAILED`,
+    /// `TERMINATED`.
     pub state: String,
     /// Due time of its occurrence.
     pub scheduled_at_ms: i64,
     /// Whether the run was triggered.
     #[serde(default)]
     pub manual: bool,
-    /// Whether the run waits for a retry delay, an earlier run or group capacity, so that it is not due.
+    /// Whether the run waits for a retry delay, an earlier run or group capacity, so that it is not
+    /// due.
     #[serde(default)]
     pub waits: bool,
     /// Number of attempts.

@@ -1,17 +1,19 @@
-//! Linearizability check. It searches for an order of the calls on a task in which a single copy of the task, taking one call at a time,
-//! would have given the same answers. Each call takes effect at some time between its sending and its answer.
+//! Linearizability check. It searches for an order of the calls on a task in which a single copy of
+//! the task, taking one call at a time, would have given the same answers. Each call takes effect
+//! at some time between its sending and its answer.
 //!
-//! The search is the algorithm of Wing and Gong with Lowe's cache of refuted configurations. It is implemented here because it must support
-//! calls without an answer, which may take effect at any later time or never. The available crates either do not, or bring a benchmark
-//! harness along.
+//! The search is the algorithm of Wing and Gong with Lowe's cache of refuted configurations. It is
+//! implemented here because it must support calls without an answer, which may take effect at any
+//! later time or never. The available crates either do not, or bring a benchmark harness along.
 
-use super::history::{Call, History, Operation, Reply};
-use super::report::{Report, ViolationClass};
 use std::collections::{BTreeMap, HashSet};
 use std::rc::Rc;
 
-/// Maximum number of configurations per task. Calls without an answer multiply them. A history that needs more has too many such calls on
-/// one task and is rejected.
+use super::history::{Call, History, Operation, Reply};
+use super::report::{Report, ViolationClass};
+
+/// Maximum number of configurations per task. Calls without an answer multiply them. A history that
+/// needs more has too many such calls on one task and is rejected.
 const CONFIGURATIONS_MAX: usize = 2_000_000;
 
 /// Result of the search for one task.
@@ -19,7 +21,8 @@ const CONFIGURATIONS_MAX: usize = 2_000_000;
 pub(super) enum SearchResult {
     /// An order exists.
     Found,
-    /// No order exists. Holds the length of the longest partial order, and the first call that does not fit.
+    /// No order exists. Holds the length of the longest partial order, and the first call that does
+    /// not fit.
     None { ordered: usize, stuck: String },
     /// The search reached its limit.
     Undecided,
@@ -36,12 +39,17 @@ pub(super) fn check(history: &History, report: &mut Report) {
         match find_order(operations) {
             SearchResult::Found => {}
             SearchResult::None { ordered, stuck } => {
-                let detail = format!("{calls} calls, at most {ordered} can be put in an order; then there is {stuck}");
+                let detail = format!(
+                    "{calls} calls, at most {ordered} can be put in an order; then there is \
+                     {stuck}"
+                );
                 report.add_violation(ViolationClass::NotLinearizable, key, detail);
             }
             SearchResult::Undecided => {
                 report.figures.operations_undecided += 1;
-                report.reject(format!("{key}: no order found among {calls} calls within {CONFIGURATIONS_MAX} steps"));
+                report.reject(format!(
+                    "{key}: no order found among {calls} calls within {CONFIGURATIONS_MAX} steps"
+                ));
             }
         }
     }
@@ -82,7 +90,12 @@ impl Record {
 }
 
 /// Applies a call and returns whether the answer is possible. An unknown answer always is.
-fn apply_with_deduplication(copy: &mut Register, call: &Call, reply: &Reply, repeated: &HashSet<&str>) -> bool {
+fn apply_with_deduplication(
+    copy: &mut Register,
+    call: &Call,
+    reply: &Reply,
+    repeated: &HashSet<&str>,
+) -> bool {
     if let Some(request) = request_key(call)
         && let Some(answer) = copy.remembered.get_mut(request)
     {
@@ -131,14 +144,24 @@ fn apply_call(copy: &mut Register, call: &Call, reply: &Reply) -> Option<bool> {
     match call {
         Call::Submit { at_ms, .. } => submit(task, id_max, *at_ms, reply),
         Call::Get => get(task, id_max, reply).then_some(false),
-        // All other calls need a task. A call that is computed from the task may have found it and then come too late.
-        Call::Move { .. } | Call::Resume { .. } if task.is_none() && *reply == Reply::WrongState => Some(false),
+        // All other calls need a task. A call that is computed from the task may have found it and
+        // then come too late.
+        Call::Move { .. } | Call::Resume { .. }
+            if task.is_none() && *reply == Reply::WrongState =>
+        {
+            Some(false)
+        }
         _ if task.is_none() => matches!(reply, Reply::NotFound | Reply::Unknown).then_some(false),
         _ => change(task, id_max, call, reply),
     }
 }
 
-fn submit(task: &mut Option<Record>, id_max: &mut u64, at_ms: Option<i64>, reply: &Reply) -> Option<bool> {
+fn submit(
+    task: &mut Option<Record>,
+    id_max: &mut u64,
+    at_ms: Option<i64>,
+    reply: &Reply,
+) -> Option<bool> {
     if let Some(record) = task {
         return match reply {
             Reply::NameTaken { by } => record.match_id(*by, id_max).then_some(false),
@@ -187,8 +210,11 @@ fn change(task: &mut Option<Record>, id_max: &mut u64, call: &Call, reply: &Repl
     match reply {
         Reply::Done { id } if !record.match_id(*id, id_max) => return None,
         Reply::Done { .. } | Reply::Unknown => {}
-        // The leader computes these from the task it read. If another change comes between, nothing is done.
-        Reply::Conflict { .. } if matches!(call, Call::Resume { .. } | Call::Move { generation: None, .. }) => {
+        // The leader computes these from the task it read. If another change comes between, nothing
+        // is done.
+        Reply::Conflict { .. }
+            if matches!(call, Call::Resume { .. } | Call::Move { generation: None, .. }) =>
+        {
             return Some(false);
         }
         _ => return None,
@@ -227,19 +253,24 @@ impl CallSet {
 /// Searches for an order of the calls on one task.
 pub(super) fn find_order(mut calls: Vec<&Operation>) -> SearchResult {
     // Skip calls that had no effect, and reads without an answer.
-    calls.retain(|op| op.reply != Reply::NotDone && !(op.reply == Reply::Unknown && op.call == Call::Get));
+    calls.retain(|op| {
+        op.reply != Reply::NotDone && !(op.reply == Reply::Unknown && op.call == Call::Get)
+    });
     calls.sort_by_key(|op| op.called_at_us);
     let mut keys = HashSet::new();
-    let repeated: HashSet<&str> =
-        calls.iter().filter_map(|op| request_key(&op.call)).filter(|request| !keys.insert(*request)).collect();
+    let repeated: HashSet<&str> = calls
+        .iter()
+        .filter_map(|op| request_key(&op.call))
+        .filter(|request| !keys.insert(*request))
+        .collect();
     let answered = |op: &Operation| match op.reply {
         Reply::Unknown => i64::MAX,
         _ => op.answered_at_us.unwrap_or(i64::MAX),
     };
     let wanted = calls.iter().filter(|op| op.reply != Reply::Unknown).count();
     let mut refuted: HashSet<(CallSet, Register)> = HashSet::new();
-    // Configurations to continue from: the calls taken, the state after them, the number of answered calls among them, and the first call
-    // not taken.
+    // Configurations to continue from: the calls taken, the state after them, the number of
+    // answered calls among them, and the first call not taken.
     let mut open = vec![(CallSet::empty(calls.len()), Register::default(), 0, 0)];
     let mut best = (0, String::from("nothing"));
     while let Some((taken, copy, ordered, first)) = open.pop() {
@@ -249,7 +280,8 @@ pub(super) fn find_order(mut calls: Vec<&Operation>) -> SearchResult {
         if refuted.len() >= CONFIGURATIONS_MAX {
             return SearchResult::Undecided;
         }
-        let first = (first..calls.len()).find(|index| !taken.contains(*index)).unwrap_or(calls.len());
+        let first =
+            (first..calls.len()).find(|index| !taken.contains(*index)).unwrap_or(calls.len());
         // Every call sent before the earliest outstanding answer may be next.
         let mut until = i64::MAX;
         let mut next = Vec::new();
@@ -271,7 +303,9 @@ pub(super) fn find_order(mut calls: Vec<&Operation>) -> SearchResult {
         for index in next.into_iter().rev() {
             let op = calls[index];
             let mut after = copy.clone();
-            if op.called_at_us > until || !apply_with_deduplication(&mut after, &op.call, &op.reply, &repeated) {
+            if op.called_at_us > until
+                || !apply_with_deduplication(&mut after, &op.call, &op.reply, &repeated)
+            {
                 continue;
             }
             let unknown = op.reply == Reply::Unknown;

@@ -1,15 +1,17 @@
 //! Checker for test runs under faults: pure functions from a [`History`] to a [`Report`].
 //!
-//! A harness records four things: its calls to the cluster, the processes seen by the recorder, the injected faults with evidence, and the
-//! tables of every replica after the last heal. [`check`] compares them. It does not depend on how a history was made, so it serves real
-//! clusters, simulations and the generated histories that test it.
+//! A harness records four things: its calls to the cluster, the processes seen by the recorder, the
+//! injected faults with evidence, and the tables of every replica after the last heal. [`check`]
+//! compares them. It does not depend on how a history was made, so it serves real clusters,
+//! simulations and the generated histories that test it.
 //!
-//! An occurrence that must run is a *target* with a due time and a deadline. Faults move deadlines: for what is due during a fault, the
-//! deadline counts from its heal. One sweep matches targets with runs, earliest deadline first. It uses what the recorder saw, not what the
-//! cluster reports.
+//! An occurrence that must run is a *target* with a due time and a deadline. Faults move deadlines:
+//! for what is due during a fault, the deadline counts from its heal. One sweep matches targets
+//! with runs, earliest deadline first. It uses what the recorder saw, not what the cluster reports.
 //!
-//! A history without violations is no proof by itself. It is rejected if a fault has no evidence or was never healed, or if the tables were
-//! read too soon. Callers must treat a rejection as a failed run.
+//! A history without violations is no proof by itself. It is rejected if a fault has no evidence or
+//! was never healed, or if the tables were read too soon. Callers must treat a rejection as a
+//! failed run.
 
 mod attempts;
 mod case;
@@ -25,11 +27,11 @@ mod timeline;
 mod validity;
 
 pub use history::{
-    Answer, Bounds, Call, Death, Delivery, Evidence, EvidenceKind, FORMAT_VERSION, Fault, FaultKind, History,
-    Operation, Plan, Process, RecordedCall, Replica, Reply, StoredRun, StoredTask, SubmittedTask, last_heal_ms,
+    Answer, Bounds, Call, Death, Delivery, Evidence, EvidenceKind, FORMAT_VERSION, Fault,
+    FaultKind, History, Operation, Plan, Process, RecordedCall, Replica, Reply, StoredRun,
+    StoredTask, SubmittedTask, last_heal_ms,
 };
 pub use report::{Figures, Report, Verdict, Violation, ViolationClass};
-
 use timeline::Timeline;
 
 /// Checks a history.
@@ -56,7 +58,10 @@ pub fn check(history: &History) -> Report {
         kills::check(case, &mut report);
     }
     for process in orphans {
-        let detail = format!("started at {} for {:?}, which was never submitted", process.started_at_ms, process.key);
+        let detail = format!(
+            "started at {} for {:?}, which was never submitted",
+            process.started_at_ms, process.key
+        );
         report.add_violation(ViolationClass::Orphan, &process.run, detail);
     }
     replicas::check(history, &mut report);

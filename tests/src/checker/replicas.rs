@@ -1,9 +1,10 @@
 //! Checks for lost acknowledgements, unknown tasks and replicas that differ.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::accepted_id_and_time;
 use super::history::{Answer, History, Replica, StoredRun, StoredTask};
 use super::report::{Report, ViolationClass};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of differences reported per replica; a wrong replica differs in everything.
 const DIFFERENCES_MAX: usize = 20;
@@ -32,7 +33,10 @@ fn check_acknowledged_calls(history: &History, replica: &Replica, report: &mut R
         };
         if found.len() > allowed {
             let ids: Vec<u64> = found.iter().map(|task| task.id).collect();
-            let detail = format!("found tasks {ids:?}; it was submitted once and answered {:?}", asked.answer);
+            let detail = format!(
+                "found tasks {ids:?}; it was submitted once and answered {:?}",
+                asked.answer
+            );
             report.add_violation(ViolationClass::Orphan, place(&asked.key), detail);
         }
         let Some((id, _)) = accepted_id_and_time(&asked.answer) else {
@@ -44,20 +48,31 @@ fn check_acknowledged_calls(history: &History, replica: &Replica, report: &mut R
             report.add_violation(ViolationClass::LostAcknowledgement, place(&asked.key), detail);
             continue;
         };
-        let dequeued = asked.dequeued.as_ref().and_then(|asked| accepted_id_and_time(&asked.answer));
+        let dequeued =
+            asked.dequeued.as_ref().and_then(|asked| accepted_id_and_time(&asked.answer));
         if dequeued.is_some() && task.state != "TERMINATED" {
             let detail = format!("its dequeue was acknowledged, but it is {}", task.state);
             report.add_violation(ViolationClass::LostAcknowledgement, place(&asked.key), detail);
         }
-        let triggered = asked.triggers.iter().filter(|asked| accepted_id_and_time(&asked.answer).is_some()).count();
+        let triggered = asked
+            .triggers
+            .iter()
+            .filter(|asked| accepted_id_and_time(&asked.answer).is_some())
+            .count();
         let manual = task.runs.iter().filter(|run| run.manual).count();
         if manual < triggered {
-            let detail = format!("{triggered} triggers were acknowledged, but there are {manual} triggered runs");
+            let detail = format!(
+                "{triggered} triggers were acknowledged, but there are {manual} triggered runs"
+            );
             report.add_violation(ViolationClass::LostAcknowledgement, place(&asked.key), detail);
         }
     }
     for task in by_key.into_values().flatten() {
-        report.add_violation(ViolationClass::Orphan, place(&task.key), format!("task {} was never submitted", task.id));
+        report.add_violation(
+            ViolationClass::Orphan,
+            place(&task.key),
+            format!("task {} was never submitted", task.id),
+        );
     }
 }
 
@@ -66,14 +81,19 @@ fn compare(history: &History, one: &Replica, other: &Replica, report: &mut Repor
     let same = one.applied.is_some() && one.applied == other.applied;
     let mut differences = Vec::new();
     if same && one.state_hash != other.state_hash {
-        differences.push(format!("hash at index {:?}: {:?} and {:?}", one.applied, one.state_hash, other.state_hash));
+        differences.push(format!(
+            "hash at index {:?}: {:?} and {:?}",
+            one.applied, one.state_hash, other.state_hash
+        ));
     }
     let left: BTreeMap<u64, &StoredTask> = one.tasks.iter().map(|task| (task.id, task)).collect();
-    let right: BTreeMap<u64, &StoredTask> = other.tasks.iter().map(|task| (task.id, task)).collect();
+    let right: BTreeMap<u64, &StoredTask> =
+        other.tasks.iter().map(|task| (task.id, task)).collect();
     // A replica read this much later has everything that the other one has.
     let apart = one.read_at_ms - other.read_at_ms;
     let slack = if same { i64::MIN } else { history.bounds.heal_ms_max };
-    let pair = ReplicaComparison { exact: same, left_later: apart >= slack, right_later: -apart >= slack };
+    let pair =
+        ReplicaComparison { exact: same, left_later: apart >= slack, right_later: -apart >= slack };
     let both_know = one.read_at_ms.min(other.read_at_ms).saturating_sub(history.bounds.heal_ms_max);
     // Tasks acknowledged before both replicas were read.
     let known: BTreeSet<u64> = history
@@ -101,7 +121,11 @@ fn compare(history: &History, one: &Replica, other: &Replica, report: &mut Repor
         report.add_violation(ViolationClass::ReplicasDiffer, &subject, difference);
     }
     if more > 0 {
-        report.add_violation(ViolationClass::ReplicasDiffer, &subject, format!("and {more} more differences"));
+        report.add_violation(
+            ViolationClass::ReplicasDiffer,
+            &subject,
+            format!("and {more} more differences"),
+        );
     }
 }
 
@@ -114,7 +138,13 @@ struct ReplicaComparison {
 }
 
 impl ReplicaComparison {
-    fn compare_tasks(&self, a: &StoredTask, b: &StoredTask, both_know: i64, differences: &mut Vec<String>) {
+    fn compare_tasks(
+        &self,
+        a: &StoredTask,
+        b: &StoredTask,
+        both_know: i64,
+        differences: &mut Vec<String>,
+    ) {
         let id = a.id;
         if a.key != b.key {
             differences.push(format!("task {id} is {:?} and {:?}", a.key, b.key));
@@ -125,12 +155,16 @@ impl ReplicaComparison {
         if self.exact && a.ledger != b.ledger {
             differences.push(format!("ledger of task {id}: {:?} and {:?}", a.ledger, b.ledger));
         }
-        let left: BTreeMap<&str, &StoredRun> = a.runs.iter().map(|run| (run.run.as_str(), run)).collect();
-        let right: BTreeMap<&str, &StoredRun> = b.runs.iter().map(|run| (run.run.as_str(), run)).collect();
+        let left: BTreeMap<&str, &StoredRun> =
+            a.runs.iter().map(|run| (run.run.as_str(), run)).collect();
+        let right: BTreeMap<&str, &StoredRun> =
+            b.runs.iter().map(|run| (run.run.as_str(), run)).collect();
         for name in left.keys().chain(right.keys().filter(|name| !left.contains_key(*name))) {
             match (left.get(name), right.get(name)) {
                 (Some(a), Some(b)) => self.compare_runs(a, b, differences),
-                (Some(only), None) | (None, Some(only)) if self.exact || only.scheduled_at_ms <= both_know => {
+                (Some(only), None) | (None, Some(only))
+                    if self.exact || only.scheduled_at_ms <= both_know =>
+                {
                     differences.push(format!("run {name} is {} on one of them only", only.state));
                 }
                 _ => {}
@@ -145,16 +179,21 @@ impl ReplicaComparison {
             differences.push(format!("run {name} is {} and {}", a.state, b.state));
         }
         if a.scheduled_at_ms != b.scheduled_at_ms || a.manual != b.manual {
-            differences.push(format!("run {name} is for {} and for {}", a.scheduled_at_ms, b.scheduled_at_ms));
+            differences.push(format!(
+                "run {name} is for {} and for {}",
+                a.scheduled_at_ms, b.scheduled_at_ms
+            ));
         }
         let ended = a.state == b.state && terminal.contains(&a.state.as_str());
-        let same = a.attempts == b.attempts && a.success_token == b.success_token && a.losses == b.losses;
+        let same =
+            a.attempts == b.attempts && a.success_token == b.success_token && a.losses == b.losses;
         if (self.exact && a != b && a.state == b.state) || (ended && !same) {
             differences.push(format!("run {name}: {a:?} and {b:?}"));
         }
     }
 
-    /// Returns whether two states contradict each other. A state read later may have become terminal; terminal states do not change.
+    /// Returns whether two states contradict each other. A state read later may have become
+    /// terminal; terminal states do not change.
     fn states_conflict(&self, a: &str, b: &str, terminal: &[&str]) -> bool {
         if a == b {
             return false;

@@ -1,8 +1,9 @@
 //! Result of a check.
 
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+
+use serde::{Deserialize, Serialize};
 
 /// Kinds of violations.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -178,7 +179,8 @@ impl Report {
 
     /// Returns the number of violations of each kind, including zeros.
     pub fn by_class(&self) -> BTreeMap<ViolationClass, u64> {
-        let mut counts: BTreeMap<ViolationClass, u64> = ViolationClass::ALL.iter().map(|class| (*class, 0)).collect();
+        let mut counts: BTreeMap<ViolationClass, u64> =
+            ViolationClass::ALL.iter().map(|class| (*class, 0)).collect();
         for violation in &self.violations {
             *counts.entry(violation.class).or_default() += 1;
         }
@@ -219,7 +221,8 @@ impl fmt::Display for Report {
         let figures = &self.figures;
         writeln!(
             f,
-            "of {} acknowledged submits, {} occurrences ({} at-most-once), {} processes, {} calls, under {:?}",
+            "of {} acknowledged submits, {} occurrences ({} at-most-once), {} processes, {} \
+             calls, under {:?}",
             figures.acknowledged,
             figures.occurrences,
             figures.at_most_once,

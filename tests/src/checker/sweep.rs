@@ -1,10 +1,12 @@
 //! Matches targets with starts, earliest deadline first.
 //!
-//! The starts of a task are taken in order. Each serves the due target with the earliest deadline that has not passed. If any matching
-//! serves all targets in time, this one does. A start without such a target is late for a past one, early for a future one, or an orphan.
+//! The starts of a task are taken in order. Each serves the due target with the earliest deadline
+//! that has not passed. If any matching serves all targets in time, this one does. A start without
+//! such a target is late for a past one, early for a future one, or an orphan.
+
+use std::collections::BTreeSet;
 
 use super::targets::Target;
-use std::collections::BTreeSet;
 
 /// Match of a start.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -38,7 +40,9 @@ pub(super) fn sweep(mut targets: Vec<Target>, starts: &[i64], early_ms_max: i64)
     let mut over: Vec<Target> = Vec::new();
     let mut swept = SweepResult::default();
     for start in starts {
-        while let Some(target) = coming.next_if(|target| target.release_ms.saturating_sub(early_ms_max) <= *start) {
+        while let Some(target) =
+            coming.next_if(|target| target.release_ms.saturating_sub(early_ms_max) <= *start)
+        {
             order.insert((target.deadline.at_ms, !target.must, open.len()));
             open.push(Some(target));
         }
@@ -104,13 +108,18 @@ mod tests {
             (&[(100, 200)], &[201], "late 100", 0),
             (&[(100, 200)], &[], "", 1),
             (&[(100, 200)], &[150, 160], "100, orphan", 0),
-            // Taken in order of due time, the first start would serve the first target, and the second target would be missed.
+            // Taken in order of due time, the first start would serve the first target, and the
+            // second target would be missed.
             (&[(100, 900), (110, 200)], &[150, 800], "110, 100", 0),
             (&[(100, 200), (300, 400)], &[350], "300", 1),
             (&[(100, 200), (300, 400)], &[350, 360], "300, late 100", 0),
         ];
         for (targets, starts, fits, unserved) in cases {
-            assert_eq!(describe_sweep(targets, starts), ((*fits).to_owned(), *unserved), "{targets:?} {starts:?}");
+            assert_eq!(
+                describe_sweep(targets, starts),
+                ((*fits).to_owned(), *unserved),
+                "{targets:?} {starts:?}"
+            );
         }
     }
 }

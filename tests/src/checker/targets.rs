@@ -11,7 +11,8 @@ pub(super) struct Target {
     pub(super) due_ms: i64,
     /// Earliest start.
     pub(super) release_ms: i64,
-    /// Latest start. Optional targets have no deadline, so that they take no start from required ones.
+    /// Latest start. Optional targets have no deadline, so that they take no start from required
+    /// ones.
     pub(super) deadline: Deadline,
     /// Whether a missing run is a violation.
     pub(super) must: bool,
@@ -21,7 +22,8 @@ pub(super) struct Target {
 
 const NO_DEADLINE: Deadline = Deadline { at_ms: i64::MAX, healed_at_ms: None };
 
-/// Maximum number of occurrences per task. More are a mistake in the plan and would fill the memory.
+/// Maximum number of occurrences per task. More are a mistake in the plan and would fill the
+/// memory.
 const OCCURRENCES_PER_TASK_MAX: usize = 1_000_000;
 
 /// Returns the targets of a task, in no particular order.
@@ -44,10 +46,20 @@ pub(super) fn task_targets(
             Answer::Unknown => (NO_DEADLINE, false),
             Answer::Accepted { at_ms, .. } => {
                 let deadline = timeline.deadline(at_ms);
-                if is_required(task, deadline, history) { (deadline, true) } else { (NO_DEADLINE, false) }
+                if is_required(task, deadline, history) {
+                    (deadline, true)
+                } else {
+                    (NO_DEADLINE, false)
+                }
             }
         };
-        Some(Target { due_ms: trigger.at_ms, release_ms: trigger.at_ms, deadline, must, manual: true })
+        Some(Target {
+            due_ms: trigger.at_ms,
+            release_ms: trigger.at_ms,
+            deadline,
+            must,
+            manual: true,
+        })
     }));
     targets
 }
@@ -89,20 +101,27 @@ fn scheduled_target(
     if gone.is_some_and(|(_, at)| due > at.saturating_add(history.bounds.early_ms_max)) {
         return None;
     }
-    // If the task was due when submitted, the leader set its due time, between submission and answer.
+    // If the task was due when submitted, the leader set its due time, between submission and
+    // answer.
     let latest = accepted_id_and_time(&task.answer)
         .map_or(due, |(_, at)| due.max(if due <= task.asked_at_ms { at } else { due }));
     if task.may_skip && ledger.iter().any(|(first, last)| *first <= latest && *last >= due) {
         return None;
     }
-    Some(Target { due_ms: due, release_ms, deadline: if must { deadline } else { NO_DEADLINE }, must, manual: false })
+    Some(Target {
+        due_ms: due,
+        release_ms,
+        deadline: if must { deadline } else { NO_DEADLINE },
+        must,
+        manual: false,
+    })
 }
 
-/// Returns whether the occurrence must have started: its deadline is within the history and before any attempt to dequeue the task.
+/// Returns whether the occurrence must have started: its deadline is within the history and before
+/// any attempt to dequeue the task.
 fn is_required(task: &SubmittedTask, deadline: Deadline, history: &History) -> bool {
-    let dequeued = task
-        .dequeued
-        .as_ref()
-        .is_some_and(|asked| !matches!(asked.answer, Answer::Refused { .. }) && asked.at_ms <= deadline.at_ms);
+    let dequeued = task.dequeued.as_ref().is_some_and(|asked| {
+        !matches!(asked.answer, Answer::Refused { .. }) && asked.at_ms <= deadline.at_ms
+    });
     deadline.at_ms <= history.ended_at_ms && !dequeued
 }

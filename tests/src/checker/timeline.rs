@@ -20,23 +20,27 @@ pub(super) struct Deadline {
 
 impl Timeline {
     pub(super) fn new(bounds: Bounds, faults: &[Fault]) -> Self {
-        let mut faults: Vec<_> =
-            faults.iter().map(|fault| (fault.applied_at_ms, fault.healed_at_ms.unwrap_or(i64::MAX))).collect();
+        let mut faults: Vec<_> = faults
+            .iter()
+            .map(|fault| (fault.applied_at_ms, fault.healed_at_ms.unwrap_or(i64::MAX)))
+            .collect();
         faults.sort_unstable();
         Self { bounds, faults }
     }
 
     /// Returns the deadline for something that could start from `since_ms` on.
     ///
-    /// A fault that begins before the deadline, or from which the cluster has not recovered by `since_ms`, moves the deadline to
-    /// `heal_ms_max` after its heal. This repeats for faults that begin before the new deadline.
+    /// A fault that begins before the deadline, or from which the cluster has not recovered by
+    /// `since_ms`, moves the deadline to `heal_ms_max` after its heal. This repeats for faults that
+    /// begin before the new deadline.
     pub(super) fn deadline(&self, since_ms: i64) -> Deadline {
         self.deadline_within(since_ms, self.bounds.start_ms_max)
     }
 
     /// Like [`Timeline::deadline`], with another limit for the case without faults.
     pub(super) fn deadline_within(&self, since_ms: i64, bound_ms: i64) -> Deadline {
-        let mut deadline = Deadline { at_ms: since_ms.saturating_add(bound_ms), healed_at_ms: None };
+        let mut deadline =
+            Deadline { at_ms: since_ms.saturating_add(bound_ms), healed_at_ms: None };
         for (applied, healed) in &self.faults {
             if *applied > deadline.at_ms {
                 break;
@@ -49,18 +53,22 @@ impl Timeline {
         deadline
     }
 
-    /// Returns the time from which the shortest lease remains, of one that is `longer_ms` longer, if its worker fell silent at `since_ms`.
+    /// Returns the time from which the shortest lease remains, of one that is `longer_ms` longer,
+    /// if its worker fell silent at `since_ms`.
     ///
-    /// Each new leader counts anew, until one has stored the silence. That takes up to `bound_ms` without a fault.
+    /// Each new leader counts anew, until one has stored the silence. That takes up to `bound_ms`
+    /// without a fault.
     pub(super) fn short_lease_start_ms(&self, since_ms: i64, bound_ms: i64, longer_ms: i64) -> i64 {
         match longer_ms {
             0 => since_ms,
-            _ => (self.deadline_within(since_ms, bound_ms).at_ms - bound_ms).saturating_add(longer_ms),
+            _ => (self.deadline_within(since_ms, bound_ms).at_ms - bound_ms)
+                .saturating_add(longer_ms),
         }
     }
 
-    /// Returns how long a worker can have been without contact at this time, if a fault lasts or the cluster still recovers from one.
-    /// Faults that overlap count as one; workers have contact between the others.
+    /// Returns how long a worker can have been without contact at this time, if a fault lasts or
+    /// the cluster still recovers from one. Faults that overlap count as one; workers have contact
+    /// between the others.
     pub(super) fn longest_outage(&self, at_ms: i64) -> Option<i64> {
         let mut outages: Vec<(i64, i64)> = Vec::new();
         for &(applied, healed) in self.faults.iter().take_while(|(applied, _)| *applied <= at_ms) {
@@ -69,7 +77,8 @@ impl Timeline {
                 _ => outages.push((applied, healed)),
             }
         }
-        let lasts = |(_, healed): &&(i64, i64)| healed.saturating_add(self.bounds.heal_ms_max) >= at_ms;
+        let lasts =
+            |(_, healed): &&(i64, i64)| healed.saturating_add(self.bounds.heal_ms_max) >= at_ms;
         outages.iter().find(lasts).map(|(applied, _)| at_ms.saturating_sub(*applied))
     }
 
@@ -101,7 +110,9 @@ mod tests {
 
     #[test]
     fn long_lease_counts_from_last_fault_before_worker_timeout_is_stored() {
-        let extended = |faults: &[(i64, i64)], longer| timeline(faults).short_lease_start_ms(100_000, 15_000, longer);
+        let extended = |faults: &[(i64, i64)], longer| {
+            timeline(faults).short_lease_start_ms(100_000, 15_000, longer)
+        };
         assert_eq!(extended(&[], 40_000), 140_000);
         assert_eq!(extended(&[(110_000, 111_000), (120_000, 121_000)], 40_000), 161_000);
         assert_eq!(extended(&[(120_000, 121_000)], 40_000), 140_000);

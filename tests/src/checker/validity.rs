@@ -1,9 +1,10 @@
 //! Rejects histories that prove nothing: faults that did not take place, or missing data.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::history::{FORMAT_VERSION, Fault, History, Reply};
 use super::report::Report;
 use super::timeline::Timeline;
-use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn check(history: &History, timeline: &Timeline, report: &mut Report) {
     if history.format != FORMAT_VERSION {
@@ -41,12 +42,16 @@ fn check_fault_evidence(history: &History, fault: &Fault, report: &mut Report) {
         report.reject(format!("{fault} was never healed"));
         return;
     };
-    if healed < fault.applied_at_ms || healed > history.ended_at_ms || fault.applied_at_ms < history.started_at_ms {
+    if healed < fault.applied_at_ms
+        || healed > history.ended_at_ms
+        || fault.applied_at_ms < history.started_at_ms
+    {
         report.reject(format!("{fault}, healed at {healed}, is not within the history"));
         return;
     }
     let seen = fault.evidence.iter().any(|evidence| {
-        fault.kind.evidence_kinds().contains(&evidence.kind) && (fault.applied_at_ms..=healed).contains(&evidence.at_ms)
+        fault.kind.evidence_kinds().contains(&evidence.kind)
+            && (fault.applied_at_ms..=healed).contains(&evidence.at_ms)
     });
     if !seen {
         report.reject(format!(
@@ -77,7 +82,8 @@ fn check_replica_reads(history: &History, timeline: &Timeline, report: &mut Repo
         if replica.read_at_ms > history.ended_at_ms {
             report.reject(format!("{} was read after the end of the history", replica.node));
         }
-        let settled = timeline.last_heal().map(|healed| healed.saturating_add(history.bounds.heal_ms_max));
+        let settled =
+            timeline.last_heal().map(|healed| healed.saturating_add(history.bounds.heal_ms_max));
         if settled.is_some_and(|settled| replica.read_at_ms < settled) {
             report.reject(format!(
                 "{} was read at {}, before {} ms had passed since the last heal",
@@ -102,7 +108,8 @@ fn check_process_times(history: &History, report: &mut Report) {
     for process in &history.processes {
         let ends = process.ended_at_ms;
         if !within.contains(&process.started_at_ms)
-            || ends.is_some_and(|ended| ended < process.started_at_ms || ended > history.ended_at_ms)
+            || ends
+                .is_some_and(|ended| ended < process.started_at_ms || ended > history.ended_at_ms)
         {
             report.reject(format!(
                 "invalid times for {} {}: {} to {ends:?}",
@@ -123,12 +130,18 @@ fn check_call_times(history: &History, report: &mut Report) {
         }
         match operation.answered_at_us {
             Some(answered) if answered < operation.called_at_us => {
-                report.reject(format!("a call of client {} was answered before it was made", operation.client));
+                report.reject(format!(
+                    "a call of client {} was answered before it was made",
+                    operation.client
+                ));
             }
             Some(answered) => *free_from = answered,
             // The client timed out and continued; the call may still take effect.
             None if operation.reply != Reply::Unknown => {
-                report.reject(format!("a call of client {} has an answer that never came", operation.client));
+                report.reject(format!(
+                    "a call of client {} has an answer that never came",
+                    operation.client
+                ));
             }
             None => {}
         }

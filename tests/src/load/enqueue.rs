@@ -1,19 +1,21 @@
 //! Enqueue load, as fast as tasks are acknowledged or at a given rate.
 
-use super::{Meter, Report};
-use crate::keys::{self, Link};
-use crate::stats::Samples;
-use crate::tasks;
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_trust::Token;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
+
+use super::{Meter, Report};
+use crate::keys::{self, Link};
+use crate::stats::Samples;
+use crate::tasks;
 
 /// Time until the tasks are due: far ahead, because only enqueues are measured.
 const DUE_IN_MS: i64 = 30 * 24 * 3600 * 1000;
@@ -36,8 +38,9 @@ pub enum SubmitMode {
 pub enum Arrival {
     /// Each caller sends the next task when the previous one is acknowledged.
     Closed,
-    /// This many calls per second over all callers, whether acknowledged or not. Latency counts from the intended start, so that a stalled
-    /// cluster is charged for everything that had to wait.
+    /// This many calls per second over all callers, whether acknowledged or not. Latency counts
+    /// from the intended start, so that a stalled cluster is charged for everything that had to
+    /// wait.
     Open(f64),
 }
 
@@ -99,7 +102,10 @@ struct LoadContext {
 
 impl LoadContext {
     fn request(&self) -> v1::SubmitRequest {
-        tasks::submit_request(tasks::task(tasks::schedule_at(self.due_ms), tasks::sample(0, self.payload)))
+        tasks::submit_request(tasks::task(
+            tasks::schedule_at(self.due_ms),
+            tasks::sample(0, self.payload),
+        ))
     }
 
     fn is_over(&self) -> bool {
@@ -190,7 +196,9 @@ impl Enqueue {
         let (way, arrival, callers) = (self.way, self.arrival, self.callers);
         async move {
             match (way, arrival) {
-                (SubmitMode::Unary, Arrival::Open(rate)) => run_open_loop(client, course, index, rate, callers).await,
+                (SubmitMode::Unary, Arrival::Open(rate)) => {
+                    run_open_loop(client, course, index, rate, callers).await
+                }
                 (SubmitMode::Unary, Arrival::Closed) => run_closed_loop(client, course).await,
                 (SubmitMode::Batch(size), _) => run_batches(client, course, size).await,
             }
@@ -199,7 +207,10 @@ impl Enqueue {
 }
 
 /// Sends one call after the other.
-async fn run_closed_loop(mut client: SchedulerClient<Link>, course: Arc<LoadContext>) -> CallerStats {
+async fn run_closed_loop(
+    mut client: SchedulerClient<Link>,
+    course: Arc<LoadContext>,
+) -> CallerStats {
     let mut seen = CallerStats::default();
     while !course.is_over() {
         let start = Instant::now();
@@ -215,8 +226,8 @@ async fn run_closed_loop(mut client: SchedulerClient<Link>, course: Arc<LoadCont
     seen
 }
 
-/// Calls at fixed times, which are spread over the callers. Late calls are sent at once. A caller sends one call at a time, so the rate
-/// needs enough callers.
+/// Calls at fixed times, which are spread over the callers. Late calls are sent at once. A caller
+/// sends one call at a time, so the rate needs enough callers.
 async fn run_open_loop(
     mut client: SchedulerClient<Link>,
     course: Arc<LoadContext>,
@@ -239,7 +250,11 @@ async fn run_open_loop(
     seen
 }
 
-async fn run_batches(mut client: SchedulerClient<Link>, course: Arc<LoadContext>, size: usize) -> CallerStats {
+async fn run_batches(
+    mut client: SchedulerClient<Link>,
+    course: Arc<LoadContext>,
+    size: usize,
+) -> CallerStats {
     let mut seen = CallerStats::default();
     while !course.is_over() {
         let start = Instant::now();

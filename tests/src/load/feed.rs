@@ -1,25 +1,28 @@
 //! Submits one-shots at a steady rate during faults, and reports what became of them.
 
-use crate::{Cluster, Recorder, Start, tasks};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
 use sched_client::{Client, Options};
 use sched_core::ids::TaskRef;
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use crate::{Cluster, Recorder, Start, tasks};
+
 /// Interval between due times.
 pub const SUBMIT_INTERVAL: Duration = Duration::from_millis(100);
-/// Time between submitting a task and its due time: longer than an election, so that late submits do not delay starts.
+/// Time between submitting a task and its due time: longer than an election, so that late submits
+/// do not delay starts.
 const LEAD_TIME: Duration = Duration::from_secs(5);
-/// Most tasks that have not started: those of the lead time, and of an outage of three seconds. Without a limit, the backlog grows without
-/// end on a machine that is too busy for the rate.
+/// Most tasks that have not started: those of the lead time, and of an outage of three seconds.
+/// Without a limit, the backlog grows without end on a machine that is too busy for the rate.
 const BACKLOG_MAX: u64 = 80;
 /// Longest time for all tasks to end: a lost worker's lease and a retry, on a busy machine.
 const TASKS_END_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,7 +39,8 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// Starts submitting tasks that are due some seconds later. Each reports to the recorder, then runs the shell script `more`.
+    /// Starts submitting tasks that are due some seconds later. Each reports to the recorder, then
+    /// runs the shell script `more`.
     ///
     /// # Errors
     /// The client does not accept the addresses.
@@ -106,12 +110,16 @@ async fn feed(
         if due < tasks::now_ms() || number >= recorder.starts().len() as u64 + BACKLOG_MAX {
             continue;
         }
-        let mut task =
-            tasks::task(tasks::schedule_at(due), tasks::command(recorder.argv_with_script(&number.to_string(), more)));
-        task.policy = vec![v1::Param::new("delivery", delivery(number)), v1::Param::new("lease", "10s")];
+        let mut task = tasks::task(
+            tasks::schedule_at(due),
+            tasks::command(recorder.argv_with_script(&number.to_string(), more)),
+        );
+        task.policy =
+            vec![v1::Param::new("delivery", delivery(number)), v1::Param::new("lease", "10s")];
         task.labels.insert(LABEL.to_owned(), number.to_string());
         let submission = tasks::submission(task)?;
-        // One at a time: the retries of many calls would keep a slow cluster from recovering. The lead time covers an election.
+        // One at a time: the retries of many calls would keep a slow cluster from recovering. The
+        // lead time covers an election.
         let reply = client.submit(submission).await.context("submitting a task within 30 s")?;
         accepted.insert(number, reply.id);
     }
@@ -132,7 +140,11 @@ impl FeedResults {
     ///
     /// # Errors
     /// A task is missing, exists twice, or does not end in time.
-    pub async fn collect(accepted: &BTreeMap<u64, u64>, cluster: &Cluster, recorder: &Recorder) -> Result<Self> {
+    pub async fn collect(
+        accepted: &BTreeMap<u64, u64>,
+        cluster: &Cluster,
+        recorder: &Recorder,
+    ) -> Result<Self> {
         let client = cluster.bulk_read_client()?;
         check_stored_once(&client, accepted).await?;
         let end = Instant::now() + TASKS_END_TIMEOUT;
@@ -143,7 +155,10 @@ impl FeedResults {
             .await?;
         let mut starts: BTreeMap<u64, Vec<Start>> = BTreeMap::new();
         for start in recorder.starts() {
-            starts.entry(start.note.parse().context("a note is a number")?).or_default().push(start);
+            starts
+                .entry(start.note.parse().context("a note is a number")?)
+                .or_default()
+                .push(start);
         }
         Ok(Self { runs, starts })
     }
@@ -156,7 +171,10 @@ impl FeedResults {
         for (number, run) in &self.runs {
             let heard = self.starts.get(number).map_or(&[][..], Vec::as_slice);
             ensure!(!heard.is_empty(), "task {number} never started: {run:?}");
-            ensure!(run.state() == v1::RunState::Finished, "run of task {number} has not finished: {run:?}");
+            ensure!(
+                run.state() == v1::RunState::Finished,
+                "run of task {number} has not finished: {run:?}"
+            );
             let attempts = usize::try_from(run.attempts_count)?;
             ensure!(
                 heard.len() <= attempts,
@@ -166,26 +184,33 @@ impl FeedResults {
             let mut tokens: Vec<_> = heard.iter().map(|start| &start.token).collect();
             tokens.sort();
             tokens.dedup();
-            ensure!(tokens.len() == heard.len(), "task {number}: one attempt started twice: {heard:?}");
+            ensure!(
+                tokens.len() == heard.len(),
+                "task {number}: one attempt started twice: {heard:?}"
+            );
         }
         Ok(())
     }
 
     /// Returns the runs with more than one attempt.
     pub fn repeated_runs(&self) -> impl Iterator<Item = (u64, &v1::Run)> {
-        self.runs.iter().filter(|(_, run)| run.attempts_count > 1).map(|(number, run)| (*number, run))
+        self.runs
+            .iter()
+            .filter(|(_, run)| run.attempts_count > 1)
+            .map(|(number, run)| (*number, run))
     }
 
     /// Returns the times of all starts, in order.
     pub fn start_times(&self) -> Vec<Instant> {
-        let mut heard: Vec<Instant> = self.starts.values().flatten().map(|start| start.heard).collect();
+        let mut heard: Vec<Instant> =
+            self.starts.values().flatten().map(|start| start.heard).collect();
         heard.sort();
         heard
     }
 }
 
-/// Checks that the cluster has each accepted task once. A request that was carried out twice would show as a second task with the same
-/// number.
+/// Checks that the cluster has each accepted task once. A request that was carried out twice would
+/// show as a second task with the same number.
 async fn check_stored_once(client: &Client, accepted: &BTreeMap<u64, u64>) -> Result<()> {
     let mut held = BTreeMap::new();
     for task in client.list_all(v1::ListTasksRequest::default()).await? {
@@ -195,14 +220,27 @@ async fn check_stored_once(client: &Client, accepted: &BTreeMap<u64, u64>) -> Re
             ensure!(before.is_none(), "task {number} exists twice, as {before:?} and {}", task.id);
         }
     }
-    ensure!(held == *accepted, "accepted and held differ: accepted {}, held {}", accepted.len(), held.len());
+    ensure!(
+        held == *accepted,
+        "accepted and held differ: accepted {}, held {}",
+        accepted.len(),
+        held.len()
+    );
     Ok(())
 }
 
-async fn wait_for_single_run(client: Client, number: u64, id: u64, end: Instant) -> Result<(u64, v1::Run)> {
+async fn wait_for_single_run(
+    client: Client,
+    number: u64,
+    id: u64,
+    end: Instant,
+) -> Result<(u64, v1::Run)> {
     let task = TaskRef::Id(sched_core::ids::TaskId(id));
     let limit = end.saturating_duration_since(Instant::now());
-    let waited = client.wait_task(&task, Some(limit)).await.with_context(|| format!("waiting for task {number}"))?;
+    let waited = client
+        .wait_task(&task, Some(limit))
+        .await
+        .with_context(|| format!("waiting for task {number}"))?;
     ensure!(waited.ended, "task {number} (id {id}) has not ended in time: {:?}", waited.run);
     let task = Some(to_wire::task_ref(&task));
     let mut runs = client.list_all(v1::ListRunsRequest { task, ..Default::default() }).await?;

@@ -1,16 +1,19 @@
-//! Measures the promised figures on a cluster of three nodes. `bench` uses it in full, a test in short.
+//! Measures the promised figures on a cluster of three nodes. `bench` uses it in full, a test in
+//! short.
 
-use crate::keys::Link;
-use crate::load::{Arrival, Enqueue, Lateness, Report, SubmitMode};
-use crate::{Cluster, binaries, http, promptly, tasks};
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use serde::Serialize;
-use std::time::{Duration, Instant};
 use tokio::process::Command;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+
+use crate::keys::Link;
+use crate::load::{Arrival, Enqueue, Lateness, Report, SubmitMode};
+use crate::{Cluster, binaries, http, promptly, tasks};
 
 /// Concurrent writers.
 pub const WRITERS: usize = 256;
@@ -28,7 +31,8 @@ pub const BATCH_TASKS: usize = 128;
 pub const BACKGROUND_ENQUEUES_PER_SECOND: f64 = 200.0;
 /// How long enqueues are watched before and during backups, in each round.
 const BACKUP_MEASUREMENT_TIME: Duration = Duration::from_secs(3);
-/// Rounds of that. A single pause of the machine decides the 99th percentile of a round, but not the median of all.
+/// Rounds of that. A single pause of the machine decides the 99th percentile of a round, but not
+/// the median of all.
 const BACKUP_ROUNDS: usize = 5;
 /// Longest time for a node to serve after a restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,7 +41,12 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// There is no leader, or the load failed.
-pub async fn measure_enqueues(cluster: &Cluster, name: &str, way: SubmitMode, duration: Duration) -> Result<Report> {
+pub async fn measure_enqueues(
+    cluster: &Cluster,
+    name: &str,
+    way: SubmitMode,
+    duration: Duration,
+) -> Result<Report> {
     let callers = match way {
         SubmitMode::Unary => WRITERS,
         SubmitMode::Batch(size) => WRITERS / size,
@@ -49,7 +58,12 @@ pub async fn measure_enqueues(cluster: &Cluster, name: &str, way: SubmitMode, du
 ///
 /// # Errors
 /// There is no leader.
-pub async fn closed_load(cluster: &Cluster, callers: usize, way: SubmitMode, duration: Duration) -> Result<Enqueue> {
+pub async fn closed_load(
+    cluster: &Cluster,
+    callers: usize,
+    way: SubmitMode,
+    duration: Duration,
+) -> Result<Enqueue> {
     let leader = cluster.leader().await?;
     Ok(Enqueue {
         endpoints: vec![cluster.nodes[leader].client.clone()],
@@ -72,7 +86,12 @@ pub async fn closed_load(cluster: &Cluster, callers: usize, way: SubmitMode, dur
 /// There is no leader, or a task did not run.
 pub async fn measure_lateness(cluster: &Cluster, duration: Duration) -> Result<Report> {
     let leader = cluster.leader().await?;
-    let load = Lateness { rate: RUNS_PER_SECOND, duration, lead: Duration::from_secs(2), pids: cluster.pids() };
+    let load = Lateness {
+        rate: RUNS_PER_SECOND,
+        duration,
+        lead: Duration::from_secs(2),
+        pids: cluster.pids(),
+    };
     load.run(&mut cluster.nodes[leader].api(), "lateness of 200 runs/s").await
 }
 
@@ -93,16 +112,24 @@ pub struct RestartTimes {
 ///
 /// # Errors
 /// A task was rejected, or a node does not serve in time.
-pub async fn fill_and_measure_restarts(cluster: &mut Cluster, count: usize) -> Result<RestartTimes> {
+pub async fn fill_and_measure_restarts(
+    cluster: &mut Cluster,
+    count: usize,
+) -> Result<RestartTimes> {
     let id = fill_queue(cluster, count).await?;
     measure_restarts(cluster, count, id).await
 }
 
-/// Kills and restarts nodes and measures the time until they serve. The queue holds `count` tasks, the last of them `id`.
+/// Kills and restarts nodes and measures the time until they serve. The queue holds `count` tasks,
+/// the last of them `id`.
 ///
 /// # Errors
 /// A node does not serve in time.
-pub async fn measure_restarts(cluster: &mut Cluster, count: usize, id: u64) -> Result<RestartTimes> {
+pub async fn measure_restarts(
+    cluster: &mut Cluster,
+    count: usize,
+    id: u64,
+) -> Result<RestartTimes> {
     let follower = cluster.follower().await?;
     let follower_seconds = time_restart(cluster, &[follower], id).await?;
     let leader = cluster.leader().await?;
@@ -131,12 +158,14 @@ pub struct BackupFigures {
 /// # Errors
 /// A backup or the restore fails, or a task was rejected.
 pub async fn measure_backup(cluster: &Cluster) -> Result<BackupFigures> {
-    // The files stay until the cluster's folder goes: deleting one delays the syncs of the nodes more than making it.
+    // The files stay until the cluster's folder goes: deleting one delays the syncs of the nodes
+    // more than making it.
     let mut files = Vec::new();
     let (mut before_p99_ms, mut during_p99_ms) = ([0.0; BACKUP_ROUNDS], [0.0; BACKUP_ROUNDS]);
     let mut backup_seconds = 0.0_f64;
     for round in 0..BACKUP_ROUNDS {
-        let before = background_load(cluster, BACKUP_MEASUREMENT_TIME, CancellationToken::new()).await?;
+        let before =
+            background_load(cluster, BACKUP_MEASUREMENT_TIME, CancellationToken::new()).await?;
         before_p99_ms[round] = before.run("before a backup").await?.latency.p99_ms;
         let stop = CancellationToken::new();
         let load = background_load(cluster, RESTART_TIMEOUT, stop.clone()).await?;
@@ -158,7 +187,12 @@ pub async fn measure_backup(cluster: &Cluster) -> Result<BackupFigures> {
     let file = files.last().context("no backup was made")?;
     let start = Instant::now();
     let mut restore = Command::new(binaries::path("schednode")?);
-    restore.arg("restore").arg(file).arg("--data-dir").arg(cluster.file("restored")).kill_on_drop(true);
+    restore
+        .arg("restore")
+        .arg(file)
+        .arg("--data-dir")
+        .arg(cluster.file("restored"))
+        .kill_on_drop(true);
     let restored = restore.output().await?;
     ensure!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
     let restore_seconds = start.elapsed().as_secs_f64();
@@ -179,7 +213,11 @@ pub async fn measure_backup(cluster: &Cluster) -> Result<BackupFigures> {
 ///
 /// # Errors
 /// There is no leader.
-pub async fn background_load(cluster: &Cluster, duration: Duration, stop: CancellationToken) -> Result<Enqueue> {
+pub async fn background_load(
+    cluster: &Cluster,
+    duration: Duration,
+    stop: CancellationToken,
+) -> Result<Enqueue> {
     Ok(Enqueue {
         connections: 4,
         arrival: Arrival::Open(BACKGROUND_ENQUEUES_PER_SECOND),
@@ -195,10 +233,14 @@ pub async fn background_load(cluster: &Cluster, duration: Duration, stop: Cancel
 /// A task was rejected.
 pub async fn fill_queue(cluster: &Cluster, count: usize) -> Result<u64> {
     let due = tasks::now_ms() + 30 * 24 * 3600 * 1000;
-    submit_all(cluster, count, move |_| tasks::task(tasks::schedule_at(due), tasks::sample(0, PAYLOAD_BYTES))).await
+    submit_all(cluster, count, move |_| {
+        tasks::task(tasks::schedule_at(due), tasks::sample(0, PAYLOAD_BYTES))
+    })
+    .await
 }
 
-/// Submits the tasks that `make` returns for the numbers below `count`, and returns the highest id. It uses batches, the fastest way.
+/// Submits the tasks that `make` returns for the numbers below `count`, and returns the highest id.
+/// It uses batches, the fastest way.
 ///
 /// # Errors
 /// A task was rejected.
@@ -235,7 +277,8 @@ pub async fn submit_all(
 pub async fn submit_batch(mut api: SchedulerClient<Link>, specs: Vec<v1::TaskSpec>) -> Result<u64> {
     let expected = specs.len();
     let items = specs.into_iter().map(tasks::submit_request).collect();
-    let reply = api.submit_many(v1::SubmitManyRequest { items }).await.context("submitting many tasks")?;
+    let reply =
+        api.submit_many(v1::SubmitManyRequest { items }).await.context("submitting many tasks")?;
     let results = reply.into_inner().results;
     ensure!(results.len() == expected, "{} of {expected} tasks were answered", results.len());
     results.into_iter().try_fold(0, |last, result| match result.result {
@@ -260,7 +303,8 @@ async fn time_restart(cluster: &mut Cluster, nodes: &[usize], id: u64) -> Result
         ensure!(status == 200, "{status}: {body}");
         let by = Some(v1::task_ref::By::Id(id));
         let task = v1::GetTaskRequest { task: Some(v1::TaskRef { by }) };
-        let reply = cluster.nodes[node].api().get_task(task).await.context("reading the last task")?;
+        let reply =
+            cluster.nodes[node].api().get_task(task).await.context("reading the last task")?;
         ensure!(reply.into_inner().task.is_some_and(|task| task.id == id), "another task");
         Ok(())
     })

@@ -1,6 +1,9 @@
 //! Many workers in one process. Their runs only take time.
 
-use crate::{Cluster, keys};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Result, bail};
 use futures::future::{BoxFuture, FutureExt as _, pending, ready};
 use parking_lot::Mutex;
@@ -14,14 +17,14 @@ use sched_core::run::{RunResult, Verdict};
 use sched_engine::{Engine, EngineCommand, Event, Identity, Record, RecoveredState};
 use sched_proto::action::Action;
 use sched_proto::worker as pb;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-/// Handshakes of a fleet at once. Its workers share one process: if thousands of them compute in turns, none finishes before its timeout.
+use crate::{Cluster, keys};
+
+/// Handshakes of a fleet at once. Its workers share one process: if thousands of them compute in
+/// turns, none finishes before its timeout.
 const HANDSHAKES_MAX: usize = 64;
 
 /// Observations of the workers.
@@ -31,7 +34,8 @@ pub struct FleetStats {
     pub runs: BTreeMap<String, u32>,
     /// Time from heartbeat to acknowledgement.
     pub round_trips: Vec<Duration>,
-    /// Longest time between acknowledged heartbeats of a worker, measured from sending the first to the acknowledgement of the next.
+    /// Longest time between acknowledged heartbeats of a worker, measured from sending the first to
+    /// the acknowledgement of the next.
     pub oldest_contact: Duration,
     /// Number of results recorded by the cluster.
     pub recorded: usize,
@@ -47,10 +51,12 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Starts `workers` workers with `slots` slots and a connection each, for all nodes of the cluster. Must be called within a runtime.
+    /// Starts `workers` workers with `slots` slots and a connection each, for all nodes of the
+    /// cluster. Must be called within a runtime.
     pub fn start(cluster: &Cluster, workers: usize, slots: u32) -> Self {
         let (count, connected) = watch::channel(0);
-        let mut fleet = Self { seen: Arc::default(), connected, count: Arc::new(count), workers: Vec::new() };
+        let mut fleet =
+            Self { seen: Arc::default(), connected, count: Arc::new(count), workers: Vec::new() };
         fleet.add_workers(cluster, workers, slots);
         fleet
     }
@@ -81,10 +87,14 @@ impl Fleet {
     /// Not all workers connect within the limit.
     pub async fn wait_until_connected(&mut self, limit: Duration) -> Result<()> {
         let all = self.workers.len();
-        let wait = timeout(limit, self.connected.wait_for(|count| *count == all)).await.map(|found| found.map(drop));
+        let wait = timeout(limit, self.connected.wait_for(|count| *count == all))
+            .await
+            .map(|found| found.map(drop));
         match wait {
             Ok(found) => Ok(found?),
-            Err(_) => bail!("{} of {all} workers connected within {limit:?}", *self.connected.borrow()),
+            Err(_) => {
+                bail!("{} of {all} workers connected within {limit:?}", *self.connected.borrow())
+            }
         }
     }
 
@@ -146,8 +156,12 @@ impl Machine {
             temporary: false,
         };
         let clock = self.clock.clone();
-        let mut engine =
-            Engine::new(identity, self.journal.journal(), RecoveredState::default(), clock.time_since_boot());
+        let mut engine = Engine::new(
+            identity,
+            self.journal.journal(),
+            RecoveredState::default(),
+            clock.time_since_boot(),
+        );
         engine.handle(Event::Nodes(nodes), clock.time_since_boot());
         run_worker_loop(engine, &clock, &dialer, &mut self).await;
     }
@@ -176,7 +190,10 @@ impl WorkerHost for Machine {
             EngineCommand::Start(token, run) => self.start(token, &run),
             // They end soon enough.
             EngineCommand::Stop(..) => {}
-            EngineCommand::Dial(_) | EngineCommand::Hello(_) | EngineCommand::HangUp | EngineCommand::Opened => {}
+            EngineCommand::Dial(_)
+            | EngineCommand::Hello(_)
+            | EngineCommand::HangUp
+            | EngineCommand::Opened => {}
         }
     }
 

@@ -1,10 +1,11 @@
 //! Requests that cost a node as much work as their size allows.
 
-use crate::Cluster;
-use crate::http;
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_trust::{Secret, Token};
+
+use crate::Cluster;
+use crate::http;
 
 const JSON: &str = "Content-Type: application/json";
 const YAML: &str = "Content-Type: application/yaml";
@@ -13,7 +14,11 @@ const YAML: &str = "Content-Type: application/yaml";
 ///
 /// # Errors
 /// The cluster refuses it.
-pub async fn token(cluster: &Cluster, role: &str, limit: impl FnOnce(&mut v1::CreateTokenRequest)) -> Result<Token> {
+pub async fn token(
+    cluster: &Cluster,
+    role: &str,
+    limit: impl FnOnce(&mut v1::CreateTokenRequest),
+) -> Result<Token> {
     let secret = Secret::generate()?;
     let mut request = v1::CreateTokenRequest {
         request: Some(crate::tasks::caller_request_key()),
@@ -41,9 +46,13 @@ pub async fn send_all(cluster: &Cluster, node: usize) -> Result<()> {
     let submitter = token(cluster, "submitter", |_| {}).await?;
     let operator = token(cluster, "operator", |_| {}).await?;
     let task = |action: &str| format!(r#"{{"schedule": {{"in": "300d"}}, "action": {action}}}"#);
-    let expressions = repeated_json_list(&task(r#"{"http": "http://127.0.0.1:1/", "expect": "id=\\w{16}"}"#), 20);
+    let expressions =
+        repeated_json_list(&task(r#"{"http": "http://127.0.0.1:1/", "expect": "id=\\w{16}"}"#), 20);
     let many = repeated_json_list(&task(r#"{"sample": "ok"}"#), 1000);
-    let large = repeated_json_list(&task(&format!(r#"{{"queue": "q", "payload": "{}"}}"#, "x".repeat(30_000))), 120);
+    let large = repeated_json_list(
+        &task(&format!(r#"{{"queue": "q", "payload": "{}"}}"#, "x".repeat(30_000))),
+        120,
+    );
     let values = |count| format!(r#"{{"a": {}}}"#, repeated_json_list(r#"{"a": 1}"#, count));
     let (submit, configure) = (("POST", "/v1/batch"), ("PATCH", "/v1/config"));
     for (token, target, kind, body, expected) in [
@@ -57,7 +66,8 @@ pub async fn send_all(cluster: &Cluster, node: usize) -> Result<()> {
         (&submitter, ("GET", "/v1/tasks?limit=1000"), JSON, String::new(), 200),
     ] {
         let stream = http::connect(&cluster.nodes[node].client, token.cluster).await?;
-        let answer = http::send(stream, &http::request(Some(token), target, &[kind], &body)).await?;
+        let answer =
+            http::send(stream, &http::request(Some(token), target, &[kind], &body)).await?;
         let (status, text) = http::parse(&answer)?;
         let is_whole = status != 200 || target != submit || !text.contains("\"detail\"");
         ensure!(status == expected && is_whole, "{target:?} with {body:.80}: {status} {text:.400}");

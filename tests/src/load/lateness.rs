@@ -1,15 +1,17 @@
 //! Lateness of tasks that are due at a steady rate.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use sched_proto::v1;
+use sched_proto::v1::scheduler_client::SchedulerClient;
+use tokio::time::{Instant, sleep_until};
+
 use super::{Meter, Report};
 use crate::keys::Link;
 use crate::stats::Samples;
 use crate::tasks;
-use anyhow::{Context, Result, bail, ensure};
-use sched_proto::v1;
-use sched_proto::v1::scheduler_client::SchedulerClient;
-use std::collections::BTreeMap;
-use std::time::Duration;
-use tokio::time::{Instant, sleep_until};
 
 /// Label of the tasks of one measurement.
 const LABEL: &str = "lateness";
@@ -44,7 +46,11 @@ impl Lateness {
         let loading = Duration::from_secs_f64(count as f64 / 2_000.0);
         let first_ms = tasks::now_ms() + i64::try_from((loading + self.lead).as_millis())?;
         let ids = self.submit_tasks(client, count, first_ms).await?;
-        ensure!(tasks::now_ms() < first_ms, "submitting {count} tasks took longer than {:?}", loading + self.lead);
+        ensure!(
+            tasks::now_ms() < first_ms,
+            "submitting {count} tasks took longer than {:?}",
+            loading + self.lead
+        );
 
         let wait_ms = u64::try_from(first_ms - tasks::now_ms()).unwrap_or(0);
         let begin = Instant::now() + Duration::from_millis(wait_ms);
@@ -65,7 +71,12 @@ impl Lateness {
         })
     }
 
-    async fn submit_tasks(&self, client: &mut SchedulerClient<Link>, count: usize, first_ms: i64) -> Result<Vec<u64>> {
+    async fn submit_tasks(
+        &self,
+        client: &mut SchedulerClient<Link>,
+        count: usize,
+        first_ms: i64,
+    ) -> Result<Vec<u64>> {
         let mut ids = Vec::with_capacity(count);
         let label = first_ms.to_string();
         for start in (0..count).step_by(BATCH_SIZE) {
@@ -88,15 +99,25 @@ impl Lateness {
     }
 
     /// Reads finished runs, newest first, until all tasks are found.
-    async fn collect(&self, client: &mut SchedulerClient<Link>, ids: &[u64], end: Instant) -> Result<Samples> {
+    async fn collect(
+        &self,
+        client: &mut SchedulerClient<Link>,
+        ids: &[u64],
+        end: Instant,
+    ) -> Result<Samples> {
         let mut late: BTreeMap<u64, Option<i64>> = ids.iter().map(|id| (*id, None)).collect();
         loop {
             let mut cursor = String::new();
             loop {
                 let states = vec![v1::RunState::Finished.into()];
-                let request =
-                    v1::ListRunsRequest { states, limit: PAGE_SIZE, cursor, ..v1::ListRunsRequest::default() };
-                let reply = client.list_runs(request).await.context("reading finished runs")?.into_inner();
+                let request = v1::ListRunsRequest {
+                    states,
+                    limit: PAGE_SIZE,
+                    cursor,
+                    ..v1::ListRunsRequest::default()
+                };
+                let reply =
+                    client.list_runs(request).await.context("reading finished runs")?.into_inner();
                 for run in reply.runs {
                     if let Some(seen) = run.id.and_then(|id| late.get_mut(&id.task)) {
                         *seen = Some(run.late_ms.context("a finished run says how late it was")?);
@@ -120,7 +141,10 @@ impl Lateness {
             }
             sleep_until(Instant::now() + Duration::from_millis(200)).await;
         }
-        let samples = late.into_values().flatten().map(|ms| Duration::from_millis(u64::try_from(ms).unwrap_or(0)));
+        let samples = late
+            .into_values()
+            .flatten()
+            .map(|ms| Duration::from_millis(u64::try_from(ms).unwrap_or(0)));
         Ok(samples.collect())
     }
 }

@@ -9,14 +9,15 @@ pub mod hostile;
 mod lateness;
 pub mod soak;
 
+use std::time::Instant;
+
+use anyhow::Result;
 pub use enqueue::{Arrival, Enqueue, SubmitMode};
 pub use lateness::Lateness;
+use serde::Serialize;
 
 use crate::procfs;
 use crate::stats::Summary;
-use anyhow::Result;
-use serde::Serialize;
-use std::time::Instant;
 
 /// Result of a load, printed as one line of JSON.
 #[derive(Clone, Debug, Serialize)]
@@ -64,7 +65,8 @@ pub struct Cost {
     pub foreign_cores: f64,
     /// Bytes written to disk by the nodes per operation.
     pub written_per_op: f64,
-    /// Bytes sent over loopback per operation, between the nodes and to their clients. Other programs count, too.
+    /// Bytes sent over loopback per operation, between the nodes and to their clients. Other
+    /// programs count, too.
     pub sent_per_op: f64,
     /// Resident memory of each node at the end, in MiB.
     pub resident_mib: Vec<f64>,
@@ -74,8 +76,18 @@ pub struct Cost {
 
 impl std::fmt::Display for Cost {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { nodes_us_per_op, generator_us_per_op, foreign_cores, peak_resident_mib: largest, .. } = self;
-        write!(f, "CPU per op {nodes_us_per_op:.0} µs in nodes and {generator_us_per_op:.0} µs in the generator, ")?;
+        let Self {
+            nodes_us_per_op,
+            generator_us_per_op,
+            foreign_cores,
+            peak_resident_mib: largest,
+            ..
+        } = self;
+        write!(
+            f,
+            "CPU per op {nodes_us_per_op:.0} µs in nodes and {generator_us_per_op:.0} µs in the \
+             generator, "
+        )?;
         write!(f, "{foreign_cores:.2} cores used by others, {largest:.0} MiB in the largest node")
     }
 }
@@ -109,7 +121,8 @@ impl Meter {
         })
     }
 
-    /// Ends the measurement; returns its length in seconds and the cost of each of `ops` operations.
+    /// Ends the measurement; returns its length in seconds and the cost of each of `ops`
+    /// operations.
     ///
     /// # Errors
     /// The process statistics cannot be read.
@@ -124,14 +137,19 @@ impl Meter {
             generator_us_per_op: generator * per_op,
             nodes_cores: nodes / seconds,
             foreign_cores: ((machine - nodes - generator) / seconds).max(0.0),
-            written_per_op: (procfs::total_written_bytes(&self.pids) - self.written) / ops.max(1) as f64,
+            written_per_op: (procfs::total_written_bytes(&self.pids) - self.written)
+                / ops.max(1) as f64,
             sent_per_op: (procfs::loopback_bytes()? - self.sent) / ops.max(1) as f64,
             peak_resident_mib: self
                 .pids
                 .iter()
                 .filter_map(|pid| procfs::peak_resident_mib(*pid).ok())
                 .fold(0.0, f64::max),
-            resident_mib: self.pids.iter().filter_map(|pid| procfs::resident_mib(*pid).ok()).collect(),
+            resident_mib: self
+                .pids
+                .iter()
+                .filter_map(|pid| procfs::resident_mib(*pid).ok())
+                .collect(),
         };
         Ok((seconds, cost))
     }

@@ -1,23 +1,26 @@
-//! Soak test: a cluster under load for a long time, with frequent snapshots and kills. Measures what grows.
+//! Soak test: a cluster under load for a long time, with frequent snapshots and kills. Measures
+//! what grows.
 //!
-//! One node is never killed, so growth in it is a leak. The two others are killed in turn, so that it leads, follows and sends snapshots.
-//! History is limited to a small number of tasks, so that the state stops growing early. Only the audit log needs hours to reach
-//! its limit.
+//! One node is never killed, so growth in it is a leak. The two others are killed in turn, so that
+//! it leads, follows and sends snapshots. History is limited to a small number of tasks, so that
+//! the state stops growing early. Only the audit log needs hours to reach its limit.
 
-use super::applications::Applications;
-use crate::{Cluster, Plan, procfs, tasks};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_client::Options;
 use sched_proto::v1;
 use sched_proto::v1::schedule::Form;
 use serde::Serialize;
-use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
+
+use super::applications::Applications;
+use crate::{Cluster, Plan, procfs, tasks};
 
 /// Log entries between snapshots; the default is ten times as many.
 const SNAPSHOT_ENTRIES: &str = "2000";
@@ -36,8 +39,8 @@ const KILL_EVERY: Duration = Duration::from_secs(30);
 const RESTART_DELAY: Duration = Duration::from_secs(3);
 /// Interval between samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Length of the warm-up, unless that is more than three quarters of the run. By then caches are full and history has its final length: memory stops
-/// growing after 14 minutes.
+/// Length of the warm-up, unless that is more than three quarters of the run. By then caches are
+/// full and history has its final length: memory stops growing after 14 minutes.
 const WARM_UP: Duration = Duration::from_secs(20 * 60);
 /// Index of the node that is never killed.
 const OBSERVED_NODE: usize = 0;
@@ -83,7 +86,8 @@ impl SoakResult {
         &self.looks[from.min(self.looks.len() * 3 / 4)..]
     }
 
-    /// Returns the growth of a value in percent of its mean per hour. It is the slope of a linear regression.
+    /// Returns the growth of a value in percent of its mean per hour. It is the slope of a linear
+    /// regression.
     pub fn slope_percent_per_hour(&self, value: impl Fn(&ResourceSample) -> f64) -> f64 {
         let looks = self.samples_after_warm_up();
         let count = looks.len() as f64;
@@ -107,7 +111,8 @@ impl SoakResult {
     /// Returns the lowest and highest value after the warm-up.
     pub fn range(&self, value: impl Fn(&ResourceSample) -> f64) -> (f64, f64) {
         let values = self.samples_after_warm_up().iter().map(value);
-        values.fold((f64::MAX, f64::MIN), |(least, most), value| (least.min(value), most.max(value)))
+        values
+            .fold((f64::MAX, f64::MIN), |(least, most), value| (least.min(value), most.max(value)))
     }
 }
 
@@ -116,7 +121,8 @@ impl SoakResult {
 /// # Errors
 /// A node ended or failed, or the cluster did not do its work.
 pub async fn soak(length: Duration) -> Result<SoakResult> {
-    let mut cluster = Cluster::new(Plan::nodes(3).with_option("--snapshot-entries", SNAPSHOT_ENTRIES)).await?;
+    let mut cluster =
+        Cluster::new(Plan::nodes(3).with_option("--snapshot-entries", SNAPSHOT_ENTRIES)).await?;
     let result = load_and_kill(&mut cluster, length).await;
     if result.is_err() {
         eprintln!("{}", cluster.log_tails());
@@ -170,7 +176,8 @@ async fn submit_recurring_tasks(cluster: &Cluster) -> Result<()> {
     let client = cluster.client()?;
     for number in 0..RECURRING_TASKS {
         let anchor = i64::try_from(number * EVERY_MS / RECURRING_TASKS)?;
-        let form = Form::Every(v1::EverySchedule { every_ms: EVERY_MS, anchor_unix_ms: Some(anchor) });
+        let form =
+            Form::Every(v1::EverySchedule { every_ms: EVERY_MS, anchor_unix_ms: Some(anchor) });
         let task = tasks::task(form, tasks::sample(0, 0));
         client.submit(tasks::submission(task)?).await.context("a recurring task")?;
     }
@@ -217,11 +224,15 @@ impl Load {
             let (client, acknowledged, stop) = (client.clone(), acknowledged.clone(), stop.clone());
             callers.spawn(async move {
                 let mut failed = 0;
-                let mut ticks = interval(Duration::from_millis(1000 * CALLERS / ONE_SHOTS_PER_SECOND));
+                let mut ticks =
+                    interval(Duration::from_millis(1000 * CALLERS / ONE_SHOTS_PER_SECOND));
                 ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
                 while !stop.is_cancelled() {
                     ticks.tick().await;
-                    let task = tasks::task(tasks::schedule_at(tasks::now_ms() + 100), tasks::sample(0, 64));
+                    let task = tasks::task(
+                        tasks::schedule_at(tasks::now_ms() + 100),
+                        tasks::sample(0, 64),
+                    );
                     match client.submit(tasks::submission(task)?).await {
                         Ok(_) => drop(acknowledged.fetch_add(1, Ordering::Relaxed)),
                         Err(_) => failed += 1,
@@ -252,7 +263,12 @@ mod tests {
     fn run_of(minutes: u32, level: fn(u32) -> f64) -> SoakResult {
         SoakResult {
             looks: (0..minutes * 12)
-                .map(|n| ResourceSample { at_s: f64::from(n) * 5.0, resident_mib: level(n), files: 100, disk_mib: 1.0 })
+                .map(|n| ResourceSample {
+                    at_s: f64::from(n) * 5.0,
+                    resident_mib: level(n),
+                    files: 100,
+                    disk_mib: 1.0,
+                })
                 .collect(),
             ..SoakResult::default()
         }
@@ -260,7 +276,8 @@ mod tests {
 
     #[test]
     fn warm_up_is_twenty_minutes_or_three_quarters_of_a_short_run() {
-        let minutes_judged = |minutes| run_of(minutes, f64::from).samples_after_warm_up().len() / 12;
+        let minutes_judged =
+            |minutes| run_of(minutes, f64::from).samples_after_warm_up().len() / 12;
         assert_eq!([12, 30, 100].map(minutes_judged), [3, 10, 80]);
     }
 

@@ -1,10 +1,11 @@
 //! Generates linearizable histories of API calls, with overlapping calls and lost answers.
 
+use std::collections::BTreeMap;
+
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use sched_tests::checker::{Call, Operation, Reply};
-use std::collections::BTreeMap;
 
 /// Simple model of a task, as promised by the API.
 #[derive(Clone, Debug)]
@@ -46,7 +47,8 @@ impl Register {
         let Some(task) = &mut self.task else {
             if let Call::Submit { at_ms, .. } = call {
                 self.next_id += 3;
-                self.task = Some(Task { id: self.next_id, generation: 1, paused: None, at_ms: *at_ms });
+                self.task =
+                    Some(Task { id: self.next_id, generation: 1, paused: None, at_ms: *at_ms });
                 return Reply::Done { id: self.next_id };
             }
             return Reply::NotFound;
@@ -89,7 +91,10 @@ impl Register {
 
 fn random_call(rng: &mut StdRng, request: String) -> Call {
     match rng.random_range(0..12) {
-        0..3 => Call::Submit { request, at_ms: rng.random_bool(0.7).then(|| rng.random_range(1..1_000)) },
+        0..3 => Call::Submit {
+            request,
+            at_ms: rng.random_bool(0.7).then(|| rng.random_range(1..1_000)),
+        },
         3..6 => Call::Get,
         6 | 7 => Call::Pause { request, note: format!("note {}", rng.random_range(0..9)) },
         8 => Call::Resume { request },
@@ -102,7 +107,8 @@ fn random_call(rng: &mut StdRng, request: String) -> Call {
     }
 }
 
-/// Generates calls of several clients on several tasks. Each call takes effect at a time between its start and its answer.
+/// Generates calls of several clients on several tasks. Each call takes effect at a time between
+/// its start and its answer.
 pub(crate) fn history(rng: &mut StdRng, started_us: i64) -> Vec<Operation> {
     let mut operations = Vec::new();
     for task in 0..rng.random_range(0..3) {
@@ -123,7 +129,8 @@ fn generate_task_operations(rng: &mut StdRng, started_us: i64, key: &str) -> Vec
             let answered = called_at_us + rng.random_range(100..5_000);
             // Sometimes repeat an earlier call with the same request key.
             let request = format!("{key}-{client}-{number}");
-            let repeated: Vec<Call> = calls.iter().map(|(_, op)| op.call.clone()).filter(|c| *c != Call::Get).collect();
+            let repeated: Vec<Call> =
+                calls.iter().map(|(_, op)| op.call.clone()).filter(|c| *c != Call::Get).collect();
             let call = if rng.random_bool(0.1) && !repeated.is_empty() {
                 repeated[rng.random_range(0..repeated.len())].clone()
             } else {
@@ -137,7 +144,8 @@ fn generate_task_operations(rng: &mut StdRng, started_us: i64, key: &str) -> Vec
                 true => called_at_us + rng.random_range(0..20_000),
                 false => rng.random_range(called_at_us..=answered),
             };
-            let reply = if !lost && rng.random_bool(0.05) { Reply::NotDone } else { Reply::Unknown };
+            let reply =
+                if !lost && rng.random_bool(0.05) { Reply::NotDone } else { Reply::Unknown };
             calls.push((
                 effect,
                 Operation {
@@ -166,8 +174,12 @@ fn generate_task_operations(rng: &mut StdRng, started_us: i64, key: &str) -> Vec
     calls.into_iter().map(|(_, operation)| operation).collect()
 }
 
-/// Makes the calls on one task contradict each other. Returns a description, or `None` if this is not possible.
-pub(crate) fn add_contradiction(rng: &mut StdRng, operations: &mut Vec<Operation>) -> Option<&'static str> {
+/// Makes the calls on one task contradict each other. Returns a description, or `None` if this is
+/// not possible.
+pub(crate) fn add_contradiction(
+    rng: &mut StdRng,
+    operations: &mut Vec<Operation>,
+) -> Option<&'static str> {
     let last = operations.iter().filter_map(|op| op.answered_at_us).max()?;
     let fresh = |at: i64, call: Call, reply: Reply| Operation {
         key: "spoiled".to_owned(),
@@ -180,7 +192,12 @@ pub(crate) fn add_contradiction(rng: &mut StdRng, operations: &mut Vec<Operation
     let request = |n: u32| format!("spoiled-{n}");
     let submit = |n: u32| Call::Submit { request: request(n), at_ms: Some(7) };
     let shift = |n: u32| Call::Move { request: request(n), at_ms: 8, generation: Some(1) };
-    let found = |generation: u64, at: i64| Reply::Found { id: 5, generation, paused: None, at_ms: Some(at) };
+    let found = |generation: u64, at: i64| Reply::Found {
+        id: 5,
+        generation,
+        paused: None,
+        at_ms: Some(at),
+    };
     let done = Reply::Done { id: 5 };
     let (more, what) = match rng.random_range(0..7) {
         0 => (
@@ -188,20 +205,29 @@ pub(crate) fn add_contradiction(rng: &mut StdRng, operations: &mut Vec<Operation
             "an acknowledged submit is not found",
         ),
         1 => (
-            vec![fresh(100, submit(1), done.clone()), fresh(200, shift(2), done), fresh(300, Call::Get, found(1, 7))],
+            vec![
+                fresh(100, submit(1), done.clone()),
+                fresh(200, shift(2), done),
+                fresh(300, Call::Get, found(1, 7)),
+            ],
             "a read of what was",
         ),
         2 => (
-            vec![fresh(100, submit(1), done.clone()), fresh(200, shift(2), done.clone()), fresh(300, shift(3), done)],
+            vec![
+                fresh(100, submit(1), done.clone()),
+                fresh(200, shift(2), done.clone()),
+                fresh(300, shift(3), done),
+            ],
             "two updates of one generation",
         ),
         3 => (
             vec![fresh(100, submit(1), done), fresh(200, submit(1), Reply::Done { id: 8 })],
             "a repeat is carried out again",
         ),
-        4 => {
-            (vec![fresh(100, submit(1), done), fresh(200, submit(2), Reply::Done { id: 8 })], "one name for two tasks")
-        }
+        4 => (
+            vec![fresh(100, submit(1), done), fresh(200, submit(2), Reply::Done { id: 8 })],
+            "one name for two tasks",
+        ),
         5 => {
             let dequeue = Call::Dequeue { request: request(2) };
             let more = vec![
@@ -212,8 +238,9 @@ pub(crate) fn add_contradiction(rng: &mut StdRng, operations: &mut Vec<Operation
             (more, "found after its dequeue")
         }
         _ => {
-            let reads: Vec<usize> =
-                (0..operations.len()).filter(|index| matches!(operations[*index].reply, Reply::Found { .. })).collect();
+            let reads: Vec<usize> = (0..operations.len())
+                .filter(|index| matches!(operations[*index].reply, Reply::Found { .. }))
+                .collect();
             let index = *reads.get(rng.random_range(0..reads.len().max(1)))?;
             if let Reply::Found { generation, .. } = &mut operations[index].reply {
                 *generation += 1_000;

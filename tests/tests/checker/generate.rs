@@ -1,14 +1,16 @@
 //! Generates valid histories of many kinds, which the checker must accept.
 //!
-//! This code does not use the checker's deadlines: a start comes soon after it is due or, with a fault in the way, soon after its heal.
+//! This code does not use the checker's deadlines: a start comes soon after it is due or, with a
+//! fault in the way, soon after its heal.
 
-use crate::calls;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use sched_tests::checker::{
-    Answer, Bounds, Death, Delivery, Evidence, FORMAT_VERSION, Fault, FaultKind, History, Plan, Process, RecordedCall,
-    Replica, StoredRun, StoredTask, SubmittedTask, last_heal_ms,
+    Answer, Bounds, Death, Delivery, Evidence, FORMAT_VERSION, Fault, FaultKind, History, Plan,
+    Process, RecordedCall, Replica, StoredRun, StoredTask, SubmittedTask, last_heal_ms,
 };
+
+use crate::calls;
 
 const FAULT_KINDS: [FaultKind; 14] = [
     FaultKind::Kill,
@@ -57,7 +59,8 @@ pub(crate) fn history(seed: u64) -> GeneratedHistory {
     let faults = faults(&mut rng, started);
     let last = last_heal_ms(&faults).unwrap_or(started);
     let ended = last + FAULT_FREE_TAIL_MS + rng.random_range(0..30_000);
-    let nodes: Vec<String> = (1..=if rng.random_bool(0.3) { 5 } else { 3 }).map(|n| format!("n{n}")).collect();
+    let nodes: Vec<String> =
+        (1..=if rng.random_bool(0.3) { 5 } else { 3 }).map(|n| format!("n{n}")).collect();
     let history = History {
         format: FORMAT_VERSION,
         label: "generated".to_owned(),
@@ -141,8 +144,8 @@ impl GeneratedHistory {
         format!("{}.{}", self.token, self.rng.random_range(0..4))
     }
 
-    /// Returns the heal that delays a start at this time. It covers all faults in progress or just healed, and those that begin before that
-    /// heal.
+    /// Returns the heal that delays a start at this time. It covers all faults in progress or just
+    /// healed, and those that begin before that heal.
     fn blocking_fault_end(&self, at: i64) -> Option<i64> {
         let mut healed = None;
         for fault in &self.history.faults {
@@ -157,14 +160,17 @@ impl GeneratedHistory {
 
     fn is_far_from_faults(&self, at: i64) -> bool {
         self.history.faults.iter().all(|fault| {
-            fault.applied_at_ms > at + 40_000 || fault.healed_at_ms.is_some_and(|healed| healed < at - 40_000)
+            fault.applied_at_ms > at + 40_000
+                || fault.healed_at_ms.is_some_and(|healed| healed < at - 40_000)
         })
     }
 
     /// Returns the start of something that may start from `at` on, and the heal that delayed it.
     fn pick_start_time(&mut self, at: i64) -> (i64, Option<i64>) {
         match self.blocking_fault_end(at) {
-            Some(healed) if self.chance(0.7) => (healed + self.random_between(0, 10_000), Some(healed)),
+            Some(healed) if self.chance(0.7) => {
+                (healed + self.random_between(0, 10_000), Some(healed))
+            }
             Some(healed) => (at + self.random_between(0, 200), Some(healed)),
             None => (at + self.random_between(0, 300), None),
         }
@@ -236,7 +242,10 @@ impl GeneratedHistory {
             Plan::Manual => Vec::new(),
             Plan::Every { first_ms, every_ms, last_ms } => {
                 let last = last_ms.unwrap_or(ended);
-                (0..).map(|n| (first_ms + n * every_ms, false)).take_while(|(at, _)| *at <= last).collect()
+                (0..)
+                    .map(|n| (first_ms + n * every_ms, false))
+                    .take_while(|(at, _)| *at <= last)
+                    .collect()
             }
         };
         due.retain(|(at, _)| gone.is_none_or(|gone| *at < gone));
@@ -255,7 +264,8 @@ impl GeneratedHistory {
                 continue;
             }
             let run = format!("{id}:{}", found.runs.len() + 1);
-            if let Some(run) = self.generate_run(number, &run, at, manual, gone.unwrap_or(i64::MAX)) {
+            if let Some(run) = self.generate_run(number, &run, at, manual, gone.unwrap_or(i64::MAX))
+            {
                 found.runs.push(run);
             }
         }
@@ -270,7 +280,11 @@ impl GeneratedHistory {
             let answered = made.pick_start_time(at).0 + 5;
             RecordedCall {
                 at_ms: at,
-                answer: if made.chance(0.8) { Answer::Accepted { task: id, at_ms: answered } } else { Answer::Unknown },
+                answer: if made.chance(0.8) {
+                    Answer::Accepted { task: id, at_ms: answered }
+                } else {
+                    Answer::Unknown
+                },
             }
         };
         let accepted = matches!(self.history.tasks[number].answer, Answer::Accepted { .. });
@@ -280,7 +294,10 @@ impl GeneratedHistory {
             // After an unknown answer, the task may or may not be gone. Here it always is.
             self.history.tasks[number].dequeued = Some(asked);
         }
-        let latest = self.history.tasks[number].dequeued.as_ref().map_or(until, |asked| asked.at_ms - 45_000);
+        let latest = self.history.tasks[number]
+            .dequeued
+            .as_ref()
+            .map_or(until, |asked| asked.at_ms - 45_000);
         if accepted && since < latest {
             for _ in 0..self.rng.random_range(0..3) {
                 let at = self.random_between(since, latest);
@@ -290,12 +307,20 @@ impl GeneratedHistory {
         }
     }
 
-    fn generate_run(&mut self, number: usize, run: &str, due: i64, manual: bool, gone: i64) -> Option<StoredRun> {
+    fn generate_run(
+        &mut self,
+        number: usize,
+        run: &str,
+        due: i64,
+        manual: bool,
+        gone: i64,
+    ) -> Option<StoredRun> {
         let task = self.history.tasks[number].clone();
         let (start, healed_ms) = self.pick_start_time(due);
         let ended = self.history.ended_at_ms;
         let calm = self.is_far_from_faults(due);
-        // Runs that had not started when the task was dequeued never do, unless a worker already had them.
+        // Runs that had not started when the task was dequeued never do, unless a worker already
+        // had them.
         if start >= gone && self.chance(0.8) {
             return Some(StoredRun {
                 state: "TERMINATED".to_owned(),
@@ -339,14 +364,21 @@ impl GeneratedHistory {
         Some(found)
     }
 
-    /// Lets the machine of each killed process die, from this process on, unless its lease has run out in a fault.
+    /// Lets the machine of each killed process die, from this process on, unless its lease has run
+    /// out in a fault.
     fn add_deaths_for_kills(&mut self, task: &SubmittedTask, first: usize) {
         let History { processes, faults, deaths, .. } = &mut self.history;
         for process in processes[first..].iter().filter(|process| process.exit_code.is_none()) {
             let Some(ended) = process.ended_at_ms else { continue };
-            let outlasts = |fault: &Fault| fault.applied_at_ms + 6_000 <= ended && fault.healed_at_ms >= Some(ended);
+            let outlasts = |fault: &Fault| {
+                fault.applied_at_ms + 6_000 <= ended && fault.healed_at_ms >= Some(ended)
+            };
             if task.delivery == Delivery::AtMostOnce || !faults.iter().any(outlasts) {
-                deaths.push(Death { worker: process.worker.clone(), from_ms: ended - 20, to_ms: ended });
+                deaths.push(Death {
+                    worker: process.worker.clone(),
+                    from_ms: ended - 20,
+                    to_ms: ended,
+                });
             }
         }
     }
@@ -408,7 +440,8 @@ impl GeneratedHistory {
             found.attempts += 1;
             let lost = fate == 1;
             let flagged = lost && self.chance(0.2);
-            start = self.pick_start_time(over + if lost { 11_000 } else { task.retry_delay_ms_max }).0;
+            start =
+                self.pick_start_time(over + if lost { 11_000 } else { task.retry_delay_ms_max }).0;
             if flagged {
                 // The worker had not died, and reports when it returns.
                 if let Some(process) = self.history.processes.last_mut() {

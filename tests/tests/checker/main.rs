@@ -1,4 +1,5 @@
-//! Tests of the checker: it accepts generated valid histories, and finds the violation in each corrupted one.
+//! Tests of the checker: it accepts generated valid histories, and finds the violation in each
+//! corrupted one.
 //!
 //! Tier: prove.
 
@@ -7,16 +8,20 @@ mod generate;
 mod mutate;
 mod unseen;
 
+use std::collections::BTreeMap;
+
 use generate::{finished_run, queued_task};
 use mutate::Mutation;
-use sched_tests::checker::{Answer, Delivery, History, Plan, Process, SubmittedTask, Verdict, ViolationClass, check};
-use std::collections::BTreeMap;
+use sched_tests::checker::{
+    Answer, Delivery, History, Plan, Process, SubmittedTask, Verdict, ViolationClass, check,
+};
 
 const VALID_HISTORIES: u64 = 1_500;
 /// Corrupted histories per class of violation.
 const CORRUPTED_HISTORIES_PER_CLASS: usize = 150;
 
-/// Returns the seed from `SEED`. The default is fixed, so that failures are the same on all machines.
+/// Returns the seed from `SEED`. The default is fixed, so that failures are the same on all
+/// machines.
 fn seed() -> u64 {
     let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     println!("checker: seed {seed} (SEED=n for another)");
@@ -30,7 +35,12 @@ fn valid_histories_pass() {
     for seed in first..first + VALID_HISTORIES {
         let history = generate::history(seed).history;
         let report = check(&history);
-        assert_eq!(report.verdict(), Verdict::Passed, "seed {seed}: {report}\n{}", save_history(&history));
+        assert_eq!(
+            report.verdict(),
+            Verdict::Passed,
+            "seed {seed}: {report}\n{}",
+            save_history(&history)
+        );
         occurrences += report.figures.occurrences;
         faults += history.faults.len();
         calls += report.figures.operations;
@@ -38,7 +48,8 @@ fn valid_histories_pass() {
         lost += report.figures.lost;
     }
     println!(
-        "checker: {VALID_HISTORIES} valid histories, {occurrences} occurrences, {faults} faults, {calls} calls: no violations"
+        "checker: {VALID_HISTORIES} valid histories, {occurrences} occurrences, {faults} faults, \
+         {calls} calls: no violations"
     );
     // The histories must contain enough to check.
     assert!(
@@ -89,11 +100,20 @@ fn every_violation_is_detected() {
     let first = seed() * 1_000_000 + 100_000;
     let mut all = 0;
     for (class, ways) in mutate::VIOLATING_MUTATIONS {
-        let done = check_corrupted_histories(first, ways, CORRUPTED_HISTORIES_PER_CLASS, |seed, how, history| {
-            let report = check(history);
-            let detected = report.violations.iter().any(|violation| violation.class == *class);
-            assert!(detected, "seed {seed}, {how}: {class} is not among\n{report}\n{}", save_history(history));
-        });
+        let done = check_corrupted_histories(
+            first,
+            ways,
+            CORRUPTED_HISTORIES_PER_CLASS,
+            |seed, how, history| {
+                let report = check(history);
+                let detected = report.violations.iter().any(|violation| violation.class == *class);
+                assert!(
+                    detected,
+                    "seed {seed}, {how}: {class} is not among\n{report}\n{}",
+                    save_history(history)
+                );
+            },
+        );
         let count: usize = done.values().sum();
         println!("checker: {class}: {count} histories, all detected: {done:?}");
         assert!(count >= 50);
@@ -108,11 +128,16 @@ fn every_violation_is_detected() {
 #[test]
 fn inconclusive_histories_are_rejected() {
     let first = seed() * 1_000_000 + 200_000;
-    let done = check_corrupted_histories(first, mutate::INCONCLUSIVE_MUTATIONS, 300, |seed, how, history| {
-        let report = check(history);
-        assert!(!report.rejections.is_empty(), "seed {seed}, {how}:\n{report}");
-        assert_ne!(report.verdict(), Verdict::Passed, "seed {seed}, {how}");
-    });
+    let done = check_corrupted_histories(
+        first,
+        mutate::INCONCLUSIVE_MUTATIONS,
+        300,
+        |seed, how, history| {
+            let report = check(history);
+            assert!(!report.rejections.is_empty(), "seed {seed}, {how}:\n{report}");
+            assert_ne!(report.verdict(), Verdict::Passed, "seed {seed}, {how}");
+        },
+    );
     println!("checker: rejected: {done:?}");
 }
 
@@ -135,8 +160,10 @@ fn sched_check_reports_the_verdict_as_exit_status() {
     let checked = |name: &str, text: &[u8]| {
         let file = folder.path().join(name);
         std::fs::write(&file, text).expect("written");
-        let output =
-            std::process::Command::new(env!("CARGO_BIN_EXE_sched-check")).arg(&file).output().expect("it runs");
+        let output = std::process::Command::new(env!("CARGO_BIN_EXE_sched-check"))
+            .arg(&file)
+            .output()
+            .expect("it runs");
         (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
     };
     let json = |history: &History| serde_json::to_vec(history).expect("plain data");
@@ -161,8 +188,14 @@ fn long_history_is_checked_in_seconds() {
     let (started, id) = (history.started_at_ms, 1_000_000);
     history.ended_at_ms = started + OCCURRENCES * 100 + 60_000;
     let accepted = |task| Answer::Accepted { task, at_ms: started };
-    let asked = |key, task, plan| SubmittedTask::new(key, started, accepted(task), Delivery::AtLeastOnce, plan);
-    let every = Plan::Every { first_ms: started + 100, every_ms: 100, last_ms: Some(started + OCCURRENCES * 100) };
+    let asked = |key, task, plan| {
+        SubmittedTask::new(key, started, accepted(task), Delivery::AtLeastOnce, plan)
+    };
+    let every = Plan::Every {
+        first_ms: started + 100,
+        every_ms: 100,
+        last_ms: Some(started + OCCURRENCES * 100),
+    };
     history.tasks = vec![asked("often".to_owned(), id, every)];
     history.tasks.extend((1..=SUBMITS).map(|n| asked(format!("t{n}"), n, Plan::Manual)));
     let run = |n: i64| finished_run(format!("{id}:{n}"), started + n * 100, false);
@@ -188,7 +221,10 @@ fn long_history_is_checked_in_seconds() {
     let report = check(&history);
     let took = cpu_time() - begun;
     assert_eq!(report.verdict(), Verdict::Passed, "{report}");
-    println!("checker: {SUBMITS} tasks and {OCCURRENCES} occurrences on {} replicas: {took:?}", history.nodes.len());
+    println!(
+        "checker: {SUBMITS} tasks and {OCCURRENCES} occurrences on {} replicas: {took:?}",
+        history.nodes.len()
+    );
     // Takes some seconds without optimisation.
     assert!(took < std::time::Duration::from_secs(30), "{took:?}");
 }

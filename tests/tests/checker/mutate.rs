@@ -1,13 +1,15 @@
-//! Mutations of valid histories. Each must lead to one kind of violation, or make the history inconclusive.
+//! Mutations of valid histories. Each must lead to one kind of violation, or make the history
+//! inconclusive.
 
-use crate::calls;
-use crate::generate::{GeneratedHistory, GeneratedRun, queued_task};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use sched_tests::checker::{
-    Answer, Delivery, EvidenceKind, Plan, Process, RecordedCall, StoredRun, StoredTask, SubmittedTask, ViolationClass,
-    last_heal_ms,
+    Answer, Delivery, EvidenceKind, Plan, Process, RecordedCall, StoredRun, StoredTask,
+    SubmittedTask, ViolationClass, last_heal_ms,
 };
+
+use crate::calls;
+use crate::generate::{GeneratedHistory, GeneratedRun, queued_task};
 
 /// Corrupts a history. Returns a description, or `None` if the mutation does not apply.
 pub(crate) type Mutation = fn(&mut GeneratedHistory) -> Option<&'static str>;
@@ -16,7 +18,12 @@ pub(crate) type Mutation = fn(&mut GeneratedHistory) -> Option<&'static str>;
 pub(crate) const VIOLATING_MUTATIONS: &[(ViolationClass, &[Mutation])] = &[
     (
         ViolationClass::Missed,
-        &[remove_required_run, start_run_late, fail_run_without_process, replace_run_with_ledger_line],
+        &[
+            remove_required_run,
+            start_run_late,
+            fail_run_without_process,
+            replace_run_with_ledger_line,
+        ],
     ),
     (ViolationClass::Early, &[start_run_early]),
     (
@@ -32,7 +39,10 @@ pub(crate) const VIOLATING_MUTATIONS: &[(ViolationClass, &[Mutation])] = &[
     (ViolationClass::Doubled, &[restart_at_most_once_run, start_token_twice]),
     (ViolationClass::UnflaggedOverlap, &[add_overlapping_attempt, clear_overlap_flag]),
     (ViolationClass::FalseSuccess, &[fail_processes_of_finished_run, set_unknown_success_token]),
-    (ViolationClass::LostAcknowledgement, &[remove_accepted_task, undo_acknowledged_dequeue, remove_triggered_runs]),
+    (
+        ViolationClass::LostAcknowledgement,
+        &[remove_accepted_task, undo_acknowledged_dequeue, remove_triggered_runs],
+    ),
     (ViolationClass::Stuck, &[leave_run_pending, start_late_after_heal, restart_run_late]),
     (
         ViolationClass::ReplicasDiffer,
@@ -41,7 +51,12 @@ pub(crate) const VIOLATING_MUTATIONS: &[(ViolationClass, &[Mutation])] = &[
     (ViolationClass::NotLinearizable, &[add_contradictory_calls]),
     (
         ViolationClass::NeedlessKill,
-        &[kill_without_fault, kill_on_surviving_machine, kill_within_lease, move_death_to_other_machine],
+        &[
+            kill_without_fault,
+            kill_on_surviving_machine,
+            kill_within_lease,
+            move_death_to_other_machine,
+        ],
     ),
 ];
 
@@ -57,8 +72,12 @@ pub(crate) const INCONCLUSIVE_MUTATIONS: &[Mutation] = &[
 ];
 
 impl GeneratedHistory {
-    fn pick_run(&mut self, which: impl Fn(&GeneratedHistory, &GeneratedRun) -> bool) -> Option<GeneratedRun> {
-        let facts: Vec<GeneratedRun> = self.facts.iter().filter(|fact| which(self, fact)).cloned().collect();
+    fn pick_run(
+        &mut self,
+        which: impl Fn(&GeneratedHistory, &GeneratedRun) -> bool,
+    ) -> Option<GeneratedRun> {
+        let facts: Vec<GeneratedRun> =
+            self.facts.iter().filter(|fact| which(self, fact)).cloned().collect();
         facts.choose(&mut self.rng).cloned()
     }
 
@@ -104,10 +123,12 @@ impl GeneratedHistory {
     }
 }
 
-/// Returns whether the run has a due time from its task's plan, so that it cannot be confused with another.
+/// Returns whether the run has a due time from its task's plan, so that it cannot be confused with
+/// another.
 fn has_planned_due_time(made: &GeneratedHistory, fact: &GeneratedRun) -> bool {
     let due = made.stored_run(fact).map(|run| run.scheduled_at_ms);
-    !made.stored_run(fact).is_some_and(|run| run.manual) && due.is_some_and(|due| due > made.task(fact).asked_at_ms)
+    !made.stored_run(fact).is_some_and(|run| run.manual)
+        && due.is_some_and(|due| due > made.task(fact).asked_at_ms)
 }
 
 fn remove_required_run(made: &mut GeneratedHistory) -> Option<&'static str> {
@@ -118,7 +139,10 @@ fn remove_required_run(made: &mut GeneratedHistory) -> Option<&'static str> {
 
 fn start_run_late(made: &mut GeneratedHistory) -> Option<&'static str> {
     let fact = made.pick_run(|made, fact| {
-        fact.must && fact.calm && has_planned_due_time(made, fact) && made.process_indices(fact).len() == 1
+        fact.must
+            && fact.calm
+            && has_planned_due_time(made, fact)
+            && made.process_indices(fact).len() == 1
     })?;
     let index = made.process_indices(&fact)[0];
     let late = made.rng.random_range(2_310..20_000);
@@ -157,7 +181,9 @@ fn start_run_early(made: &mut GeneratedHistory) -> Option<&'static str> {
     let fact = made.pick_run(|made, fact| {
         let asked = made.task(fact).asked_at_ms;
         let manual = made.stored_run(fact).is_some_and(|run| run.manual);
-        fact.due_ms - 2_000 > asked.max(started_at_ms) && !manual && made.process_indices(fact).len() == 1
+        fact.due_ms - 2_000 > asked.max(started_at_ms)
+            && !manual
+            && made.process_indices(fact).len() == 1
     })?;
     let index = made.process_indices(&fact)[0];
     let early = made.rng.random_range(501..2_000);
@@ -188,9 +214,11 @@ fn add_process_of_unknown_task(made: &mut GeneratedHistory) -> Option<&'static s
 }
 
 fn add_second_run_of_occurrence(made: &mut GeneratedHistory) -> Option<&'static str> {
-    let at_least_once = |task: &SubmittedTask| task.delivery == Delivery::AtLeastOnce && task.watched;
-    let fact = made
-        .pick_run(|made, fact| fact.must && at_least_once(made.task(fact)) && !made.process_indices(fact).is_empty())?;
+    let at_least_once =
+        |task: &SubmittedTask| task.delivery == Delivery::AtLeastOnce && task.watched;
+    let fact = made.pick_run(|made, fact| {
+        fact.must && at_least_once(made.task(fact)) && !made.process_indices(fact).is_empty()
+    })?;
     let index = made.process_indices(&fact)[0];
     let mut process = made.history.processes[index].clone();
     process.run = format!("{}:999", fact.run.split(':').next().unwrap_or_default());
@@ -228,9 +256,12 @@ fn find_killed_process(
     which: impl Fn(&Process, &SubmittedTask) -> bool,
 ) -> Option<(Process, usize)> {
     let processes = made.history.processes.iter();
-    let mut killed = processes.filter(|process| process.exit_code.is_none() && process.ended_at_ms.is_some());
+    let mut killed =
+        processes.filter(|process| process.exit_code.is_none() && process.ended_at_ms.is_some());
     killed.find_map(|process| {
-        let fits = |task: &SubmittedTask| task.key == process.key && task.dequeued.is_none() && which(process, task);
+        let fits = |task: &SubmittedTask| {
+            task.key == process.key && task.dequeued.is_none() && which(process, task)
+        };
         Some((process.clone(), made.history.tasks.iter().position(fits)?))
     })
 }
@@ -303,7 +334,9 @@ fn start_token_twice(made: &mut GeneratedHistory) -> Option<&'static str> {
 
 /// Returns a process of the run that lasts long enough for another to overlap it.
 fn find_long_process<'a>(made: &'a GeneratedHistory, fact: &GeneratedRun) -> Option<&'a Process> {
-    let is_long = |process: &Process| process.ended_at_ms.is_some_and(|ended| ended - process.started_at_ms > 200);
+    let is_long = |process: &Process| {
+        process.ended_at_ms.is_some_and(|ended| ended - process.started_at_ms > 200)
+    };
     let mut processes = made.history.processes.iter();
     processes.find(|process| process.run == fact.run && is_long(process))
 }
@@ -325,13 +358,16 @@ fn add_overlapping_attempt(made: &mut GeneratedHistory) -> Option<&'static str> 
 }
 
 fn clear_overlap_flag(made: &mut GeneratedHistory) -> Option<&'static str> {
-    let fact = made.pick_run(|made, fact| made.stored_run(fact).is_some_and(|run| run.stale_reports > 0))?;
+    let fact =
+        made.pick_run(|made, fact| made.stored_run(fact).is_some_and(|run| run.stale_reports > 0))?;
     made.update_run_on_all_replicas(&fact, |run| run.stale_reports = 0);
     Some("the flag of an overlap is gone")
 }
 
 fn fail_processes_of_finished_run(made: &mut GeneratedHistory) -> Option<&'static str> {
-    let fact = made.pick_run(|made, fact| made.state(fact) == "FINISHED" && !made.process_indices(fact).is_empty())?;
+    let fact = made.pick_run(|made, fact| {
+        made.state(fact) == "FINISHED" && !made.process_indices(fact).is_empty()
+    })?;
     let code = [None, Some(1), Some(75)][made.rng.random_range(0..3)];
     for index in made.process_indices(&fact) {
         made.history.processes[index].exit_code = code;
@@ -340,7 +376,9 @@ fn fail_processes_of_finished_run(made: &mut GeneratedHistory) -> Option<&'stati
 }
 
 fn set_unknown_success_token(made: &mut GeneratedHistory) -> Option<&'static str> {
-    let fact = made.pick_run(|made, fact| made.state(fact) == "FINISHED" && !made.process_indices(fact).is_empty())?;
+    let fact = made.pick_run(|made, fact| {
+        made.state(fact) == "FINISHED" && !made.process_indices(fact).is_empty()
+    })?;
     made.update_run_on_all_replicas(&fact, |run| run.success_token = Some("1.0".to_owned()));
     Some("finished by a token that never ran")
 }
@@ -350,8 +388,13 @@ fn is_accepted(answer: &Answer) -> bool {
 }
 
 fn remove_accepted_task(made: &mut GeneratedHistory) -> Option<&'static str> {
-    let tasks: Vec<String> =
-        made.history.tasks.iter().filter(|task| is_accepted(&task.answer)).map(|task| task.key.clone()).collect();
+    let tasks: Vec<String> = made
+        .history
+        .tasks
+        .iter()
+        .filter(|task| is_accepted(&task.answer))
+        .map(|task| task.key.clone())
+        .collect();
     let key = tasks.choose(&mut made.rng)?.clone();
     let on_all = made.rng.random_bool(0.5);
     let count = made.history.replicas.len();
@@ -365,7 +408,8 @@ fn remove_accepted_task(made: &mut GeneratedHistory) -> Option<&'static str> {
 }
 
 fn undo_acknowledged_dequeue(made: &mut GeneratedHistory) -> Option<&'static str> {
-    let done = |task: &SubmittedTask| task.dequeued.as_ref().is_some_and(|call| is_accepted(&call.answer));
+    let done =
+        |task: &SubmittedTask| task.dequeued.as_ref().is_some_and(|call| is_accepted(&call.answer));
     let key = made.find_task_key(done)?;
     made.update_task_on_all_replicas(&key, |task| task.state = "QUEUED".to_owned());
     Some("an acknowledged dequeue had no effect")
@@ -393,7 +437,10 @@ fn start_late_after_heal(made: &mut GeneratedHistory) -> Option<&'static str> {
     let last = last_heal_ms(&made.history.faults)?;
     let fact = made.pick_run(|made, fact| {
         let processes = made.process_indices(fact);
-        fact.must && fact.healed_ms == Some(last) && has_planned_due_time(made, fact) && processes.len() == 1
+        fact.must
+            && fact.healed_ms == Some(last)
+            && has_planned_due_time(made, fact)
+            && processes.len() == 1
     })?;
     let index = made.process_indices(&fact)[0];
     let process = &mut made.history.processes[index];
@@ -405,7 +452,8 @@ fn start_late_after_heal(made: &mut GeneratedHistory) -> Option<&'static str> {
 fn restart_run_late(made: &mut GeneratedHistory) -> Option<&'static str> {
     let fact = made.pick_run(|made, fact| {
         let calm = made.history.faults.is_empty();
-        calm && made.task(fact).delivery == Delivery::AtLeastOnce && made.process_indices(fact).len() == 1
+        calm && made.task(fact).delivery == Delivery::AtLeastOnce
+            && made.process_indices(fact).len() == 1
     })?;
     let delay = made.task(&fact).retry_delay_ms_max;
     let index = made.process_indices(&fact)[0];
@@ -424,7 +472,8 @@ fn restart_run_late(made: &mut GeneratedHistory) -> Option<&'static str> {
 fn change_result_on_one_replica(made: &mut GeneratedHistory) -> Option<&'static str> {
     let fact = made.pick_run(|made, fact| ["FINISHED", "FAILED"].contains(&made.state(fact)))?;
     let last = made.history.replicas.last_mut()?;
-    let run = last.tasks.iter_mut().flat_map(|task| &mut task.runs).find(|run| run.run == fact.run)?;
+    let run =
+        last.tasks.iter_mut().flat_map(|task| &mut task.runs).find(|run| run.run == fact.run)?;
     run.state = if run.state == "FAILED" { "FINISHED" } else { "FAILED" }.to_owned();
     Some("two ends of one run")
 }
@@ -438,7 +487,8 @@ fn change_hash_on_one_replica(made: &mut GeneratedHistory) -> Option<&'static st
 
 fn remove_run_from_one_replica(made: &mut GeneratedHistory) -> Option<&'static str> {
     let ended = made.history.ended_at_ms;
-    let fact = made.pick_run(|made, fact| fact.due_ms < ended - 20_000 && made.stored_run(fact).is_some())?;
+    let fact = made
+        .pick_run(|made, fact| fact.due_ms < ended - 20_000 && made.stored_run(fact).is_some())?;
     let last = made.history.replicas.last_mut()?;
     for task in &mut last.tasks {
         task.runs.retain(|run| run.run != fact.run);

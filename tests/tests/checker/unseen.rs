@@ -1,17 +1,19 @@
 //! Attempts whose machine died before the recorder saw their process.
 
-use crate::generate::{finished_run, queued_task};
 use sched_tests::checker::{
-    Answer, Bounds, Death, Delivery, FORMAT_VERSION, History, Plan, Process, Replica, StoredRun, SubmittedTask,
-    Verdict, check,
+    Answer, Bounds, Death, Delivery, FORMAT_VERSION, History, Plan, Process, Replica, StoredRun,
+    SubmittedTask, Verdict, check,
 };
+
+use crate::generate::{finished_run, queued_task};
 
 const DUE_S: i64 = 100;
 /// With this lease, the next attempt must start 55 s after a death.
 const LEASE_MS: i64 = 50_000;
 
-/// Returns the history of a one-shot. `starts` has the number and time of each attempt that the recorder saw. A process ends in the second
-/// of its start: with its machine if one dies then, else with success.
+/// Returns the history of a one-shot. `starts` has the number and time of each attempt that the
+/// recorder saw. A process ends in the second of its start: with its machine if one dies then, else
+/// with success.
 fn history(deaths_s: &[i64], starts: &[(u32, i64)], run: StoredRun, read_at_s: i64) -> History {
     let key = "report".to_owned();
     let process = |&(attempt, at_s): &(u32, i64)| Process {
@@ -25,7 +27,11 @@ fn history(deaths_s: &[i64], starts: &[(u32, i64)], run: StoredRun, read_at_s: i
         exit_code: (!deaths_s.contains(&at_s)).then_some(0),
         worker: String::new(),
     };
-    let death = |at_s: &i64| Death { worker: format!("w{at_s}"), from_ms: at_s * 1000 + 5, to_ms: at_s * 1000 + 20 };
+    let death = |at_s: &i64| Death {
+        worker: format!("w{at_s}"),
+        from_ms: at_s * 1000 + 5,
+        to_ms: at_s * 1000 + 20,
+    };
     History {
         format: FORMAT_VERSION,
         label: String::new(),
@@ -53,7 +59,10 @@ fn history(deaths_s: &[i64], starts: &[(u32, i64)], run: StoredRun, read_at_s: i
 fn one_shot(key: &str) -> SubmittedTask {
     let answer = Answer::Accepted { task: 1, at_ms: 0 };
     let plan = Plan::Times(vec![DUE_S * 1000]);
-    SubmittedTask { lease_ms: LEASE_MS, ..SubmittedTask::new(key.to_owned(), 0, answer, Delivery::AtLeastOnce, plan) }
+    SubmittedTask {
+        lease_ms: LEASE_MS,
+        ..SubmittedTask::new(key.to_owned(), 0, answer, Delivery::AtLeastOnce, plan)
+    }
 }
 
 /// Returns a run whose earlier attempts were granted and lost.
@@ -107,7 +116,9 @@ fn unseen_attempt_excuses_nothing_without_a_death_while_it_was_due() {
 #[test]
 fn unseen_attempt_may_count_as_running_until_its_lease_ends() {
     assert_limit(155, |read_at_s| history(&[100], &[], stored_run("RUNNING", 1), read_at_s));
-    assert_limit(205, |read_at_s| history(&[100, 150], &[(1, 100)], stored_run("RUNNING", 2), read_at_s));
+    assert_limit(205, |read_at_s| {
+        history(&[100, 150], &[(1, 100)], stored_run("RUNNING", 2), read_at_s)
+    });
 }
 
 #[test]

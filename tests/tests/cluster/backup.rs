@@ -1,14 +1,17 @@
-//! Backups: a restored cluster repeats nothing, incomplete files write nothing, and the cluster makes backups by itself.
+//! Backups: a restored cluster repeats nothing, incomplete files write nothing, and the cluster
+//! makes backups by itself.
 
-use crate::{SCENARIO_TIMEOUT, rows, run_on_data_folder};
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_tests::cli::USAGE;
 use sched_tests::{Cluster, Plan, Recorder, Site, ports, scenario};
 use sched_trust::ClusterKey;
 use serde_json::json;
-use std::fs;
-use std::path::Path;
-use std::time::Duration;
+
+use crate::{SCENARIO_TIMEOUT, rows, run_on_data_folder};
 
 /// Timeout for a run that has lost its worker to start again.
 const RUN_RESTART_TIMEOUT: Duration = Duration::from_secs(60);
@@ -152,7 +155,8 @@ fn the_cluster_makes_backups_and_keeps_the_newest() {
         for _ in 0..3 {
             cluster.cli_ok(&["run", "nightly", "--wait"]).await?;
         }
-        let mut files: Vec<_> = fs::read_dir(&folder)?.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
+        let mut files: Vec<_> =
+            fs::read_dir(&folder)?.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
         files.sort();
         ensure!(files.len() == 2, "{files:?}");
         let said = cluster.cli_ok(&["logs", "nightly"]).await?;
@@ -161,7 +165,8 @@ fn the_cluster_makes_backups_and_keeps_the_newest() {
         let tasks = new.json(&["list"]).await?;
         ensure!(rows(&tasks)?.len() == 1, "{tasks}");
 
-        let wrong = ["--queue", "sched.node", "--payload", r#"{"backup": "relative"}"#, "--tries", "1"];
+        let wrong =
+            ["--queue", "sched.node", "--payload", r#"{"backup": "relative"}"#, "--tries", "1"];
         let id = cluster.enqueue(&wrong).await?.to_string();
         cluster.cli(&["wait", &id]).await?;
         let run = cluster.json(&["get", &format!("{id}:1")]).await?.to_string();

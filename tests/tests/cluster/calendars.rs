@@ -1,6 +1,8 @@
-//! A calendar follows an address: the leader reads it at once, every day, and again after failures. The test sets the nodes' clocks ahead.
+//! A calendar follows an address: the leader reads it at once, every day, and again after failures.
+//! The test sets the nodes' clocks ahead.
 
-use crate::text;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use sched_tests::chaos::shim::{self, Shim};
 use sched_tests::cli::{NOT_FOUND, REFUSED};
@@ -8,10 +10,11 @@ use sched_tests::cluster::loopback_sites;
 use sched_tests::hook::Hook;
 use sched_tests::{Cluster, Plan, eventually, scenario};
 use serde_json::{Value, json};
-use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+
+use crate::text;
 
 /// Time for an election, a comparison of clocks, and the next look for sources that are due.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,8 +53,11 @@ impl CalendarServer {
     /// Answers with a calendar of this day from now on.
     fn serve(&self, day: &str) {
         let day = day.replace('-', "");
-        let body = format!("BEGIN:VCALENDAR\r\nBEGIN:VEVENT\r\nDTSTART:{day}\r\nEND:VEVENT\r\nEND:VCALENDAR\r\n");
-        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close", body.len());
+        let body = format!(
+            "BEGIN:VCALENDAR\r\nBEGIN:VEVENT\r\nDTSTART:{day}\r\nEND:VEVENT\r\nEND:VCALENDAR\r\n"
+        );
+        let head =
+            format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close", body.len());
         self.answer.send_replace(format!("{head}\r\n\r\n{body}"));
     }
 }
@@ -75,7 +81,10 @@ fn calendar_syncs_from_its_url_across_leader_changes() {
         let import = ["calendar", "import", "holidays", "--url", &page.url, "--tz", "UTC"];
         for (status, problem) in [
             ("404 Not Found", "answered 404"),
-            ("302 Found\r\nLocation: http://169.254.169.254/latest", "does not allow requests to 169.254.169.254"),
+            (
+                "302 Found\r\nLocation: http://169.254.169.254/latest",
+                "does not allow requests to 169.254.169.254",
+            ),
         ] {
             page.refuse(status);
             let refused = cluster.cli(&import).await?;
@@ -100,7 +109,8 @@ fn calendar_syncs_from_its_url_across_leader_changes() {
             let source = wait_for_calendar(cluster, "2090-01-02", failures).await?;
             ensure!(text(&source, "problem")?.contains("answered 503"), "{source}");
         }
-        let alarm = hook.wait_for_problem("opened cluster:calendar:default/holidays", SYNC_TIMEOUT).await?;
+        let alarm =
+            hook.wait_for_problem("opened cluster:calendar:default/holidays", SYNC_TIMEOUT).await?;
         ensure!(!alarm.body.to_string().contains("canary"), "{alarm:?}");
         let found = cluster.cli(&["check"]).await?.to_string();
         ensure!(found.contains("could not be read from its source since"), "{found}");
@@ -112,14 +122,16 @@ fn calendar_syncs_from_its_url_across_leader_changes() {
     });
 }
 
-/// Sets the clocks of all nodes ahead, and lets another node lead, because a leader's time does not jump.
+/// Sets the clocks of all nodes ahead, and lets another node lead, because a leader's time does not
+/// jump.
 async fn advance_clocks(cluster: &mut Cluster, shim: &Shim, ahead_ms: i64) -> Result<()> {
     shim.set_clock(ahead_ms)?;
     let leader = cluster.kill_leader().await?;
     cluster.start_and_wait(leader).await
 }
 
-/// Waits until the calendar has this day, and its source this number of failures. Returns the source.
+/// Waits until the calendar has this day, and its source this number of failures. Returns the
+/// source.
 async fn wait_for_calendar(cluster: &Cluster, day: &str, failures: u32) -> Result<Value> {
     eventually("the calendar follows", SYNC_TIMEOUT, async || {
         let calendar = cluster.json(&["calendar", "get", "holidays"]).await?;

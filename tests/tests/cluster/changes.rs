@@ -1,6 +1,5 @@
 //! Updates, moves and resumes together with other features, and earlier definitions.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Result, ensure};
 use sched_tests::chaos::shim::{self, Shim};
 use sched_tests::cli::{REFUSED, USAGE};
@@ -8,6 +7,8 @@ use sched_tests::cluster::loopback_sites;
 use sched_tests::{Cluster, Plan, eventually, scenario};
 use sched_trust::Token;
 use serde_json::{Value, json};
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 
 /// Runs a command line whose arguments have no spaces.
 async fn run(cluster: &Cluster, line: &str) -> Result<Value> {
@@ -27,14 +28,17 @@ fn due_occurrences_of_a_replaced_schedule_are_missed() {
         // Tasks that are paused in the spool have no runs.
         run(cluster, "shutdown").await?;
         for name in ["updated", "moved"] {
-            run(cluster, &format!("enqueue --name {name} --every 10ms --count 3 --sample ok")).await?;
+            run(cluster, &format!("enqueue --name {name} --every 10ms --count 3 --sample ok"))
+                .await?;
             run(cluster, &format!("pause {name}")).await?;
         }
         run(cluster, "start").await?;
         // The spool is released in order, so this run ends after all their occurrences.
         run(cluster, "enqueue --name clock --sample ok,100").await?;
         cluster.wait_for_state("clock", "FINISHED", EVENT_TIMEOUT).await?;
-        for (name, change) in [("updated", "update updated --every 1h"), ("moved", "move moved --in 1h")] {
+        for (name, change) in
+            [("updated", "update updated --every 1h"), ("moved", "move moved --in 1h")]
+        {
             run(cluster, change).await?;
             let task = run(cluster, &format!("get {name}")).await?;
             ensure!(task["ledger"][0]["count"] == 3 && task["state"] == "FINISHED", "{task}");
@@ -48,7 +52,8 @@ fn on_closed_holds_after_the_spool_and_a_pause() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         run(cluster, "calendar set closed --day 2090-06-15").await?;
         run(cluster, "shutdown").await?;
-        let schedule = "--rrule FREQ=YEARLY --dtstart 2090-06-15T12:00:00Z --calendar closed --on-closed before";
+        let schedule = "--rrule FREQ=YEARLY --dtstart 2090-06-15T12:00:00Z --calendar closed \
+                        --on-closed before";
         run(cluster, &format!("enqueue --name a {schedule} --sample ok")).await?;
         run(cluster, "start").await?;
         cluster.wait_for_state("a", "QUEUED", EVENT_TIMEOUT).await?;
@@ -65,7 +70,8 @@ fn on_closed_holds_after_the_spool_and_a_pause() {
 #[test]
 fn task_with_placement_can_be_moved() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        run(cluster, "enqueue --name a --in 1h --require gpu=yes --prefer disk=ssd --sample ok").await?;
+        run(cluster, "enqueue --name a --in 1h --require gpu=yes --prefer disk=ssd --sample ok")
+            .await?;
         run(cluster, "move a --at 2090-01-01T00:00:00Z").await?;
         let task = run(cluster, "get a").await?;
         ensure!(text(&task, "next_run")?.starts_with("2090-01-01"), "{task}");
@@ -82,13 +88,15 @@ fn changed_delay_starts_once() {
         sites[0].environment = shim.environment(&library);
         cluster.add_initial_nodes(Plan::nodes(1).with_sites(sites).not_started())?;
         cluster.start_all().await?;
-        let file = |delay: &str| format!("name: a\nschedule: {{in: {delay}}}\naction: {{sample: ok}}\n");
+        let file =
+            |delay: &str| format!("name: a\nschedule: {{in: {delay}}}\naction: {{sample: ok}}\n");
         ensure!(apply_file(cluster, &file("1h")).await? == "created");
         // A leader's time does not jump, so the node starts again.
         cluster.kill9(0).await?;
         shim.set_clock(120_000)?;
         cluster.start_and_wait(0).await?;
-        eventually("the new delay", EVENT_TIMEOUT, async || apply_file(cluster, &file("2h")).await).await?;
+        eventually("the new delay", EVENT_TIMEOUT, async || apply_file(cluster, &file("2h")).await)
+            .await?;
         let again = apply_file(cluster, &file("2h")).await?;
         ensure!(again == "unchanged", "{again}");
         Ok(())
@@ -110,7 +118,8 @@ fn earlier_definitions_are_listed_compared_and_restored() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut tokens: Vec<Token> = Vec::new();
         for role in ["submitter", "viewer"] {
-            let created = run(cluster, &format!("token create the-{role} --program --role {role}")).await?;
+            let created =
+                run(cluster, &format!("token create the-{role} --program --role {role}")).await?;
             tokens.push(text(&created, "token")?.parse()?);
         }
         let (submitter, viewer) = (&tokens[0], &tokens[1]);

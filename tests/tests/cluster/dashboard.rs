@@ -1,9 +1,10 @@
 //! Texts and sessions of the dashboard. `tests/browser` tests it in a browser.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Plan, eventually, http, scenario};
 use sched_trust::{CLUSTER_TLS_SERVER_NAME, Token};
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 
 /// The media type of forms.
 pub(crate) const FORM_CONTENT_TYPE: &str = "content-type: application/x-www-form-urlencoded";
@@ -29,13 +30,15 @@ fn starts_missed_during_a_pause_appear_on_the_home_page() {
         let pause = ["pause", "sync-stock", "--note", "stock-taking"];
         cluster.cli_ok(&pause).await?;
         let resume = format!("\"resume {id}\"");
-        wait_for_missed_starts_section(cluster, &["sync-stock", "paused: stock-taking", &resume]).await?;
+        wait_for_missed_starts_section(cluster, &["sync-stock", "paused: stock-taking", &resume])
+            .await?;
         // The pause is intended, so its missed starts need no attention.
         let (_, page) = cluster.nodes[0].get("/ui/now").await?;
         ensure!(page.contains("The scheduler is healthy."), "{page}");
         cluster.cli_ok(&["resume", "sync-stock"]).await?;
         let repair = format!("\"backfill {id} ");
-        wait_for_missed_starts_section(cluster, &["sync-stock", "paused: stock-taking", &repair]).await?;
+        wait_for_missed_starts_section(cluster, &["sync-stock", "paused: stock-taking", &repair])
+            .await?;
 
         // A start that was made up for stays so when its run is deleted.
         let ledger = cluster.json(&["ledger", "sync-stock"]).await?;
@@ -65,7 +68,8 @@ async fn browse(
     http::call(client, None, trusted, target, headers, form).await
 }
 
-/// Logs in at a name of the first node. Returns the cookie that the browser gets, and the header with which it is sent back.
+/// Logs in at a name of the first node. Returns the cookie that the browser gets, and the header
+/// with which it is sent back.
 async fn log_in(cluster: &Cluster, host: &str) -> Result<(String, String)> {
     let once = cluster.json(&["token", "create", "ann", "--role", "submitter"]).await?;
     let form = format!("token={}", text(&once, "token")?);
@@ -90,8 +94,10 @@ fn a_logout_ends_the_session_on_every_node() {
         let (_, cookie) = log_in(cluster, CLUSTER_TLS_SERVER_NAME).await?;
         let page = browse(cluster, 2, ("GET", "/ui/now"), &[&cookie], "").await?;
         ensure!(page.status == 200, "{page:?}");
-        let form = format!("key={}&proof={}", field(&page.body, "key")?, field(&page.body, "proof")?);
-        let answer = browse(cluster, 1, ("POST", "/logout"), &[FORM_CONTENT_TYPE, &cookie], &form).await?;
+        let form =
+            format!("key={}&proof={}", field(&page.body, "key")?, field(&page.body, "proof")?);
+        let answer =
+            browse(cluster, 1, ("POST", "/logout"), &[FORM_CONTENT_TYPE, &cookie], &form).await?;
         ensure!(answer.status == 303 && answer.header("location") == Some("login"), "{answer:?}");
         for node in 0..cluster.nodes.len() {
             let page = browse(cluster, node, ("GET", "/ui/now"), &[&cookie], "").await?;
@@ -120,7 +126,9 @@ fn rate_limited_page_has_a_retry_after_header() {
 /// Two clusters can share a host, each below a path that its proxy removes.
 #[test]
 fn session_cookie_is_scoped_to_the_proxy_path() {
-    let plan = Plan::nodes(1).with_arg("--web-url=https://example.org/sched").with_arg("--web-names=example.org");
+    let plan = Plan::nodes(1)
+        .with_arg("--web-url=https://example.org/sched")
+        .with_arg("--web-names=example.org");
     scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
         for (host, name, path, first) in [
             ("example.org", "__Secure-sched=", "; Path=/sched/;", "/sched/ui/now"),
@@ -148,17 +156,27 @@ fn page_of_a_parent_lists_its_children_which_link_back() {
             let (_, page) = cluster.nodes[0].get(&format!("/ui/runs/{parent}")).await?;
             let section = page.split("<section id=\"children\">").nth(1);
             let section = section.and_then(|rest| rest.split("</section>").next());
-            let rows: Vec<&str> = section.context("no such section")?.split("<dt>").skip(1).collect();
+            let rows: Vec<&str> =
+                section.context("no such section")?.split("<dt>").skip(1).collect();
             ensure!(rows.len() == workers.len(), "{rows:?}");
             for ((row, worker), number) in rows.iter().zip(&workers).zip(2..) {
                 let is_linked = row.contains(&format!("runs/{task}:{number}\""));
-                ensure!(row.starts_with(&format!("{worker}<dd>")) && is_linked && row.contains("FINISHED"), "{row}");
+                ensure!(
+                    row.starts_with(&format!("{worker}<dd>"))
+                        && is_linked
+                        && row.contains("FINISHED"),
+                    "{row}"
+                );
             }
             Ok(())
         })
         .await?;
         let (_, page) = cluster.nodes[0].get(&format!("/ui/runs/{task}:2")).await?;
-        ensure!(page.contains(&format!("runs/{parent}\"")) && !page.contains("<section id=\"children\">"), "{page}");
+        ensure!(
+            page.contains(&format!("runs/{parent}\""))
+                && !page.contains("<section id=\"children\">"),
+            "{page}"
+        );
         Ok(())
     });
 }
@@ -167,7 +185,9 @@ fn page_of_a_parent_lists_its_children_which_link_back() {
 fn workers_that_only_make_backups_are_not_counted_or_shown() {
     scenario(Plan::nodes(1).with_arg("--allow-actions=none"), SCENARIO_TIMEOUT, async |cluster| {
         cluster
-            .wait_for_json("the worker", &["workers"], EVENT_TIMEOUT, |list| list[0]["state"] == "CONNECTED")
+            .wait_for_json("the worker", &["workers"], EVENT_TIMEOUT, |list| {
+                list[0]["state"] == "CONNECTED"
+            })
             .await?;
         let status = cluster.json(&["status"]).await?;
         ensure!(status["workers"] == 0, "{status}");
@@ -180,7 +200,9 @@ fn workers_that_only_make_backups_are_not_counted_or_shown() {
 #[test]
 fn failing_task_leads_the_page_tasks_and_stays_off_the_page_cluster() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        cluster.enqueue(&["--name", "archive", "--manual", "--require", "host=web1", "--sample", "ok"]).await?;
+        cluster
+            .enqueue(&["--name", "archive", "--manual", "--require", "host=web1", "--sample", "ok"])
+            .await?;
         cluster.enqueue(&["--name", "zip-logs", "--manual", "--sample", "fail"]).await?;
         ensure!(cluster.cli(&["run", "zip-logs", "--wait"]).await?.code == 1);
         for (path, first, second) in [
@@ -189,7 +211,10 @@ fn failing_task_leads_the_page_tasks_and_stays_off_the_page_cluster() {
             ("/ui/cluster", "id=\"nodes\">", "Shut the scheduler down"),
         ] {
             let (_, page) = cluster.nodes[0].get(path).await?;
-            ensure!(page.find(first).context(first)? < page.find(second).context(second)?, "{page}");
+            ensure!(
+                page.find(first).context(first)? < page.find(second).context(second)?,
+                "{page}"
+            );
             ensure!(!page.contains(">failing</span>"), "{page}");
         }
         Ok(())

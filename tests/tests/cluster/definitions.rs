@@ -1,11 +1,13 @@
 //! Settings and task definitions are the same on every node, and survive a new leader.
 
-use crate::SCENARIO_TIMEOUT;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use sched_tests::cli::{NOT_FOUND, USAGE};
 use sched_tests::{Cluster, Plan, Recorder, scenario};
 use serde_json::Value;
-use std::time::Duration;
+
+use crate::SCENARIO_TIMEOUT;
 
 /// Timeout for something that is due now.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -20,16 +22,25 @@ fn settings_are_replicated_and_do_not_change_existing_tasks() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         cluster.enqueue(&["--manual", "--name", "old", "--sample", "ok"]).await?;
         let follower = cluster.follower().await?;
-        cluster.cli_ok_at(follower, &["config", "set", "tries=3", "retry_delay=1s", "overlap=queue-one"]).await?;
+        cluster
+            .cli_ok_at(
+                follower,
+                &["config", "set", "tries=3", "retry_delay=1s", "overlap=queue-one"],
+            )
+            .await?;
         let leader = cluster.kill_leader().await?;
         for index in (0..3).filter(|index| *index != leader) {
-            let settings = cluster.cli_ok_at(index, &["config", "list", "--deadline", "15s"]).await?;
+            let settings =
+                cluster.cli_ok_at(index, &["config", "list", "--deadline", "15s"]).await?;
             ensure!(settings.contains("queue-one"), "node {index} has lost a setting");
         }
         cluster.enqueue(&["--manual", "--name", "new", "--sample", "ok"]).await?;
         cluster.enqueue(&["--manual", "--name", "own", "--tries", "2", "--sample", "ok"]).await?;
-        let (old, new, own) =
-            (defaults(cluster, "old").await?, defaults(cluster, "new").await?, defaults(cluster, "own").await?);
+        let (old, new, own) = (
+            defaults(cluster, "old").await?,
+            defaults(cluster, "new").await?,
+            defaults(cluster, "own").await?,
+        );
         ensure!(old["tries"] == "1" && old["overlap"] == "skip", "{old}");
         ensure!(new["tries"] == "3" && new["overlap"] == "queue-one", "{new}");
         ensure!(own.get("tries").is_none() && own["retry_delay"] == "1s", "{own}");
@@ -76,12 +87,16 @@ fn changed_definition_applies_from_the_next_run() {
 #[test]
 fn mistakes_that_would_fail_a_run_are_warned_of() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let set = cluster.cli_with_input(&["secret", "set", "db"], Some(&b"open sesame"[..])).await?;
+        let set =
+            cluster.cli_with_input(&["secret", "set", "db"], Some(&b"open sesame"[..])).await?;
         set.expect_success()?;
         let hook = "https://example.org/#secret=hook";
         let mistakes: [(&[&str], &str); 5] = [
             (&["--secret-env", "A=bd", "--", "true"], "secret \"bd\" does not exist"),
-            (&["--secret-env", "A=db", "--", "true"], "\"db\" does not exist in namespace \"shop\""),
+            (
+                &["--secret-env", "A=db", "--", "true"],
+                "\"db\" does not exist in namespace \"shop\"",
+            ),
             (&["--notify", hook, "--", "true"], "secret \"hook\" does not exist"),
             (&["--", "cd /tmp && ls | wc -l"], "/bin/sh -c"),
             (&["--", "/bin/echo hello"], "is one word"),

@@ -1,30 +1,36 @@
-//! The commands in README and in the pages of `docs/` run as printed, each page on a cluster of its own.
+//! The commands in README and in the pages of `docs/` run as printed, each page on a cluster of its
+//! own.
 //!
-//! Above a block that does not run, a comment says why: `<!-- not run: it needs Kubernetes -->`. A `text` block right below commands shows
-//! lines that they print: `…` stands for any text, and a number for any other. Only the address differs from what readers type: each page has
-//! its own, with the ports that are on the page.
+//! Above a block that does not run, a comment says why: `<!-- not run: it needs Kubernetes -->`. A
+//! `text` block right below commands shows lines that they print: `…` stands for any text, and a
+//! number for any other. Only the address differs from what readers type: each page has its own,
+//! with the ports that are on the page.
 //!
 //! Blocks of the kind `console` are compared exactly, by `cli/tests/command_line/docs.rs`.
 
-use crate::{SCENARIO_TIMEOUT, rows};
-use anyhow::{Context, Result, ensure};
-use sched_tests::{Cluster, Plan, Site, binaries, eventually, keys, ports, scenario};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use sched_tests::{Cluster, Plan, Site, binaries, eventually, keys, ports, scenario};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// Timeout for the commands of a page. Some wait for nodes to start, and one page has a dozen starts.
+use crate::{SCENARIO_TIMEOUT, rows};
+
+/// Timeout for the commands of a page. Some wait for nodes to start, and one page has a dozen
+/// starts.
 const PAGE_LIMIT: Duration = Duration::from_secs(240);
 /// Timeout for a start.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Printed before each block.
 const BLOCK_SEPARATOR: &str = "==== next block ====";
 
-/// A test for each page with commands. The number says how many nodes run before them: n1 with the ports 7401 and 7501, and so on.
+/// A test for each page with commands. The number says how many nodes run before them: n1 with the
+/// ports 7401 and 7501, and so on.
 macro_rules! pages {
     ($($test:ident: $page:literal, $nodes:literal;)*) => {
         const PAGES: &[&str] = &[$($page),*];
@@ -62,8 +68,13 @@ pages! {
 }
 
 /// A holiday that comes every year.
-const CALENDAR: &str = "BEGIN:VCALENDAR\nBEGIN:VEVENT\nSUMMARY:Public holiday\nDTSTART;VALUE=DATE:20270101\nRRULE:FREQ=YEARLY\n\
-    END:VEVENT\nEND:VCALENDAR\n";
+const CALENDAR: &str = "BEGIN:VCALENDAR\n\
+                        BEGIN:VEVENT\n\
+                        SUMMARY:Public holiday\n\
+                        DTSTART;VALUE=DATE:20270101\n\
+                        RRULE:FREQ=YEARLY\n\
+                        END:VEVENT\n\
+                        END:VCALENDAR\n";
 
 /// Files that readers have and pages do not create.
 const FILES: [(&str, &str); 5] = [
@@ -74,7 +85,8 @@ const FILES: [(&str, &str); 5] = [
     ("team.ics", CALENDAR),
 ];
 
-/// Shell code before the commands of a page. Calls may take longer, because this machine is busier than a reader's. Questions get an answer.
+/// Shell code before the commands of a page. Calls may take longer, because this machine is busier
+/// than a reader's. Questions get an answer.
 const PRELUDE: &str = r#"
 set -emE -o pipefail
 trap 'echo "failed: $BASH_COMMAND"' ERR
@@ -154,9 +166,14 @@ fn run_page_commands(page: &str, nodes: usize) {
             })
             .await?;
         }
-        std::os::unix::fs::symlink(binaries::repository().join("examples"), cluster.file("examples"))?;
-        let typed: String =
-            blocks.iter().map(|block| format!("echo '{BLOCK_SEPARATOR}'\n{}\n", block.commands)).collect();
+        std::os::unix::fs::symlink(
+            binaries::repository().join("examples"),
+            cluster.file("examples"),
+        )?;
+        let typed: String = blocks
+            .iter()
+            .map(|block| format!("echo '{BLOCK_SEPARATOR}'\n{}\n", block.commands))
+            .collect();
         let typed = typed
             // The programs are built already, and this is one of the tests.
             .replace("\nmake demo ", "\n")
@@ -179,13 +196,16 @@ fn run_page_commands(page: &str, nodes: usize) {
         // A file, because nodes that the page starts would keep a pipe open.
         let log = File::create(cluster.file("printed"))?;
         let ended = timeout(PAGE_LIMIT, bash.stdout(log.try_clone()?).stderr(log).status()).await;
-        let printed = String::from_utf8_lossy(&std::fs::read(cluster.file("printed"))?).into_owned();
+        let printed =
+            String::from_utf8_lossy(&std::fs::read(cluster.file("printed"))?).into_owned();
         let status = ended.with_context(|| format!("{page} takes too long:\n{printed}"))??;
         ensure!(status.success(), "{page}: {status}\n{printed}{}", logs(cluster.folder())?);
         for (block, printed) in blocks.iter().zip(printed.split(BLOCK_SEPARATOR).skip(1)) {
             for shown in block.shown.lines() {
                 ensure!(
-                    printed.lines().any(|line| matches_pattern(&normalize_line(line), &normalize_line(shown))),
+                    printed
+                        .lines()
+                        .any(|line| matches_pattern(&normalize_line(line), &normalize_line(shown))),
                     "{page}, line {}: these commands do not print {shown:?}:\n{printed}",
                     block.line
                 );
@@ -203,7 +223,8 @@ fn logs(folder: &Path) -> Result<String> {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "log") {
             let bytes = std::fs::read(&path)?;
-            let end = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(BYTES)..]).into_owned();
+            let end =
+                String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(BYTES)..]).into_owned();
             logs.push_str(&format!("---- {} ----\n{end}\n", path.display()));
         }
     }
@@ -252,7 +273,11 @@ fn documented_output_is_compared_ignoring_numbers() {
         ("{\"a\":1,\"b\":2}", "\"a\"", false),
         ("abc", "…", true),
     ] {
-        assert_eq!(matches_pattern(&normalize_line(line), &normalize_line(shown)), expected, "{line:?} {shown:?}");
+        assert_eq!(
+            matches_pattern(&normalize_line(line), &normalize_line(shown)),
+            expected,
+            "{line:?} {shown:?}"
+        );
     }
 }
 
@@ -274,19 +299,25 @@ fn each_page_with_commands_has_a_test() {
     assert_eq!(followed, with_commands, "list the pages with commands in this file");
 }
 
-/// Each machine is a loopback address here. The page's settings are used, except for the data folder and the key file.
+/// Each machine is a loopback address here. The page's settings are used, except for the data
+/// folder and the key file.
 #[test]
 fn three_machines_form_a_cluster_with_the_documented_settings() {
     scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
         let page = read("docs/guides/install.md")?;
         let (_, settings) = page.split_once("```ini\n").context("the page has settings")?;
         let (settings, _) = settings.split_once("```").context("the block ends")?;
-        let hosts = [ports::random_loopback_host(), ports::random_loopback_host(), ports::random_loopback_host()];
+        let hosts = [
+            ports::random_loopback_host(),
+            ports::random_loopback_host(),
+            ports::random_loopback_host(),
+        ];
         let mut nodes = Vec::new();
         for (index, own) in hosts.iter().enumerate() {
             let mut node = shell(cluster, "exec schednode run")?;
             for line in settings.lines() {
-                let (name, value) = line.split_once('=').with_context(|| format!("not a setting: {line}"))?;
+                let (name, value) =
+                    line.split_once('=').with_context(|| format!("not a setting: {line}"))?;
                 let mut value = match name {
                     "SCHED_DATA_DIR" => cluster.file(&format!("n{index}")).display().to_string(),
                     "SCHED_CLUSTER_KEY_FILE" => cluster.keys.file()?.display().to_string(),
@@ -304,7 +335,8 @@ fn three_machines_form_a_cluster_with_the_documented_settings() {
         eventually("the cluster forms", EVENT_TIMEOUT, async || {
             let mut status = shell(cluster, "schedcli status")?;
             cluster.keys.set_credentials(&mut status);
-            let output = status.env("SCHED_ENDPOINT", format!("{}:7400", hosts[0])).output().await?;
+            let output =
+                status.env("SCHED_ENDPOINT", format!("{}:7400", hosts[0])).output().await?;
             ensure!(output.status.success(), "{output:?}\n{}", logs(cluster.folder())?);
             Ok(())
         })
@@ -338,10 +370,13 @@ fn a_user_logs_in_once_with_the_printed_command() {
         let create = ["token", "create", "ann", "--role", "submitter", "-n", "shop"];
         let login = cluster.cli(&create).await?.expect_success()?;
         // Ann has no other credentials. The command gives her access to one namespace.
-        let script = format!("{} && schedcli --namespace shop enqueue --sample ok --wait", login.trim());
+        let script =
+            format!("{} && schedcli --namespace shop enqueue --sample ok --wait", login.trim());
         let output = timeout(EVENT_TIMEOUT, shell(cluster, &script)?.output()).await??;
         ensure!(output.status.success(), "{script}\n{output:?}");
-        let output = timeout(EVENT_TIMEOUT, shell(cluster, "schedcli enqueue --sample ok")?.output()).await??;
+        let output =
+            timeout(EVENT_TIMEOUT, shell(cluster, "schedcli enqueue --sample ok")?.output())
+                .await??;
         ensure!(output.status.code() == Some(1), "{output:?}");
         let output = timeout(EVENT_TIMEOUT, shell(cluster, &login)?.output()).await??;
         ensure!(!output.status.success(), "the command worked twice: {output:?}");
@@ -349,14 +384,18 @@ fn a_user_logs_in_once_with_the_printed_command() {
     });
 }
 
-/// Returns a shell command that runs in the cluster's folder with our binaries in PATH. Its remaining processes end with the test.
+/// Returns a shell command that runs in the cluster's folder with our binaries in PATH. Its
+/// remaining processes end with the test.
 fn shell(cluster: &Cluster, script: &str) -> Result<Command> {
-    let folder = binaries::path("schednode")?.parent().context("a binary is in a folder")?.to_owned();
+    let folder =
+        binaries::path("schednode")?.parent().context("a binary is in a folder")?.to_owned();
     let path = std::env::var("PATH").unwrap_or_default();
     let mut bash = Command::new("bash");
     // The home folder of a user without keys and contexts. The first node creates a key there.
     keys::isolate_environment(&mut bash, &cluster.file("reader"));
-    bash.args(["-c", script]).current_dir(cluster.folder()).env("PATH", format!("{}:{path}", folder.display()));
+    bash.args(["-c", script])
+        .current_dir(cluster.folder())
+        .env("PATH", format!("{}:{path}", folder.display()));
     bash.stdin(Stdio::null()).kill_on_drop(true);
     Ok(bash)
 }

@@ -1,10 +1,11 @@
 //! Tasks that follow others: what they get from them, and what becomes of them when those change.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Result, ensure};
 use sched_tests::hook::Hook;
 use sched_tests::{Cluster, Plan, eventually, scenario};
 use sched_trust::Token;
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 
 /// Enqueues a shell script. Flags are separated by spaces.
 async fn enqueue_script(cluster: &Cluster, flags: &str, script: &str) -> Result<u64> {
@@ -99,9 +100,17 @@ fn children_get_the_inputs_of_their_parent() {
         // This waits for the node's worker.
         crate::run_on_each_node(cluster).await?;
         let yearly = "--every 365d --anchor 2020-01-01T00:00:00Z";
-        enqueue_script(cluster, &format!("--name build {yearly}"), r#"printf v7 > "$SCHED_RESULT""#).await?;
+        enqueue_script(
+            cluster,
+            &format!("--name build {yearly}"),
+            r#"printf v7 > "$SCHED_RESULT""#,
+        )
+        .await?;
         let mut tasks = Vec::new();
-        for flags in ["--name after --after-each build".to_owned(), format!("--name needs {yearly} --needs build")] {
+        for flags in [
+            "--name after --after-each build".to_owned(),
+            format!("--name needs {yearly} --needs build"),
+        ] {
             let script = r#"test "$(cat "$SCHED_INPUTS/build")" = v7"#;
             tasks.push(enqueue_script(cluster, &format!("{flags} --each-worker"), script).await?);
         }

@@ -1,9 +1,10 @@
 //! History is not state: what retention keeps, and what a backfill leaves out.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows};
 use anyhow::{Result, ensure};
 use sched_tests::{Cluster, Plan, eventually, scenario};
 use serde_json::Value;
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows};
 
 /// Adds a task that runs on each 1 January. Its runs are kept for a second.
 async fn enqueue_yearly(cluster: &Cluster, name: &str, flags: &[&str]) -> Result<()> {
@@ -30,7 +31,8 @@ async fn wait_for_kept_runs(cluster: &Cluster, task: &str, count: usize) -> Resu
 #[test]
 fn retention_keeps_the_last_run_and_a_named_task_that_has_run() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        enqueue_yearly(cluster, "payroll", &["--", "/bin/sh", "-c", "echo no bank; exit 1"]).await?;
+        enqueue_yearly(cluster, "payroll", &["--", "/bin/sh", "-c", "echo no bank; exit 1"])
+            .await?;
         cluster.cli(&["run", "payroll", "--wait"]).await?;
         let file = cluster.file("tasks.yaml");
         std::fs::write(&file, "{name: migrate, action: {sample: ok}, policy: {keep_for: 1s}}")?;
@@ -87,7 +89,9 @@ fn backfill_leaves_out_finished_occurrences_whose_runs_are_deleted() {
         enqueue_yearly(cluster, "a", &["--sample", "ok"]).await?;
         let refused = cluster.cli(&backfill("2022-06-01T00:00Z", &["a"])).await?;
         ensure!(refused.code != 0 && refused.stderr.contains("dequeued task 1"), "{refused}");
-        cluster.cli_ok(&["backfill", "a", "--from", "2023-06-01T00:00Z", "--to", "2024-06-01T00:00Z"]).await?;
+        cluster
+            .cli_ok(&["backfill", "a", "--from", "2023-06-01T00:00Z", "--to", "2024-06-01T00:00Z"])
+            .await?;
         cluster.cli_ok(&backfill("2022-06-01T00:00Z", &["a", "--repeat"])).await?;
         Ok(())
     });
@@ -99,7 +103,8 @@ fn ledger_applies_before_ahead_of_the_limit() {
         cluster.enqueue(&["--name", "a", "--cron", "0 0 1 1 *", "--sample", "ok"]).await?;
         cluster.cli_ok(&backfill("2022-06-01T00:00Z", &["a"])).await?;
         wait_for_kept_runs(cluster, "a", 3).await?;
-        let older = cluster.json(&["ledger", "a", "--before", "2020-06-01T00:00Z", "--limit", "1"]).await?;
+        let older =
+            cluster.json(&["ledger", "a", "--before", "2020-06-01T00:00Z", "--limit", "1"]).await?;
         ensure!(older[0]["fact"] == "ran", "{older}");
         Ok(())
     });
@@ -109,7 +114,12 @@ fn ledger_applies_before_ahead_of_the_limit() {
 fn backfill_of_several_tasks_checks_all_first_and_can_be_cancelled() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         for name in ["a", "b"] {
-            enqueue_yearly(cluster, name, &["--overlap", "allow", "--require", "gpu=yes", "--sample", "ok"]).await?;
+            enqueue_yearly(
+                cluster,
+                name,
+                &["--overlap", "allow", "--require", "gpu=yes", "--sample", "ok"],
+            )
+            .await?;
         }
         let refused = cluster.cli(&backfill("2021-06-01T00:00Z", &["a", "typo"])).await?;
         ensure!(refused.code != 0 && refused.stderr.contains("typo"), "{}", refused.stderr);

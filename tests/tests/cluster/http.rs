@@ -1,11 +1,13 @@
 //! The HTTP API on real clusters.
 
-use crate::{SCENARIO_TIMEOUT, text};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Node, Plan, eventually, http, scenario};
 use serde_json::{Value, json};
-use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::{SCENARIO_TIMEOUT, text};
 
 /// Submits a task and returns its id.
 async fn submit(node: &Node, document: &Value) -> Result<u64> {
@@ -19,7 +21,10 @@ fn http_responses_match_cli_json_output() {
         // A follower passes on what only the leader can do.
         let follower = cluster.follower().await?;
         let document = json!({
-            "name": "report", "labels": { "team": "a" }, "schedule": { "cron": "0 3 * * *", "tz": "Europe/Zurich" },
+            "name": "report", "labels": { "team": "a" }, "schedule": {
+                "cron": "0 3 * * *",
+                "tz": "Europe/Zurich",
+            },
             "action": { "sample": "ok" }, "policy": { "tries": 3 },
         });
         let id = submit(&cluster.nodes[follower], &document).await?.to_string();
@@ -73,16 +78,64 @@ fn bad_input_gets_a_problem_document_and_changes_nothing() {
                 "params.A",
                 "a mapping",
             ),
-            ("PUT", "/v1/calendars/a", "", r#"{"intervals":[["a","b"]]}"#, 422, "intervals", "is not an interval"),
+            (
+                "PUT",
+                "/v1/calendars/a",
+                "",
+                r#"{"intervals":[["a","b"]]}"#,
+                422,
+                "intervals",
+                "is not an interval",
+            ),
             ("POST", "/v1/tasks", "", "7", 422, "body", "a task"),
-            ("POST", "/v1/tasks", "", r#"{"action":{"sampel":"ok"}}"#, 422, "action", "did you mean `sample`"),
-            ("POST", "/v1/tasks", "", r#"{"policy":{"tries":"x"}}"#, 422, "policy.tries", "a number"),
-            ("POST", "/v1/batch", "", r#"[{"action":{"sample":"ok"}},{"name":"x"}]"#, 422, "[1].action", "missing"),
+            (
+                "POST",
+                "/v1/tasks",
+                "",
+                r#"{"action":{"sampel":"ok"}}"#,
+                422,
+                "action",
+                "did you mean `sample`",
+            ),
+            (
+                "POST",
+                "/v1/tasks",
+                "",
+                r#"{"policy":{"tries":"x"}}"#,
+                422,
+                "policy.tries",
+                "a number",
+            ),
+            (
+                "POST",
+                "/v1/batch",
+                "",
+                r#"[{"action":{"sample":"ok"}},{"name":"x"}]"#,
+                422,
+                "[1].action",
+                "missing",
+            ),
             ("POST", "/v1/tasks", "", relative, 422, "action.dir", "absolute"),
-            ("POST", "/v1/tasks", "content-type: text/plain", "{}", 415, "Content-Type", "application/json"),
+            (
+                "POST",
+                "/v1/tasks",
+                "content-type: text/plain",
+                "{}",
+                415,
+                "Content-Type",
+                "application/json",
+            ),
             ("POST", "/v1/tasks?nmae=x", "", "{}", 400, "nmae", "unknown parameter"),
             ("POST", "/v1/tasks", "idempotency-key: ", "{}", 422, "Idempotency-Key", "1 to 200"),
-            ("PUT", "/v1/tasks/a", "", r#"{"name":"b","action":{"sample":"ok"}}"#, 422, "name", "PATCH"),
+            (
+                "PUT",
+                "/v1/tasks/a",
+                "",
+                r#"{"name":"b","action":{"sample":"ok"}}"#,
+                422,
+                "name",
+                "PATCH",
+            ),
             ("PUT", "/v1/tasks/7", "", r#"{"action":{"sample":"ok"}}"#, 404, "", "task 7"),
             ("PATCH", "/v1/tasks/a", "", "[]", 422, "body", "JSON object"),
             ("DELETE", "/v1/tasks", "", "", 405, "", "expected GET, POST"),
@@ -100,25 +153,39 @@ fn bad_input_gets_a_problem_document_and_changes_nothing() {
             ("GET", "/v1/runs/7:1", "", "", 404, "", "run 7:1"),
             ("POST", "/v1/tasks/a/pause", "", r#"{"not":"x"}"#, 400, "not", "did you mean"),
             ("POST", "/v1/tasks/a/pause", "", r#"{"note":7}"#, 422, "note", "a text"),
-            ("POST", "/v1/tasks/a/resume", "if-match: \"1\"", "", 400, "If-Match", "compares no generations"),
+            (
+                "POST",
+                "/v1/tasks/a/resume",
+                "if-match: \"1\"",
+                "",
+                400,
+                "If-Match",
+                "compares no generations",
+            ),
             // An empty object counts as no body, so the call reaches the node.
             ("POST", "/v1/tasks/7/resume", "", "{ }", 404, "", "task 7"),
             ("POST", "/v1/tasks/7/resume", "", r#"{"note":"x"}"#, 400, "body", "no body"),
         ] {
-            let headers: Vec<&str> = Some(headers).filter(|header| !header.is_empty()).into_iter().collect();
+            let headers: Vec<&str> =
+                Some(headers).filter(|header| !header.is_empty()).into_iter().collect();
             let response = node.http((method, path), &headers, body).await?;
             let what = format!("{method} {path} {body:.80}: {} {}", response.status, response.body);
             ensure!(response.status == status, "{what}");
             ensure!(response.header("content-type") == Some("application/problem+json"), "{what}");
             ensure!(status != 405 || response.header("allow").is_some(), "{what}");
-            let problem: Value = serde_json::from_str(&response.body).with_context(|| what.clone())?;
+            let problem: Value =
+                serde_json::from_str(&response.body).with_context(|| what.clone())?;
             ensure!(problem["status"] == status && problem["code"].is_string(), "{what}");
             ensure!(problem["field"].as_str().unwrap_or_default() == field, "{what}");
-            ensure!(problem["detail"].as_str().is_some_and(|detail| detail.contains(part)), "{what}");
+            ensure!(
+                problem["detail"].as_str().is_some_and(|detail| detail.contains(part)),
+                "{what}"
+            );
         }
         // The answer comes before the body.
         let admin = cluster.keys.admin();
-        let large = http::request(Some(admin), ("POST", "/v1/tasks"), &[], "").replace("Length: 0", "Length: 5000000");
+        let large = http::request(Some(admin), ("POST", "/v1/tasks"), &[], "")
+            .replace("Length: 0", "Length: 5000000");
         let stream = http::connect(&node.client, admin.cluster).await?;
         let (status, body) = http::parse(&http::send(stream, &large).await?)?;
         ensure!(status == 413 && body.contains("several requests"), "{status} {body}");
@@ -140,7 +207,8 @@ fn is_complete(answer: &[u8]) -> bool {
 #[test]
 fn response_with_unread_request_body_closes_the_connection() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let mut stream = http::connect(&cluster.nodes[0].client, cluster.keys.admin().cluster).await?;
+        let mut stream =
+            http::connect(&cluster.nodes[0].client, cluster.keys.admin().cluster).await?;
         // Requests without a token are refused before their body is read. The first one has none.
         for (length, is_last) in [(0, false), (2, true)] {
             let request = http::request(None, ("POST", "/v1/tasks"), &[], "");
@@ -153,7 +221,8 @@ fn response_with_unread_request_body_closes_the_connection() {
             }
             let answer = String::from_utf8(answer)?.to_lowercase();
             ensure!(
-                answer.starts_with("http/1.1 401") && answer.contains("\r\nconnection: close\r\n") == is_last,
+                answer.starts_with("http/1.1 401")
+                    && answer.contains("\r\nconnection: close\r\n") == is_last,
                 "{length} bytes: {answer}"
             );
         }
@@ -172,8 +241,14 @@ fn each_route_needs_a_token() {
         for (path, methods) in paths {
             for method in methods.as_object().into_iter().flat_map(|methods| methods.keys()) {
                 let (method, path) = (method.to_uppercase(), format!("/v1{path}"));
-                let response = http::call(&node.client, None, cluster, (&method, &path), &[], "{}").await?;
-                ensure!(response.status == 401, "{method} {path}: {} {}", response.status, response.body);
+                let response =
+                    http::call(&node.client, None, cluster, (&method, &path), &[], "{}").await?;
+                ensure!(
+                    response.status == 401,
+                    "{method} {path}: {} {}",
+                    response.status,
+                    response.body
+                );
             }
         }
         Ok(())
@@ -194,7 +269,8 @@ fn repeated_request_is_executed_once() {
         ensure!(refused.status == 422, "{refused:?}");
         // The node makes a key for a request without one.
         let first = node.http(("POST", "/v1/tasks"), &[], &task).await?;
-        let key = format!("idempotency-key: {}", first.header("idempotency-key").context("no key")?);
+        let key =
+            format!("idempotency-key: {}", first.header("idempotency-key").context("no key")?);
         let again = node.http(("POST", "/v1/tasks"), &[&key], &task).await?;
         ensure!(again.body == first.body, "{again:?}");
         let list = format!("[{task}, {task}]");
@@ -224,7 +300,8 @@ fn conditional_updates_check_the_task_generation() {
         ensure!(updated.json()?["result"] == "updated", "{updated:?}");
         let late = put(&[&format!("if-match: {tag}")], "7m").await?;
         ensure!(late.status == 412, "{late:?}");
-        let patch = json!({ "labels": { "team": "a" }, "schedule": { "cron": "@daily" } }).to_string();
+        let patch =
+            json!({ "labels": { "team": "a" }, "schedule": { "cron": "@daily" } }).to_string();
         node.http(("PATCH", "/v1/tasks/report"), &[], &patch).await?.json()?;
         let patch = json!({ "labels": null, "policy": { "tries": 3 } }).to_string();
         node.http(("PATCH", "/v1/tasks/report"), &[], &patch).await?.json()?;
@@ -241,7 +318,9 @@ fn conditional_updates_check_the_task_generation() {
 fn repeated_update_returns_first_response_despite_stale_precondition() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];
-        let every = |every: &str| json!({ "schedule": { "every": every }, "action": { "sample": "ok" } }).to_string();
+        let every = |every: &str| {
+            json!({ "schedule": { "every": every }, "action": { "sample": "ok" } }).to_string()
+        };
         let tries = |tries: u64| json!({ "policy": { "tries": tries } }).to_string();
         let path = "/v1/tasks/report";
         for (key, method, condition, body) in [
@@ -264,7 +343,10 @@ fn repeated_update_returns_first_response_despite_stale_precondition() {
         node.http(("PATCH", path), &[], &tries(5)).await?.json()?;
         let headers = ["idempotency-key: b", "if-match: \"1\""];
         let late = node.http(("PUT", path), &headers, &every("400d")).await?;
-        ensure!(late.json()?["result"] == "updated" && late.header("etag") == Some("\"2\""), "{late:?}");
+        ensure!(
+            late.json()?["result"] == "updated" && late.header("etag") == Some("\"2\""),
+            "{late:?}"
+        );
         let task = node.http(("GET", path), &[], "").await?.json()?;
         ensure!(task["document"]["policy"]["tries"] == 5 && task["generation"] == 4, "{task}");
         // A request that has found the task as it wants it is remembered, too.
@@ -272,8 +354,12 @@ fn repeated_update_returns_first_response_despite_stale_precondition() {
             "schedule": { "every": "400d" }, "action": { "sample": "ok" }, "policy": { "tries": 5 },
         });
         for tries_by_now in [5, 6] {
-            let put = node.http(("PUT", path), &["idempotency-key: e"], &wanted.to_string()).await?;
-            ensure!(put.json()?["result"] == "unchanged" && put.header("etag") == Some("\"4\""), "{put:?}");
+            let put =
+                node.http(("PUT", path), &["idempotency-key: e"], &wanted.to_string()).await?;
+            ensure!(
+                put.json()?["result"] == "unchanged" && put.header("etag") == Some("\"4\""),
+                "{put:?}"
+            );
             let task = node.http(("GET", path), &[], "").await?.json()?;
             ensure!(task["document"]["policy"]["tries"] == tries_by_now, "{task}");
             node.http(("PATCH", path), &[], &tries(6)).await?.json()?;
@@ -292,7 +378,8 @@ fn repeated_update_returns_first_response_despite_stale_precondition() {
 fn lists_are_read_page_by_page() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];
-        let task = |number: usize| json!({ "name": format!("t{number}"), "action": { "sample": "fail" } });
+        let task =
+            |number: usize| json!({ "name": format!("t{number}"), "action": { "sample": "fail" } });
         let list = Value::from((0..7).map(task).collect::<Vec<_>>());
         let results = node.http(("POST", "/v1/batch"), &[], &list.to_string()).await?.json()?;
         ensure!(results["results"].as_array().map(Vec::len) == Some(7), "{results}");
@@ -336,7 +423,8 @@ fn response_without_quorum_has_retry_after_and_idempotency_key() {
         let task = json!({ "action": { "sample": "ok" } }).to_string();
         let refused = node.http(("POST", "/v1/tasks"), &[], &task).await?;
         ensure!(refused.status == 503 && refused.header("retry-after").is_some(), "{refused:?}");
-        let key = format!("idempotency-key: {}", refused.header("idempotency-key").context("no key")?);
+        let key =
+            format!("idempotency-key: {}", refused.header("idempotency-key").context("no key")?);
         let status = node.http(("GET", "/v1/status"), &[], "").await?.json()?;
         ensure!(status["confirmed"] == false, "{status}");
         repeat_until_done(cluster, &task, &key).await
@@ -376,7 +464,9 @@ fn parent_parameter_lists_the_children_of_a_run_in_pages() {
             ensure!(children.len() == workers.len(), "{page}");
             for (child, worker) in children.iter().zip(workers) {
                 ensure!(
-                    child["parent"] == parent && child["worker"] == *worker && child["state"] == "FINISHED",
+                    child["parent"] == parent
+                        && child["worker"] == *worker
+                        && child["state"] == "FINISHED",
                     "{worker}: {child}"
                 );
             }

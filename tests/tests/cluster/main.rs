@@ -26,11 +26,12 @@ mod tasks;
 mod watch;
 mod workers;
 
+use std::path::Path;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, binaries, cli, eventually};
 use serde_json::Value;
-use std::path::Path;
-use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -59,7 +60,8 @@ async fn wait_for_explanation(cluster: &Cluster, what: &str, expected: &str) -> 
     .await
 }
 
-/// Pauses a task until two seconds from now. Tries again if that time has passed when the call arrives.
+/// Pauses a task until two seconds from now. Tries again if that time has passed when the call
+/// arrives.
 async fn pause_briefly(cluster: &Cluster, task: &str) -> Result<()> {
     eventually("the pause is accepted", EVENT_TIMEOUT, async || {
         let until = sched_tests::tasks::rfc3339(sched_tests::tasks::now_ms() + 2000);
@@ -79,7 +81,8 @@ async fn run_on_data_folder(arguments: &[&str], data: &Path) -> Result<(bool, St
     Ok((output.status.success(), said))
 }
 
-/// Runs a task on the worker of each node, to its end. Returns the parent run, and the names of the workers in order.
+/// Runs a task on the worker of each node, to its end. Returns the parent run, and the names of the
+/// workers in order.
 async fn run_on_each_node(cluster: &Cluster) -> Result<(String, Vec<String>)> {
     // A node is ready before its own worker is connected.
     let workers = eventually("all workers are connected", EVENT_TIMEOUT, async || {

@@ -1,10 +1,13 @@
-//! The policy `needs`: files, the repairs that `explain` prints, and a diamond of tasks under faults.
+//! The policy `needs`: files, the repairs that `explain` prints, and a diamond of tasks under
+//! faults.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text, wait_for_explanation};
-use anyhow::{Context, ensure};
-use sched_tests::{Plan, eventually, is_prove_run, scenario};
 use std::collections::BTreeSet;
 use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use sched_tests::{Plan, eventually, is_prove_run, scenario};
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text, wait_for_explanation};
 
 const CHAIN: &str = "\
 - {name: report, schedule: {cron: '0 2 1 1 *'}, policy: {needs: [stock]}, action: {sample: ok}}
@@ -22,8 +25,12 @@ fn chain_from_a_file_survives_a_rename_and_is_repaired_as_explained() {
         let renamed = cluster.cli(&["update", "stock", "--name", "goods"]).await?;
         ensure!(renamed.stderr.contains("under the new name: report"), "{renamed}");
         let exported = cluster.cli_ok(&["export", "report", "goods"]).await?;
-        let position = |name: &str| exported.find(&format!("name: {name:?}")).context(exported.clone());
-        ensure!(!exported.contains("stock") && position("goods")? < position("report")?, "{exported}");
+        let position =
+            |name: &str| exported.find(&format!("name: {name:?}")).context(exported.clone());
+        ensure!(
+            !exported.contains("stock") && position("goods")? < position("report")?,
+            "{exported}"
+        );
 
         let range = ["--from", "2025-01-01T00:00:00Z", "--to", "2025-01-02T00:00:00Z"];
         cluster.cli_ok(&[&["backfill", "report"], &range[..]].concat()).await?;
@@ -32,7 +39,8 @@ fn chain_from_a_file_survives_a_rename_and_is_repaired_as_explained() {
         let repair = said.lines().find_map(|line| line.strip_prefix("To repair that: schedcli "));
         let repair: Vec<&str> = repair.context("no repair")?.split(' ').collect();
         cluster.cli_ok(&repair).await?;
-        let run = cluster.wait_for_run("report", EVENT_TIMEOUT, |run| run["state"] == "FINISHED").await?;
+        let run =
+            cluster.wait_for_run("report", EVENT_TIMEOUT, |run| run["state"] == "FINISHED").await?;
         let needed = cluster.json(&["runs", "goods"]).await?;
         ensure!(run["needs"][0] == text(&needed[0], "run")?, "{run} {needed}");
 
@@ -47,14 +55,17 @@ fn chain_from_a_file_survives_a_rename_and_is_repaired_as_explained() {
     });
 }
 
-/// Each task checks that all its inputs are its own scheduled time, which is also its result. A third of the tries fail.
+/// Each task checks that all its inputs are its own scheduled time, which is also its result. A
+/// third of the tries fail.
 #[test]
 fn diamond_pairs_runs_of_one_time_despite_failures_and_killed_leaders() {
     let (every, kills) = if is_prove_run() { ("5s", 12) } else { ("2s", 1) };
     let step_limit = Duration::from_secs(90);
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT + step_limit * kills, async |cluster| {
         let log = cluster.file("diamond");
-        for (name, needs) in [("top", ""), ("left", "top"), ("right", "top"), ("bottom", "left,right")] {
+        for (name, needs) in
+            [("top", ""), ("left", "top"), ("right", "top"), ("bottom", "left,right")]
+        {
             let script = format!(
                 r#"for task in {tasks}; do
                     test "$(cat "$SCHED_INPUTS/$task")" = "$SCHED_SCHEDULED_AT" || echo "wrong $SCHED_RUN $task" >> {log}
@@ -65,7 +76,8 @@ fn diamond_pairs_runs_of_one_time_despite_failures_and_killed_leaders() {
                 tasks = needs.replace(',', " "),
                 log = log.display(),
             );
-            let mut flags = vec!["--name", name, "--every", every, "--anchor", "2020-01-01T00:00:00Z"];
+            let mut flags =
+                vec!["--name", name, "--every", every, "--anchor", "2020-01-01T00:00:00Z"];
             flags.extend(["--tries", "3", "--retry-delay", "50ms", "--overlap", "allow"]);
             flags.extend(["--finish-within", "30s"]);
             flags.extend(["--needs", needs].into_iter().filter(|_| !needs.is_empty()));

@@ -1,10 +1,11 @@
 //! Rates, and the failures of queues.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text, wait_for_explanation};
 use anyhow::{Result, ensure};
 use sched_proto::v1;
 use sched_tests::{Cluster, Plan, eventually, http, scenario};
 use serde_json::{Value, json};
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text, wait_for_explanation};
 
 async fn post(cluster: &Cluster, path: &str, body: &Value) -> Result<Value> {
     cluster.nodes[0].http(("POST", path), &[], &body.to_string()).await?.json()
@@ -14,7 +15,8 @@ async fn post(cluster: &Cluster, path: &str, body: &Value) -> Result<Value> {
 fn rate_holds_in_every_window_through_a_change_of_leader() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         // The window is longer than an election.
-        let task = json!({ "action": { "sample": "ok" }, "policy": { "group": "api", "rate": "5/4s" } });
+        let task =
+            json!({ "action": { "sample": "ok" }, "policy": { "group": "api", "rate": "5/4s" } });
         post(cluster, "/v1/batch", &json!(vec![task; 200])).await?;
         cluster.wait_for_state("5", "FINISHED", EVENT_TIMEOUT).await?;
         cluster.kill_leader().await?;
@@ -22,7 +24,10 @@ fn rate_holds_in_every_window_through_a_change_of_leader() {
         let runs = cluster.client()?.list_all(v1::ListRunsRequest::default()).await?;
         let mut starts: Vec<_> = runs.iter().filter_map(|run| run.assigned_at_unix_ms).collect();
         starts.sort_unstable();
-        ensure!(starts.len() >= 11 && starts.windows(6).all(|six| six[5] - six[0] >= 4000), "{starts:?}");
+        ensure!(
+            starts.len() >= 11 && starts.windows(6).all(|six| six[5] - six[0] >= 4000),
+            "{starts:?}"
+        );
         Ok(())
     });
 }
@@ -30,7 +35,9 @@ fn rate_holds_in_every_window_through_a_change_of_leader() {
 #[test]
 fn retry_after_holds_the_group() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let server = http::Server::start(|_| ("429 Too Many Requests\r\nRetry-After: 3600", String::new())).await?;
+        let server =
+            http::Server::start(|_| ("429 Too Many Requests\r\nRetry-After: 3600", String::new()))
+                .await?;
         let flags = ["--group", "api", "--rate", "100/s", "--http", &server.url];
         cluster.enqueue(&flags).await?;
         wait_for_explanation(cluster, "1:1", "snoozed").await?;
@@ -58,10 +65,19 @@ fn failures_of_a_queue_are_retried_in_several_steps() {
         ensure!(cluster.json(&["queues", "retry", "shop"]).await?["jobs"] == JOBS);
         let list = cluster.nodes[0].http(("GET", "/v1/queues"), &[], "").await?.json()?;
         let (queue, first) = (&list["queues"][0], cluster.json(&["get", "1:1"]).await?);
-        ensure!(queue["waiting"] == JOBS && queue["failed"] == 0 && queue["workers"] == 0, "{list}");
+        ensure!(
+            queue["waiting"] == JOBS && queue["failed"] == 0 && queue["workers"] == 0,
+            "{list}"
+        );
         ensure!(text(queue, "oldest")? == text(&first, "scheduled_at")?, "{list}");
 
-        let worker = json!({ "worker": "w", "instance": "1".repeat(32), "seq": 1, "queues": ["idle"], "slots": 1 });
+        let worker = json!({
+            "worker": "w",
+            "instance": "1".repeat(32),
+            "seq": 1,
+            "queues": ["idle"],
+            "slots": 1,
+        });
         post(cluster, "/v1/poll?wait=0s", &worker).await?;
         let queues = cluster.json(&["queues"]).await?;
         ensure!(queues[0]["name"] == "idle" && queues[0]["workers"] == 1, "{queues}");

@@ -2,15 +2,17 @@
 //!
 //! Tier: quick.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
+use std::process::Stdio;
+
 use anyhow::{Context, Result, ensure};
 use sched_tests::cli::{self, NOT_FOUND, REFUSED};
 use sched_tests::http::Server;
 use sched_tests::{Plan, Recorder, eventually, scenario, share};
 use serde_json::json;
-use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 
 #[test]
 fn failed_runs_are_shown_and_retried() {
@@ -18,7 +20,9 @@ fn failed_runs_are_shown_and_retried() {
         // Fails until a file exists.
         let flag = cluster.file("mended").display().to_string();
         let script = format!("echo looking; test -e {flag} || {{ echo broken >&2; exit 3; }}");
-        let failed = cluster.cli(&["enqueue", "--name", "fragile", "--wait", "--", "/bin/sh", "-c", &script]).await?;
+        let failed = cluster
+            .cli(&["enqueue", "--name", "fragile", "--wait", "--", "/bin/sh", "-c", &script])
+            .await?;
         ensure!(failed.code == REFUSED, "--wait exits with 1 when the task failed: {failed}");
         let runs = cluster.json(&["runs", "--state", "FAILED"]).await?;
         let run = &rows(&runs)?[0];
@@ -42,14 +46,16 @@ fn failed_runs_are_shown_and_retried() {
 fn commands_record_processor_time_and_peak_memory() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         // The loop ends after a second of processor time.
-        let script = "dd if=/dev/zero of=/dev/null bs=64M count=1; (ulimit -t 1; while :; do :; done); true";
+        let script =
+            "dd if=/dev/zero of=/dev/null bs=64M count=1; (ulimit -t 1; while :; do :; done); true";
         let id = cluster.enqueue(&["--", "/bin/sh", "-c", script]).await?;
         cluster.cli_ok(&["wait", &id.to_string()]).await?;
         let name = format!("{id}:1");
         let run = cluster.json(&["get", &name]).await?;
         for figures in [&run, &run["attempt_list"][0]] {
-            let is_within =
-                |key: &str, least: u64, most: u64| figures[key].as_u64().is_some_and(|n| (least..most).contains(&n));
+            let is_within = |key: &str, least: u64, most: u64| {
+                figures[key].as_u64().is_some_and(|n| (least..most).contains(&n))
+            };
             ensure!(is_within("cpu_ms", 500, 10_000), "{run}");
             ensure!(is_within("memory_peak_bytes", 64 << 20, 128 << 20), "{run}");
         }
@@ -69,7 +75,10 @@ fn retries_snoozes_and_time_limits_apply() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv_with_script("tries", "exit 1");
-        let id = cluster.enqueue_command(&["--tries", "3", "--retry-delay", "200ms"], &argv).await?.to_string();
+        let id = cluster
+            .enqueue_command(&["--tries", "3", "--retry-delay", "200ms"], &argv)
+            .await?
+            .to_string();
         let starts = recorder.wait_for_starts("tries", 3, EVENT_TIMEOUT).await?;
         ensure!(starts.iter().map(|start| start.attempt).eq(1..=3), "{starts:?}");
         let ended = cluster.cli(&["wait", &id, "--timeout", "10s"]).await?;
@@ -83,14 +92,19 @@ fn retries_snoozes_and_time_limits_apply() {
         let run = recorder.wait_for_starts("delay", 1, EVENT_TIMEOUT).await?.remove(0).run;
         eventually("the run is delayed", EVENT_TIMEOUT, async || {
             let shown = cluster.json(&["get", &run]).await?;
-            ensure!(shown["state"] == "PENDING" && text(&shown, "reason")?.contains("75"), "{shown}");
+            ensure!(
+                shown["state"] == "PENDING" && text(&shown, "reason")?.contains("75"),
+                "{shown}"
+            );
             Ok(())
         })
         .await?;
 
         // The whole process tree is killed.
-        let argv = recorder
-            .argv_with_script("limit", &format!("( exec sleep 600 ) & sleep 600; : >'{}'", recorder.path().display()));
+        let argv = recorder.argv_with_script(
+            "limit",
+            &format!("( exec sleep 600 ) & sleep 600; : >'{}'", recorder.path().display()),
+        );
         let id = cluster.enqueue_command(&["--time-limit", "500ms"], &argv).await?.to_string();
         let ended = cluster.cli(&["wait", &id, "--timeout", "20s"]).await?;
         ensure_code(ended, REFUSED)?;
@@ -108,7 +122,11 @@ fn running_run_can_be_cancelled_and_killed() {
             let argv = recorder.argv_with_script(note, "exec sleep 600");
             let id = cluster.enqueue_command(&[], &argv).await?.to_string();
             let run = recorder.wait_for_starts(note, 1, EVENT_TIMEOUT).await?.remove(0).run;
-            let arguments = if verb == "cancel" { vec!["cancel", &run] } else { vec!["dequeue", &id, "--kill"] };
+            let arguments = if verb == "cancel" {
+                vec!["cancel", &run]
+            } else {
+                vec!["dequeue", &id, "--kill"]
+            };
             cluster.cli_ok(&arguments).await?;
             cluster.wait_for_state(&run, "TERMINATED", EVENT_TIMEOUT).await?;
         }
@@ -121,7 +139,9 @@ fn cancel_all_ends_running_and_deferred_runs_and_keeps_the_task() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv_with_script("a", "exec sleep 600");
-        let id = cluster.enqueue_command(&["--manual", "--name", "a", "--overlap", "queue-all"], &argv).await?;
+        let id = cluster
+            .enqueue_command(&["--manual", "--name", "a", "--overlap", "queue-all"], &argv)
+            .await?;
         for _ in 0..3 {
             cluster.cli_ok(&["run", "a"]).await?;
         }
@@ -131,14 +151,19 @@ fn cancel_all_ends_running_and_deferred_runs_and_keeps_the_task() {
             ensure!(said.stderr.contains("old time limit") == warns, "{said}");
         }
         let cancelled = cluster.json(&["cancel", "--all", "a"]).await?;
-        let expected = [1, 2, 3].map(|number| json!({ "run": format!("{id}:{number}"), "task": id }));
+        let expected =
+            [1, 2, 3].map(|number| json!({ "run": format!("{id}:{number}"), "task": id }));
         ensure!(cancelled == json!(expected), "{cancelled}");
-        eventually("all are terminated, and only the first was started", EVENT_TIMEOUT, async || {
-            let runs = cluster.json(&["runs", "a", "--state", "terminated"]).await?;
-            let attempts: Vec<_> = rows(&runs)?.iter().map(|run| &run["attempts"]).collect();
-            ensure!(attempts == [0, 0, 1], "{runs}");
-            Ok(())
-        })
+        eventually(
+            "all are terminated, and only the first was started",
+            EVENT_TIMEOUT,
+            async || {
+                let runs = cluster.json(&["runs", "a", "--state", "terminated"]).await?;
+                let attempts: Vec<_> = rows(&runs)?.iter().map(|run| &run["attempts"]).collect();
+                ensure!(attempts == [0, 0, 1], "{runs}");
+                Ok(())
+            },
+        )
         .await?;
         ensure!(cluster.json(&["cancel", "--all", "a"]).await? == json!([]));
         cluster.cli_ok(&["run", "a"]).await?;
@@ -178,7 +203,13 @@ fn output_is_followed_through_any_node() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let go = cluster.file("go");
-        rustix::fs::mknodat(rustix::fs::CWD, &go, rustix::fs::FileType::Fifo, rustix::fs::Mode::RWXU, 0)?;
+        rustix::fs::mknodat(
+            rustix::fs::CWD,
+            &go,
+            rustix::fs::FileType::Fifo,
+            rustix::fs::Mode::RWXU,
+            0,
+        )?;
         share::allow_command_access(&go)?;
         // Prints a line, waits for input, and prints another.
         let more = format!("echo first; read -r word <'{}'; echo \"second $word\"", go.display());
@@ -190,7 +221,8 @@ fn output_is_followed_through_any_node() {
         for (index, node) in cluster.nodes.iter().enumerate() {
             let mut follower = cluster.command_at(index, &["logs", "-f", &run])?;
             let mut child = follower.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
-            let mut lines = BufReader::new(child.stdout.take().context("a pipe was asked for")?).lines();
+            let mut lines =
+                BufReader::new(child.stdout.take().context("a pipe was asked for")?).lines();
             let first = timeout(EVENT_TIMEOUT, lines.next_line())
                 .await
                 .with_context(|| format!("nothing from {}", node.name))??;
@@ -199,17 +231,31 @@ fn output_is_followed_through_any_node() {
         }
         tokio::fs::write(&go, "word\n").await?;
         for (mut child, mut lines) in followers {
-            let second = timeout(EVENT_TIMEOUT, lines.next_line()).await.context("the second line does not come")??;
+            let second = timeout(EVENT_TIMEOUT, lines.next_line())
+                .await
+                .context("the second line does not come")??;
             ensure!(second.as_deref() == Some("second word"), "{second:?}");
             ensure!(
-                timeout(EVENT_TIMEOUT, lines.next_line()).await.context("the end does not come")??.is_none(),
+                timeout(EVENT_TIMEOUT, lines.next_line())
+                    .await
+                    .context("the end does not come")??
+                    .is_none(),
                 "more than was said"
             );
-            ensure!(timeout(EVENT_TIMEOUT, child.wait()).await??.success(), "logs -f ends well when the run does");
+            ensure!(
+                timeout(EVENT_TIMEOUT, child.wait()).await??.success(),
+                "logs -f ends well when the run does"
+            );
         }
         // The output remains available, in full and in part.
-        ensure!(cluster.cli_ok(&["logs", "talk"]).await? == "first\nsecond word\n", "the whole output");
-        ensure!(cluster.cli_ok(&["logs", "talk", "--tail", "5"]).await? == "word\n", "the end of it");
+        ensure!(
+            cluster.cli_ok(&["logs", "talk"]).await? == "first\nsecond word\n",
+            "the whole output"
+        );
+        ensure!(
+            cluster.cli_ok(&["logs", "talk", "--tail", "5"]).await? == "word\n",
+            "the end of it"
+        );
         Ok(())
     });
 }
@@ -218,17 +264,26 @@ fn output_is_followed_through_any_node() {
 fn http_sample_and_command_results_are_reported() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let server = Server::start(|request| {
-            if request.contains(" /fine ") { ("200 OK", String::new()) } else { ("404 Not Found", String::new()) }
+            if request.contains(" /fine ") {
+                ("200 OK", String::new())
+            } else {
+                ("404 Not Found", String::new())
+            }
         })
         .await?;
-        let well =
-            cluster.enqueue(&["--http", &format!("POST {}/fine", server.url), "--body", "hello"]).await?.to_string();
+        let well = cluster
+            .enqueue(&["--http", &format!("POST {}/fine", server.url), "--body", "hello"])
+            .await?
+            .to_string();
         cluster.cli_ok(&["wait", &well, "--timeout", "10s"]).await?;
         let run = cluster.json(&["runs", &well]).await?[0].clone();
         ensure!(run["exit_code"] == 200, "the status is the exit code: {run}");
         let asked = server.requests()[0].to_ascii_lowercase();
         ensure!(asked.starts_with("post /fine ") && asked.ends_with("hello"), "{asked}");
-        ensure!(asked.contains(&format!("idempotency-key: {well}:1")), "the run's identity goes along: {asked}");
+        ensure!(
+            asked.contains(&format!("idempotency-key: {well}:1")),
+            "the run's identity goes along: {asked}"
+        );
         let gone = cluster.enqueue(&["--http", &format!("{}/gone", server.url)]).await?.to_string();
         ensure_code(cluster.cli(&["wait", &gone, "--timeout", "10s"]).await?, REFUSED)?;
         let run = cluster.json(&["runs", &gone]).await?[0].clone();
@@ -256,12 +311,16 @@ fn steps_are_listed_answered_and_repeated() {
             "$0" step wait approval --timeout 1h --prompt 'Migrate now?'
             "$0" step wait region --text --timeout 1h"#;
         let paths = ["schedcli".to_owned(), log.display().to_string()];
-        cluster.enqueue(&["--name", "migrate", "--", "/bin/sh", "-ec", script, &paths[0], &paths[1]]).await?;
+        cluster
+            .enqueue(&["--name", "migrate", "--", "/bin/sh", "-ec", script, &paths[0], &paths[1]])
+            .await?;
         let is_suspended = |run: &serde_json::Value| run["pending"] == "suspended";
         cluster.wait_for_run("migrate", EVENT_TIMEOUT, is_suspended).await?;
         let shown = cluster.cli_ok(&["get", "migrate:1"]).await?;
         ensure!(
-            ["(suspended)", "approval  wait  open", "Migrate now?"].iter().all(|part| shown.contains(part)),
+            ["(suspended)", "approval  wait  open", "Migrate now?"]
+                .iter()
+                .all(|part| shown.contains(part)),
             "{shown}"
         );
         let status = cluster.cli_ok(&["status"]).await?;
@@ -275,12 +334,21 @@ fn steps_are_listed_answered_and_repeated() {
         let early = cluster.cli(&["answer", "migrate:1", "region", "eu west"]).await?;
         ensure!(early.code == 0 && early.stderr.contains("warning"), "{early}");
         cluster.cli_fails(&["answer", "migrate", "region", "-1"], REFUSED, &[]).await?;
-        ensure!(cluster.cli(&["answer", "migrate", "approval", "n"]).await?.stderr.contains("only yes or no"));
+        ensure!(
+            cluster
+                .cli(&["answer", "migrate", "approval", "n"])
+                .await?
+                .stderr
+                .contains("only yes or no")
+        );
         cluster.cli_fails(&["answer", "1:1", "approval", "--key", "k"], 2, &["--key"]).await?;
         ensure!(cluster.cli_ok(&["answer", "migrate", "approval"]).await? == "1:1\n");
         let run = cluster.wait_for_state("1:1", "FINISHED", EVENT_TIMEOUT).await?;
         let steps = &run["step_list"];
-        ensure!(steps[2]["value_json"] == "true" && steps[3]["value_json"] == "\"eu west\"", "{run}");
+        ensure!(
+            steps[2]["value_json"] == "true" && steps[3]["value_json"] == "\"eu west\"",
+            "{run}"
+        );
         Ok(())
     });
 }

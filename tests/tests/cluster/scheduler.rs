@@ -1,11 +1,13 @@
 //! Commands for the whole scheduler: status, nodes, check, shutdown, spool and start.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, ensure};
 use sched_proto::v1;
 use sched_tests::{Plan, Recorder, check_delay, eventually, scenario};
-use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 
 #[test]
 fn check_at_any_node_reports_the_full_disk_of_a_follower() {
@@ -35,7 +37,9 @@ fn status_nodes_and_check_describe_a_healthy_cluster() {
         for index in 0..3 {
             let status = cluster.json_at(index, &["status"]).await?;
             ensure!(
-                status["state"] == "RUNNING" && status["leader"].is_string() && status["term"].is_u64(),
+                status["state"] == "RUNNING"
+                    && status["leader"].is_string()
+                    && status["term"].is_u64(),
                 "{status}"
             );
             for key in ["spooled", "waiting", "ready", "running", "failed", "finished"] {
@@ -47,13 +51,18 @@ fn status_nodes_and_check_describe_a_healthy_cluster() {
                 text(node, "client_address")?;
                 text(node, "peer_address")?;
                 ensure!(
-                    node["id"].is_string() && node["reachable"].is_boolean() && node.get("lag_entries").is_some(),
+                    node["id"].is_string()
+                        && node["reachable"].is_boolean()
+                        && node.get("lag_entries").is_some(),
                     "{node}"
                 );
             }
             let leaders = rows(&nodes)?.iter().filter(|node| node["role"] == "LEADER").count();
             ensure!(leaders == 1, "{nodes}");
-            ensure!(!cluster.cli_ok_at(index, &["status"]).await?.is_empty(), "status prints a table");
+            ensure!(
+                !cluster.cli_ok_at(index, &["status"]).await?.is_empty(),
+                "status prints a table"
+            );
         }
         eventually("no findings", EVENT_TIMEOUT, async || cluster.cli_ok(&["check"]).await).await?;
         let yaml = cluster.cli_ok(&["--output", "yaml", "status"]).await?;
@@ -68,11 +77,15 @@ fn expired_calendar_is_reported() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         cluster.json(&["calendar", "set", "holidays", "--day", "2020-01-01"]).await?;
         cluster.cli_ok(&["check"]).await.context("nothing uses it yet")?;
-        let task = ["--cron", "0 9 * * *", "--calendar", "holidays", "--name", "report", "--sample", "ok"];
+        let task =
+            ["--cron", "0 9 * * *", "--calendar", "holidays", "--name", "report", "--sample", "ok"];
         cluster.enqueue(&task).await?;
         let found = cluster.cli(&["check"]).await?.to_string();
         ensure!(
-            found.contains("calendar \"holidays\" in namespace \"default\" has had no closed days since 2020-01-02"),
+            found.contains(
+                "calendar \"holidays\" in namespace \"default\" has had no closed days since \
+                 2020-01-02"
+            ),
             "{found}"
         );
         let why = cluster.cli_ok(&["explain", "report"]).await?;
@@ -90,9 +103,13 @@ fn operations_stay_spooled_until_start() {
 
         cluster.cli_ok(&["shutdown", "--message", "moving house"]).await?;
         let status = cluster.json(&["status"]).await?;
-        ensure!(status["state"] == "SHUTDOWN" && status.to_string().contains("moving house"), "{status}");
-        let reply =
-            cluster.json(&[&["enqueue", "--name", "kept", "--in", "200ms", "--"], &command[..]].concat()).await?;
+        ensure!(
+            status["state"] == "SHUTDOWN" && status.to_string().contains("moving house"),
+            "{status}"
+        );
+        let reply = cluster
+            .json(&[&["enqueue", "--name", "kept", "--in", "200ms", "--"], &command[..]].concat())
+            .await?;
         ensure!(reply["state"] == "SPOOLED" && reply["id"].is_u64(), "{reply}");
         let spool = cluster.json(&["show", "spool"]).await?;
         ensure!(rows(&spool)?.len() == 1 && spool.to_string().contains("kept"), "{spool}");
@@ -152,7 +169,8 @@ fn clean_stop_of_all_nodes_loses_nothing() {
     });
 }
 
-/// A stopped leader accepts connections and never answers. Reads that wait for it must not delay later ones.
+/// A stopped leader accepts connections and never answers. Reads that wait for it must not delay
+/// later ones.
 #[test]
 fn followers_of_a_stopped_leader_answer_reads_promptly() {
     /// Time for an election. A read that waits for the old leader takes 5 s.
@@ -176,7 +194,8 @@ fn followers_of_a_stopped_leader_answer_reads_promptly() {
         let stopped = Instant::now();
         for node in followers {
             eventually("a read is answered", EVENT_TIMEOUT, async || {
-                let asked = cluster.nodes[node].api().list_tasks(v1::ListTasksRequest::default()).await;
+                let asked =
+                    cluster.nodes[node].api().list_tasks(v1::ListTasksRequest::default()).await;
                 Ok(asked.map(drop)?)
             })
             .await?;

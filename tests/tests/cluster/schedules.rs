@@ -1,12 +1,14 @@
 //! All kinds of schedules, from the command line to the start of a process.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, pause_briefly, rows, text};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_tests::cli::{self, NOT_FOUND, REFUSED};
 use sched_tests::tasks::{now_ms, rfc3339};
 use sched_tests::{Cluster, Plan, Recorder, check_delay, eventually, scenario, tasks};
 use serde_json::Value;
-use std::time::Duration;
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, pause_briefly, rows, text};
 
 #[test]
 fn delayed_and_recurring_examples_start_promptly() {
@@ -21,7 +23,8 @@ fn delayed_and_recurring_examples_start_promptly() {
         let script = "date >> out.txt";
         let rule = "FREQ=MINUTELY;BYSECOND=40";
         let before = now_ms();
-        let reply = cluster.json(&["enqueue", "--rrule", rule, "--", "/bin/sh", "-c", script]).await?;
+        let reply =
+            cluster.json(&["enqueue", "--rrule", rule, "--", "/bin/sh", "-c", script]).await?;
         let next = tasks::parse_rfc3339_ms(text(&reply, "next_run")?)?;
         ensure!(next % 60_000 == 40_000 && (before..=now_ms() + 61_000).contains(&next), "{reply}");
         // Trigger the run instead of waiting a minute.
@@ -40,19 +43,33 @@ fn every_schedule_kind_starts_on_time() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let enqueue = async |note: &str, schedule: &[&str]| {
-            cluster.enqueue_command(&[&["--name", note], schedule].concat(), &recorder.argv(note)).await
+            cluster
+                .enqueue_command(&[&["--name", note], schedule].concat(), &recorder.argv(note))
+                .await
         };
-        // These four must arrive before their instant. If the machine is too slow, four others get more time.
+        // These four must arrive before their instant. If the machine is too slow, four others get
+        // more time.
         let mut lead_ms = 4000;
         let (soon, [at, cron, minutely, secondly]) = loop {
             let soon = now_ms() / 1000 * 1000 + lead_ms;
             let (at, second) = (rfc3339(soon), (soon / 1000) % 60);
-            let (cron, minutely) = (format!("{second} * * * * *"), format!("FREQ=MINUTELY;BYSECOND={second}"));
-            let secondly = ["--rrule", "FREQ=SECONDLY;INTERVAL=2;COUNT=3", "--dtstart", &at, "--overlap=queue-all"];
-            let schedules: [&[&str]; 4] = [&["--at", &at], &["--cron", &cron], &["--rrule", &minutely], &secondly];
-            let notes = ["at", "cron", "minutely", "secondly"].map(|kind| format!("{kind}-{lead_ms}"));
-            let enqueued =
-                futures::future::try_join_all((0..4).map(|n: usize| enqueue(notes[n].as_str(), schedules[n]))).await;
+            let (cron, minutely) =
+                (format!("{second} * * * * *"), format!("FREQ=MINUTELY;BYSECOND={second}"));
+            let secondly = [
+                "--rrule",
+                "FREQ=SECONDLY;INTERVAL=2;COUNT=3",
+                "--dtstart",
+                &at,
+                "--overlap=queue-all",
+            ];
+            let schedules: [&[&str]; 4] =
+                [&["--at", &at], &["--cron", &cron], &["--rrule", &minutely], &secondly];
+            let notes =
+                ["at", "cron", "minutely", "secondly"].map(|kind| format!("{kind}-{lead_ms}"));
+            let enqueued = futures::future::try_join_all(
+                (0..4).map(|n: usize| enqueue(notes[n].as_str(), schedules[n])),
+            )
+            .await;
             if now_ms() < soon {
                 enqueued?;
                 break (soon, notes);
@@ -73,7 +90,10 @@ fn every_schedule_kind_starts_on_time() {
         let by_note = recorder.starts_by_note();
         for start in &by_note["every"] {
             let due = tasks::parse_rfc3339_ms(&start.scheduled_at)?;
-            ensure!(due % 2000 == 0, "every 2s counts from the epoch, not from a process: {start:?}");
+            ensure!(
+                due % 2000 == 0,
+                "every 2s counts from the epoch, not from a process: {start:?}"
+            );
         }
         // Their schedules are exhausted.
         for name in [&secondly, &at] {
@@ -91,7 +111,10 @@ fn time_zones_and_manual_tasks_work() {
         let reply = cluster.json(&[&["enqueue"], &nepal[..]].concat()).await?;
         ensure!(text(&reply, "next_run")?.ends_with("T18:45:00.000Z"), "{reply}");
 
-        let manual = cluster.enqueue(&["--manual", "--params", r#"{"DAY": {}}"#, "--sample", "ok"]).await?.to_string();
+        let manual = cluster
+            .enqueue(&["--manual", "--params", r#"{"DAY": {}}"#, "--sample", "ok"])
+            .await?
+            .to_string();
         let task = cluster.json(&["get", &manual]).await?;
         ensure!(task["next_run"].is_null(), "{task}");
         let run = cluster.json(&["run", &manual, "--param", "DAY=monday"]).await?;
@@ -111,9 +134,12 @@ fn time_zones_and_manual_tasks_work() {
             "--count",
             "3",
         ];
-        let times = cli::run_without_cluster(&[&["--output", "json"], &next[..]].concat()).await?.json()?;
+        let times =
+            cli::run_without_cluster(&[&["--output", "json"], &next[..]].concat()).await?.json()?;
         let expected: Value =
-            ["2026-04-05T12:00:00.000Z", "2027-03-28T12:00:00.000Z", "2028-04-16T12:00:00.000Z"].into_iter().collect();
+            ["2026-04-05T12:00:00.000Z", "2027-03-28T12:00:00.000Z", "2028-04-16T12:00:00.000Z"]
+                .into_iter()
+                .collect();
         ensure!(times == expected, "{times}");
         let lines = cli::run_without_cluster(&next).await?.expect_success()?;
         ensure!(lines.lines().count() == 3, "one time per line: {lines}");
@@ -123,11 +149,9 @@ fn time_zones_and_manual_tasks_work() {
 
 /// Finds a file in a folder and its subfolders.
 fn find(folder: &std::path::Path, name: &str) -> Option<std::path::PathBuf> {
-    std::fs::read_dir(folder)
-        .ok()?
-        .flatten()
-        .map(|entry| entry.path())
-        .find_map(|path| if path.is_dir() { find(&path, name) } else { path.ends_with(name).then_some(path) })
+    std::fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path()).find_map(|path| {
+        if path.is_dir() { find(&path, name) } else { path.ends_with(name).then_some(path) }
+    })
 }
 
 /// Returns the ledger of a task, newest first: fact, reason and count.
@@ -145,7 +169,8 @@ async fn ledger(cluster: &Cluster, task: &str) -> Result<Vec<(String, String, u6
         .collect()
 }
 
-/// Returns the due times of all occurrences in a ledger, in order. The occurrences are `step_ms` apart.
+/// Returns the due times of all occurrences in a ledger, in order. The occurrences are `step_ms`
+/// apart.
 fn ledger_due_times(ledger: &Value, step_ms: i64) -> Result<Vec<i64>> {
     let mut told = Vec::new();
     for line in rows(ledger)? {
@@ -200,9 +225,17 @@ fn every_occurrence_has_one_ledger_line() {
         .await?;
         let ledger = read_frequent_task_ledger(cluster).await?;
         let told = ledger_due_times(&ledger, STEP_MS)?;
-        ensure!(told.windows(2).all(|pair| pair[1] == pair[0] + STEP_MS), "expected each occurrence once: {ledger}");
+        ensure!(
+            told.windows(2).all(|pair| pair[1] == pair[0] + STEP_MS),
+            "expected each occurrence once: {ledger}"
+        );
         let ran = rows(&ledger)?.iter().find(|line| line["fact"] == "ran").context("one ran")?;
-        ensure!(ran["state"] == "FINISHED" && ran["late_ms"].is_number() && text(ran, "run")?.contains(':'), "{ran}");
+        ensure!(
+            ran["state"] == "FINISHED"
+                && ran["late_ms"].is_number()
+                && text(ran, "run")?.contains(':'),
+            "{ran}"
+        );
         let table = cluster.cli_ok(&["ledger", "often"]).await?;
         ensure!(table.starts_with("SCHEDULED") && table.contains("skipped"), "{table}");
         Ok(())
@@ -214,12 +247,25 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let unknown = ["enqueue", "--every", "200ms", "--calendar", "holidays", "--sample", "ok"];
         let refused = cluster.cli(&unknown).await?;
-        refused.expect_failure(REFUSED, &["--calendar: there is no calendar \"holidays\"", "schedcli calendar set"])?;
+        refused.expect_failure(
+            REFUSED,
+            &["--calendar: there is no calendar \"holidays\"", "schedcli calendar set"],
+        )?;
         let day = |ms: i64| rfc3339(now_ms() + ms)[..10].to_owned();
         let days = format!("{}..{}", day(-86_400_000), day(86_400_000));
         cluster.cli_ok(&["calendar", "set", "holidays", "--day", &days]).await?;
         // The calendar is closed from the first occurrence on.
-        let often = ["enqueue", "--name", "often", "--every", "200ms", "--overlap", "allow", "--calendar", "holidays"];
+        let often = [
+            "enqueue",
+            "--name",
+            "often",
+            "--every",
+            "200ms",
+            "--overlap",
+            "allow",
+            "--calendar",
+            "holidays",
+        ];
         cluster.cli_ok(&[&often[..], &["--sample", "ok"]].concat()).await?;
         let soon = rfc3339(now_ms() + 60_000);
         let line = ["enqueue", "--at", &soon, "--calendar", "holidays", "--sample", "ok"];
@@ -234,11 +280,17 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
         })
         .await?;
         let said = cluster.cli_ok(&["explain", "often"]).await?;
-        ensure!(said.contains("closes that time until") && said.contains("the next open one"), "{said}");
+        ensure!(
+            said.contains("closes that time until") && said.contains("the next open one"),
+            "{said}"
+        );
         let runs = cluster.json(&["runs", "often"]).await?;
         ensure!(rows(&runs)?.is_empty(), "{runs}");
-        cluster.cli_fails(&["calendar", "delete", "holidays"], REFUSED, &["in use by task 1"]).await?;
-        // After the calendar opens, the next occurrence runs, whatever was planned before. This also holds after a change of leader.
+        cluster
+            .cli_fails(&["calendar", "delete", "holidays"], REFUSED, &["in use by task 1"])
+            .await?;
+        // After the calendar opens, the next occurrence runs, whatever was planned before. This
+        // also holds after a change of leader.
         cluster.cli_ok(&["calendar", "set", "holidays"]).await?;
         eventually("a run", EVENT_TIMEOUT, async || {
             let runs = cluster.json(&["runs", "often"]).await?;

@@ -1,9 +1,10 @@
 //! Commands for tasks, through any node.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, pause_briefly, rows, text};
 use anyhow::{Context, ensure};
 use sched_tests::cli::{NOT_FOUND, REFUSED};
 use sched_tests::{Plan, Recorder, eventually, scenario, tasks};
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, pause_briefly, rows, text};
 
 #[test]
 fn any_node_accepts_and_shows_any_task() {
@@ -26,9 +27,16 @@ fn any_node_accepts_and_shows_any_task() {
             let runs = cluster.json_at(index, &["runs", "report"]).await?;
             let run = &rows(&runs)?[0];
             ensure!(run["run"] == format!("{id}:1") && run["state"] == "FINISHED", "{run}");
-            for key in
-                ["scheduled_at", "started_at", "ended_at", "late_ms", "worker", "attempts", "exit_code", "reason"]
-            {
+            for key in [
+                "scheduled_at",
+                "started_at",
+                "ended_at",
+                "late_ms",
+                "worker",
+                "attempts",
+                "exit_code",
+                "reason",
+            ] {
                 ensure!(run.get(key).is_some(), "no {key} in {run}");
             }
             let table = cluster.cli_ok_at(index, &["list"]).await?;
@@ -84,10 +92,23 @@ fn tasks_can_be_moved_paused_resumed_and_dequeued() {
 fn names_and_request_ids_prevent_duplicates() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let first = cluster.enqueue(&["--in", "1h", "--name", "one", "--sample", "ok"]).await?;
-        let taken = cluster.cli(&["enqueue", "--in", "1h", "--name", "one", "--sample", "ok"]).await?;
+        let taken =
+            cluster.cli(&["enqueue", "--in", "1h", "--name", "one", "--sample", "ok"]).await?;
         taken.expect_failure(REFUSED, &["one", &first.to_string()])?;
         // Names are unique only within a namespace.
-        cluster.cli_ok(&["--namespace", "other", "enqueue", "--in", "1h", "--name", "one", "--sample", "ok"]).await?;
+        cluster
+            .cli_ok(&[
+                "--namespace",
+                "other",
+                "enqueue",
+                "--in",
+                "1h",
+                "--name",
+                "one",
+                "--sample",
+                "ok",
+            ])
+            .await?;
 
         let request = ["--in", "1h", "--request-id", "order-66", "--sample", "ok"];
         let id = cluster.enqueue(&request).await?;
@@ -104,7 +125,9 @@ fn names_and_request_ids_prevent_duplicates() {
 fn runs_of_one_namespace_are_listed() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         for namespace in ["north", "south"] {
-            cluster.cli_ok(&["--namespace", namespace, "enqueue", "--sample", "ok", "--wait"]).await?;
+            cluster
+                .cli_ok(&["--namespace", namespace, "enqueue", "--sample", "ok", "--wait"])
+                .await?;
         }
         for (words, expected) in [(&["runs"][..], 2), (&["runs", "--namespace", "north"], 1)] {
             let runs = cluster.json(words).await?;
@@ -119,7 +142,9 @@ fn lists_respect_their_limit() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut file = String::new();
         for number in 0..250 {
-            file.push_str(&format!("- {{name: t{number}, schedule: {{in: 1h}}, action: {{sample: ok}}}}\n"));
+            file.push_str(&format!(
+                "- {{name: t{number}, schedule: {{in: 1h}}, action: {{sample: ok}}}}\n"
+            ));
         }
         std::fs::write(cluster.file("tasks.yaml"), file)?;
         let path = cluster.file("tasks.yaml").display().to_string();

@@ -1,14 +1,16 @@
 //! Watchers of changes that are disconnected again and again, and continue on other nodes.
 
-use crate::SCENARIO_TIMEOUT;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Node, Plan, http, scenario};
 use sched_trust::Token;
 use serde_json::Value;
-use std::collections::BTreeSet;
-use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
+
+use crate::SCENARIO_TIMEOUT;
 
 /// Longest silence: heartbeats come more often.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -52,7 +54,12 @@ async fn watch(
             Some(("event", name)) => event.0 = name.to_owned(),
             Some(("id", id)) => event.1 = id.to_owned(),
             Some(("data", data)) => event.2 = serde_json::from_str(data)?,
-            _ if line.is_empty() && !event.1.is_empty() && is_enough(&std::mem::take(&mut event)) => return Ok(()),
+            _ if line.is_empty()
+                && !event.1.is_empty()
+                && is_enough(&std::mem::take(&mut event)) =>
+            {
+                return Ok(());
+            }
             _ => {}
         }
     }
@@ -69,7 +76,8 @@ fn a_watcher_that_changes_nodes_misses_nothing_and_sees_nothing_twice() {
             true
         })
         .await?;
-        let tasks: Vec<_> = (0..TASKS).map(|_| serde_json::json!({ "action": { "sample": "ok" } })).collect();
+        let tasks: Vec<_> =
+            (0..TASKS).map(|_| serde_json::json!({ "action": { "sample": "ok" } })).collect();
         let body = Value::from(tasks).to_string();
         cluster.nodes[0].http(("POST", "/v1/batch"), &[], &body).await?.json()?;
         let (mut ids, mut ended) = (BTreeSet::new(), BTreeSet::new());
@@ -126,7 +134,11 @@ fn namespace_watcher_gets_no_events_of_other_namespaces() {
         })
         .await?;
         for (name, namespace) in [("other", "office"), ("own", "shop")] {
-            let task = serde_json::json!({ "name": name, "namespace": namespace, "action": { "sample": "ok" } });
+            let task = serde_json::json!({
+                "name": name,
+                "namespace": namespace,
+                "action": { "sample": "ok" },
+            });
             let accepted = node.http(("POST", "/v1/tasks"), &[], &task.to_string()).await?;
             accepted.json()?;
         }

@@ -1,20 +1,25 @@
-//! Remote workers written with the SDK, on real nodes: their runs and answers, and the effects of a lost leader or worker.
+//! Remote workers written with the SDK, on real nodes: their runs and answers, and the effects of a
+//! lost leader or worker.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, text, wait_for_explanation};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
 use sched_client::{HandlerResult, Job, Worker};
 use sched_tests::{Cluster, Plan, check_delay, eventually, keys, scenario};
 use serde_json::{Value, json};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Longest time until another worker starts a run whose worker is gone: its lease of 10 s, clock differences and latency.
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, text, wait_for_explanation};
+
+/// Longest time until another worker starts a run whose worker is gone: its lease of 10 s, clock
+/// differences and latency.
 const FAILOVER_TIME_MAX: Duration = Duration::from_secs(12);
 
-/// A worker in this process. Dropping it has the effect of `kill -9`: its connections break without a message.
+/// A worker in this process. Dropping it has the effect of `kill -9`: its connections break without
+/// a message.
 struct RunningWorker(JoinHandle<()>);
 
 impl Drop for RunningWorker {
@@ -32,7 +37,9 @@ async fn handle_job(job: Job) -> Result<HandlerResult> {
     let order: Value = job.payload_as_json()?;
     match order["do"].as_str() {
         Some("fail once") if job.attempt() == 1 => anyhow::bail!("not the first time"),
-        Some("delay once") if job.attempt() == 1 => Ok(HandlerResult::snooze(Duration::from_millis(300), "busy")),
+        Some("delay once") if job.attempt() == 1 => {
+            Ok(HandlerResult::snooze(Duration::from_millis(300), "busy"))
+        }
         Some("hang once") if job.attempt() == 1 => {
             job.report_progress(1, "begun");
             std::future::pending().await
@@ -74,7 +81,12 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
         ensure!(shown["state"] == "PENDING", "the nodes' own workers leave it alone: {shown}");
         ensure!(text(&shown, "reason")? == "waiting for a worker of queue images", "{shown}");
         // A node is ready before its own worker is connected.
-        wait_for_explanation(cluster, &run, "a worker of queue images: no connected worker matches").await?;
+        wait_for_explanation(
+            cluster,
+            &run,
+            "a worker of queue images: no connected worker matches",
+        )
+        .await?;
 
         let _worker = start(worker(cluster, "images", "sdk-1"));
         let shown = cluster.wait_for_state(&run, "FINISHED", EVENT_TIMEOUT).await?;
@@ -97,7 +109,8 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
             ensure!(shown["attempts"] == attempts, "{order}: {shown}");
         }
         let promise = ["--progress-timeout", "300ms"];
-        let id = enqueue(cluster, &json!({"do": "hang once"}), &[&tries[..], &promise].concat()).await?;
+        let id =
+            enqueue(cluster, &json!({"do": "hang once"}), &[&tries[..], &promise].concat()).await?;
         let shown = wait_for_first_run(cluster, id, "FINISHED").await?;
         ensure!(shown["attempts"] == 2, "{shown}");
         let id = enqueue(cluster, &json!({"do": "hang once"}), &promise).await?;
@@ -112,11 +125,16 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
         let run = format!("{id}:1");
         for node in 0..3 {
             eventually("progress is shown", EVENT_TIMEOUT, async || {
-                for asked in [&["-o", "json", "get", &run][..], &["-o", "json", "runs", &id.to_string()]] {
+                for asked in
+                    [&["-o", "json", "get", &run][..], &["-o", "json", "runs", &id.to_string()]]
+                {
                     let shown = cluster.cli_at(node, asked).await?.json()?;
                     let shown = shown.get(0).unwrap_or(&shown);
                     let progress = &shown["progress"];
-                    ensure!(progress["percent"] == 40 && progress["message"] == "waiting", "{shown}");
+                    ensure!(
+                        progress["percent"] == 40 && progress["message"] == "waiting",
+                        "{shown}"
+                    );
                 }
                 Ok(())
             })
@@ -169,7 +187,10 @@ fn job_continues_across_a_change_of_leader() {
         .await?;
         finish.notify_one();
         let shown = cluster.wait_for_state(&run, "FINISHED", EVENT_TIMEOUT).await?;
-        ensure!(shown["attempts"] == 1 && shown["losses"] == 0 && shown["stale_reports"] == 0, "{shown}");
+        ensure!(
+            shown["attempts"] == 1 && shown["losses"] == 0 && shown["stale_reports"] == 0,
+            "{shown}"
+        );
         ensure!(begun.try_recv().is_err(), "it began once");
         Ok(())
     });
@@ -200,10 +221,16 @@ fn run_of_a_dead_worker_restarts_on_another_promptly() {
         let _second = start("sdk-2");
         drop(first);
         let killed = Instant::now();
-        ensure!(timeout(2 * FAILOVER_TIME_MAX, begun.recv()).await.context("no worker took it over")? == Some(2));
+        ensure!(
+            timeout(2 * FAILOVER_TIME_MAX, begun.recv()).await.context("no worker took it over")?
+                == Some(2)
+        );
         check_delay("start on another worker", killed.elapsed(), FAILOVER_TIME_MAX)?;
         let shown = wait_for_first_run(cluster, id, "FINISHED").await?;
-        ensure!(shown["worker"] == "sdk-2" && shown["losses"] == 1 && shown["attempts"] == 2, "{shown}");
+        ensure!(
+            shown["worker"] == "sdk-2" && shown["losses"] == 1 && shown["attempts"] == 2,
+            "{shown}"
+        );
         Ok(())
     });
 }

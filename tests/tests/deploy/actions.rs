@@ -1,5 +1,6 @@
-//! Containers as actions, on the real engines. Answers of the engine are lost, late or doubled, and the worker is killed between any two
-//! calls. Each container writes a line when it starts, so nothing can start twice unseen.
+//! Containers as actions, on the real engines. Answers of the engine are lost, late or doubled, and
+//! the worker is killed between any two calls. Each container writes a line when it starts, so
+//! nothing can start twice unseen.
 
 mod engine;
 mod proxy;
@@ -8,15 +9,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use engine::{Engine, IMAGE};
+use proxy::{Fault, Proxy};
 use rustix::process::Signal;
 use sched_tests::{Cluster, Plan, Worker, eventually, scenario};
 use serde_json::Value;
 
 use crate::support::skip_test;
-use engine::{Engine, IMAGE};
-use proxy::{Fault, Proxy};
 
-/// Longest time for a run to end. A busy engine takes seconds for each step, and a lost worker costs a lease.
+/// Longest time for a run to end. A busy engine takes seconds for each step, and a lost worker
+/// costs a lease.
 const RUN_LIMIT: Duration = Duration::from_secs(90);
 const SCENARIO_LIMIT: Duration = Duration::from_secs(900);
 /// Flags of a task that starts elsewhere soon.
@@ -113,7 +115,9 @@ impl Fixture<'_> {
     }
 
     async fn check_outcomes(&self) -> Result<()> {
-        let task = self.enqueue("good", "echo out; echo err >&2; test \"$DB\" = prod", &["--env", "DB=prod"]).await?;
+        let task = self
+            .enqueue("good", "echo out; echo err >&2; test \"$DB\" = prod", &["--env", "DB=prod"])
+            .await?;
         let run = self.wait_for_run_end(task).await?;
         ensure!(run["state"] == "FINISHED", "{run}");
         let log = self.cluster.cli_ok(&["logs", &task.to_string()]).await?;
@@ -162,7 +166,10 @@ impl Fixture<'_> {
             let log = self.cluster.cli_ok(&["logs", &task.to_string()]).await?;
             let written = self.read_output(&name);
             ensure!(
-                run["state"] == "FINISHED" && run["attempts"] == 1 && written == "start\n" && log == "done\n",
+                run["state"] == "FINISHED"
+                    && run["attempts"] == 1
+                    && written == "start\n"
+                    && log == "done\n",
                 "{fault:?} {call}: {run}, {written:?}, {log:?}"
             );
         }
@@ -193,7 +200,8 @@ impl Fixture<'_> {
             let name = format!("restarted-{}-{delivery}", signal.as_raw());
             let go = self.out.join(format!("{name}.go"));
             let script = format!(
-                "echo 1; until [ -e /out/{name}.go ]; do sleep 0.1; done; echo 2; echo end >>/out/{name}; exit 7"
+                "echo 1; until [ -e /out/{name}.go ]; do sleep 0.1; done; echo 2; echo end \
+                 >>/out/{name}; exit 7"
             );
             let task = self.enqueue(&name, &script, &["--delivery", delivery]).await?;
             self.wait_for_output(&name, "start\n").await?;
@@ -215,14 +223,18 @@ impl Fixture<'_> {
             let log = self.cluster.cli_ok(&["logs", &task.to_string()]).await?;
             let written = self.read_output(&name);
             ensure!(
-                run["exit_code"] == 7 && run["attempts"] == 1 && written == "start\nend\n" && log == "1\n2\n",
+                run["exit_code"] == 7
+                    && run["attempts"] == 1
+                    && written == "start\nend\n"
+                    && log == "1\n2\n",
                 "{name}: {run}, {written:?}, {log:?}"
             );
         }
         Ok(())
     }
 
-    /// Kills the worker before each of its calls, and starts it again. The call arrives after its death.
+    /// Kills the worker before each of its calls, and starts it again. The call arrives after its
+    /// death.
     async fn check_worker_kills(&mut self, worker: &mut Worker) -> Result<()> {
         for call in ["/images/", "/containers/create", "/start", "/wait"] {
             for delivery in ["at-least-once", "at-most-once"] {
@@ -237,7 +249,10 @@ impl Fixture<'_> {
                 let starts = self.read_output(&name).lines().count() as u64;
                 let is_right = match delivery {
                     "at-most-once" => starts == 1 || (starts == 0 && run["state"] != "FINISHED"),
-                    _ => run["state"] == "FINISHED" && (1..=run["attempts"].as_u64().unwrap_or(0)).contains(&starts),
+                    _ => {
+                        run["state"] == "FINISHED"
+                            && (1..=run["attempts"].as_u64().unwrap_or(0)).contains(&starts)
+                    }
                 };
                 ensure!(is_right, "{name}: {starts} starts, {run}");
             }

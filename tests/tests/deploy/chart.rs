@@ -8,11 +8,14 @@ use sched_tests::binaries;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::manifests::{KUBERNETES_RELEASES, check_settings_accepted, environment, schema_validator, validate};
+use crate::manifests::{
+    KUBERNETES_RELEASES, check_settings_accepted, environment, schema_validator, validate,
+};
 use crate::support::{find_tool, run, skip_test, text_at};
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
-const HELM_MISSING_MESSAGE: &str = "helm is missing (scripts/setup.sh prove installs it for x86-64)";
+const HELM_MISSING_MESSAGE: &str =
+    "helm is missing (scripts/setup.sh prove installs it for x86-64)";
 
 /// Other values than the default for every part of the chart.
 const ALL_OPTIONS_VALUES: &str = r#"
@@ -52,7 +55,8 @@ async fn the_manifests_are_generated_from_the_chart() -> Result<()> {
     generate.arg(new.path());
     run(generate, COMMAND_LIMIT).await?;
     for file in ["nodes.yaml", "workers/deployment.yaml", "workers/autoscaling/autoscaler.yaml"] {
-        let is_current = std::fs::read(manifests.join(file))? == std::fs::read(new.path().join(file))?;
+        let is_current =
+            std::fs::read(manifests.join(file))? == std::fs::read(new.path().join(file))?;
         assert!(is_current, "{file} is out of date: run deploy/kubernetes/generate.sh");
     }
     Ok(())
@@ -71,9 +75,9 @@ async fn kubernetes_and_the_programs_accept_every_option() -> Result<()> {
     for values in ["{}", ALL_OPTIONS_VALUES] {
         let objects = render_chart(values).await?;
         // Kubernetes has no schemas for the objects of the Prometheus Operator.
-        let known = objects
-            .values()
-            .filter(|object| !text_at(object, "/apiVersion").is_ok_and(|version| version.starts_with("monitoring.")));
+        let known = objects.values().filter(|object| {
+            !text_at(object, "/apiVersion").is_ok_and(|version| version.starts_with("monitoring."))
+        });
         // JSON, because some readers of YAML take the text "yes" for a flag.
         let documents = known.map(serde_json::to_string).collect::<Result<Vec<_>, _>>()?;
         for release in KUBERNETES_RELEASES {
@@ -82,7 +86,8 @@ async fn kubernetes_and_the_programs_accept_every_option() -> Result<()> {
         let nodes = environment(&objects["StatefulSet/sched"])?;
         check_settings_accepted("chart, nodes", nodes, "schednode", &["config", "--json"]).await?;
         let workers = environment(&objects["Deployment/sched-worker"])?;
-        check_settings_accepted("chart, workers", workers, "schedworker", &["config", "--json"]).await?;
+        check_settings_accepted("chart, workers", workers, "schedworker", &["config", "--json"])
+            .await?;
     }
     Ok(())
 }
@@ -103,8 +108,12 @@ async fn workers_that_are_not_root_never_have_both_commands_and_the_cluster_key(
         let variables = environment(workers)?;
         assert_eq!(variables.get("SCHED_ALLOW_ACTIONS").map(String::as_str), actions, "{values}");
     }
-    let refusal = render_chart("workers: {runAsRoot: false, settings: {allow_actions: [http, command]}}").await;
-    assert!(refusal.is_err_and(|error| format!("{error:#}").contains("could read the cluster key")));
+    let refusal =
+        render_chart("workers: {runAsRoot: false, settings: {allow_actions: [http, command]}}")
+            .await;
+    assert!(
+        refusal.is_err_and(|error| format!("{error:#}").contains("could read the cluster key"))
+    );
     Ok(())
 }
 
@@ -130,7 +139,8 @@ async fn render_chart(values: &str) -> Result<BTreeMap<String, Value>> {
     let text = run(helm, COMMAND_LIMIT).await?;
     let mut objects = BTreeMap::new();
     for object in serde_saphyr::from_multiple::<Value>(&text)? {
-        let name = format!("{}/{}", text_at(&object, "/kind")?, text_at(&object, "/metadata/name")?);
+        let name =
+            format!("{}/{}", text_at(&object, "/kind")?, text_at(&object, "/metadata/name")?);
         objects.insert(name, object);
     }
     Ok(objects)

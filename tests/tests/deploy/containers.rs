@@ -1,7 +1,8 @@
-//! The image and the compose file on a real container engine: tasks continue when the leader's container is killed.
+//! The image and the compose file on a real container engine: tasks continue when the leader's
+//! container is killed.
 //!
-//! No registry is needed: `debootstrap` makes the base image, and the binaries are those of this build. If no engine runs, the test starts
-//! one in new namespaces, so that nothing of it remains.
+//! No registry is needed: `debootstrap` makes the base image, and the binaries are those of this
+//! build. If no engine runs, the test starts one in new namespaces, so that nothing of it remains.
 
 mod compose;
 mod engine;
@@ -9,12 +10,12 @@ mod engine;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use compose::Compose;
+use engine::Engine;
 use sched_tests::eventually;
 use serde_json::Value;
 
 use crate::support::{list_at, skip_test, text_at, value_at};
-use compose::Compose;
-use engine::Engine;
 
 /// Longest time for three containers to form a cluster, or for one to rejoin it.
 const CLUSTER_LIMIT: Duration = Duration::from_secs(90);
@@ -44,7 +45,10 @@ async fn kill_leader_and_check_tasks(compose: &Compose<'_>) -> Result<()> {
         eventually(&format!("{wanted} nodes reachable"), CLUSTER_LIMIT, async || {
             let status = compose.schedcli(&["status"]).await?;
             let nodes = list_at(&status, "/nodes")?;
-            let up = nodes.iter().filter(|node| node.get("reachable") == Some(&Value::Bool(true))).count();
+            let up = nodes
+                .iter()
+                .filter(|node| node.get("reachable") == Some(&Value::Bool(true)))
+                .count();
             if up != wanted {
                 bail!("{up} reachable in {status}");
             }
@@ -55,8 +59,10 @@ async fn kill_leader_and_check_tasks(compose: &Compose<'_>) -> Result<()> {
     let status = reachable(all.len()).await?;
     let leader = service_of_leader(&status)?;
 
-    // A task before the failure, a periodic task that must continue, and tasks that are due without a leader.
-    wait_until_finished(compose, &enqueue(compose, &["--in", "1s", "--sample", "ok"]).await?).await?;
+    // A task before the failure, a periodic task that must continue, and tasks that are due without
+    // a leader.
+    wait_until_finished(compose, &enqueue(compose, &["--in", "1s", "--sample", "ok"]).await?)
+        .await?;
     check_commands_are_separate(compose).await?;
     let beat = enqueue(compose, &["--every", "1s", "--name", "beat", "--sample", "ok"]).await?;
     let mut due = Vec::new();
@@ -94,7 +100,8 @@ async fn kill_leader_and_check_tasks(compose: &Compose<'_>) -> Result<()> {
     wait_until_finished(compose, &enqueue(compose, &["--in", "1s", "--sample", "ok"]).await?).await
 }
 
-/// Checks that a command runs in the worker's container, and cannot reach the cluster key or the worker.
+/// Checks that a command runs in the worker's container, and cannot reach the cluster key or the
+/// worker.
 async fn check_commands_are_separate(compose: &Compose<'_>) -> Result<()> {
     let (script, key) = (include_str!("../../separation.sh"), "/etc/sched/cluster.key");
     let worker = compose.container("worker").await?;
@@ -132,16 +139,22 @@ async fn wait_until_finished(compose: &Compose<'_>, id: &str) -> Result<()> {
 /// Returns the number of successful runs of a task.
 async fn count_finished_runs(compose: &Compose<'_>, id: &str) -> Result<usize> {
     let runs = compose.schedcli(&["runs", id, "--limit", "1000"]).await?;
-    let list = runs.as_array().or_else(|| runs.get("runs")?.as_array()).context("runs is not a list")?;
-    Ok(list.iter().filter(|run| run.get("state").and_then(Value::as_str) == Some("FINISHED")).count())
+    let list =
+        runs.as_array().or_else(|| runs.get("runs")?.as_array()).context("runs is not a list")?;
+    Ok(list
+        .iter()
+        .filter(|run| run.get("state").and_then(Value::as_str) == Some("FINISHED"))
+        .count())
 }
 
 /// Returns the leader's compose service, whose name is the host of its advertised address.
 fn service_of_leader(status: &Value) -> Result<String> {
     let leader = value_at(status, "/leader")?;
     let nodes = list_at(status, "/nodes")?;
-    let node =
-        nodes.iter().find(|node| node.get("id") == Some(leader)).with_context(|| format!("no leader in {status}"))?;
+    let node = nodes
+        .iter()
+        .find(|node| node.get("id") == Some(leader))
+        .with_context(|| format!("no leader in {status}"))?;
     let address = text_at(node, "/client_address")?;
     let (host, _) = address.split_once(':').with_context(|| format!("no port in {address}"))?;
     Ok(host.to_owned())

@@ -34,9 +34,14 @@ fn each_run_has_one_pod_despite_lost_responses_and_worker_kills() {
         for kill in 0..KILLS {
             for number in 0..TASKS_PER_KILL {
                 let program = if number == 0 { ["hold", ""] } else { ["exit", "0"] };
-                // An at-most-once run is LOST if its worker dies just before it creates the Job. That of the first one exists by then.
+                // An at-most-once run is LOST if its worker dies just before it creates the Job.
+                // That of the first one exists by then.
                 let tries = if number == 0 { "1" } else { "2" };
-                tasks.push(cluster.enqueue(&["--tries", tries, "--kubernetes", &template(&program)]).await?);
+                tasks.push(
+                    cluster
+                        .enqueue(&["--tries", tries, "--kubernetes", &template(&program)])
+                        .await?,
+                );
             }
             let held = kubernetes.wait_for_running_pod().await?;
             let victim = &mut workers[kill % WORKERS];
@@ -44,7 +49,9 @@ fn each_run_has_one_pod_despite_lost_responses_and_worker_kills() {
             victim.start(cluster)?;
             kubernetes.end_pod(&held, 0)?;
             for task in &tasks[kill * TASKS_PER_KILL..] {
-                cluster.wait_for_run(&task.to_string(), RUN_LIMIT, |run| run["state"] == "FINISHED").await?;
+                cluster
+                    .wait_for_run(&task.to_string(), RUN_LIMIT, |run| run["state"] == "FINISHED")
+                    .await?;
             }
         }
         check_one_pod_per_run(&kubernetes, tasks.len())
@@ -54,7 +61,8 @@ fn each_run_has_one_pod_despite_lost_responses_and_worker_kills() {
 fn check_one_pod_per_run(kubernetes: &Kubernetes, runs: usize) -> Result<()> {
     let mut pods: BTreeMap<String, usize> = BTreeMap::new();
     for pod in kubernetes.pods() {
-        let run = pod["metadata"]["labels"]["sched.run"].as_str().context("the label of its run")?;
+        let run =
+            pod["metadata"]["labels"]["sched.run"].as_str().context("the label of its run")?;
         *pods.entry(run.to_owned()).or_default() += 1;
     }
     ensure!(pods.len() == runs && pods.values().all(|count| *count == 1), "{pods:?}");

@@ -9,7 +9,9 @@ use sched_tests::binaries;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::support::{is_installed, list_at, map_at, number_at, run, run_json, skip_test, text_at, value_at};
+use crate::support::{
+    is_installed, list_at, map_at, number_at, run, run_json, skip_test, text_at, value_at,
+};
 
 /// Oldest and newest supported release of Kubernetes.
 pub(crate) const KUBERNETES_RELEASES: [&str; 2] = ["1.29", "1.37"];
@@ -31,7 +33,9 @@ async fn kubernetes_accepts_the_manifests() -> Result<()> {
         return skip_test("kubectl is missing (scripts/setup.sh prove installs it for root)");
     }
     if !is_installed("python3").await {
-        return skip_test("python3 is missing, which validates the manifests with Kubernetes' schemas");
+        return skip_test(
+            "python3 is missing, which validates the manifests with Kubernetes' schemas",
+        );
     }
     let rendered = render_manifests().await?;
     let validator = schema_validator().await?;
@@ -41,13 +45,17 @@ async fn kubernetes_accepts_the_manifests() -> Result<()> {
     // Test the validator itself: it must reject a misspelt field.
     let misspelt = rendered.replace("replicas:", "replicsa:");
     let refusal = validate(&validator, KUBERNETES_RELEASES[0], &misspelt).await;
-    assert!(refusal.is_err_and(|error| format!("{error:#}").contains("replicsa")), "a misspelt field was accepted");
+    assert!(
+        refusal.is_err_and(|error| format!("{error:#}").contains("replicsa")),
+        "a misspelt field was accepted"
+    );
     Ok(())
 }
 
 #[tokio::test]
 async fn node_accepts_every_setting() -> Result<()> {
-    let mut environments = vec![("nodes.yaml", environment(&objects().await?["StatefulSet/sched"])?)];
+    let mut environments =
+        vec![("nodes.yaml", environment(&objects().await?["StatefulSet/sched"])?)];
     for service in compose_nodes()?.values() {
         environments.push(("compose.yaml", compose_environment(service)?));
     }
@@ -55,11 +63,13 @@ async fn node_accepts_every_setting() -> Result<()> {
     environments.push(("schednode.env", assignments(file.lines()).collect()));
     // The settings for several machines are comments.
     let others = file.lines().filter_map(|line| line.strip_prefix('#'));
-    let others: BTreeMap<_, _> = assignments(others.filter(|line| line.starts_with("SCHED_"))).collect();
+    let others: BTreeMap<_, _> =
+        assignments(others.filter(|line| line.starts_with("SCHED_"))).collect();
     assert!(!others.is_empty());
     environments.push(("schednode.env, several machines", others));
     let image = read("deploy/Dockerfile")?;
-    let image: BTreeMap<_, _> = assignments(image.lines().filter_map(|line| line.strip_prefix("ENV "))).collect();
+    let image: BTreeMap<_, _> =
+        assignments(image.lines().filter_map(|line| line.strip_prefix("ENV "))).collect();
     assert!(!image.is_empty());
     environments.push(("Dockerfile", image));
 
@@ -78,11 +88,18 @@ async fn worker_accepts_every_setting() -> Result<()> {
     let file = read("deploy/systemd/schedworker.env")?;
     let (program, show) = ("schedworker", ["config", "--json"]);
     check_settings_accepted("workers.yaml", environment(workers)?, program, &show).await?;
-    check_settings_accepted("compose.yaml", compose_environment(&compose_worker()?)?, program, &show).await?;
+    check_settings_accepted(
+        "compose.yaml",
+        compose_environment(&compose_worker()?)?,
+        program,
+        &show,
+    )
+    .await?;
     let mut of_jobs = environment(workers)?;
     of_jobs.extend(environment(&job_workers()?)?);
     check_settings_accepted("jobs/worker.yaml", of_jobs, program, &show).await?;
-    check_settings_accepted("schedworker.env", assignments(file.lines()).collect(), program, &show).await?;
+    check_settings_accepted("schedworker.env", assignments(file.lines()).collect(), program, &show)
+        .await?;
     assert!(read("deploy/systemd/schedworker.service")?.contains("\nExecStart=schedworker\n"));
     let script = text_at(workers, "/spec/template/spec/containers/0/command/2")?;
     assert!(script.ends_with("exec /usr/local/bin/schedworker"), "{script}");
@@ -152,18 +169,28 @@ async fn image_compose_file_and_manifests_match() -> Result<()> {
 
     // Kubernetes uses the image's user, who owns the folder of the volume.
     let user = value_at(set, "/spec/template/spec/securityContext/runAsUser")?;
-    assert!(dockerfile.contains(&format!("USER {user}:{user}")) && dockerfile.contains(&format!("--uid {user} ")));
+    assert!(
+        dockerfile.contains(&format!("USER {user}:{user}"))
+            && dockerfile.contains(&format!("--uid {user} "))
+    );
     assert!(dockerfile.contains("install -d -o sched -g sched -m 0750 /var/lib/sched"));
 
     let services = compose_nodes()?;
     let members: Vec<_> = services.keys().map(|name| format!("{name}:{}", ports["peer"])).collect();
     for (name, service) in &services {
         let of = |key: &str| text_at(service, &format!("/environment/{key}"));
-        assert_eq!(of("SCHED_INITIAL_CLUSTER")?, members.join(","), "every member gets the same full list");
+        assert_eq!(
+            of("SCHED_INITIAL_CLUSTER")?,
+            members.join(","),
+            "every member gets the same full list"
+        );
         assert_eq!(of("SCHED_ADVERTISE")?, format!("{name}:{}", ports["client"]));
         assert_eq!(of("SCHED_PEER_ADVERTISE")?, format!("{name}:{}", ports["peer"]));
         let published = text_at(service, "/ports/0")?;
-        assert!(published.starts_with("127.0.0.1:"), "{name} publishes {published} beyond this machine");
+        assert!(
+            published.starts_with("127.0.0.1:"),
+            "{name} publishes {published} beyond this machine"
+        );
         assert!(published.ends_with(&format!(":{}", ports["client"])));
         assert_eq!(text_at(service, "/volumes/0")?, format!("{name}:/var/lib/sched"));
         assert_eq!(text_at(service, "/volumes/1")?, "key:/etc/sched:ro");
@@ -182,7 +209,8 @@ async fn only_dedicated_workers_may_create_kubernetes_jobs() -> Result<()> {
     assert!(objects.contains_key(&format!("ServiceAccount/{account}")));
     let binding = &objects["RoleBinding/sched-jobs"];
     assert_eq!(text_at(binding, "/subjects/0/name")?, account);
-    // The namespace of the scheduler has the cluster key, and a pod can read all Secrets of its namespace.
+    // The namespace of the scheduler has the cluster key, and a pod can read all Secrets of its
+    // namespace.
     let namespace = text_at(binding, "/metadata/namespace")?;
     assert_eq!(variables["SCHED_KUBERNETES"], namespace);
     assert!(objects.contains_key(&format!("Namespace/{namespace}")) && namespace != "sched");
@@ -201,8 +229,10 @@ async fn systemd_accepts_the_units() -> Result<()> {
     let folder = tempfile::tempdir()?;
     for program in ["schednode", "schedworker"] {
         let name = format!("{program}.service");
-        let unit = read(&format!("deploy/systemd/{name}"))?
-            .replace(&format!("ExecStart={program}"), &format!("ExecStart={}", binaries::path(program)?.display()));
+        let unit = read(&format!("deploy/systemd/{name}"))?.replace(
+            &format!("ExecStart={program}"),
+            &format!("ExecStart={}", binaries::path(program)?.display()),
+        );
         let path = folder.path().join(name);
         std::fs::write(&path, unit)?;
         let mut command = Command::new("systemd-analyze");
@@ -212,7 +242,8 @@ async fn systemd_accepts_the_units() -> Result<()> {
     Ok(())
 }
 
-/// Checks that each variable is a setting, and that the program, run with `show`, reads its value correctly.
+/// Checks that each variable is a setting, and that the program, run with `show`, reads its value
+/// correctly.
 pub(crate) async fn check_settings_accepted(
     file: &str,
     mut variables: BTreeMap<String, String>,
@@ -227,14 +258,20 @@ pub(crate) async fn check_settings_accepted(
     let config = effective_config(&variables, program, show).await?;
     for (name, value) in &variables {
         let setting = name.trim_start_matches("SCHED_").to_lowercase();
-        let found = config.get(&setting).with_context(|| format!("{file}: {name} is not a setting: {config}"))?;
+        let found = config
+            .get(&setting)
+            .with_context(|| format!("{file}: {name} is not a setting: {config}"))?;
         assert_eq!(&format_env_value(found), value, "{file}: {name}");
     }
     Ok(())
 }
 
 /// Returns the configuration that the program reads from this environment.
-async fn effective_config(environment: &BTreeMap<String, String>, program: &str, show: &[&str]) -> Result<Value> {
+async fn effective_config(
+    environment: &BTreeMap<String, String>,
+    program: &str,
+    show: &[&str],
+) -> Result<Value> {
     let mut command = Command::new(binaries::path(program)?);
     command.args(show).env_clear().envs(environment);
     run_json(command, COMMAND_LIMIT).await
@@ -271,17 +308,25 @@ async fn render_manifests() -> Result<String> {
     Ok(manifests)
 }
 
-/// Returns the objects of all manifests by kind and name. Reads the files directly, so that no tool is needed.
+/// Returns the objects of all manifests by kind and name. Reads the files directly, so that no tool
+/// is needed.
 async fn objects() -> Result<BTreeMap<String, Value>> {
     let mut objects = BTreeMap::new();
     for folder in KUSTOMIZATIONS {
-        let kustomization: Value = serde_saphyr::from_str(&read(&format!("{folder}/kustomization.yaml"))?)?;
+        let kustomization: Value =
+            serde_saphyr::from_str(&read(&format!("{folder}/kustomization.yaml"))?)?;
         // The others are folders of the same list.
         let files = list_at(&kustomization, "/resources")?.iter().filter_map(Value::as_str);
         for file in files.filter(|file| file.ends_with(".yaml")) {
             let path = format!("{folder}/{file}");
-            for object in serde_saphyr::from_multiple::<Value>(&read(&path)?).with_context(|| path.clone())? {
-                let name = format!("{}/{}", text_at(&object, "/kind")?, text_at(&object, "/metadata/name")?);
+            for object in
+                serde_saphyr::from_multiple::<Value>(&read(&path)?).with_context(|| path.clone())?
+            {
+                let name = format!(
+                    "{}/{}",
+                    text_at(&object, "/kind")?,
+                    text_at(&object, "/metadata/name")?
+                );
                 objects.insert(name, object);
             }
         }
@@ -306,7 +351,8 @@ fn container_ports(set: &Value) -> Result<BTreeMap<String, u64>> {
         .collect()
 }
 
-/// Returns the environment of the pod's container, with `$(POD_NAME)` unchanged and empty values for those set by Kubernetes.
+/// Returns the environment of the pod's container, with `$(POD_NAME)` unchanged and empty values
+/// for those set by Kubernetes.
 pub(crate) fn environment(set: &Value) -> Result<BTreeMap<String, String>> {
     let variables = list_at(set, "/spec/template/spec/containers/0/env")?;
     variables
@@ -336,7 +382,8 @@ fn compose_worker() -> Result<Value> {
 
 fn compose_environment(service: &Value) -> Result<BTreeMap<String, String>> {
     let variables = map_at(service, "/environment")?.iter();
-    let texts = variables.map(|(name, value)| (name.clone(), value.as_str().unwrap_or_default().to_owned()));
+    let texts = variables
+        .map(|(name, value)| (name.clone(), value.as_str().unwrap_or_default().to_owned()));
     Ok(texts.collect())
 }
 
@@ -344,7 +391,8 @@ fn compose_environment(service: &Value) -> Result<BTreeMap<String, String>> {
 pub(crate) async fn schema_validator() -> Result<PathBuf> {
     let folder = binaries::repository().join(".tools/kubernetes-validate");
     let program = folder.join("bin/kubernetes-validate");
-    // A virtual environment contains its own path and that of Python. If it was copied or Python has moved, create it again.
+    // A virtual environment contains its own path and that of Python. If it was copied or Python
+    // has moved, create it again.
     let mut command = Command::new(&program);
     command.arg("--help");
     if run(command, COMMAND_LIMIT).await.is_ok() {

@@ -1,4 +1,5 @@
-//! Alerts, dashboard and runbook: valid for Prometheus, complete, and about metrics that a node has.
+//! Alerts, dashboard and runbook: valid for Prometheus, complete, and about metrics that a node
+//! has.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -63,7 +64,10 @@ fn each_alert_has_a_test_and_a_section_in_the_runbook() -> Result<()> {
         };
         let link = text_at(rule, "/annotations/runbook")?;
         assert_eq!(link, format!("docs/guides/runbook.md#{}", alert.to_lowercase()));
-        assert!(tests.contains(&format!("alertname: {alert}\n")), "{alert} has no test in rules-test.yaml");
+        assert!(
+            tests.contains(&format!("alertname: {alert}\n")),
+            "{alert} has no test in rules-test.yaml"
+        );
         alerts.insert(alert);
     }
     assert_eq!(alerts, sections, "alerts, and sections of the runbook");
@@ -92,7 +96,8 @@ fn rules_and_dashboard_use_metrics_of_a_node() {
         let expressions = rules.iter().map(|rule| Ok(text_at(rule, "/expr")?.to_owned()));
         let expressions = expressions.chain(queries()?.into_iter().map(Ok));
         for expression in expressions.collect::<Result<Vec<String>>>()? {
-            let names = expression.split(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != ':');
+            let names =
+                expression.split(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != ':');
             for name in names.filter(|name| name.starts_with("sched_")) {
                 ensure!(known.contains(name), "no metric {name}, used by {expression}");
             }
@@ -140,7 +145,9 @@ fn queries() -> Result<Vec<String>> {
     let mut queries = Vec::new();
     for panel in list_at(&dashboard, "/panels")? {
         // Rows have none.
-        for target in value_at(panel, "/targets").ok().and_then(Value::as_array).into_iter().flatten() {
+        for target in
+            value_at(panel, "/targets").ok().and_then(Value::as_array).into_iter().flatten()
+        {
             queries.push(text_at(target, "/expr")?.to_owned());
         }
     }

@@ -1,6 +1,7 @@
 //! Processes in their own namespaces, and the Debian system that they can run in.
 //!
-//! Nothing of a sandbox remains, and its mounts, addresses and ports do not clash with those of this machine.
+//! Nothing of a sandbox remains, and its mounts, addresses and ports do not clash with those of
+//! this machine.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -20,7 +21,8 @@ pub(crate) const PROGRAMS: [&str; 3] = ["setpriv", "unshare", "ip"];
 const START_LIMIT: Duration = Duration::from_secs(10);
 const DEBIAN_LIMIT: Duration = Duration::from_secs(600);
 
-/// A process with its own pid, mount and network namespaces, in which only the loopback address works. Needs root.
+/// A process with its own pid, mount and network namespaces, in which only the loopback address
+/// works. Needs root.
 pub(crate) struct Sandbox {
     /// `unshare`, which ends with the process, and kills it if it is killed itself.
     guardian: Child,
@@ -32,7 +34,8 @@ impl Sandbox {
     /// Runs a shell script, which ends with `exec` of the first process.
     pub(crate) async fn start(script: &str, arguments: &[&str], log: &Path) -> Result<Self> {
         let guardian = Command::new("setpriv")
-            // Killed together with the thread that started it, so the sandbox also ends if the test is killed.
+            // Killed together with the thread that started it, so the sandbox also ends if the test
+            // is killed.
             .args(["--pdeathsig", "KILL"])
             .args("unshare --kill-child --fork --pid --mount-proc --net --mount".split(' '))
             .args(["sh", "-ec", &format!("ip link set lo up\n{script}"), "sh"])
@@ -85,7 +88,11 @@ impl Drop for Sandbox {
             // `tail --pid` returns when the process has ended, `timeout` if it has not.
             let wait = "--foreground --kill-after=1".split(' ');
             let wait = wait.chain([patience, "tail", "--pid", &pid, "-f", "/dev/null"]);
-            if std::process::Command::new("timeout").args(wait).status().is_ok_and(|status| status.success()) {
+            if std::process::Command::new("timeout")
+                .args(wait)
+                .status()
+                .is_ok_and(|status| status.success())
+            {
                 break;
             }
         }
@@ -98,7 +105,8 @@ impl Drop for Sandbox {
 
 /// Returns whether [`debian`] works on this machine.
 pub(crate) async fn is_debian_archive_available() -> Result<bool> {
-    Ok(archive()?.exists() || rustix::process::getuid().is_root() && is_installed("debootstrap").await)
+    Ok(archive()?.exists()
+        || rustix::process::getuid().is_root() && is_installed("debootstrap").await)
 }
 
 /// Returns an archive with a minimal Debian or Ubuntu, which is made once and kept in `.tools`.
@@ -112,7 +120,10 @@ pub(crate) async fn build_debian_archive() -> Result<PathBuf> {
 
 fn archive() -> Result<PathBuf> {
     let release = std::fs::read_to_string("/etc/os-release").context("/etc/os-release")?;
-    let codename = release.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME=")).unwrap_or("unknown");
+    let codename = release
+        .lines()
+        .find_map(|line| line.strip_prefix("VERSION_CODENAME="))
+        .unwrap_or("unknown");
     Ok(binaries::repository().join(format!(
         ".tools/base-{}-{}.tar",
         codename.trim_matches('"'),

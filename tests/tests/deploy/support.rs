@@ -44,7 +44,9 @@ pub(crate) async fn run(mut command: Command, limit: Duration) -> Result<String>
     let line = format!("{:?}", command.as_std());
     command.kill_on_drop(true).stdin(Stdio::null());
     let output = timeout(limit, command.output()).await;
-    let output = output.with_context(|| format!("{line}: no end within {limit:?}"))?.with_context(|| line.clone())?;
+    let output = output
+        .with_context(|| format!("{line}: no end within {limit:?}"))?
+        .with_context(|| line.clone())?;
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     if output.status.success() {
         return Ok(stdout);
@@ -66,20 +68,31 @@ pub(crate) fn value_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a Val
 
 /// Like [`at`], for a string.
 pub(crate) fn text_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a str> {
-    value_at(document, pointer)?.as_str().with_context(|| format!("{pointer} is not a text in {document}"))
+    value_at(document, pointer)?
+        .as_str()
+        .with_context(|| format!("{pointer} is not a text in {document}"))
 }
 
 /// Like [`at`], for a list.
 pub(crate) fn list_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a Vec<Value>> {
-    value_at(document, pointer)?.as_array().with_context(|| format!("{pointer} is not a list in {document}"))
+    value_at(document, pointer)?
+        .as_array()
+        .with_context(|| format!("{pointer} is not a list in {document}"))
 }
 
 /// Like [`at`], for a map.
-pub(crate) fn map_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a serde_json::Map<String, Value>> {
-    value_at(document, pointer)?.as_object().with_context(|| format!("{pointer} is not a map in {document}"))
+pub(crate) fn map_at<'a>(
+    document: &'a Value,
+    pointer: &str,
+) -> Result<&'a serde_json::Map<String, Value>> {
+    value_at(document, pointer)?
+        .as_object()
+        .with_context(|| format!("{pointer} is not a map in {document}"))
 }
 
 /// Like [`at`], for a whole number.
 pub(crate) fn number_at(document: &Value, pointer: &str) -> Result<u64> {
-    value_at(document, pointer)?.as_u64().with_context(|| format!("{pointer} is not a number in {document}"))
+    value_at(document, pointer)?
+        .as_u64()
+        .with_context(|| format!("{pointer} is not a number in {document}"))
 }

@@ -1,11 +1,12 @@
 //! Stopped nodes, and the death of all nodes at once.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1::AttemptEnd;
 use sched_tests::load::feed::{Feed, FeedResults};
 use sched_tests::{Cluster, Plan, Recorder, eventually, scenario};
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// Timeout for expected events.
@@ -25,9 +26,11 @@ fn frozen_leader_is_replaced_and_follows_after_waking() {
         let since = Instant::now();
         // Tasks must start under another leader for longer than the lease.
         let goal = since + FREEZE_TIME;
-        let heard = recorder.wait_until("tasks start without the frozen node", EVENT_TIMEOUT + FREEZE_TIME, |starts| {
-            starts.last().is_some_and(|start| start.heard > goal).then_some(())
-        });
+        let heard = recorder.wait_until(
+            "tasks start without the frozen node",
+            EVENT_TIMEOUT + FREEZE_TIME,
+            |starts| starts.last().is_some_and(|start| start.heard > goal).then_some(()),
+        );
         heard.await?;
         cluster.sigcont(frozen)?;
         wait_for_newer_term(cluster, frozen, term).await?;
@@ -36,10 +39,15 @@ fn frozen_leader_is_replaced_and_follows_after_waking() {
         account.check_all_started()?;
         let name = cluster.nodes[frozen].name.clone();
         for (number, run) in account.repeated_runs() {
-            let (_, earlier) = run.attempts.split_last().context("a run that was tried has attempts")?;
+            let (_, earlier) =
+                run.attempts.split_last().context("a run that was tried has attempts")?;
             for attempt in earlier {
                 let excused = [AttemptEnd::Refused, AttemptEnd::Snoozed].contains(&attempt.ended());
-                ensure!(excused || attempt.worker == name, "task {number}: {} was not frozen: {run:?}", attempt.worker);
+                ensure!(
+                    excused || attempt.worker == name,
+                    "task {number}: {} was not frozen: {run:?}",
+                    attempt.worker
+                );
             }
         }
         println!(

@@ -1,13 +1,16 @@
-//! A command waits for its silent worker until its lease ends, and for a quorum as long as it takes.
+//! A command waits for its silent worker until its lease ends, and for a quorum as long as it
+//! takes.
 //!
-//! The leases and outages are short. With `DEFAULT_LEASES=1`, as in `make prove`, the tasks have default settings, and outages last two minutes.
+//! The leases and outages are short. With `DEFAULT_LEASES=1`, as in `make prove`, the tasks have
+//! default settings, and outages last two minutes.
+
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use sched_tests::hook::Hook;
 use sched_tests::{Cluster, Plan, Recorder, Worker, scenario};
 use serde_json::Value;
-use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Timeout for expected events.
@@ -37,7 +40,13 @@ impl Commands {
     }
 
     /// Starts a command, and returns its first run.
-    async fn start(&self, cluster: &Cluster, name: &str, lease: &str, flags: &[&str]) -> Result<String> {
+    async fn start(
+        &self,
+        cluster: &Cluster,
+        name: &str,
+        lease: &str,
+        flags: &[&str],
+    ) -> Result<String> {
         let wait = format!("until [ -e '{}' ]; do sleep 0.2; done", cluster.file("go").display());
         let argv = self.recorder.argv_with_script(name, &wait);
         let mut line = vec!["--name", name, "--notify", &self.hook.url];
@@ -50,10 +59,15 @@ impl Commands {
     }
 
     /// Lets the commands end, and checks that nothing has happened to their runs.
-    async fn finish_and_check_single_attempt(&self, cluster: &Cluster, runs: &[String]) -> Result<()> {
+    async fn finish_and_check_single_attempt(
+        &self,
+        cluster: &Cluster,
+        runs: &[String],
+    ) -> Result<()> {
         std::fs::write(cluster.file("go"), "")?;
         for id in runs {
-            let run = await_run(cluster, id, EVENT_TIMEOUT, |run| run["state"] == "FINISHED").await?;
+            let run =
+                await_run(cluster, id, EVENT_TIMEOUT, |run| run["state"] == "FINISHED").await?;
             ensure!(run["attempts"] == 1 && run["stale_reports"] == 0, "{run}");
         }
         let starts = self.recorder.starts();
@@ -63,7 +77,12 @@ impl Commands {
     }
 }
 
-async fn await_run(cluster: &Cluster, id: &str, limit: Duration, fits: impl Fn(&Value) -> bool) -> Result<Value> {
+async fn await_run(
+    cluster: &Cluster,
+    id: &str,
+    limit: Duration,
+    fits: impl Fn(&Value) -> bool,
+) -> Result<Value> {
     let what = format!("a state of run {id}");
     cluster.wait_for_json(&what, &["get", id], limit, fits).await
 }
@@ -127,7 +146,8 @@ fn recurring_task_misses_at_most_one_occurrence_after_machine_death() {
         let period = Duration::from_secs(if uses_default_leases() { 60 } else { 20 });
         let mut dead = worker(cluster, "a1")?;
         let recorder = Recorder::new(cluster.file("starts"))?;
-        let (every, argv) = (format!("{}s", period.as_secs()), recorder.argv_with_script("due", "exec sleep 100"));
+        let (every, argv) =
+            (format!("{}s", period.as_secs()), recorder.argv_with_script("due", "exec sleep 100"));
         let task = cluster.enqueue_command(&["--every", &every], &argv).await?;
         recorder.wait_for_starts("due", 1, period + EVENT_TIMEOUT).await?;
         dead.kill_machine(cluster).await?;

@@ -1,4 +1,5 @@
-//! Failover: tasks start, no run repeats unnoticed, no acknowledged task is lost, and a cluster without a quorum reports it.
+//! Failover: tasks start, no run repeats unnoticed, no acknowledged task is lost, and a cluster
+//! without a quorum reports it.
 //!
 //! Tier: ci.
 

@@ -1,19 +1,21 @@
-//! Workers that know only the four rules of `docs/reference/http-workers.md` poll through a proxy that drops, repeats and delays, while leaders are
-//! killed. The checker judges the history.
+//! Workers that know only the four rules of `docs/reference/http-workers.md` poll through a proxy
+//! that drops, repeats and delays, while leaders are killed. The checker judges the history.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use parking_lot::Mutex;
 use sched_tests::chaos::{Clock, read};
 use sched_tests::checker::{
-    self, Answer, Bounds, Delivery, Evidence, Fault, FaultKind, History, Process, SubmittedTask, Verdict,
+    self, Answer, Bounds, Delivery, Evidence, Fault, FaultKind, History, Process, SubmittedTask,
+    Verdict,
 };
 use sched_tests::{Cluster, Plan, eventually, http, is_prove_run, scenario};
 use sched_trust::Token;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -44,13 +46,21 @@ struct Proxy {
 impl Proxy {
     async fn forward(&self, body: &str) -> Option<Value> {
         let node = &self.nodes[rand::random_range(0..self.nodes.len())];
-        let answer = http::call(node, Some(&self.token), self.token.cluster, ("POST", "/v1/poll"), &[], body);
+        let answer = http::call(
+            node,
+            Some(&self.token),
+            self.token.cluster,
+            ("POST", "/v1/poll"),
+            &[],
+            body,
+        );
         answer.await.ok()?.json().ok()
     }
 
     async fn pass(self: Arc<Self>, body: String) -> Option<Value> {
-        let mishap =
-            MISHAPS.get(rand::random_range(0..2 * MISHAPS.len())).filter(|_| !self.is_healed.load(Ordering::Relaxed));
+        let mishap = MISHAPS
+            .get(rand::random_range(0..2 * MISHAPS.len()))
+            .filter(|_| !self.is_healed.load(Ordering::Relaxed));
         let Some(mishap) = mishap else {
             return self.forward(&body).await;
         };
@@ -95,14 +105,20 @@ impl Worker {
         for seq in 1u64.. {
             let sent_ms = self.clock.now_ms();
             let next_end_ms = self.end_due_handlers(sent_ms).min(sent_ms + ANSWER_MS_MAX);
-            let running: Value = self.running.keys().map(|attempt| json!({"attempt": attempt})).collect();
-            let ended: Value =
-                self.ended.iter().map(|(attempt, outcome)| json!({"attempt": attempt, "outcome": outcome})).collect();
+            let running: Value =
+                self.running.keys().map(|attempt| json!({"attempt": attempt})).collect();
+            let ended: Value = self
+                .ended
+                .iter()
+                .map(|(attempt, outcome)| json!({"attempt": attempt, "outcome": outcome}))
+                .collect();
             let body = json!({"worker": self.name, "instance": instance, "seq": seq, "queues": ["q"], "slots": 4,
                 "running": running, "ended": ended});
             // An abandoned request continues on its way.
             let answer = tokio::spawn(proxy.clone().pass(body.to_string()));
-            if let Ok(Ok(Some(answer))) = timeout(Duration::from_millis(next_end_ms.abs_diff(sent_ms)), answer).await {
+            if let Ok(Ok(Some(answer))) =
+                timeout(Duration::from_millis(next_end_ms.abs_diff(sent_ms)), answer).await
+            {
                 self.contact_ms = sent_ms;
                 self.follow(&answer);
             }
@@ -112,7 +128,9 @@ impl Worker {
     /// Returns the time at which the next handler ends.
     fn end_due_handlers(&mut self, now_ms: i64) -> i64 {
         let contact_ms = self.contact_ms;
-        let end_ms = |handler: &Handler| handler.ends_at_ms.min(contact_ms.saturating_add(handler.stop_after_ms));
+        let end_ms = |handler: &Handler| {
+            handler.ends_at_ms.min(contact_ms.saturating_add(handler.stop_after_ms))
+        };
         let due = self.running.iter().filter(|(_, handler)| end_ms(handler) <= now_ms);
         for attempt in due.map(|(attempt, _)| attempt.clone()).collect::<Vec<_>>() {
             self.end(attempt);
@@ -122,8 +140,10 @@ impl Worker {
 
     fn end(&mut self, attempt: String) {
         let outcome = self.running.remove(&attempt).map_or("refused", |handler| {
-            let (process, now_ms) = (&mut self.processes.lock()[handler.process], self.clock.now_ms());
-            (process.ended_at_ms, process.exit_code) = (Some(now_ms), (handler.ends_at_ms <= now_ms).then_some(0));
+            let (process, now_ms) =
+                (&mut self.processes.lock()[handler.process], self.clock.now_ms());
+            (process.ended_at_ms, process.exit_code) =
+                (Some(now_ms), (handler.ends_at_ms <= now_ms).then_some(0));
             process.exit_code.map_or("stopped", |_| "finished")
         });
         self.ended.insert(attempt, outcome);
@@ -159,14 +179,32 @@ impl Worker {
 
 async fn submit(cluster: &Cluster, clock: &Clock, number: usize) -> Result<SubmittedTask> {
     let (delivery, word) =
-        [(Delivery::AtLeastOnce, "at-least-once"), (Delivery::AtMostOnce, "at-most-once")][number % 2];
+        [(Delivery::AtLeastOnce, "at-least-once"), (Delivery::AtMostOnce, "at-most-once")]
+            [number % 2];
     let (key, asked_at_ms) = (format!("job-{number}"), clock.now_ms());
     let task = cluster
         // A concurrency limit makes the run exclusive.
-        .enqueue(&["--name", &key, "--group", &format!("{key}:1"), "--queue", "q", "--delivery", word])
+        .enqueue(&[
+            "--name",
+            &key,
+            "--group",
+            &format!("{key}:1"),
+            "--queue",
+            "q",
+            "--delivery",
+            word,
+        ])
         .await?;
-    let (answer, plan) = (Answer::Accepted { task, at_ms: clock.now_ms() }, checker::Plan::Times(vec![asked_at_ms]));
-    let task = json!({"key": key, "asked_at_ms": asked_at_ms, "answer": answer, "delivery": delivery, "lease_ms": 10_000, "plan": plan});
+    let (answer, plan) =
+        (Answer::Accepted { task, at_ms: clock.now_ms() }, checker::Plan::Times(vec![asked_at_ms]));
+    let task = json!({
+        "key": key,
+        "asked_at_ms": asked_at_ms,
+        "answer": answer,
+        "delivery": delivery,
+        "lease_ms": 10_000,
+        "plan": plan,
+    });
     Ok(serde_json::from_value(task)?)
 }
 
@@ -181,7 +219,8 @@ fn healed_fault(kind: FaultKind, applied_at_ms: i64, clock: &Clock, detail: Stri
 fn polling_workers_keep_all_guarantees_behind_a_faulty_proxy() {
     let rounds = if is_prove_run() { 20 } else { 2 };
     scenario(Plan::nodes(3), ROUND_TIMEOUT * (rounds + 1), async |cluster| {
-        let (clock, processes, mut workers) = (Clock::start(), Arc::new(Mutex::new(Vec::new())), JoinSet::new());
+        let (clock, processes, mut workers) =
+            (Clock::start(), Arc::new(Mutex::new(Vec::new())), JoinSet::new());
         let (started_at_ms, mut tasks, mut faults) = (clock.now_ms(), Vec::new(), Vec::new());
         let proxy = Arc::new(Proxy {
             nodes: cluster.endpoints(),
@@ -191,7 +230,9 @@ fn polling_workers_keep_all_guarantees_behind_a_faulty_proxy() {
         });
         for name in ["a", "b", "c"].map(str::to_owned) {
             let (processes, running, ended) = (processes.clone(), BTreeMap::new(), BTreeMap::new());
-            workers.spawn(Worker { name, clock, processes, running, ended, contact_ms: 0 }.run(proxy.clone()));
+            workers.spawn(
+                Worker { name, clock, processes, running, ended, contact_ms: 0 }.run(proxy.clone()),
+            );
         }
         for _ in 0..rounds {
             for _ in 0..TASKS_PER_ROUND {
@@ -199,20 +240,40 @@ fn polling_workers_keep_all_guarantees_behind_a_faulty_proxy() {
             }
             let (killed_at_ms, leader) = (clock.now_ms(), cluster.kill_leader().await?);
             cluster.start_and_wait(leader).await?;
-            faults.push(healed_fault(FaultKind::Kill, killed_at_ms, &clock, cluster.nodes[leader].name.clone()));
-            eventually("most jobs have started, after each kind of mishap", ROUND_TIMEOUT, async || {
-                ensure!(processes.lock().len() >= tasks.len() * 9 / 10 && proxy.mishaps.lock().len() == MISHAPS.len());
-                Ok(())
-            })
+            faults.push(healed_fault(
+                FaultKind::Kill,
+                killed_at_ms,
+                &clock,
+                cluster.nodes[leader].name.clone(),
+            ));
+            eventually(
+                "most jobs have started, after each kind of mishap",
+                ROUND_TIMEOUT,
+                async || {
+                    ensure!(
+                        processes.lock().len() >= tasks.len() * 9 / 10
+                            && proxy.mishaps.lock().len() == MISHAPS.len()
+                    );
+                    Ok(())
+                },
+            )
             .await?;
         }
         proxy.is_healed.store(true, Ordering::Relaxed);
-        faults.push(healed_fault(FaultKind::Loss, started_at_ms, &clock, format!("{:?}", proxy.mishaps.lock())));
+        faults.push(healed_fault(
+            FaultKind::Loss,
+            started_at_ms,
+            &clock,
+            format!("{:?}", proxy.mishaps.lock()),
+        ));
         // The checker's deadline for all that is due.
         let bounds = Bounds::default();
-        sleep_until(Instant::now() + Duration::from_millis(bounds.heal_ms_max.unsigned_abs())).await;
-        let replicas =
-            futures::future::try_join_all(cluster.nodes.iter().map(|node| read::replica(node, &clock))).await?;
+        sleep_until(Instant::now() + Duration::from_millis(bounds.heal_ms_max.unsigned_abs()))
+            .await;
+        let replicas = futures::future::try_join_all(
+            cluster.nodes.iter().map(|node| read::replica(node, &clock)),
+        )
+        .await?;
         workers.shutdown().await;
         let report = checker::check(&History {
             format: checker::FORMAT_VERSION,

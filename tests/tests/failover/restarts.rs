@@ -1,12 +1,14 @@
-//! Nodes restart right after a kill: their workers return with their journals and start nothing twice.
+//! Nodes restart right after a kill: their workers return with their journals and start nothing
+//! twice.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use sched_proto::v1::{AttemptEnd, RunState};
 use sched_tests::load::feed::{Feed, FeedResults};
 use sched_tests::{Plan, Recorder, is_prove_run, scenario};
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
 
 /// Starts between two kills: one and a half seconds of them.
 const STARTS_BETWEEN_KILLS: usize = 15;
@@ -52,22 +54,34 @@ fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
             if delivery(*number) == "at-most-once" {
                 ensure!(heard.len() <= 1, "task {number} started {} times: {run:?}", heard.len());
                 match run.state() {
-                    RunState::Finished => ensure!(heard.len() == 1, "task {number} never started: {run:?}"),
+                    RunState::Finished => {
+                        ensure!(heard.len() == 1, "task {number} never started: {run:?}")
+                    }
                     RunState::Lost => {
-                        ensure!(killed.contains(&run.worker), "{} was not killed: {run:?}", run.worker);
+                        ensure!(
+                            killed.contains(&run.worker),
+                            "{} was not killed: {run:?}",
+                            run.worker
+                        );
                         lost.push(run.id.context("a run has an id")?);
                     }
                     other => anyhow::bail!("task {number} is {other:?}: {run:?}"),
                 }
                 continue;
             }
-            ensure!(run.state() == RunState::Finished && !heard.is_empty(), "task {number} has not run: {run:?}");
+            ensure!(
+                run.state() == RunState::Finished && !heard.is_empty(),
+                "task {number} has not run: {run:?}"
+            );
             let (_, earlier) = run.attempts.split_last().context("a run that ran has attempts")?;
-            // A worker without recent contact gives an attempt back before its start. The count below checks that it has not started.
+            // A worker without recent contact gives an attempt back before its start. The count
+            // below checks that it has not started.
             let given_back = [AttemptEnd::Refused, AttemptEnd::Snoozed];
-            let earlier: Vec<_> = earlier.iter().filter(|attempt| !given_back.contains(&attempt.ended())).collect();
+            let earlier: Vec<_> =
+                earlier.iter().filter(|attempt| !given_back.contains(&attempt.ended())).collect();
             for attempt in &earlier {
-                let flagged = [AttemptEnd::WorkerLost, AttemptEnd::ReportedLate].contains(&attempt.ended());
+                let flagged =
+                    [AttemptEnd::WorkerLost, AttemptEnd::ReportedLate].contains(&attempt.ended());
                 ensure!(
                     flagged && killed.contains(&attempt.worker),
                     "task {number}: a second attempt that is not flagged: {run:?}"
@@ -77,7 +91,8 @@ fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
             again += usize::from(heard.len() > 1);
         }
         println!(
-            "{kills} restarts after kill -9: {} tasks, {} LOST, {again} at-least-once ones started again and flagged",
+            "{kills} restarts after kill -9: {} tasks, {} LOST, {again} at-least-once ones \
+             started again and flagged",
             account.runs.len(),
             lost.len()
         );

@@ -1,13 +1,14 @@
 //! Calls repeated across elections are carried out once.
 
-use anyhow::{Result, ensure};
-use sched_client::{Client, ClientError, Options};
-use sched_proto::v1;
-use sched_tests::{Cluster, Plan, eventually, is_prove_run, scenario, tasks};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use sched_client::{Client, ClientError, Options};
+use sched_proto::v1;
+use sched_tests::{Cluster, Plan, eventually, is_prove_run, scenario, tasks};
 use tokio::task::JoinSet;
 
 /// Concurrent callers.
@@ -30,7 +31,11 @@ fn call_repeated_across_an_election_is_executed_once() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
         let options = Options { deadline: Duration::from_secs(20), ..Options::default() };
         let client = cluster.client_with(options)?;
-        let course = Arc::new(CallerState { client, stop: AtomicBool::new(false), accepted: AtomicUsize::new(0) });
+        let course = Arc::new(CallerState {
+            client,
+            stop: AtomicBool::new(false),
+            accepted: AtomicUsize::new(0),
+        });
         let mut callers = JoinSet::new();
         for caller in 0..CALLERS {
             callers.spawn(submit_until_stopped(caller, Arc::clone(&course)));
@@ -58,7 +63,8 @@ fn call_repeated_across_an_election_is_executed_once() {
             );
         }
         println!(
-            "{kills} leaders killed under {CALLERS} callers: {} calls acknowledged, each carried out once",
+            "{kills} leaders killed under {CALLERS} callers: {} calls acknowledged, each carried \
+             out once",
             accepted.len()
         );
         Ok(())
@@ -66,7 +72,10 @@ fn call_repeated_across_an_election_is_executed_once() {
 }
 
 /// Enqueues tasks until stopped. A failed call is not repeated, and may have been carried out once.
-async fn submit_until_stopped(caller: usize, course: Arc<CallerState>) -> Result<Vec<(String, u64)>> {
+async fn submit_until_stopped(
+    caller: usize,
+    course: Arc<CallerState>,
+) -> Result<Vec<(String, u64)>> {
     let mut accepted = Vec::new();
     let mut number = 0;
     while !course.stop.load(Ordering::Relaxed) {

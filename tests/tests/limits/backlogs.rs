@@ -1,11 +1,13 @@
 //! More objects than one round of a duty reads.
 
-use crate::SCENARIO_TIMEOUT;
+use std::time::{Duration, Instant};
+
 use anyhow::{Result, ensure};
 use sched_proto::v1;
 use sched_tests::{Cluster, Plan, eventually, promptly, scenario, tasks};
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
+
+use crate::SCENARIO_TIMEOUT;
 
 async fn submit(cluster: &Cluster, tasks: impl Iterator<Item = Value>) -> Result<()> {
     let body = Value::from_iter(tasks).to_string();
@@ -28,8 +30,12 @@ async fn wait_for_status_count(cluster: &Cluster, field: &str, expected: u64) ->
 fn runs_without_a_worker_delay_no_other_run() {
     let plan = Plan::nodes(1).with_option("--slots", "200");
     scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
-        let unserved =
-            |n| json!({ "action": { "sample": "ok" }, "policy": { "require": { "host": format!("h{n}") } } });
+        let unserved = |n| {
+            json!({
+                "action": { "sample": "ok" },
+                "policy": { "require": { "host": format!("h{n}") } },
+            })
+        };
         submit(cluster, (0..1000).map(unserved)).await?;
         // Each namespace has a part of the ready list, at a place that depends on its name.
         for namespace in ["b", "c", "d", "e"] {
@@ -72,8 +78,13 @@ fn retention_continues_while_cached_replies_expire() {
     });
 }
 
-/// Checks the log entries and syncs of some work on one node. A node without work writes up to two entries in a second.
-async fn check_log_writes(cluster: &Cluster, entries: f64, work: impl Future<Output = Result<()>>) -> Result<()> {
+/// Checks the log entries and syncs of some work on one node. A node without work writes up to two
+/// entries in a second.
+async fn check_log_writes(
+    cluster: &Cluster,
+    entries: f64,
+    work: impl Future<Output = Result<()>>,
+) -> Result<()> {
     let (node, began) = (&cluster.nodes[0], Instant::now());
     let names = ["sched_proposed_entries_total", "sched_log_syncs_total"];
     let before = [node.metric(names[0]).await?, node.metric(names[1]).await?];
@@ -101,7 +112,9 @@ fn run_needs_two_log_entries_alone_and_one_in_a_backlog() {
         let one_by_one = async {
             for count in 1..=100 {
                 let now = v1::schedule::Form::Now(v1::NowSchedule {});
-                node.api().submit(tasks::submit_request(tasks::task(now, tasks::sample(0, 0)))).await?;
+                node.api()
+                    .submit(tasks::submit_request(tasks::task(now, tasks::sample(0, 0))))
+                    .await?;
                 finished(count).await?;
             }
             Ok(())
@@ -122,14 +135,16 @@ fn each_namespace_at_its_request_key_limit_raises_an_alarm() {
         let task = json!({"action": {"sample": "ok"}}).to_string();
         for namespace in ["a", "b"] {
             let path = format!("/v1/tasks?namespace={namespace}");
-            for (key, status) in [("Idempotency-Key: first", 201), ("Idempotency-Key: second", 429)] {
+            for (key, status) in [("Idempotency-Key: first", 201), ("Idempotency-Key: second", 429)]
+            {
                 let answer = cluster.nodes[0].http(("POST", &path), &[key], &task).await?;
                 ensure!(answer.status == status, "{answer:?}");
             }
         }
         eventually("two alarms", Duration::from_secs(45), async || {
             let said = cluster.cli(&["check"]).await?.stdout;
-            let names = |name: &str| said.contains(&format!("namespace {name:?} has used 1 of its 1"));
+            let names =
+                |name: &str| said.contains(&format!("namespace {name:?} has used 1 of its 1"));
             ensure!(names("a") && names("b"), "{said}");
             Ok(())
         })

@@ -1,9 +1,10 @@
 //! Invalid command lines.
 
-use crate::{SCENARIO_TIMEOUT, check_task_count_and_health};
 use anyhow::{Context, Result, ensure};
 use sched_tests::cli::{NOT_FOUND, REFUSED, USAGE};
 use sched_tests::{Plan, scenario};
+
+use crate::{SCENARIO_TIMEOUT, check_task_count_and_health};
 
 /// Arguments of an invalid `enqueue`, and what the error message must contain.
 type Row = (&'static [&'static str], &'static [&'static str]);
@@ -104,7 +105,10 @@ fn oversized_arguments_are_rejected_with_the_limit() {
             (&["enqueue", "--name", &name, "--sample", "ok"][..], &["name", "257", "256"][..]),
             (&["--namespace", &name, "enqueue", "--sample", "ok"], &["namespace", "257", "256"]),
             (&["enqueue", "--owner", &name, "--sample", "ok"], &["owner", "257", "256"]),
-            (&["enqueue", "--description", &text, "--sample", "ok"], &["description", "4097", "4096"]),
+            (
+                &["enqueue", "--description", &text, "--sample", "ok"],
+                &["description", "4097", "4096"],
+            ),
             (&["enqueue", "--label", &long_label, "--sample", "ok"], &["--label", "257", "256"]),
             (&many, &["--label", "33", "32"]),
             (&["enqueue", "--", "/bin/echo", &payload], &["65536"]),
@@ -116,7 +120,9 @@ fn oversized_arguments_are_rejected_with_the_limit() {
         }
         // The largest valid values are accepted.
         let (name, payload) = ("n".repeat(256), "p".repeat(63 * 1024));
-        cluster.cli_ok(&["enqueue", "--name", &name, "--manual", "--", "/bin/echo", &payload]).await?;
+        cluster
+            .cli_ok(&["enqueue", "--name", &name, "--manual", "--", "/bin/echo", &payload])
+            .await?;
         check_task_count_and_health(cluster, 1).await
     });
 }
@@ -158,15 +164,28 @@ fn missing_objects_and_impossible_changes_are_reported() {
             ensure!([USAGE, NOT_FOUND].contains(&code), "{ran}");
             ran.expect_failure(code, parts)?;
         }
-        let past = cluster.cli(&["enqueue", "--at", "2001-01-01T00:00:00Z", "--sample", "ok"]).await?;
+        let past =
+            cluster.cli(&["enqueue", "--at", "2001-01-01T00:00:00Z", "--sample", "ok"]).await?;
         past.expect_failure(REFUSED, &["2001-01-01", "past", "late"])?;
 
         let id = cluster.enqueue(&["--sample", "ok", "--wait"]).await?.to_string();
-        for arguments in [&["move", &id, "--in", "1h"][..], &["pause", &id], &["cancel", &format!("{id}:1")]] {
+        for arguments in
+            [&["move", &id, "--in", "1h"][..], &["pause", &id], &["cancel", &format!("{id}:1")]]
+        {
             cluster.cli_fails(arguments, REFUSED, &["FINISHED"]).await?;
         }
         // Allowed to be late: runs at once.
-        cluster.cli_ok(&["enqueue", "--at", "2001-01-01T00:00:00Z", "--late-ok", "--sample", "ok", "--wait"]).await?;
+        cluster
+            .cli_ok(&[
+                "enqueue",
+                "--at",
+                "2001-01-01T00:00:00Z",
+                "--late-ok",
+                "--sample",
+                "ok",
+                "--wait",
+            ])
+            .await?;
         check_task_count_and_health(cluster, 2).await
     });
 }
@@ -184,8 +203,12 @@ fn arguments_are_passed_unchanged_and_escaped_in_tables() {
         ensure!(output == hostile, "{output:?}");
         // A table is escaped for the terminal.
         let shown = cluster.cli_ok(&["get", &id]).await?;
-        ensure!(!shown.contains('\u{1b}') && !shown.contains('\u{7}'), "control characters in a table: {shown:?}");
-        let environment = cluster.enqueue(&["--env", "A B=c", "--wait", "--", "/usr/bin/env"]).await;
+        ensure!(
+            !shown.contains('\u{1b}') && !shown.contains('\u{7}'),
+            "control characters in a table: {shown:?}"
+        );
+        let environment =
+            cluster.enqueue(&["--env", "A B=c", "--wait", "--", "/usr/bin/env"]).await;
         // Unusual but possible: either rejected, or passed on unchanged.
         if let Ok(id) = environment {
             let output = cluster.cli_ok(&["logs", &id.to_string()]).await?;

@@ -1,10 +1,11 @@
 //! Requests that are expensive to read or to check.
 
-use crate::SCENARIO_TIMEOUT;
 use anyhow::{Result, ensure};
 use sched_tests::load::hostile;
 use sched_tests::{Cluster, Plan, http, scenario};
 use sched_trust::Token;
+
+use crate::SCENARIO_TIMEOUT;
 
 #[test]
 fn expensive_requests_cause_no_election() {
@@ -19,9 +20,17 @@ fn expensive_requests_cause_no_election() {
 }
 
 /// Announces a body that is too large, and sends none. Returns the status of the answer.
-async fn send_oversized_content_length(cluster: &Cluster, token: &Token, (method, path): (&str, &str)) -> Result<u16> {
+async fn send_oversized_content_length(
+    cluster: &Cluster,
+    token: &Token,
+    (method, path): (&str, &str),
+) -> Result<u16> {
     let request = format!(
-        "{method} {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\nContent-Length: 9000000\r\n\r\n",
+        "{method} {path} HTTP/1.1\r\n\
+         Host: localhost\r\n\
+         Authorization: Bearer {}\r\n\
+         Content-Length: 9000000\r\n\
+         \r\n",
         *token.to_text()
     );
     let stream = http::connect(&cluster.nodes[0].client, token.cluster).await?;
@@ -44,8 +53,11 @@ fn role_and_rate_are_checked_before_a_body_is_read() {
             let status = send_oversized_content_length(cluster, &token, target).await?;
             ensure!(status == expected, "{role} gets {status} for {target:?}");
         }
-        // Requests that never become a call count, too. Sooner or later, two fall into the same second.
-        let limited = hostile::token(cluster, "submitter", |request| request.calls_per_second_max = Some(1)).await?;
+        // Requests that never become a call count, too. Sooner or later, two fall into the same
+        // second.
+        let limited =
+            hostile::token(cluster, "submitter", |request| request.calls_per_second_max = Some(1))
+                .await?;
         while send_oversized_content_length(cluster, &limited, submit).await? != 429 {}
         Ok(())
     });

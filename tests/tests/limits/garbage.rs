@@ -1,16 +1,18 @@
 //! Invalid bytes on every port must close the connection and not harm the node.
 
-use crate::{SCENARIO_TIMEOUT, check_task_count_and_health};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use sched_tests::{Cluster, Plan, http, scenario};
 use sched_trust::Fingerprint;
-use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+
+use crate::{SCENARIO_TIMEOUT, check_task_count_and_health};
 
 /// Longest time for an invalid connection to be closed; the daemon's own timeouts are 10 s.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(45);
@@ -46,11 +48,17 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("settings of 16 MiB", large(4)),
         (
             "an endless header block",
-            after([&[0, 0, 4, 4, 0, 0, 0, 0, 0][..], &[0, 0x40, 0, 1, 0, 0, 0, 0, 1].repeat(2000)].concat()),
+            after(
+                [&[0, 0, 4, 4, 0, 0, 0, 0, 0][..], &[0, 0x40, 0, 1, 0, 0, 0, 0, 1].repeat(2000)]
+                    .concat(),
+            ),
         ),
         ("a TLS greeting", vec![0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]),
         ("HTTP/1 without end", b"GET /livez HTTP/1.1\r\nHost: localhost\r\n".to_vec()),
-        ("HTTP/1 with a header of 1 MiB", [b"GET / HTTP/1.1\r\nX: ".as_slice(), &[b'a'; 1 << 20]].concat()),
+        (
+            "HTTP/1 with a header of 1 MiB",
+            [b"GET / HTTP/1.1\r\nX: ".as_slice(), &[b'a'; 1 << 20]].concat(),
+        ),
         (
             "HTTP/1 with a body that does not come",
             b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000000\r\n\r\n".to_vec(),
@@ -69,7 +77,8 @@ fn invalid_bytes_close_the_connection_but_not_the_node() {
         let samples = samples();
         // Concurrently: each waits for a timeout of the node, and must not delay the others.
         let ports = ports(cluster);
-        let pairs = ports.iter().flat_map(|address| samples.iter().map(move |sample| (address, sample)));
+        let pairs =
+            ports.iter().flat_map(|address| samples.iter().map(move |sample| (address, sample)));
         let key = cluster.keys.admin().cluster;
         let all = join_all(pairs.map(|(address, (what, bytes))| async move {
             let sent = send(address, key, bytes).await;
@@ -77,7 +86,10 @@ fn invalid_bytes_close_the_connection_but_not_the_node() {
         }));
         all.await.into_iter().collect::<Result<Vec<()>>>()?;
         check_task_count_and_health(cluster, 0).await?;
-        ensure!(cluster.nodes[leader].status().await?.term == term, "the leader was deposed by garbage");
+        ensure!(
+            cluster.nodes[leader].status().await?.term == term,
+            "the leader was deposed by garbage"
+        );
         Ok(())
     });
 }
@@ -92,8 +104,13 @@ fn unknown_paths_are_reported() {
         ensure!(status == 404 && body.contains("/livez"), "{status}: {body}");
         // A gRPC call gets status 12, unimplemented.
         let call = format!(
-            "POST /other.Service/Call HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\nContent-Type: application/grpc\r\n\
-             Content-Length: 0\r\nConnection: close\r\n\r\n",
+            "POST /other.Service/Call HTTP/1.1\r\n\
+             Host: localhost\r\n\
+             Authorization: Bearer {}\r\n\
+             Content-Type: application/grpc\r\n\
+             Content-Length: 0\r\n\
+             Connection: close\r\n\
+             \r\n",
             *admin.to_text()
         );
         let stream = http::connect(&node.client, admin.cluster).await?;
@@ -149,7 +166,8 @@ fn ports(cluster: &Cluster) -> Vec<String> {
     cluster.nodes.iter().flat_map(|node| [node.client.clone(), node.peer.clone()]).collect()
 }
 
-/// Sends bytes to a port, as they are and within TLS, and waits until the node closes both connections.
+/// Sends bytes to a port, as they are and within TLS, and waits until the node closes both
+/// connections.
 async fn send(address: &str, key: Fingerprint, bytes: &[u8]) -> Result<()> {
     let plain = async { send_and_wait_for_close(TcpStream::connect(address).await?, bytes).await };
     let within = async {

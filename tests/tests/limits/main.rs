@@ -1,5 +1,6 @@
-//! Invalid input on the command line, on the wire, as raw bytes on the ports, and in the daemon's flags. Errors must say what was wrong,
-//! where, and what is accepted. Nothing is stored, and the node continues.
+//! Invalid input on the command line, on the wire, as raw bytes on the ports, and in the daemon's
+//! flags. Errors must say what was wrong, where, and what is accepted. Nothing is stored, and the
+//! node continues.
 //!
 //! Tier: ci.
 
@@ -13,10 +14,11 @@ mod hostile;
 mod wire;
 mod workers;
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::{Cluster, http};
-use std::time::Duration;
 
 /// Timeout of a scenario.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(120);
@@ -37,5 +39,6 @@ async fn check_task_count_and_health(cluster: &mut Cluster, tasks: usize) -> Res
 
 /// Returns the details of an error status.
 fn failure(status: &tonic::Status) -> Result<v1::Failure> {
-    sched_proto::convert::failure_from_status(status).with_context(|| format!("an error without details: {status:?}"))
+    sched_proto::convert::failure_from_status(status)
+        .with_context(|| format!("an error without details: {status:?}"))
 }

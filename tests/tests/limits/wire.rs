@@ -1,6 +1,5 @@
 //! Invalid requests from other clients, which skip the checks of ours.
 
-use crate::{SCENARIO_TIMEOUT, check_task_count_and_health, failure};
 use anyhow::{Context, Result, bail, ensure};
 use sched_proto::v1;
 use sched_proto::v1::action::Kind;
@@ -8,6 +7,8 @@ use sched_proto::v1::request_key::Key;
 use sched_proto::v1::schedule::Form;
 use sched_tests::{Plan, scenario, tasks};
 use tonic::Code;
+
+use crate::{SCENARIO_TIMEOUT, check_task_count_and_health, failure};
 
 /// Makes a valid request invalid.
 type RequestMutation = fn(&mut v1::SubmitRequest);
@@ -132,7 +133,10 @@ fn set_client_key(request: &mut v1::SubmitRequest, expires_at_unix_ms: i64) {
 }
 
 fn valid_request() -> v1::SubmitRequest {
-    tasks::submit_request(tasks::task(tasks::schedule_at(tasks::now_ms() + 3_600_000), tasks::sample(0, 16)))
+    tasks::submit_request(tasks::task(
+        tasks::schedule_at(tasks::now_ms() + 3_600_000),
+        tasks::sample(0, 16),
+    ))
 }
 
 #[test]
@@ -149,7 +153,13 @@ fn node_validates_every_field() {
             };
             wrong.extend(said.err().map(|error| format!("row {index} ({field}): {error:#}")));
         }
-        ensure!(wrong.is_empty(), "{} of {}:\n{}", wrong.len(), INVALID_REQUESTS.len(), wrong.join("\n"));
+        ensure!(
+            wrong.is_empty(),
+            "{} of {}:\n{}",
+            wrong.len(),
+            INVALID_REQUESTS.len(),
+            wrong.join("\n")
+        );
         check_task_count_and_health(cluster, 0).await
     });
 }
@@ -169,14 +179,19 @@ fn oversized_requests_are_rejected_whole() {
         let mut api = cluster.nodes[0].api();
         let many = v1::SubmitManyRequest { items: (0..1001).map(|_| valid_request()).collect() };
         let status = api.submit_many(many).await.err().context("1001 items were accepted")?;
-        ensure!(status.code() == Code::InvalidArgument && status.message().contains("1000"), "{status:?}");
+        ensure!(
+            status.code() == Code::InvalidArgument && status.message().contains("1000"),
+            "{status:?}"
+        );
 
-        // Larger than the maximum message size: the call fails, the connection and the node continue.
+        // Larger than the maximum message size: the call fails, the connection and the node
+        // continue.
         let mut large = valid_request();
         set_action(&mut large, tasks::sample(0, 32 * 1024 * 1024));
         let status = api.submit(large).await.err().context("32 MiB were accepted")?;
         ensure!(
-            [Code::OutOfRange, Code::ResourceExhausted, Code::InvalidArgument].contains(&status.code()),
+            [Code::OutOfRange, Code::ResourceExhausted, Code::InvalidArgument]
+                .contains(&status.code()),
             "{status:?}"
         );
 
@@ -185,8 +200,10 @@ fn oversized_requests_are_rejected_whole() {
         task(&mut bad).name = Some(String::new());
         let mixed = v1::SubmitManyRequest { items: vec![valid_request(), bad, valid_request()] };
         let results = api.submit_many(mixed).await?.into_inner().results;
-        let accepted: Vec<bool> =
-            results.iter().map(|r| matches!(r.result, Some(v1::submit_result::Result::Accepted(_)))).collect();
+        let accepted: Vec<bool> = results
+            .iter()
+            .map(|r| matches!(r.result, Some(v1::submit_result::Result::Accepted(_))))
+            .collect();
         ensure!(accepted == [true, false, true], "{results:?}");
         check_task_count_and_health(cluster, 2).await
     });
@@ -208,7 +225,10 @@ fn expired_request_key_is_rejected() {
         ensure!(first == again, "{first:?} and {again:?}");
         let other = v1::SubmitRequest { request: request.request, ..valid_request() };
         let status = api.submit(other).await.err().context("a used key was accepted")?;
-        ensure!(status.code() == Code::InvalidArgument && status.message().contains("other content"), "{status:?}");
+        ensure!(
+            status.code() == Code::InvalidArgument && status.message().contains("other content"),
+            "{status:?}"
+        );
         check_task_count_and_health(cluster, 1).await
     });
 }
@@ -225,7 +245,9 @@ fn list_requests_cannot_exceed_the_page_size_limit() {
         }
         for cursor in ["?", "-1", "\u{0}", &"9".repeat(10_000)] {
             let request = v1::ListRunsRequest { cursor: cursor.to_owned(), ..Default::default() };
-            let Err(status) = api.list_runs(request).await else { bail!("the cursor {cursor:.20?} was taken") };
+            let Err(status) = api.list_runs(request).await else {
+                bail!("the cursor {cursor:.20?} was taken")
+            };
             ensure!(status.code() == Code::InvalidArgument, "{status:?}");
         }
         for request in [
@@ -235,10 +257,14 @@ fn list_requests_cannot_exceed_the_page_size_limit() {
                 timeout_ms: u64::MAX,
             },
         ] {
-            let Err(status) = api.wait(request).await else { bail!("a wait for nothing, or for ever, was taken") };
+            let Err(status) = api.wait(request).await else {
+                bail!("a wait for nothing, or for ever, was taken")
+            };
             ensure!([Code::InvalidArgument, Code::NotFound].contains(&status.code()), "{status:?}");
         }
-        let Err(status) = api.get_task(v1::GetTaskRequest { task: None }).await else { bail!("no task was asked for") };
+        let Err(status) = api.get_task(v1::GetTaskRequest { task: None }).await else {
+            bail!("no task was asked for")
+        };
         ensure!(status.code() == Code::InvalidArgument, "{status:?}");
         check_task_count_and_health(cluster, 0).await
     });

@@ -1,10 +1,12 @@
-//! Invalid messages and copied or restored journals of workers are rejected with a reason, logged and counted, and change nothing.
+//! Invalid messages and copied or restored journals of workers are rejected with a reason, logged
+//! and counted, and change nothing.
 
-use crate::SCENARIO_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use sched_proto::worker as pb;
 use sched_tests::impostor::{FakeWorker, hello};
 use sched_tests::{Cluster, Fleet, Plan, scenario};
+
+use crate::SCENARIO_TIMEOUT;
 
 async fn read_counter(cluster: &Cluster, name: &str) -> Result<u64> {
     cluster.nodes[0].metric(name).await.map(|value| value as u64)
@@ -77,7 +79,8 @@ fn late_report_is_recorded_as_stale() {
     });
 }
 
-/// A worker stops reading when it says goodbye, so it misses a run that is assigned to it meanwhile.
+/// A worker stops reading when it says goodbye, so it misses a run that is assigned to it
+/// meanwhile.
 #[test]
 fn run_assigned_to_a_leaving_worker_starts_again() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
@@ -101,17 +104,21 @@ fn restored_or_copied_journals_and_duplicate_names_are_rejected() {
         let first = FakeWorker::open_session(node, admin, hello("w", 1, 10, &[1])).await?;
         first.start_heartbeats();
         // Another worker with the same name, while the first is connected.
-        let (reason, new_journal) =
-            FakeWorker::connect(node, admin, hello("w", 2, 1, &[1])).await?.wait_for_refusal().await?;
+        let (reason, new_journal) = FakeWorker::connect(node, admin, hello("w", 2, 1, &[1]))
+            .await?
+            .wait_for_refusal()
+            .await?;
         ensure!(reason.contains("another worker named \"w\"") && !new_journal, "{reason}");
-        // A restored journal is shorter than the session knows. For a copied one, another copy has opened the session since.
+        // A restored journal is shorter than the session knows. For a copied one, another copy has
+        // opened the session since.
         let second = FakeWorker::open_session(node, admin, hello("w", 1, 12, &[1, 2])).await?;
         second.start_heartbeats();
         for (records, openings, problem) in [
             (11, &[1, 2][..], "has 11 records, but had 12 before"),
             (13, &[1, 3], "does not contain the newest opening"),
         ] {
-            let mut copy = FakeWorker::connect(node, admin, hello("w", 1, records, openings)).await?;
+            let mut copy =
+                FakeWorker::connect(node, admin, hello("w", 1, records, openings)).await?;
             let (reason, new_journal) = copy.wait_for_refusal().await?;
             ensure!(reason.contains(problem) && new_journal, "{reason}");
         }
@@ -129,10 +136,16 @@ fn worker_of_another_cluster_is_rejected() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
         let own = cluster.nodes[0].status().await?.cluster;
-        let of = |cluster: &str| pb::Hello { cluster: cluster.to_owned(), ..hello("w", 1, 1, &[1]) };
+        let of =
+            |cluster: &str| pb::Hello { cluster: cluster.to_owned(), ..hello("w", 1, 1, &[1]) };
         // Any cluster name is rejected. A long one is not repeated in full.
-        for other in ["00112233445566778899aabbccddeeff".to_owned(), "no cluster".to_owned(), "x".repeat(1 << 20)] {
-            let (reason, new_journal) = FakeWorker::connect(node, admin, of(&other)).await?.wait_for_refusal().await?;
+        for other in [
+            "00112233445566778899aabbccddeeff".to_owned(),
+            "no cluster".to_owned(),
+            "x".repeat(1 << 20),
+        ] {
+            let (reason, new_journal) =
+                FakeWorker::connect(node, admin, of(&other)).await?.wait_for_refusal().await?;
             for part in [own.as_str(), &other[..10], "its own cluster", "empty folder"] {
                 ensure!(reason.contains(part), "expected {part:?} in: {reason:.2000}");
             }
@@ -141,7 +154,10 @@ fn worker_of_another_cluster_is_rejected() {
         ensure!(read_counter(cluster, "sched_workers_refused_total").await? == 3);
         ensure!(cluster.nodes[0].log()?.contains("worker of another cluster refused"));
         let workers = cluster.json(&["workers"]).await?;
-        ensure!(workers.as_array().is_some_and(|all| all.iter().all(|w| w["name"] != "w")), "{workers}");
+        ensure!(
+            workers.as_array().is_some_and(|all| all.iter().all(|w| w["name"] != "w")),
+            "{workers}"
+        );
         FakeWorker::open_session(node, admin, of(&own)).await.map(drop)
     });
 }

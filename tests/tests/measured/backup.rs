@@ -2,10 +2,11 @@
 //!
 //! `make bench` has the targets. The limits here catch a large regression.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use sched_tests::load::figures;
 use sched_tests::{Plan, scenario};
-use std::time::Duration;
 
 const TASKS: usize = 100_000;
 const BACKUP_SECONDS_MAX: f64 = 5.0;

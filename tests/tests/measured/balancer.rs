@@ -1,12 +1,15 @@
-//! A worker that knows only a TCP load balancer, a real HAProxy. Its packets to the addresses of the nodes are dropped.
+//! A worker that knows only a TCP load balancer, a real HAProxy. Its packets to the addresses of
+//! the nodes are dropped.
 //!
-//! Nodes and HAProxy are in one network namespace, and the worker in another. Each test starts itself again in the first.
+//! Nodes and HAProxy are in one network namespace, and the worker in another. Each test starts
+//! itself again in the first.
 
-use anyhow::{Context, Result, ensure};
-use sched_tests::{Cluster, Plan, Site, binaries, promptly, scenario};
 use std::fs::File;
 use std::process::Stdio;
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use sched_tests::{Cluster, Plan, Site, binaries, promptly, scenario};
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
@@ -31,7 +34,8 @@ fn worker_reconnects_through_a_load_balancer_that_prefers_a_follower() {
 fn run_in_namespace(test: &str, balance: &str) {
     if std::env::var_os(NAMESPACE_VARIABLE).is_some() {
         let site = |n| Site::new(format!("10.77.1.{n}:7400"), format!("10.77.1.{n}:7500"));
-        let plan = Plan::nodes(3).with_sites((1..=3).map(site).collect()).with_option("--slots", "0");
+        let plan =
+            Plan::nodes(3).with_sites((1..=3).map(site).collect()).with_option("--slots", "0");
         return scenario(plan, 6 * EVENT_TIMEOUT, async |cluster| {
             check_reconnects_after_leader_changes(cluster, balance).await
         });
@@ -82,12 +86,14 @@ async fn create_worker_namespace(cluster: &mut Cluster) -> Result<Child> {
     Ok(keeper)
 }
 
-/// Starts HAProxy with the configuration of docs/guides/operations.md. The leader is its last server.
+/// Starts HAProxy with the configuration of docs/guides/operations.md. The leader is its last
+/// server.
 async fn haproxy(cluster: &mut Cluster, balance: &str) -> Result<Child> {
     let leader = cluster.leader().await?;
     let mut config = format!(
-        "listen sched\n  bind {BALANCER}\n  mode tcp\n  balance {balance}\n  option httpchk GET /readyz\n  option redispatch 1\n  \
-         timeout connect 500ms\n  timeout client 1m\n  timeout server 1m\n"
+        "listen sched\n  bind {BALANCER}\n  mode tcp\n  balance {balance}\n  option httpchk GET \
+         /readyz\n  option redispatch 1\n  timeout connect 500ms\n  timeout client 1m\n  timeout \
+         server 1m\n"
     );
     for step in 1..=3 {
         let node = &cluster.nodes[(leader + step) % 3];
@@ -99,7 +105,8 @@ async fn haproxy(cluster: &mut Cluster, balance: &str) -> Result<Child> {
     start(cluster, command, "haproxy.log")
 }
 
-/// Waits until the worker is connected to the leader of a term after `term`. Returns that leader and its term.
+/// Waits until the worker is connected to the leader of a term after `term`. Returns that leader
+/// and its term.
 async fn wait_for_connected_worker(cluster: &Cluster, term: u64) -> Result<(usize, u64)> {
     promptly("the worker is connected", EVENT_TIMEOUT, async || {
         let leader = cluster.leader().await?;

@@ -1,9 +1,10 @@
 //! Consensus beside expensive requests, and on a machine that its own commands keep busy.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_tests::load::hostile;
 use sched_tests::{Cluster, Plan, promptly, scenario};
-use std::time::Duration;
 
 /// Promised processor time of the thread of consensus without a break.
 const HOLD_SECONDS_MAX: f64 = 0.020;
@@ -36,7 +37,8 @@ fn no_request_blocks_the_consensus_thread_for_20_ms() {
 
 #[test]
 fn commands_that_keep_cores_and_disk_busy_cause_no_election() {
-    let given = std::env::var("BUSY_SECONDS").map(|seconds| seconds.parse().expect("BUSY_SECONDS is a number"));
+    let given = std::env::var("BUSY_SECONDS")
+        .map(|seconds| seconds.parse().expect("BUSY_SECONDS is a number"));
     let seconds: u64 = given.unwrap_or(BUSY_SECONDS);
     let plan = Plan::nodes(3).with_option("--slots", "4");
     scenario(plan, Duration::from_secs(seconds + 180), async |cluster| {
@@ -48,8 +50,10 @@ fn commands_that_keep_cores_and_disk_busy_cause_no_election() {
                 0 => ":".to_owned(),
                 _ => format!("dd if=/dev/zero of={file} bs=1M count=256 conv=fsync status=none"),
             };
-            let script =
-                format!("echo >> {file}.starts; timeout {seconds} sh -ec 'while :; do {step}; done'; test $? = 124");
+            let script = format!(
+                "echo >> {file}.starts; timeout {seconds} sh -ec 'while :; do {step}; done'; \
+                 test $? = 124"
+            );
             // With several tries, a lost lease would start the command again.
             tasks.push(cluster.enqueue(&["--tries", "3", "--", "/bin/sh", "-c", &script]).await?);
         }
@@ -72,7 +76,8 @@ fn commands_that_keep_cores_and_disk_busy_cause_no_election() {
             metric_per_node(cluster, "sched_sessions_expired_total").await?,
         );
         println!(
-            "busy for {seconds} s: terms {terms:?}, lost leases {expired:?}, delays {:?}, seconds in syncs {:.1?}",
+            "busy for {seconds} s: terms {terms:?}, lost leases {expired:?}, delays {:?}, \
+             seconds in syncs {:.1?}",
             metric_per_node(cluster, "sched_consensus_delays_total").await?,
             metric_per_node(cluster, "sched_log_sync_seconds_total").await?
         );

@@ -1,9 +1,10 @@
 //! A node that missed purged log entries catches up by snapshot, under load.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_tests::load::{Arrival, Enqueue, SubmitMode};
 use sched_tests::{Cluster, Plan, promptly, scenario};
-use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Small, for a snapshot every few seconds.
@@ -40,7 +41,10 @@ fn node_behind_the_purged_log_catches_up_by_snapshot_under_load() {
         wait_for_log_purge(cluster, leader, missed).await?;
         cluster.start(away)?;
         wait_for_catch_up(cluster, away, leader).await?;
-        ensure!(!load.is_finished(), "the load ended before the node had caught up, so the test is inconclusive");
+        ensure!(
+            !load.is_finished(),
+            "the load ended before the node had caught up, so the test is inconclusive"
+        );
         stop.cancel();
         let report = load.await??;
         ensure!(report.errors == 0, "the load was disturbed: {report}");

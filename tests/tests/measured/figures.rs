@@ -1,10 +1,11 @@
-//! Short checks of the promised figures, with limits that a busy machine keeps and a regression does not. `make bench` measures them in
-//! full.
+//! Short checks of the promised figures, with limits that a busy machine keeps and a regression
+//! does not. `make bench` measures them in full.
+
+use std::time::Duration;
 
 use anyhow::ensure;
 use sched_tests::load::{SubmitMode, figures};
 use sched_tests::{Plan, scenario};
-use std::time::Duration;
 
 /// Promised are 10,000 on two otherwise idle cores.
 const ENQUEUES_PER_SECOND: f64 = 3_000.0;
@@ -18,12 +19,19 @@ const RESTART_TASKS: usize = 20_000;
 #[test]
 fn enqueues_are_acknowledged_fast() {
     scenario(Plan::nodes(3), Duration::from_secs(60), async |cluster| {
-        let report =
-            figures::measure_enqueues(cluster, "enqueue, a call each", SubmitMode::Unary, Duration::from_secs(5))
-                .await?;
+        let report = figures::measure_enqueues(
+            cluster,
+            "enqueue, a call each",
+            SubmitMode::Unary,
+            Duration::from_secs(5),
+        )
+        .await?;
         println!("{report}");
         ensure!(report.errors == 0, "{report}");
-        ensure!(report.ops_per_second >= ENQUEUES_PER_SECOND, "fewer than {ENQUEUES_PER_SECOND}/s: {report}");
+        ensure!(
+            report.ops_per_second >= ENQUEUES_PER_SECOND,
+            "fewer than {ENQUEUES_PER_SECOND}/s: {report}"
+        );
         Ok(())
     });
 }
@@ -33,7 +41,10 @@ fn runs_are_on_time() {
     scenario(Plan::nodes(3), Duration::from_secs(90), async |cluster| {
         let report = figures::measure_lateness(cluster, Duration::from_secs(8)).await?;
         println!("{report}");
-        ensure!(report.latency.p99_ms <= LATENESS_P99_MS, "later than {LATENESS_P99_MS} ms: {report}");
+        ensure!(
+            report.latency.p99_ms <= LATENESS_P99_MS,
+            "later than {LATENESS_P99_MS} ms: {report}"
+        );
         Ok(())
     });
 }

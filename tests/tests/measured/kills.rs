@@ -1,12 +1,13 @@
 //! Gaps between starts when a node is killed or stopped, with ten tasks due per second.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1::AttemptEnd;
 use sched_tests::load::feed::{Feed, FeedResults};
 use sched_tests::stats::Samples;
 use sched_tests::{Plan, Recorder, scenario};
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// Number of kills, unless `KILLS=N` is set.
@@ -33,7 +34,8 @@ struct NodeExit {
 
 #[test]
 fn every_task_starts_despite_leader_kills() {
-    let kills = std::env::var("KILLS").map_or(KILLS, |text| text.parse().expect("KILLS is a number"));
+    let kills =
+        std::env::var("KILLS").map_or(KILLS, |text| text.parse().expect("KILLS is a number"));
     let limit = Duration::from_secs(60) + kills * KILL_LIMIT;
     scenario(Plan::nodes(3), limit, async |cluster| {
         let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
@@ -56,7 +58,11 @@ fn every_task_starts_despite_leader_kills() {
         check_repeats_follow_worker_loss(&account, &departures)?;
         let gaps = gaps(&account.start_times(), &departures);
         let repeated = account.repeated_runs().count();
-        println!("{kills} kills, {} tasks, {repeated} with a second attempt; gaps: {}", accepted.len(), gaps.summary());
+        println!(
+            "{kills} kills, {} tasks, {repeated} with a second attempt; gaps: {}",
+            accepted.len(),
+            gaps.summary()
+        );
         ensure!(
             gaps.summary().p99_ms <= KILL_GAP_P99_MAX.as_millis() as f64,
             "the gap's p99 is above {KILL_GAP_P99_MAX:?}"
@@ -87,7 +93,10 @@ fn clean_stop_of_the_leader_causes_only_a_short_outage() {
         account.check_all_started()?;
         for (number, run) in account.repeated_runs() {
             let lost = run.attempts.iter().any(|attempt| attempt.ended() == AttemptEnd::WorkerLost);
-            ensure!(!lost, "task {number}: a worker that stopped cleanly was counted as lost: {run:?}");
+            ensure!(
+                !lost,
+                "task {number}: a worker that stopped cleanly was counted as lost: {run:?}"
+            );
         }
         let gaps = gaps(&account.start_times(), &departures);
         println!("3 clean stops, {} tasks; gaps: {}", accepted.len(), gaps.summary());
@@ -128,15 +137,18 @@ fn killed_follower_causes_only_a_short_outage() {
 /// Waits for `number` more starts.
 async fn wait_for_more_starts(recorder: &Recorder, number: usize) -> Result<()> {
     let before = recorder.starts().len();
-    let heard = recorder
-        .wait_until("tasks start", NEXT_START_TIMEOUT, |starts| (starts.len() >= before + number).then_some(()));
+    let heard = recorder.wait_until("tasks start", NEXT_START_TIMEOUT, |starts| {
+        (starts.len() >= before + number).then_some(())
+    });
     heard.await
 }
 
-/// Checks that every second attempt is recorded with a lost worker, and that this worker was killed.
+/// Checks that every second attempt is recorded with a lost worker, and that this worker was
+/// killed.
 fn check_repeats_follow_worker_loss(account: &FeedResults, departures: &[NodeExit]) -> Result<()> {
     for (number, run) in account.repeated_runs() {
-        let (last, earlier) = run.attempts.split_last().context("a run that was tried has attempts")?;
+        let (last, earlier) =
+            run.attempts.split_last().context("a run that was tried has attempts")?;
         for attempt in earlier {
             // Attempts that never started are harmless.
             if matches!(attempt.ended(), AttemptEnd::Refused | AttemptEnd::Snoozed) {
@@ -157,8 +169,9 @@ fn check_repeats_follow_worker_loss(account: &FeedResults, departures: &[NodeExi
 /// Returns the longest gap between starts around each departure.
 fn gaps(heard: &[Instant], departures: &[NodeExit]) -> Samples {
     let longest = |departure: &NodeExit| {
-        let around =
-            heard.windows(2).filter(|pair| pair[1] > departure.at && pair[0] < departure.at + GAP_SEARCH_WINDOW);
+        let around = heard
+            .windows(2)
+            .filter(|pair| pair[1] > departure.at && pair[0] < departure.at + GAP_SEARCH_WINDOW);
         around.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     };
     departures.iter().map(longest).collect()

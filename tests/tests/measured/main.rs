@@ -1,5 +1,6 @@
-//! Tests of promised figures: rates, lateness, gaps during failover, many workers. `make prove` runs them one after the other in an
-//! optimised build, since other work would distort the measurements.
+//! Tests of promised figures: rates, lateness, gaps during failover, many workers. `make prove`
+//! runs them one after the other in an optimised build, since other work would distort the
+//! measurements.
 //!
 //! Tier: prove.
 

@@ -1,10 +1,12 @@
-//! Hundreds of workers at one leader: heartbeats are acknowledged in time, and runs are spread evenly.
+//! Hundreds of workers at one leader: heartbeats are acknowledged in time, and runs are spread
+//! evenly.
+
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use sched_proto::v1::schedule::Form;
 use sched_tests::tasks::{sample, submission, task};
 use sched_tests::{Fleet, Plan, promptly, scenario};
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// Number of workers, each with its own stream.
@@ -26,7 +28,8 @@ fn two_hundred_workers_keep_contact_and_share_the_runs() {
         let mut fleet = Fleet::start(cluster, WORKERS, SLOTS);
         fleet.wait_until_connected(EVENT_TIMEOUT).await?;
         let connected = since.elapsed();
-        // Two runs per worker, all at once: the least loaded worker is chosen first, so each gets two.
+        // Two runs per worker, all at once: the least loaded worker is chosen first, so each gets
+        // two.
         let runs = 2 * WORKERS;
         submit(cluster, runs, 20_000).await?;
         promptly("all runs are under way", EVENT_TIMEOUT, async || {
@@ -37,7 +40,11 @@ fn two_hundred_workers_keep_contact_and_share_the_runs() {
         .await?;
         let seen = fleet.stats();
         let (least, most) = (seen.runs.values().min().copied(), seen.runs.values().max().copied());
-        ensure!(seen.runs.len() == WORKERS && least == Some(2) && most == Some(2), "{:?}", seen.runs);
+        ensure!(
+            seen.runs.len() == WORKERS && least == Some(2) && most == Some(2),
+            "{:?}",
+            seen.runs
+        );
         // Many short runs, while heartbeats continue.
         fleet.take_stats();
         let since = Instant::now();
@@ -54,8 +61,9 @@ fn two_hundred_workers_keep_contact_and_share_the_runs() {
         seen.round_trips.sort_unstable();
         let at = |share: usize| seen.round_trips[(seen.round_trips.len() - 1) * share / 100];
         println!(
-            "{WORKERS} workers connected within {:.1} s; {} heartbeats acknowledged within p50 {:.0} ms, p99 {:.0} ms, all within {:.0} ms; \
-             oldest contact {:.1} s; {short} runs shared by {} workers",
+            "{WORKERS} workers connected within {:.1} s; {} heartbeats acknowledged within p50 \
+             {:.0} ms, p99 {:.0} ms, all within {:.0} ms; oldest contact {:.1} s; {short} runs \
+             shared by {} workers",
             connected.as_secs_f64(),
             seen.round_trips.len(),
             ms(at(50)),
@@ -78,7 +86,10 @@ fn two_hundred_workers_keep_contact_and_share_the_runs() {
         cluster.kill9(leader).await?;
         cluster.leader().await?;
         fleet.wait_until_connected(EVENT_TIMEOUT).await?;
-        println!("leader killed: all connected to the next within {:.1} s", since.elapsed().as_secs_f64());
+        println!(
+            "leader killed: all connected to the next within {:.1} s",
+            since.elapsed().as_secs_f64()
+        );
         promptly("all is recorded by the next leader", EVENT_TIMEOUT, async || {
             let recorded = fleet.stats().recorded;
             ensure!(recorded == WORKERS, "{recorded} of {WORKERS}");

@@ -1,10 +1,11 @@
 //! The page of metrics costs the same however many tasks there are.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use sched_tests::load::figures;
 use sched_tests::tasks::failing_task;
 use sched_tests::{Plan, eventually, scenario};
-use std::time::Duration;
 use tokio::time::Instant;
 
 const TASKS: usize = 1_000_000;
@@ -37,7 +38,10 @@ fn metrics_of_a_million_tasks_take_less_than_20_ms() {
         }
         times.sort_unstable();
         let (median, longest) = (times[SCRAPES / 2], times[SCRAPES - 1]);
-        println!("metrics of {TASKS} tasks, {FAILED_TASKS} of them failed: p50 {median:.1?}, longest {longest:.1?}");
+        println!(
+            "metrics of {TASKS} tasks, {FAILED_TASKS} of them failed: p50 {median:.1?}, longest \
+             {longest:.1?}"
+        );
         ensure!(median < SCRAPE_LIMIT, "{median:?}");
         Ok(())
     });

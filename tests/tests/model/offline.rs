@@ -1,10 +1,13 @@
-//! A model of one occurrence of a local task, which its worker may start with or without the cluster.
+//! A model of one occurrence of a local task, which its worker may start with or without the
+//! cluster.
 //!
-//! Messages stay in the network for ever, so each can arrive late, twice or never. The worker may find the occurrence due at any moment
-//! without a session, which covers clocks that are stepped in both directions.
+//! Messages stay in the network for ever, so each can arrive late, twice or never. The worker may
+//! find the occurrence due at any moment without a session, which covers clocks that are stepped in
+//! both directions.
+
+use std::collections::BTreeSet;
 
 use stateright::{Checker, Model, Property};
-use std::collections::BTreeSet;
 
 const ASSIGNMENTS_MAX: u8 = 2;
 const ONE_START: &str = "the occurrence starts at most once";
@@ -96,13 +99,15 @@ impl Without {
                 state.starts += 1;
             }
             Message::Report if state.cluster != Occurrence::Ahead => {
-                state.adoptions += u8::from(state.cluster != Occurrence::Adopted || self == Self::MemoryOfReports);
+                state.adoptions +=
+                    u8::from(state.cluster != Occurrence::Adopted || self == Self::MemoryOfReports);
                 state.cluster = Occurrence::Adopted;
                 return Some(Message::Recorded);
             }
             Message::Report if self == Self::WaitForTicker => return Some(Message::Recorded),
             Message::Recorded => {
-                (state.has_open_report, state.is_marked, state.is_marked_on_disk) = (false, true, true)
+                (state.has_open_report, state.is_marked, state.is_marked_on_disk) =
+                    (false, true, true)
             }
             _ => {}
         }
@@ -119,9 +124,20 @@ impl Model for Without {
     }
 
     fn actions(&self, state: &State, steps: &mut Vec<Step>) {
-        use Step::{Assign, Connect, Deliver, Fire, LoseSession, Miss, Restart, StartOffline, TakeBack};
+        use Step::{
+            Assign, Connect, Deliver, Fire, LoseSession, Miss, Restart, StartOffline, TakeBack,
+        };
         if state.starts.max(state.adoptions) < 2 {
-            steps.extend([Fire, Miss, Assign, TakeBack, Connect, LoseSession, Restart, StartOffline]);
+            steps.extend([
+                Fire,
+                Miss,
+                Assign,
+                TakeBack,
+                Connect,
+                LoseSession,
+                Restart,
+                StartOffline,
+            ]);
             steps.extend(state.network.iter().copied().map(Deliver));
         }
     }
@@ -142,9 +158,12 @@ impl Model for Without {
             (Step::LoseSession | Step::Restart, _) => {
                 state.has_session = false;
                 state.asking.clear();
-                state.is_marked = if step == Step::Restart { old.is_marked_on_disk } else { old.is_marked };
+                state.is_marked =
+                    if step == Step::Restart { old.is_marked_on_disk } else { old.is_marked };
             }
-            (Step::StartOffline, _) if !old.has_session && !old.is_marked && !old.has_open_report => {
+            (Step::StartOffline, _)
+                if !old.has_session && !old.is_marked && !old.has_open_report =>
+            {
                 state.has_open_report = true;
                 state.starts += 1;
                 state.network.insert(Message::Report);
@@ -162,9 +181,13 @@ impl Model for Without {
         vec![
             Property::always(ONE_START, |_, state: &State| state.starts <= 1),
             Property::always(ONE_RECORD, |_, state: &State| state.adoptions <= 1),
-            Property::sometimes("an offline start replaces a grant that was lost", |_, state: &State| {
-                state.cluster == Occurrence::Adopted && state.network.contains(&Message::Granted(1))
-            }),
+            Property::sometimes(
+                "an offline start replaces a grant that was lost",
+                |_, state: &State| {
+                    state.cluster == Occurrence::Adopted
+                        && state.network.contains(&Message::Granted(1))
+                },
+            ),
         ]
     }
 }

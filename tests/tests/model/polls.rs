@@ -1,9 +1,12 @@
-//! A worker that polls. It has no journal, and forgets an attempt when that is recorded, so this model has a network: each request and
-//! each answer can arrive at any later time, any number of times, or never.
+//! A worker that polls. It has no journal, and forgets an attempt when that is recorded, so this
+//! model has a network: each request and each answer can arrive at any later time, any number of
+//! times, or never.
+
+use std::collections::BTreeSet;
+
+use stateright::{Checker, Model, Property};
 
 use crate::properties::{NO_OVERLAP, ONE_START};
-use stateright::{Checker, Model, Property};
-use std::collections::BTreeSet;
 
 const ONE_START_PER_TOKEN: &str = "no attempt starts twice";
 const ATTEMPTS: usize = 2;
@@ -51,7 +54,8 @@ struct Answer {
     recorded: [bool; ATTEMPTS],
 }
 
-/// An entry or heartbeat of the first leader. The replies of its followers may arrive after it has been deposed.
+/// An entry or heartbeat of the first leader. The replies of its followers may arrive after it has
+/// been deposed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Entry {
     Appended,
@@ -120,7 +124,9 @@ impl Polling {
         };
         Some(Answer {
             start: start.filter(|token| request[*token].is_none()),
-            recorded: std::array::from_fn(|token| state.recorded[token] && request[token] > Some(Held::Running)),
+            recorded: std::array::from_fn(|token| {
+                state.recorded[token] && request[token] > Some(Held::Running)
+            }),
         })
     }
 
@@ -148,9 +154,12 @@ impl Polling {
         state.newest = None;
         state.contact = if self.mutant == Mutant::NoSendTime { 0 } else { state.age };
         if let Some(token) = answer.start.filter(|token| state.held[*token].is_none()) {
-            (state.held[token], state.starts[token]) = (Some(Held::Running), 2.min(state.starts[token] + 1));
+            (state.held[token], state.starts[token]) =
+                (Some(Held::Running), 2.min(state.starts[token] + 1));
         }
-        (0..ATTEMPTS).filter(|token| answer.recorded[*token]).for_each(|token| state.held[token] = None);
+        (0..ATTEMPTS)
+            .filter(|token| answer.recorded[*token])
+            .for_each(|token| state.held[token] = None);
     }
 }
 
@@ -163,8 +172,21 @@ impl Model for Polling {
     }
 
     fn actions(&self, state: &State, steps: &mut Vec<Step>) {
-        steps.extend([Step::Tick, Step::Elect, Step::Assign, Step::AssignElsewhere, Step::Grant, Step::Expire]);
-        steps.extend([Step::Send, Step::ConfirmNewest, Step::ConfirmOlder, Step::Answer, Step::AnswerAsDeposed]);
+        steps.extend([
+            Step::Tick,
+            Step::Elect,
+            Step::Assign,
+            Step::AssignElsewhere,
+            Step::Grant,
+            Step::Expire,
+        ]);
+        steps.extend([
+            Step::Send,
+            Step::ConfirmNewest,
+            Step::ConfirmOlder,
+            Step::Answer,
+            Step::AnswerAsDeposed,
+        ]);
         steps.extend([Step::Append, Step::Replicate, Step::AnswerByEntry]);
         steps.extend(state.reports.iter().map(|(token, held)| Step::Record(*token, *held)));
         steps.extend(state.answers.iter().copied().map(Step::Use));
@@ -173,14 +195,19 @@ impl Model for Polling {
 
     fn next_state(&self, old: &State, step: Step) -> Option<State> {
         let mut new = old.clone();
-        let is_in_time = old.age < KILL_TICKS || self.at_most_once || self.mutant == Mutant::NoSendTime;
+        let is_in_time =
+            old.age < KILL_TICKS || self.at_most_once || self.mutant == Mutant::NoSendTime;
         match (step, old.run) {
             (Step::Tick, _) => self.tick(&mut new),
             (Step::Elect, run) if old.deposed.is_none() => {
                 (new.deposed, new.silence, new.is_confirmed) = (Some(run), 0, false)
             }
             (Step::Assign, Run::Pending) if old.assigned < ATTEMPTS => {
-                new.run = if self.at_most_once { Run::Assigned(old.assigned) } else { Run::Running(old.assigned) };
+                new.run = if self.at_most_once {
+                    Run::Assigned(old.assigned)
+                } else {
+                    Run::Running(old.assigned)
+                };
                 new.assigned += 1;
             }
             (Step::AssignElsewhere, Run::Pending) => new.run = Run::Elsewhere,
@@ -193,7 +220,9 @@ impl Model for Polling {
             (Step::ConfirmNewest, _) => (new.silence, new.is_confirmed) = (0, true),
             (Step::ConfirmOlder, _) => new.silence = 0,
             (Step::Append, _) if old.entry.is_none() => new.entry = Some(Entry::Appended),
-            (Step::Replicate, _) if old.entry.is_some() && old.deposed.is_none() => new.entry = Some(Entry::OnQuorum),
+            (Step::Replicate, _) if old.entry.is_some() && old.deposed.is_none() => {
+                new.entry = Some(Entry::OnQuorum)
+            }
             (Step::AnswerByEntry, run) if old.entry == Some(Entry::OnQuorum) => {
                 new.answers.extend(self.answer(old, old.deposed.unwrap_or(run)));
                 if old.deposed.is_none() {
@@ -210,7 +239,9 @@ impl Model for Polling {
             (Step::AnswerAsDeposed, _) if self.mutant == Mutant::NoConfirmation => {
                 new.answers.extend(self.answer(old, old.deposed?))
             }
-            (Step::Use(answer), _) if old.newest.is_some() && is_in_time => self.use_answer(&mut new, answer),
+            (Step::Use(answer), _) if old.newest.is_some() && is_in_time => {
+                self.use_answer(&mut new, answer)
+            }
             (Step::Finish(token), _) if old.held[token] == Some(Held::Running) => {
                 new.held[token] = Some(Held::Finished)
             }
@@ -221,9 +252,12 @@ impl Model for Polling {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::<Self>::always(ONE_START_PER_TOKEN, |_, state| state.starts.iter().all(|starts| *starts <= 1)),
+            Property::<Self>::always(ONE_START_PER_TOKEN, |_, state| {
+                state.starts.iter().all(|starts| *starts <= 1)
+            }),
             Property::<Self>::always(ONE_START, |model, state| {
-                !model.at_most_once || state.starts.iter().sum::<u8>() + u8::from(state.run == Run::Elsewhere) <= 1
+                !model.at_most_once
+                    || state.starts.iter().sum::<u8>() + u8::from(state.run == Run::Elsewhere) <= 1
             }),
             Property::<Self>::always(NO_OVERLAP, |_, state| {
                 let here = state.held.iter().filter(|held| **held == Some(Held::Running)).count();
@@ -246,7 +280,10 @@ impl Model for Polling {
 fn polling_worker_starts_no_attempt_twice_and_none_overlap() {
     for at_most_once in [true, false] {
         let checker = Polling { at_most_once, mutant: Mutant::None }.checker().spawn_bfs().join();
-        println!("model: polls, at most once: {at_most_once}: {} states", checker.unique_state_count());
+        println!(
+            "model: polls, at most once: {at_most_once}: {} states",
+            checker.unique_state_count()
+        );
         checker.assert_properties();
     }
 }
@@ -262,8 +299,9 @@ fn removing_any_rule_of_polls_violates_a_property() {
         (false, Mutant::NoConfirmation, NO_OVERLAP),
         (false, Mutant::NoSendTime, NO_OVERLAP),
     ] {
-        let checker =
-            Polling { at_most_once, mutant }.checker().finish_when(stateright::HasDiscoveries::AnyOf([promise].into()));
+        let checker = Polling { at_most_once, mutant }
+            .checker()
+            .finish_when(stateright::HasDiscoveries::AnyOf([promise].into()));
         let path = checker.spawn_bfs().join().assert_any_discovery(promise);
         println!("model: polls, {mutant:?}: {:?}", path.into_actions());
     }

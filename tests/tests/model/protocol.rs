@@ -1,10 +1,16 @@
-//! The protocol of one occurrence as a state machine. `docs/contributing/proof.md` describes what it contains and omits.
+//! The protocol of one occurrence as a state machine. `docs/contributing/proof.md` describes what
+//! it contains and omits.
 
-use crate::state::{ATTEMPTS_MAX, Attempt, HeartbeatAck, Machine, Process, Record, Run, State, Token, WORKERS, Worker};
 use stateright::{Model, Property};
 
-/// Time passes in ticks; only the order of deadlines matters. After two ticks without contact the worker starts nothing and has killed the
-/// processes with short leases (8 s in the protocol), after three the leader may expire the session (11 s).
+use crate::state::{
+    ATTEMPTS_MAX, Attempt, HeartbeatAck, Machine, Process, Record, Run, State, Token, WORKERS,
+    Worker,
+};
+
+/// Time passes in ticks; only the order of deadlines matters. After two ticks without contact the
+/// worker starts nothing and has killed the processes with short leases (8 s in the protocol),
+/// after three the leader may expire the session (11 s).
 const KILL_AFTER_TICKS: u8 = 2;
 const EXPIRE_AFTER_TICKS: u8 = 3;
 /// What a long lease adds to both: its process is still alive when the session expires.
@@ -13,7 +19,8 @@ const LONG_LEASE_EXTRA_TICKS: u8 = 2;
 /// Delivery guarantee.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Delivery {
-    /// No assumptions about time: sessions may expire at any time, and processes continue without contact.
+    /// No assumptions about time: sessions may expire at any time, and processes continue without
+    /// contact.
     AtMostOnce,
     /// The lease rule: all clocks run at the same rate.
     AtLeastOnce,
@@ -31,7 +38,8 @@ pub(crate) enum Mutant {
     NoToken,
     /// Processes continue without contact.
     NoKill,
-    /// Contact counts from the arrival of the acknowledgement, not from the sending of the heartbeat.
+    /// Contact counts from the arrival of the acknowledgement, not from the sending of the
+    /// heartbeat.
     NoSendTime,
     /// An attempt with a long lease starts without a grant.
     NoGrant,
@@ -89,8 +97,8 @@ pub(crate) enum Step {
     Die(Worker),
     /// The worker restarts, reads its journal, and follows the processes that are left.
     Restart(Worker),
-    /// A heartbeat or `Hello` is sent, and confirmed by a quorum round that began after its receipt. Without a live session this is
-    /// `SessionOpen`.
+    /// A heartbeat or `Hello` is sent, and confirmed by a quorum round that began after its
+    /// receipt. Without a live session this is `SessionOpen`.
     Beat(Worker),
     /// The acknowledgement arrives.
     Acknowledge(Worker),
@@ -110,7 +118,11 @@ impl Protocol {
 
     /// Returns the protocol of an at-least-once run with a long lease.
     pub(crate) fn with_long_lease(mutant: Mutant) -> Self {
-        Self { longer: LONG_LEASE_EXTRA_TICKS, sessions: 2, ..Self::new(Delivery::AtLeastOnce, mutant) }
+        Self {
+            longer: LONG_LEASE_EXTRA_TICKS,
+            sessions: 2,
+            ..Self::new(Delivery::AtLeastOnce, mutant)
+        }
     }
 
     fn needs_grant(&self) -> bool {
@@ -134,7 +146,8 @@ impl Protocol {
         state.run == Run::Pending && session.live && session.stored == 0 && fresh
     }
 
-    /// The assignment or grant is committed, the worker is in that session, and does not know the attempt yet.
+    /// The assignment or grant is committed, the worker is in that session, and does not know the
+    /// attempt yet.
     fn may_accept(&self, state: &State, token: Token) -> bool {
         let Attempt { to, granted, .. } = state.attempts[token];
         let Some((_, session)) = to else { return false };
@@ -150,13 +163,16 @@ impl Protocol {
 
     fn may_expire(&self, state: &State, worker: Worker) -> bool {
         let session = &state.sessions[worker];
-        let over = !self.has_lease_timers() || self.mutant == Mutant::NoLease || session.silence >= EXPIRE_AFTER_TICKS;
+        let over = !self.has_lease_timers()
+            || self.mutant == Mutant::NoLease
+            || session.silence >= EXPIRE_AFTER_TICKS;
         session.live && over
     }
 
     fn may_complete(&self, state: &State, token: Token) -> bool {
-        Self::owner(state, token)
-            .is_some_and(|(_, machine)| matches!(machine.journal[token], Record::Succeeded | Record::Failed))
+        Self::owner(state, token).is_some_and(|(_, machine)| {
+            matches!(machine.journal[token], Record::Succeeded | Record::Failed)
+        })
     }
 
     fn add_leader_steps(&self, state: &State, steps: &mut Vec<Step>) {
@@ -169,7 +185,9 @@ impl Protocol {
             if self.may_complete(state, token) {
                 steps.push(Step::Complete(token));
             }
-            if Self::owner(state, token).is_some_and(|(_, machine)| machine.journal[token] == Record::Refused) {
+            if Self::owner(state, token)
+                .is_some_and(|(_, machine)| machine.journal[token] == Record::Refused)
+            {
                 steps.push(Step::Nack(token));
             }
         }
@@ -188,12 +206,16 @@ impl Protocol {
                 steps.push(Step::Accept(token));
             }
             let machine = &state.machines[worker];
-            if !machine.down && machine.journal[token] == Record::None && machine.processes[token] == Process::None {
+            if !machine.down
+                && machine.journal[token] == Record::None
+                && machine.processes[token] == Process::None
+            {
                 steps.push(Step::Refuse(token));
             }
             match machine.processes[token] {
                 Process::Coming
-                    if !machine.down && (!self.has_lease_timers() || machine.contact < KILL_AFTER_TICKS) =>
+                    if !machine.down
+                        && (!self.has_lease_timers() || machine.contact < KILL_AFTER_TICKS) =>
                 {
                     steps.push(Step::Start(token));
                 }
@@ -209,9 +231,13 @@ impl Protocol {
                 steps.extend([Step::Crash(worker), Step::Die(worker)]);
             }
             match machine.beat {
-                HeartbeatAck::None if !machine.down && self.may_open(state, worker) => steps.push(Step::Beat(worker)),
+                HeartbeatAck::None if !machine.down && self.may_open(state, worker) => {
+                    steps.push(Step::Beat(worker))
+                }
                 HeartbeatAck::None => {}
-                HeartbeatAck::Confirmed(..) if !machine.down => steps.push(Step::Acknowledge(worker)),
+                HeartbeatAck::Confirmed(..) if !machine.down => {
+                    steps.push(Step::Acknowledge(worker))
+                }
                 HeartbeatAck::Confirmed(..) => {}
             }
         }
@@ -297,13 +323,16 @@ impl Model for Protocol {
                 self.crash(machine);
                 (machine.processes, machine.forgotten) = Default::default();
             }
-            Step::Restart(worker) => state.needless_kill |= self.restart(&mut state.machines[worker]),
+            Step::Restart(worker) => {
+                state.needless_kill |= self.restart(&mut state.machines[worker])
+            }
             Step::Beat(worker) => self.confirm_heartbeat(&mut state, worker),
             Step::Acknowledge(worker) => self.acknowledge(&mut state.machines[worker])?,
             Step::Tick => self.tick(&mut state),
         }
         if self.mutant == Mutant::None {
-            // Workers are interchangeable, so keep one of two states that differ only in their names. Counterexamples keep the names.
+            // Workers are interchangeable, so keep one of two states that differ only in their
+            // names. Counterexamples keep the names.
             state = state.canonical();
         }
         (state != *last).then_some(state)
@@ -323,7 +352,8 @@ impl Protocol {
         }
     }
 
-    /// A completion counts for the current or a lost attempt. Otherwise it is stale and has no effect.
+    /// A completion counts for the current or a lost attempt. Otherwise it is stale and has no
+    /// effect.
     fn complete(&self, state: &mut State, token: Token) {
         let Some((worker, _)) = state.attempts[token].to else {
             return;
@@ -391,12 +421,16 @@ impl Protocol {
         }
     }
 
-    /// Attempts that started by the journal, and of which nothing is left, are recorded as failed. Returns whether a process was killed.
+    /// Attempts that started by the journal, and of which nothing is left, are recorded as failed.
+    /// Returns whether a process was killed.
     fn restart(&self, machine: &mut Machine) -> bool {
         machine.down = false;
-        let kills = self.mutant == Mutant::NoAdoption && machine.processes.contains(&Process::Alive);
+        let kills =
+            self.mutant == Mutant::NoAdoption && machine.processes.contains(&Process::Alive);
         for token in 0..ATTEMPTS_MAX {
-            if machine.journal[token] == Record::Started && (kills || machine.processes[token] != Process::Alive) {
+            if machine.journal[token] == Record::Started
+                && (kills || machine.processes[token] != Process::Alive)
+            {
                 end_process(machine, token, false);
             }
         }
@@ -416,7 +450,8 @@ impl Protocol {
         state.machines[worker].beat = HeartbeatAck::Confirmed(0, session.opened);
     }
 
-    /// Time passes for all. The supervisor enforces the deadline, whether the worker is alive, stopped or dead.
+    /// Time passes for all. The supervisor enforces the deadline, whether the worker is alive,
+    /// stopped or dead.
     fn tick(&self, state: &mut State) {
         let killed = KILL_AFTER_TICKS + self.longer;
         for session in state.sessions.iter_mut().filter(|session| session.live) {
@@ -425,7 +460,8 @@ impl Protocol {
         for machine in &mut state.machines {
             machine.contact = (machine.contact + 1).min(killed);
             machine.beat = match machine.beat {
-                // An older acknowledgement is left out, unless contact counts from its arrival: the worker has given up the stream.
+                // An older acknowledgement is left out, unless contact counts from its arrival: the
+                // worker has given up the stream.
                 HeartbeatAck::Confirmed(age, session)
                     if age + 1 < KILL_AFTER_TICKS || self.mutant == Mutant::NoSendTime =>
                 {
@@ -436,16 +472,20 @@ impl Protocol {
             if machine.contact < KILL_AFTER_TICKS {
                 continue;
             }
-            // The worker gives up the session at 10 s. Until then, only an acknowledgement could still happen.
+            // The worker gives up the session at 10 s. Until then, only an acknowledgement could
+            // still happen.
             machine.session = 0;
             let is_over = machine.contact == killed;
-            let kills = self.mutant != Mutant::NoKill && (is_over || self.mutant == Mutant::SessionLease);
+            let kills =
+                self.mutant != Mutant::NoKill && (is_over || self.mutant == Mutant::SessionLease);
             if kills {
                 machine.forgotten = 0;
                 state.needless_kill |= !is_over && machine.processes.contains(&Process::Alive);
             }
             for token in 0..ATTEMPTS_MAX {
-                if machine.processes[token] == Process::Coming || kills && machine.processes[token] == Process::Alive {
+                if machine.processes[token] == Process::Coming
+                    || kills && machine.processes[token] == Process::Alive
+                {
                     end_process(machine, token, false);
                 }
             }
@@ -453,7 +493,8 @@ impl Protocol {
     }
 }
 
-/// A process ends. Its supervisor keeps the result for a worker that is away, which writes `X` before it does anything else.
+/// A process ends. Its supervisor keeps the result for a worker that is away, which writes `X`
+/// before it does anything else.
 fn end_process(machine: &mut Machine, token: Token, well: bool) {
     machine.processes[token] = Process::None;
     machine.journal[token] = if well { Record::Succeeded } else { Record::Failed };

@@ -1,9 +1,10 @@
 //! State of the model: the replicated state, two workers and their clocks.
 //!
-//! The model has no network. Every message either states a committed fact (`Run`, `Granted`: any leader, even a deposed one, may send it at
-//! any time, in any order and repeatedly) or repeats what is on a worker's disk (`Completed`, `Nack`: the same). So a message may arrive at
-//! any time after its fact. That covers delay, duplication, reordering and resending; a lost message never arrives. Only acknowledgements
-//! age, so they are part of the state: see [`Beat`].
+//! The model has no network. Every message either states a committed fact (`Run`, `Granted`: any
+//! leader, even a deposed one, may send it at any time, in any order and repeatedly) or repeats
+//! what is on a worker's disk (`Completed`, `Nack`: the same). So a message may arrive at any time
+//! after its fact. That covers delay, duplication, reordering and resending; a lost message never
+//! arrives. Only acknowledgements age, so they are part of the state: see [`Beat`].
 
 /// Maximum number of attempts: enough for an old, a current and a next one.
 pub(crate) const ATTEMPTS_MAX: usize = 3;
@@ -62,10 +63,12 @@ pub(crate) enum Process {
     Alive,
 }
 
-/// Acknowledgement of a heartbeat or `Hello`, on its way back. One is enough: an older one confirms less contact than a newer one.
+/// Acknowledgement of a heartbeat or `Hello`, on its way back. One is enough: an older one confirms
+/// less contact than a newer one.
 ///
-/// A heartbeat is sent and confirmed in one step. Its delay on the way to the leader only makes the leader wait longer than the worker,
-/// which is safe. The way back is critical, and how contact is counted after it.
+/// A heartbeat is sent and confirmed in one step. Its delay on the way to the leader only makes the
+/// leader wait longer than the worker, which is safe. The way back is critical, and how contact is
+/// counted after it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub(crate) enum HeartbeatAck {
     #[default]
@@ -144,15 +147,17 @@ impl State {
 
     /// Returns the number of live processes on both machines.
     pub(crate) fn live_process_count(&self) -> usize {
-        let alive = |machine: &Machine| machine.processes.iter().filter(|process| **process == Process::Alive).count();
+        let alive = |machine: &Machine| {
+            machine.processes.iter().filter(|process| **process == Process::Alive).count()
+        };
         self.machines.iter().map(|machine| alive(machine) + usize::from(machine.forgotten)).sum()
     }
 
     /// Returns whether the session of an attempt is live.
     pub(crate) fn has_live_session(&self, token: Token) -> bool {
-        self.attempts[token]
-            .to
-            .is_some_and(|(worker, session)| self.sessions[worker].live && self.sessions[worker].opened == session)
+        self.attempts[token].to.is_some_and(|(worker, session)| {
+            self.sessions[worker].live && self.sessions[worker].opened == session
+        })
     }
 
     /// Returns the state with the workers swapped.

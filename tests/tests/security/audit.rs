@@ -1,17 +1,24 @@
-//! The audit log has a line for each change, and an exported copy shows whether lines are missing or were changed.
+//! The audit log has a line for each change, and an exported copy shows whether lines are missing
+//! or were changed.
 
-use crate::{SCENARIO_TIMEOUT, revoke, token};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::{Cluster, Plan, scenario};
 use sha2::{Digest, Sha256};
+
+use crate::{SCENARIO_TIMEOUT, revoke, token};
 
 /// Reads a part of the audit log from its beginning.
 pub(super) async fn lines(cluster: &Cluster, part: v1::AuditPart) -> Result<Vec<v1::AuditLine>> {
     let mut access = cluster.nodes[cluster.leader().await?].access_api();
     let (mut lines, mut from) = (Vec::new(), 0);
     loop {
-        let request = v1::AuditRequest { part: part.into(), from, limit: 1000, ..v1::AuditRequest::default() };
+        let request = v1::AuditRequest {
+            part: part.into(),
+            from,
+            limit: 1000,
+            ..v1::AuditRequest::default()
+        };
         let reply = access.audit(request).await.context("the audit log")?.into_inner();
         if reply.lines.is_empty() {
             return Ok(lines);
@@ -36,7 +43,9 @@ fn hash(line: &v1::AuditLine) -> Vec<u8> {
 
 /// Whether each line contains the hash of the one before it, and the numbers have no gap.
 fn is_complete(lines: &[v1::AuditLine]) -> bool {
-    lines.windows(2).all(|pair| pair[1].previous_sha256 == hash(&pair[0]) && pair[1].number == pair[0].number + 1)
+    lines.windows(2).all(|pair| {
+        pair[1].previous_sha256 == hash(&pair[0]) && pair[1].number == pair[0].number + 1
+    })
 }
 
 #[test]
@@ -53,11 +62,14 @@ fn missing_and_changed_audit_lines_are_noticed() {
 
         let tasks = lines(cluster, v1::AuditPart::Tasks).await?;
         let by = format!("token {}", user.id);
-        let own = |call: &str| tasks.iter().filter(|line| line.principal == by && line.call == call).count();
+        let own = |call: &str| {
+            tasks.iter().filter(|line| line.principal == by && line.call == call).count()
+        };
         ensure!(own("Submit") == 5 && own("Pause") == 5, "{tasks:#?}");
         ensure!(tasks.iter().all(|line| line.principal != by || line.name == "ann"), "{tasks:#?}");
         let of_cluster = lines(cluster, v1::AuditPart::Cluster).await?;
-        let revoked = |line: &&v1::AuditLine| line.call == "RevokeToken" && line.objects == [by.clone()];
+        let revoked =
+            |line: &&v1::AuditLine| line.call == "RevokeToken" && line.objects == [by.clone()];
         ensure!(of_cluster.iter().filter(revoked).count() == 1, "{of_cluster:#?}");
 
         for log in [tasks, of_cluster] {
@@ -84,7 +96,9 @@ fn logouts_do_not_push_the_changes_of_admins_out_of_the_log() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let viewer = token(cluster, "viewer", |_| {}).await?;
         cluster.client_as(&viewer)?.call(v1::LogoutRequest::default()).await?;
-        for (part, expected) in [(v1::AuditPart::Cluster, &[][..]), (v1::AuditPart::Tasks, &["Logout"])] {
+        for (part, expected) in
+            [(v1::AuditPart::Cluster, &[][..]), (v1::AuditPart::Tasks, &["Logout"])]
+        {
             let mut lines = lines(cluster, part).await?;
             lines.retain(|line| line.principal == format!("token {}", viewer.id));
             ensure!(lines.iter().map(|line| &line.call).eq(expected), "{part:?}: {lines:#?}");
@@ -106,7 +120,8 @@ fn each_backup_has_a_line_that_says_whether_it_has_the_key() {
         let said = |line: &v1::AuditLine| format!("{}: {}", line.name, line.objects.concat());
         let without = "admin: state without cluster key";
         ensure!(
-            backups.iter().map(said).collect::<Vec<_>>() == ["ann: state with cluster key", without, without],
+            backups.iter().map(said).collect::<Vec<_>>()
+                == ["ann: state with cluster key", without, without],
             "{backups:#?}"
         );
         ensure!(backups.iter().all(|line| !line.address.is_empty()), "{backups:#?}");

@@ -1,6 +1,8 @@
-//! A web page on the user's machine sends requests to a node. The browser may even know a token, and nothing comes of it.
+//! A web page on the user's machine sends requests to a node. The browser may even know a token,
+//! and nothing comes of it.
 
-use crate::{SCENARIO_TIMEOUT, check_no_tasks};
+use std::future::poll_fn;
+
 use anyhow::{Context, Result, ensure};
 use http_body_util::Full;
 use prost::Message;
@@ -9,11 +11,12 @@ use sched_proto::v1::scheduler_server::SERVICE_NAME;
 use sched_proto::{metadata, v1};
 use sched_tests::{Node, Plan, http, keys, scenario, tasks};
 use sched_trust::Token;
-use std::future::poll_fn;
 use tokio::net::TcpStream;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Uri};
 use tonic::codegen::{Bytes, Service};
+
+use crate::{SCENARIO_TIMEOUT, check_no_tasks};
 
 /// What a page can set, and the status that it gets.
 struct Case {
@@ -22,7 +25,11 @@ struct Case {
     status: u16,
 }
 
-const fn request_case(host: &'static str, headers: &'static [(&'static str, &'static str)], status: u16) -> Case {
+const fn request_case(
+    host: &'static str,
+    headers: &'static [(&'static str, &'static str)],
+    status: u16,
+) -> Case {
     Case { host, headers, status }
 }
 
@@ -34,17 +41,30 @@ const CASES: [Case; 12] = [
     request_case("localhost", &[("content-type", "application/json")], 415),
     request_case("localhost", &[("content-type", "application/grpc-web+proto")], 415),
     request_case("localhost", &[], 415),
-    request_case("localhost", &[("content-type", "text/plain"), ("origin", "https://evil.example")], 403),
+    request_case(
+        "localhost",
+        &[("content-type", "text/plain"), ("origin", "https://evil.example")],
+        403,
+    ),
     request_case("localhost", &[("content-type", "text/plain"), ("origin", "null")], 403),
-    request_case("localhost", &[("content-type", "application/grpc"), ("sec-fetch-site", "cross-site")], 403),
+    request_case(
+        "localhost",
+        &[("content-type", "application/grpc"), ("sec-fetch-site", "cross-site")],
+        403,
+    ),
     request_case("evil.example", &[("content-type", "text/plain")], 421),
     request_case("evil.example", &[("content-type", "application/grpc")], 421),
-    request_case("localhost", &[("content-type", "application/grpc"), ("origin", "https://evil.example")], 403),
+    request_case(
+        "localhost",
+        &[("content-type", "application/grpc"), ("origin", "https://evil.example")],
+        403,
+    ),
 ];
 
 /// Returns a call that would create a task.
 fn framed_submit_request() -> Vec<u8> {
-    let request = tasks::submit_request(tasks::task(Form::Now(v1::NowSchedule {}), tasks::sample(0, 0)));
+    let request =
+        tasks::submit_request(tasks::task(Form::Now(v1::NowSchedule {}), tasks::sample(0, 0)));
     let message = request.encode_to_vec();
     let mut framed = vec![0];
     framed.extend(u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes());
@@ -63,11 +83,16 @@ fn cross_site_requests_are_rejected() {
             let (secure, plain) = send_over_http1(node, admin, case).await?;
             ensure!(secure == case.status, "HTTP/1 to {}, {headers:?}: {secure}", case.host);
             // Without TLS, all that a page gets is a reason.
-            ensure!([200, 400].contains(&plain), "plain HTTP to {}, {headers:?}: {plain}", case.host);
+            ensure!(
+                [200, 400].contains(&plain),
+                "plain HTTP to {}, {headers:?}: {plain}",
+                case.host
+            );
         }
         check_no_tasks(cluster).await?;
         // The same bytes from a client that is not a browser create a task.
-        let client = request_case(metadata::CLUSTER_HOST, &[("content-type", "application/grpc")], 200);
+        let client =
+            request_case(metadata::CLUSTER_HOST, &[("content-type", "application/grpc")], 200);
         ensure!(send_over_http2(node, admin, &client).await? == client.status);
         let listed = cluster.json(&["list"]).await?;
         ensure!(listed.as_array().is_some_and(|tasks| tasks.len() == 1), "{listed}");
@@ -94,7 +119,11 @@ async fn send_over_http2(node: &Node, token: &Token, case: &Case) -> Result<u16>
 async fn send_over_http1(node: &Node, token: &Token, case: &Case) -> Result<(u16, u16)> {
     // HTTP/1 accepts no gRPC at all, so the content does not matter.
     let mut request = format!(
-        "POST /{SERVICE_NAME}/Submit HTTP/1.1\r\nHost: {}\r\nAuthorization: Bearer {}\r\nContent-Length: 0\r\nConnection: close\r\n",
+        "POST /{SERVICE_NAME}/Submit HTTP/1.1\r\n\
+         Host: {}\r\n\
+         Authorization: Bearer {}\r\n\
+         Content-Length: 0\r\n\
+         Connection: close\r\n",
         case.host,
         *token.to_text()
     );
@@ -116,19 +145,37 @@ const FORM_CONTENT_TYPE: &str = "content-type: application/x-www-form-urlencoded
 fn pages_require_login_and_forms_require_a_csrf_token() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, trusted) = (&cluster.nodes[0], cluster.keys.admin().cluster);
-        for path in ["/ui/now", "/ui/tasks/1", "/ui/runs/1:1", "/ui/cluster", "/ui/tasks/new", "/ui/find?q=x"] {
+        for path in [
+            "/ui/now",
+            "/ui/tasks/1",
+            "/ui/runs/1:1",
+            "/ui/cluster",
+            "/ui/tasks/new",
+            "/ui/find?q=x",
+        ] {
             let page = http::call(&node.client, None, trusted, ("GET", path), &[], "").await?;
             let login = page.header("location").unwrap_or_default();
             ensure!(page.status == 303 && login.contains("/login?to="), "{path}: {page:?}");
             let page = node.http(("GET", path), &[], "").await?;
-            ensure!(page.status != 401 && page.header("content-security-policy").is_some(), "{path}: {page:?}");
+            ensure!(
+                page.status != 401 && page.header("content-security-policy").is_some(),
+                "{path}: {page:?}"
+            );
         }
         for path in ["/ui/act", "/ui/tasks/new"] {
-            let refused =
-                http::call(&node.client, None, trusted, ("POST", path), &[FORM_CONTENT_TYPE], "do=start").await?;
+            let refused = http::call(
+                &node.client,
+                None,
+                trusted,
+                ("POST", path),
+                &[FORM_CONTENT_TYPE],
+                "do=start",
+            )
+            .await?;
             ensure!(refused.status == 401, "{path}: {refused:?}");
             // The token alone is not enough: a browser may send it for another site.
-            let refused = node.http(("POST", path), &[FORM_CONTENT_TYPE], "do=shutdown&sure=1").await?;
+            let refused =
+                node.http(("POST", path), &[FORM_CONTENT_TYPE], "do=shutdown&sure=1").await?;
             ensure!(refused.status == 403, "{path}: {refused:?}");
         }
         for path in ["/ui/events", "/ui/runs/1:1/output"] {

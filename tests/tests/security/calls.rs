@@ -1,6 +1,5 @@
 //! Each call of each service needs a valid token with the right role and namespace.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, allow_list, check_no_tasks, revoke, token};
 use anyhow::{Context, Result, ensure};
 use sched_core::access::Role;
 use sched_core::call::Call;
@@ -15,6 +14,8 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, allow_list, check_no_tasks, revoke, token};
+
 /// Files with the services of the client port.
 const FILES: [&str; 4] = ["scheduler.proto", "access.proto", "maintenance.proto", "worker.proto"];
 
@@ -26,7 +27,8 @@ fn paths() -> Result<Vec<String>> {
         let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
         let (mut package, mut service) = ("", "");
         for line in text.lines() {
-            let words: Vec<&str> = line.split([' ', '(', ';']).filter(|word| !word.is_empty()).collect();
+            let words: Vec<&str> =
+                line.split([' ', '(', ';']).filter(|word| !word.is_empty()).collect();
             match words[..] {
                 ["package", name, ..] => package = name,
                 ["service", name, ..] => service = name,
@@ -55,7 +57,8 @@ async fn call_with_empty_message(link: &Link, path: &str) -> Result<Code> {
 fn calls_without_a_valid_token_are_refused() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let admin = cluster.keys.admin();
-        let (revoked, expired) = (token(cluster, "admin", |_| {}).await?, create_expired_token(cluster).await?);
+        let (revoked, expired) =
+            (token(cluster, "admin", |_| {}).await?, create_expired_token(cluster).await?);
         revoke(cluster, &revoked).await?;
         let strange = ClusterKey::generate()?.admin_token();
         let cases = [
@@ -64,8 +67,14 @@ fn calls_without_a_valid_token_are_refused() {
             ("the scheme alone", Bearer::from_text("Bearer")?),
             ("another scheme", Bearer::from_text("Basic YWRtaW46YWRtaW4=")?),
             ("half a token", Bearer::from_text(&format!("Bearer {}", &admin.to_text()[..60]))?),
-            ("an id without its secret", Bearer::from(&Token::new(admin.cluster, 1, Secret::generate()?))),
-            ("a guessed admin token", Bearer::from(&Token::new(admin.cluster, 0, Secret::generate()?))),
+            (
+                "an id without its secret",
+                Bearer::from(&Token::new(admin.cluster, 1, Secret::generate()?)),
+            ),
+            (
+                "a guessed admin token",
+                Bearer::from(&Token::new(admin.cluster, 0, Secret::generate()?)),
+            ),
             ("the admin token of another cluster", Bearer::from(&strange)),
             ("a revoked one", Bearer::from(&revoked)),
             ("an expired one", Bearer::from(&expired)),
@@ -101,11 +110,15 @@ async fn create_expired_token(cluster: &Cluster) -> Result<Token> {
 
 /// Without a token, the client port has only three pages.
 async fn check_public_pages(node: &Node, admin: &Token) -> Result<()> {
-    for (path, expected) in [("/livez", 200), ("/readyz", 200), ("/trust", 200), ("/metrics", 400), ("/", 400)] {
+    for (path, expected) in
+        [("/livez", 200), ("/readyz", 200), ("/trust", 200), ("/metrics", 400), ("/", 400)]
+    {
         let (status, body) = http::get(&node.client, path).await?;
         ensure!(status == expected, "{path} without TLS: {status} {body}");
     }
-    let request = format!("GET /metrics HTTP/1.1\r\nHost: {CLUSTER_TLS_SERVER_NAME}\r\nConnection: close\r\n\r\n");
+    let request = format!(
+        "GET /metrics HTTP/1.1\r\nHost: {CLUSTER_TLS_SERVER_NAME}\r\nConnection: close\r\n\r\n"
+    );
     let stream = http::connect(&node.client, admin.cluster).await?;
     let (status, body) = http::parse(&http::send(stream, &request).await?)?;
     ensure!(status == 401 && !body.contains("sched_tasks"), "{status} {body}");
@@ -117,14 +130,23 @@ async fn check_public_pages(node: &Node, admin: &Token) -> Result<()> {
 #[test]
 fn token_role_limits_the_permitted_calls() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        for role in [Role::Viewer, Role::Runner, Role::Submitter, Role::Operator, Role::Worker, Role::App, Role::Node] {
+        for role in [
+            Role::Viewer,
+            Role::Runner,
+            Role::Submitter,
+            Role::Operator,
+            Role::Worker,
+            Role::App,
+            Role::Node,
+        ] {
             for is_limited in [false, true] {
                 if role == Role::Node && is_limited {
                     continue;
                 }
                 let token = token(cluster, role.as_str(), |request| {
                     request.namespaces = is_limited.then(|| allow_list(&["shop"])).flatten();
-                    request.tasks = allow_list(&["reindex"]).filter(|_| is_limited && role == Role::Runner);
+                    request.tasks =
+                        allow_list(&["reindex"]).filter(|_| is_limited && role == Role::Runner);
                     request.uses = (role == Role::Node).then_some(1);
                 })
                 .await?;
@@ -137,11 +159,15 @@ fn token_role_limits_the_permitted_calls() {
                     let code = call_with_empty_message(&link, &path).await?;
                     let is_right = match code {
                         Code::Unauthenticated => false,
-                        // An empty message means the namespace `default`, to which a limited token has no access.
+                        // An empty message means the namespace `default`, to which a limited token
+                        // has no access.
                         Code::PermissionDenied => !may || is_limited,
                         _ => may,
                     };
-                    ensure!(is_right, "{path} as {role}, limited to a namespace: {is_limited}: {code:?}");
+                    ensure!(
+                        is_right,
+                        "{path} as {role}, limited to a namespace: {is_limited}: {code:?}"
+                    );
                 }
             }
         }
@@ -155,11 +181,15 @@ fn tasks_of_other_namespaces_look_like_missing_ones() {
         let line = ["--name", "hidden", "--sample", "ok"];
         let hidden = cluster.enqueue(&line).await?;
         cluster.cli_ok(&["wait", &hidden.to_string()]).await?;
-        let token = token(cluster, "operator", |request| request.namespaces = allow_list(&["shop"])).await?;
+        let token =
+            token(cluster, "operator", |request| request.namespaces = allow_list(&["shop"]))
+                .await?;
         for node in &cluster.nodes {
             let mut api = SchedulerClient::new(node.dial(&token)?);
-            let (found, missing) =
-                (collect_refusal_messages(&mut api, hidden).await?, collect_refusal_messages(&mut api, 4711).await?);
+            let (found, missing) = (
+                collect_refusal_messages(&mut api, hidden).await?,
+                collect_refusal_messages(&mut api, 4711).await?,
+            );
             ensure!(found == missing, "{found:?} and {missing:?}");
             let listed = api.list_tasks(v1::ListTasksRequest::default()).await?.into_inner();
             ensure!(listed.tasks.is_empty(), "{listed:?}");
@@ -173,8 +203,12 @@ fn tasks_of_other_namespaces_look_like_missing_ones() {
     });
 }
 
-/// Uses a task and its run in every way, and returns the reasons for the refusals without their numbers.
-pub(crate) async fn collect_refusal_messages(api: &mut SchedulerClient<Link>, id: u64) -> Result<Vec<String>> {
+/// Uses a task and its run in every way, and returns the reasons for the refusals without their
+/// numbers.
+pub(crate) async fn collect_refusal_messages(
+    api: &mut SchedulerClient<Link>,
+    id: u64,
+) -> Result<Vec<String>> {
     let by = Some(v1::task_ref::By::Id(id));
     let task = Some(v1::TaskRef { by });
     let run = Some(v1::RunId { task: id, number: 1 });
@@ -183,8 +217,13 @@ pub(crate) async fn collect_refusal_messages(api: &mut SchedulerClient<Link>, id
     let trigger = v1::TriggerRequest { request: request(), task: task.clone(), params: Vec::new() };
     let cancel = v1::CancelRequest { request: request(), run };
     let retry = v1::RetryRequest { request: request(), run, from: None };
-    let answer =
-        v1::AnswerRequest { request: request(), run, name: "a".into(), value_json: "1".into(), ..Default::default() };
+    let answer = v1::AnswerRequest {
+        request: request(),
+        run,
+        name: "a".into(),
+        value_json: "1".into(),
+        ..Default::default()
+    };
     let logs = v1::LogsRequest { run, ..v1::LogsRequest::default() };
     let outcomes = [
         api.get_task(v1::GetTaskRequest { task }).await.map(drop),

@@ -1,14 +1,16 @@
 //! Wrong clocks lock no user out, and no token expires early or late.
 
-use crate::{EVENT_TIMEOUT, token};
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_tests::chaos::shim::{self, Shim};
 use sched_tests::{Cluster, Plan, Site, eventually, ports, scenario};
 use sched_trust::Token;
-use std::time::Duration;
 use tonic::Code;
+
+use crate::{EVENT_TIMEOUT, token};
 
 const DAY_MS: i64 = 86_400_000;
 const YEAR_MS: i64 = 365 * DAY_MS;
@@ -34,7 +36,10 @@ fn cluster_serves_requests_with_clocks_thirty_years_off() {
 fn tokens_expire_by_the_time_of_the_cluster() {
     scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
         let clocks = start(cluster, 0).await?;
-        let short = token(cluster, "viewer", |request| request.lifetime_ms = Some(90 * DAY_MS.unsigned_abs())).await?;
+        let short = token(cluster, "viewer", |request| {
+            request.lifetime_ms = Some(90 * DAY_MS.unsigned_abs())
+        })
+        .await?;
         let endless = token(cluster, "viewer", |_| {}).await?;
 
         // The leader's clock jumps, and its machine restarts with it.
@@ -79,7 +84,8 @@ async fn start(cluster: &mut Cluster, off_ms: i64) -> Result<Vec<Shim>> {
     for (node, ports) in ports::free(6)?.chunks(2).enumerate() {
         let clock = Shim::new(cluster.file(&format!("clock-{node}")))?;
         clock.set_clock(off_ms)?;
-        let mut site = Site::new(format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
+        let mut site =
+            Site::new(format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
         site.environment = clock.environment(&library);
         sites.push(site);
         clocks.push(clock);

@@ -1,18 +1,20 @@
 //! Commands have no access to the node that starts them, nor to commands of other namespaces.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, is_root};
-use anyhow::{Context, Result, ensure};
-use sched_tests::{Cluster, Plan, Site, ports, scenario};
-use sched_trust::paths;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+use sched_tests::{Cluster, Plan, Site, ports, scenario};
+use sched_trust::paths;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, is_root};
+
 /// Tries a command without showing its output.
-const TRY_SHELL_FUNCTION: &str =
-    "try() { what=$1; shift; if \"$@\" >/dev/null 2>&1; then echo \"$what works\"; else echo \"$what fails\"; fi; }";
+const TRY_SHELL_FUNCTION: &str = "try() { what=$1; shift; if \"$@\" >/dev/null 2>&1; then echo \
+                                  \"$what works\"; else echo \"$what fails\"; fi; }";
 
 #[test]
 fn commands_cannot_access_keys_or_other_namespaces() {
@@ -23,7 +25,8 @@ fn commands_cannot_access_keys_or_other_namespaces() {
         start(cluster).await?;
         let data = cluster.nodes[0].data.clone();
         // The process stays, so that others can try to touch it.
-        let waiting = ["--namespace", "shop", "--", "/bin/sh", "-c", "echo $$ > pid; exec sleep 600"];
+        let waiting =
+            ["--namespace", "shop", "--", "/bin/sh", "-c", "echo $$ > pid; exec sleep 600"];
         let waiting = cluster.enqueue(&waiting).await?.to_string();
         let private = "echo private > file; until [ -s pid ]; do sleep 0.05; done; cat pid; pwd";
         let shop = run(cluster, "shop", private).await?;
@@ -55,14 +58,18 @@ fn commands_cannot_access_keys_or_other_namespaces() {
                 format!("try processors-{pid} taskset -p 1 {pid}"),
             ]);
         }
-        let said = run(cluster, "default", &format!("{TRY_SHELL_FUNCTION}\n{}", attempts.join("\n"))).await?;
+        let said =
+            run(cluster, "default", &format!("{TRY_SHELL_FUNCTION}\n{}", attempts.join("\n")))
+                .await?;
         ensure!(!said.contains("works"), "{said}");
         ensure!(said.matches("fails").count() == attempts.len(), "{said}");
 
         cluster.cli_ok(&["cancel", &waiting]).await?;
 
-        // The same tools work on the command's own process, and its folder can be named by its path.
-        let own = "prlimit --pid $$ --core=0:0 && renice -n 19 -p $$ && ionice -c 3 -p $$ && taskset -p $(taskset -p $$ | cut -d: -f2) $$";
+        // The same tools work on the command's own process, and its folder can be named by its
+        // path.
+        let own = "prlimit --pid $$ --core=0:0 && renice -n 19 -p $$ && ionice -c 3 -p $$ && \
+                   taskset -p $(taskset -p $$ | cut -d: -f2) $$";
         let script = format!("({own}) > /dev/null && umask > $HOME/file && cat file > /dev/stdout");
         let said = run(cluster, "default", &script).await?;
         ensure!(said == "0077\n", "{said}");
@@ -75,7 +82,9 @@ async fn start(cluster: &mut Cluster) -> Result<()> {
     let ports = ports::free(2)?;
     let site = Site::new(format!("0.0.0.0:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
     let advertised = format!("127.0.0.1:{}", ports[0]);
-    cluster.add_initial_nodes(Plan::nodes(1).with_sites(vec![site]).with_option("--advertise", &advertised))?;
+    cluster.add_initial_nodes(
+        Plan::nodes(1).with_sites(vec![site]).with_option("--advertise", &advertised),
+    )?;
     cluster.start_and_wait(0).await
 }
 
@@ -90,8 +99,9 @@ async fn run(cluster: &Cluster, namespace: &str, script: &str) -> Result<String>
 #[test]
 fn commands_that_do_not_start_block_no_other_namespace_and_keep_their_time_limit() {
     /// Holds a lease on a file, so that the kernel lets each start of it wait for 45 s.
-    const HOLD: &str = "import fcntl, signal, sys; signal.signal(signal.SIGIO, signal.SIG_IGN); file = open(sys.argv[1]); \
-                        fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK); print(flush=True); sys.stdin.read()";
+    const HOLD: &str = "import fcntl, signal, sys; signal.signal(signal.SIGIO, signal.SIG_IGN); \
+                        file = open(sys.argv[1]); fcntl.fcntl(file, fcntl.F_SETLEASE, \
+                        fcntl.F_WRLCK); print(flush=True); sys.stdin.read()";
     scenario(Plan::nodes(1).with_arg("--slots=1000"), SCENARIO_TIMEOUT, async |cluster| {
         let script = tempfile::NamedTempFile::new()?.into_temp_path();
         std::fs::set_permissions(&script, Permissions::from_mode(0o755))?;
@@ -105,7 +115,8 @@ fn commands_that_do_not_start_block_no_other_namespace_and_keep_their_time_limit
         holder.stdout.take().context("its output")?.read_u8().await?;
         // As many as a worker starts at once.
         for _ in 0..2 * std::thread::available_parallelism()?.get() {
-            let id = cluster.enqueue(&["--namespace", "shop", "--", &script.to_string_lossy()]).await?;
+            let id =
+                cluster.enqueue(&["--namespace", "shop", "--", &script.to_string_lossy()]).await?;
             cluster.wait_for_state(&format!("{id}:1"), "RUNNING", EVENT_TIMEOUT).await?;
         }
         let id = cluster.enqueue(&["--namespace", "bank", "--", "true"]).await?;
@@ -121,10 +132,12 @@ fn commands_that_do_not_start_block_no_other_namespace_and_keep_their_time_limit
 #[test]
 fn command_that_holds_the_lock_of_its_output_ends_at_its_time_limit() {
     /// Fills the pipe, and then waits for a socket in a call that keeps the pipe's lock.
-    const HOLD: &str = "import fcntl, os, socket; fcntl.fcntl(1, fcntl.F_SETPIPE_SZ, 1 << 20); ends = socket.socketpair(); \
-                        os.write(1, b'.' * 900000); os.splice(ends[0].fileno(), 1, 1)";
+    const HOLD: &str = "import fcntl, os, socket; fcntl.fcntl(1, fcntl.F_SETPIPE_SZ, 1 << 20); \
+                        ends = socket.socketpair(); os.write(1, b'.' * 900000); \
+                        os.splice(ends[0].fileno(), 1, 1)";
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let id = cluster.enqueue(&["--time-limit=2s", "--", "/usr/bin/python3", "-c", HOLD]).await?;
+        let id =
+            cluster.enqueue(&["--time-limit=2s", "--", "/usr/bin/python3", "-c", HOLD]).await?;
         let run = cluster.wait_for_state(&format!("{id}:1"), "FAILED", 3 * EVENT_TIMEOUT).await?;
         ensure!(run.to_string().contains("time limit"), "{run}");
         Ok(())
@@ -149,7 +162,9 @@ fn command_writes_only_its_own_steps_and_gathers_only_tasks_that_allow_it() {
         cluster.wait_for_state(&attack, "FAILED", EVENT_TIMEOUT).await?;
         let said = cluster.cli_ok(&["logs", &attack]).await?;
         ensure!(
-            ["has not issued the ticket", "own step", "subtask-of"].iter().all(|part| said.contains(part)),
+            ["has not issued the ticket", "own step", "subtask-of"]
+                .iter()
+                .all(|part| said.contains(part)),
             "{said}"
         );
         ensure!(!is_root() || said.contains("key is closed"), "{said}");

@@ -1,14 +1,17 @@
-//! Users write crontabs, and must not choose as whom an import runs them. `tests/import/owners.sh` compares the rules with real crons.
+//! Users write crontabs, and must not choose as whom an import runs them. `tests/import/owners.sh`
+//! compares the rules with real crons.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, is_root, words};
-use anyhow::{Context, Result, ensure};
-use sched_tests::cli::{self, CliOutput};
-use sched_tests::{Cluster, Plan, scenario};
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, lchown, symlink};
 use std::path::PathBuf;
 use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+use sched_tests::cli::{self, CliOutput};
+use sched_tests::{Cluster, Plan, scenario};
 use tokio::io::AsyncReadExt as _;
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, is_root, words};
 
 const NOBODY: u32 = 65_534;
 const TAKE_OVER: &str = "import crontab --from cronie --tz UTC --require host=web1 --take-over";
@@ -32,7 +35,8 @@ async fn run_on_machine(cluster: &Cluster, line: &str) -> Result<CliOutput> {
 async fn planned_users(cluster: &Cluster, arguments: &str) -> Result<Vec<String>> {
     let line = format!("import crontab --tz UTC -o json {arguments}");
     let tasks = run_on_machine(cluster, &line).await?.json()?;
-    let user = |task: &serde_json::Value| task["action"]["user"].as_str().unwrap_or("none").to_owned();
+    let user =
+        |task: &serde_json::Value| task["action"]["user"].as_str().unwrap_or("none").to_owned();
     Ok(tasks.as_array().context("a list")?.iter().map(user).collect())
 }
 
@@ -52,11 +56,14 @@ fn machine_plan() -> Plan {
 fn crontab_of_a_user_cannot_name_root() {
     scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
         for folder in ["var/spool/cron", "var/spool/cron/tabs"] {
-            let path = write(cluster, &format!("{folder}/nobody"), 0o600, b"@yearly root id -un\n")?;
+            let path =
+                write(cluster, &format!("{folder}/nobody"), 0o600, b"@yearly root id -un\n")?;
             let users = planned_users(cluster, "--from cronie").await?;
             ensure!(users == ["nobody"], "{folder}: {users:?}");
             for flag in ["--system", "--user=root"] {
-                let said = run_on_machine(cluster, &format!("{TAKE_OVER} {} {flag}", path.display())).await?;
+                let said =
+                    run_on_machine(cluster, &format!("{TAKE_OVER} {} {flag}", path.display()))
+                        .await?;
                 said.expect_failure(2, &["cannot be used with"])?;
             }
             fs::remove_file(path)?;
@@ -80,7 +87,9 @@ fn crontab_with_a_wrong_owner_or_mode_is_skipped_in_every_dialect() {
             let of_root = write(cluster, "var/spool/cron/crontabs/root", 0o600, b"@yearly true\n")?;
             [of_system, of_root].iter().try_for_each(|path| chown(path, Some(NOBODY), None))?;
         }
-        for (dialect, expected) in [("cronie", &["daemon"][..]), ("debian", &["daemon"]), ("busybox", &["bin"])] {
+        for (dialect, expected) in
+            [("cronie", &["daemon"][..]), ("debian", &["daemon"]), ("busybox", &["bin"])]
+        {
             let users = planned_users(cluster, &format!("--from {dialect}")).await?;
             ensure!(users == expected, "{dialect}: {users:?}");
         }
@@ -97,8 +106,10 @@ fn crontab_of_an_unusual_name_runs_as_that_user_or_not_at_all() {
             ("anacrontab", &["anacrontab"]),
             ("0", &[]),
         ] {
-            let path = write(cluster, &format!("copy/crontabs/{name}"), 0o600, b"1 1 1 1 * id -un\n")?;
-            let users = planned_users(cluster, &format!("--from debian {}", path.display())).await?;
+            let path =
+                write(cluster, &format!("copy/crontabs/{name}"), 0o600, b"1 1 1 1 * id -un\n")?;
+            let users =
+                planned_users(cluster, &format!("--from debian {}", path.display())).await?;
             ensure!(users == expected, "{name}: {users:?}");
         }
         Ok(())
@@ -109,7 +120,9 @@ fn crontab_of_an_unusual_name_runs_as_that_user_or_not_at_all() {
 fn bytes_in_one_crontab_stop_neither_take_over_nor_undo() {
     scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
         let user = allow_a_user(cluster).await?;
-        let lines = &b"@yearly true  \n@monthly true\nA={param:X}\n@yearly false\nA=(hidden)\n@yearly id\n"[..];
+        let lines =
+            &b"@yearly true  \n@monthly true\nA={param:X}\n@yearly false\nA=(hidden)\n@yearly id\n"
+                [..];
         let crontab = write(cluster, &format!("var/spool/cron/{user}"), 0o600, lines)?;
         let mode = fs::metadata(&crontab)?.mode();
         write(cluster, "var/spool/cron/nobody", 0o600, b"# \0\n@yearly true\n")?;
@@ -117,13 +130,18 @@ fn bytes_in_one_crontab_stop_neither_take_over_nor_undo() {
 
         let plan = run_on_machine(cluster, TAKE_OVER).await?.expect_success()?;
         ensure!(
-            plan.contains("taken over") && plan.contains("has a zero byte") && plan.contains("too large"),
+            plan.contains("taken over")
+                && plan.contains("has a zero byte")
+                && plan.contains("too large"),
             "{plan}"
         );
         let comment = &b"# caf\xe9\n"[..];
         fs::write(&crontab, [comment, &fs::read(&crontab)?].concat())?;
         run_on_machine(cluster, "import undo").await?.expect_success()?;
-        ensure!(fs::read(&crontab)? == [comment, lines].concat() && fs::metadata(&crontab)?.mode() == mode);
+        ensure!(
+            fs::read(&crontab)? == [comment, lines].concat()
+                && fs::metadata(&crontab)?.mode() == mode
+        );
         Ok(())
     });
 }
@@ -136,7 +154,8 @@ fn crontab_of_one_user_keeps_no_other_from_being_taken_over() {
         let crontab = write(cluster, &spool, 0o600, line)?;
         run_on_machine(cluster, TAKE_OVER).await?.expect_success()?;
 
-        // One user repeats a line that is taken over, one is not allowed, and one has more variables with each job.
+        // One user repeats a line that is taken over, one is not allowed, and one has more
+        // variables with each job.
         write(cluster, &spool, 0o600, &[&fs::read(&crontab)?[..], line].concat())?;
         write(cluster, "var/spool/cron/nobody", 0o600, line)?;
         let growing: String = (0..900).map(|n| format!("V{n}=x\n@yearly true\n")).collect();
@@ -165,8 +184,11 @@ fn crontab_that_changes_during_a_take_over_stays_alone() {
         let mut take_over = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         take_over.stdout.as_mut().context("its output")?.read_u8().await?;
         fs::write(&crontab, "@yearly other\n")?;
-        let mut worker =
-            sched_tests::worker::Worker::new(cluster, "web2", &["--labels=host=web2", "--allow-users", &user]);
+        let mut worker = sched_tests::worker::Worker::new(
+            cluster,
+            "web2",
+            &["--labels=host=web2", "--allow-users", &user],
+        );
         worker.start(cluster)?;
         let said = String::from_utf8(take_over.wait_with_output().await?.stderr)?;
         ensure!(said.contains("has changed meanwhile"), "{said}");
@@ -179,7 +201,8 @@ fn crontab_that_changes_during_a_take_over_stays_alone() {
 #[test]
 fn files_in_the_home_of_a_user_choose_no_other_user_and_show_no_other_file() {
     scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
-        let (timer, service) = (&b"[Timer]\nOnCalendar=yearly\n"[..], &b"[Service]\nExecStart=/bin/id\n"[..]);
+        let (timer, service) =
+            (&b"[Timer]\nOnCalendar=yearly\n"[..], &b"[Service]\nExecStart=/bin/id\n"[..]);
         let private = write(cluster, "private.conf", 0o600, b"[Service]\nEnvironment=A=canary\n")?;
         write(cluster, "home/bob/.config/systemd/user/b.timer", 0o644, timer)?;
         write(cluster, "home/bob/.config/systemd/user/b.service", 0o644, service)?;
@@ -203,13 +226,16 @@ fn files_in_the_home_of_a_user_choose_no_other_user_and_show_no_other_file() {
         let ann = cluster.file("machine/home/ann");
         symlink(private, ann.join(".config/systemd/user/a.service.d/link.conf"))?;
         symlink(ann.join("cron.d"), ann.join("crontab.txt"))?;
-        let spool = write(cluster, "var/spool/cron/crontabs/root", 0o600, b"@yearly echo canary\n")?;
+        let spool =
+            write(cluster, "var/spool/cron/crontabs/root", 0o600, b"@yearly echo canary\n")?;
         symlink(spool.parent().context("a folder")?, ann.join("cron"))?;
 
         let check = async |arguments: &str, part: &str| {
             let arguments = arguments.replace("UNITS", ".config/systemd/user");
-            let arguments = arguments.replace("HOME", &cluster.file("machine/home").to_string_lossy());
-            let said = run_on_machine(cluster, &format!("import {arguments} --tz UTC -o json")).await?;
+            let arguments =
+                arguments.replace("HOME", &cluster.file("machine/home").to_string_lossy());
+            let said =
+                run_on_machine(cluster, &format!("import {arguments} --tz UTC -o json")).await?;
             let is_leaked = |part: &&str| said.stdout.contains(part);
             ensure!(!["\"root\"", "canary", "by-ann"].iter().any(is_leaked), "{said}");
             ensure!(said.to_string().contains(part), "{said}");
@@ -225,7 +251,8 @@ fn files_in_the_home_of_a_user_choose_no_other_user_and_show_no_other_file() {
             check("crontab HOME/ann/crontab.txt --from debian", "--user").await?;
             check("crontab HOME/ann/cron --from debian --user ann", "may be private").await?;
             if is_root() {
-                (files.iter().chain([&ann])).try_for_each(|path| lchown(path, Some(NOBODY), None))?;
+                (files.iter().chain([&ann]))
+                    .try_for_each(|path| lchown(path, Some(NOBODY), None))?;
             }
         }
         Ok(())
@@ -238,7 +265,9 @@ fn jobs_are_not_bound_to_a_host_name_that_two_machines_have() {
     scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
         let line = format!("@yearly {} true\n", allow_a_user(cluster).await?);
         write(cluster, "etc/cron.d/app", 0o644, line.as_bytes())?;
-        let are_two = |workers: &serde_json::Value| workers.as_array().is_some_and(|workers| workers.len() == 2);
+        let are_two = |workers: &serde_json::Value| {
+            workers.as_array().is_some_and(|workers| workers.len() == 2)
+        };
         cluster.wait_for_json("two workers", &["workers"], EVENT_TIMEOUT, are_two).await?;
         let said = run_on_machine(cluster, &format!("{TAKE_OVER} -o json")).await?;
         said.expect_failure(1, &["all have host=web1", "Nothing has changed"]).map(drop)
@@ -256,7 +285,10 @@ fn jobs_are_not_bound_to_another_machine_with_the_same_host_name() {
         // The take-over sees other files than the worker.
         let mut command = tokio::process::Command::new("unshare");
         command.args(["--mount", "sh", "-c", "mount -t tmpfs other /run && exec \"$0\" \"$@\""]);
-        command.arg(sched_tests::binaries::path("schedcli")?).args(words(TAKE_OVER)).arg("--output=json");
+        command
+            .arg(sched_tests::binaries::path("schedcli")?)
+            .args(words(TAKE_OVER))
+            .arg("--output=json");
         cluster.keys.set_credentials(&mut command);
         command.env("SCHED_ENDPOINT", &cluster.nodes[0].client);
         command.env("SCHED_IMPORT_ROOT", cluster.file("machine"));
@@ -271,9 +303,16 @@ fn jobs_are_not_bound_to_another_machine_with_the_same_host_name() {
 fn invalid_crontab_of_a_user_keeps_its_tasks_and_stops_no_pruning() {
     scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
         let user = allow_a_user(cluster).await?;
-        for (of_user, program) in [("@yearly kept\n", "first"), ("\0", "second"), ("0 25 * * * typo\n", "third")] {
+        for (of_user, program) in
+            [("@yearly kept\n", "first"), ("\0", "second"), ("0 25 * * * typo\n", "third")]
+        {
             write(cluster, &format!("var/spool/cron/{user}"), 0o600, of_user.as_bytes())?;
-            write(cluster, "etc/cron.d/app", 0o644, format!("@yearly {user} {program}\n").as_bytes())?;
+            write(
+                cluster,
+                "etc/cron.d/app",
+                0o644,
+                format!("@yearly {user} {program}\n").as_bytes(),
+            )?;
             let line = "import crontab --from cronie --tz UTC --apply --prune";
             run_on_machine(cluster, line).await?.expect_success()?;
             let tasks = cluster.json(&["export"]).await?;

@@ -1,9 +1,10 @@
 //! Join tokens admit one node each, and only for their hour.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, token};
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Plan, eventually, scenario};
 use sched_trust::{ClusterKey, Token, paths};
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, token};
 
 #[test]
 fn a_join_token_admits_one_node() {
@@ -14,7 +15,8 @@ fn a_join_token_admits_one_node() {
             cluster.start(index)?;
         }
         let refused = eventually("one of the two is refused", EVENT_TIMEOUT, async || {
-            let refused = two.into_iter().find(|index| log_contains(cluster, *index, "already used"));
+            let refused =
+                two.into_iter().find(|index| log_contains(cluster, *index, "already used"));
             refused.context("neither says that the token was used")
         })
         .await?;
@@ -24,8 +26,8 @@ fn a_join_token_admits_one_node() {
             Ok(())
         })
         .await?;
-        let key =
-            ClusterKey::read(&paths::cluster_key_path(&cluster.nodes[joined].data))?.context("its cluster key")?;
+        let key = ClusterKey::read(&paths::cluster_key_path(&cluster.nodes[joined].data))?
+            .context("its cluster key")?;
         ensure!(key.fingerprint() == cluster.keys.admin().cluster, "it has another key");
         let none = ClusterKey::read(&paths::cluster_key_path(&cluster.nodes[refused].data))?;
         ensure!(none.is_none(), "the refused node got the cluster key");

@@ -1,19 +1,23 @@
 //! Key files that others could have read or placed, and a node that has lost its key.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, symlink};
+
 use anyhow::{Context, ensure};
 use sched_tests::keys::Keys;
 use sched_tests::{Plan, scenario};
 use sched_trust::{ClusterKey, paths};
-use std::fs::{self, Permissions};
-use std::os::unix::fs::{PermissionsExt, symlink};
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT};
 
 #[test]
 fn key_files_that_others_can_read_are_refused() {
     scenario(Plan::nodes(1).not_started(), SCENARIO_TIMEOUT, async |cluster| {
         let key = cluster.keys.file()?;
         fs::set_permissions(&key, Permissions::from_mode(0o644))?;
-        cluster.expect_start_failure(0, &["cluster.key", "other users have access", "chmod 600"]).await?;
+        cluster
+            .expect_start_failure(0, &["cluster.key", "other users have access", "chmod 600"])
+            .await?;
         fs::set_permissions(&key, Permissions::from_mode(0o600))?;
         // Keys in a folder of someone else.
         let data = cluster.nodes[0].data.clone();

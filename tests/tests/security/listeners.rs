@@ -1,6 +1,9 @@
-//! Attackers between client and node, or at the address of a stopped one, learn no token. Forged metadata has no effect.
+//! Attackers between client and node, or at the address of a stopped one, learn no token. Forged
+//! metadata has no effect.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, token};
+use std::io::ErrorKind;
+use std::sync::Arc;
+
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use sched_proto::v1::schedule::Form;
@@ -8,13 +11,14 @@ use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::{metadata, v1};
 use sched_tests::{Plan, cli, eventually, scenario, tasks};
 use sched_trust::{ClusterKey, NodeKey, ServerTls, Token};
-use std::io::ErrorKind;
-use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tonic::Request;
 
-/// Type of the TLS records that contain data. Clients send them only after they have verified the server.
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, token};
+
+/// Type of the TLS records that contain data. Clients send them only after they have verified the
+/// server.
 const APPLICATION_DATA: u8 = 23;
 
 /// What an attacker answers.
@@ -86,7 +90,8 @@ async fn listen(mut stream: TcpStream, answer: Answer, bytes: &mut Vec<u8>) -> s
 }
 
 async fn relay(client: TcpStream, node: TcpStream, bytes: &mut Vec<u8>) -> std::io::Result<()> {
-    let ((mut from_client, mut to_client), (mut from_node, mut to_node)) = (client.into_split(), node.into_split());
+    let ((mut from_client, mut to_client), (mut from_node, mut to_node)) =
+        (client.into_split(), node.into_split());
     let there = async {
         let mut chunk = vec![0; 16 * 1024];
         loop {
@@ -133,7 +138,9 @@ fn client_sends_no_token_to_untrusted_servers() {
         let token = token(cluster, "submitter", |_| {}).await?;
         let other = ClusterKey::generate()?.issue_node_certificate(&NodeKey::generate()?, 1)?;
         let certificate = Answer::Certificate(ServerTls::new(&other)?);
-        for (answer, is_plain) in [(Answer::Silence, true), (Answer::Plain, true), (certificate, false)] {
+        for (answer, is_plain) in
+            [(Answer::Silence, true), (Answer::Plain, true), (certificate, false)]
+        {
             let attacker = Eavesdropper::start(answer).await?;
             let ran = status(&token, &attacker.address).await?;
             ensure!(ran.code != cli::SUCCESS, "{ran}");
@@ -167,13 +174,18 @@ fn client_ignores_redirect_to_an_untrusted_server() {
         let other = ClusterKey::generate()?.issue_node_certificate(&NodeKey::generate()?, 1)?;
         let attacker = Eavesdropper::start(Answer::Certificate(ServerTls::new(&other)?)).await?;
         cluster.add_initial_nodes(
-            Plan::nodes(1).with_option("--slots", "0").with_option("--advertise", &attacker.address),
+            Plan::nodes(1)
+                .with_option("--slots", "0")
+                .with_option("--advertise", &attacker.address),
         )?;
         cluster.start_and_wait(0).await?;
         let client = cluster.client()?;
         for _ in 0..3 {
             let task = tasks::task(Form::Manual(v1::ManualSchedule {}), tasks::sample(0, 0));
-            client.submit(tasks::submission(task)?).await.context("the address that was given still works")?;
+            client
+                .submit(tasks::submission(task)?)
+                .await
+                .context("the address that was given still works")?;
         }
         let heard = attacker.captured_bytes();
         ensure!(heard.iter().all(Vec::is_empty), "{heard:?}");

@@ -1,7 +1,8 @@
 //! Attacks on real clusters. docs/reference/security.md says what each must achieve: nothing.
 //!
-//! Attackers here have what the threat model gives them: the network, a browser, a token without rights, a worker or a task. The tests give
-//! them an admin's rights wherever something else must stop them.
+//! Attackers here have what the threat model gives them: the network, a browser, a token without
+//! rights, a worker or a task. The tests give them an admin's rights wherever something else must
+//! stop them.
 //!
 //! Tier: ci, with commands.
 
@@ -30,12 +31,13 @@ mod users;
 mod webhooks;
 mod workers;
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::load::hostile::token;
 use sched_tests::{Cluster, tasks};
 use sched_trust::Token;
-use std::time::Duration;
 
 /// Default timeout of a scenario.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(120);
@@ -44,7 +46,8 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn revoke(cluster: &Cluster, token: &Token) -> Result<()> {
     let leader = &cluster.nodes[cluster.leader().await?];
-    let request = v1::RevokeTokenRequest { request: Some(tasks::caller_request_key()), id: token.id };
+    let request =
+        v1::RevokeTokenRequest { request: Some(tasks::caller_request_key()), id: token.id };
     let revoked = leader.access_api().revoke_token(request).await;
     revoked.context("revoking a token").map(drop)
 }
@@ -78,7 +81,8 @@ async fn token_in(cluster: &Cluster, role: &str, namespace: &str) -> Result<Toke
     token(cluster, role, |request| request.namespaces = allow_list(&[namespace])).await
 }
 
-/// Whether this process can give commands other users. Otherwise it reports that the test has not run.
+/// Whether this process can give commands other users. Otherwise it reports that the test has not
+/// run.
 fn is_root() -> bool {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {

@@ -1,18 +1,23 @@
-//! Strangers at the peer port. Their messages end at the connection: no vote, log entry or address changes.
+//! Strangers at the peer port. Their messages end at the connection: no vote, log entry or address
+//! changes.
 
-use crate::EVENT_TIMEOUT;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use futures::stream;
 use sched_proto::peer::peer_client::PeerClient;
 use sched_proto::peer::snapshot_part::Part;
 use sched_proto::peer::{
-    AppendRequest, Ballot, JoinRequest, Position, Route, SnapshotHead, SnapshotPart, TransferLeaderRequest, VoteRequest,
+    AppendRequest, Ballot, JoinRequest, Position, Route, SnapshotHead, SnapshotPart,
+    TransferLeaderRequest, VoteRequest,
 };
 use sched_tests::{Cluster, Node, Plan, eventually, keys, scenario};
 use sched_trust::{ClusterKey, Fingerprint, NodeCertificate, NodeKey};
-use std::time::Duration;
 
-/// Elections that a busy machine may have during the test. A single accepted message would add far more terms.
+use crate::EVENT_TIMEOUT;
+
+/// Elections that a busy machine may have during the test. A single accepted message would add far
+/// more terms.
 const ELECTIONS_MAX: u64 = 100;
 
 /// Someone who is not the node that it claims to be.
@@ -34,8 +39,14 @@ fn peer_messages_from_non_members_are_rejected() {
         let stranger = |what, certificate| UntrustedPeer { what, certificate, from: victim };
         let strangers = [
             stranger("nobody", None),
-            stranger("a node that certifies itself", Some(NodeKey::generate()?.self_signed_certificate(victim)?)),
-            stranger("a node of another cluster", Some(other.issue_node_certificate(&NodeKey::generate()?, victim)?)),
+            stranger(
+                "a node that certifies itself",
+                Some(NodeKey::generate()?.self_signed_certificate(victim)?),
+            ),
+            stranger(
+                "a node of another cluster",
+                Some(other.issue_node_certificate(&NodeKey::generate()?, victim)?),
+            ),
             stranger(
                 "a new node with a member's number",
                 Some(key.issue_node_certificate(&NodeKey::generate()?, victim)?),
@@ -51,8 +62,9 @@ fn peer_messages_from_non_members_are_rejected() {
             }
         }
         // The messages are well-formed: a member gets an answer.
-        let mut peer =
-            PeerClient::new(keys::endpoint(&ann.peer, key.fingerprint(), Some(&bob.certificate()?))?.connect_lazy());
+        let mut peer = PeerClient::new(
+            keys::endpoint(&ann.peer, key.fingerprint(), Some(&bob.certificate()?))?.connect_lazy(),
+        );
         let vote = VoteRequest {
             route: Some(route(ann, &name, victim)?),
             ballot: Some(Ballot { node: victim, ..Ballot::default() }),
@@ -105,15 +117,22 @@ fn route(to: &Node, cluster: &[u8], from: u64) -> Result<Route> {
 }
 
 /// Claims the highest term in every way, and another address for a voter.
-async fn attack(node: &Node, key: Fingerprint, name: &[u8], stranger: &UntrustedPeer) -> Result<()> {
+async fn attack(
+    node: &Node,
+    key: Fingerprint,
+    name: &[u8],
+    stranger: &UntrustedPeer,
+) -> Result<()> {
     let endpoint = keys::endpoint(&node.peer, key, stranger.certificate.as_ref())?;
     let mut peer = PeerClient::new(endpoint.connect_lazy());
     let route = Some(route(node, name, stranger.from)?);
     let ballot = Some(Ballot { term: u64::MAX, node: stranger.from, committed: true });
     let last = Some(Position { term: u64::MAX, index: u64::MAX });
     let vote = VoteRequest { route: route.clone(), ballot, last, transfer: true };
-    let append = AppendRequest { route: route.clone(), ballot, committed: last, ..AppendRequest::default() };
-    let transfer = TransferLeaderRequest { route: route.clone(), from: ballot, to: stranger.from, last };
+    let append =
+        AppendRequest { route: route.clone(), ballot, committed: last, ..AppendRequest::default() };
+    let transfer =
+        TransferLeaderRequest { route: route.clone(), from: ballot, to: stranger.from, last };
     let head = SnapshotHead { route: route.clone(), ballot, ..SnapshotHead::default() };
     let snapshot = SnapshotPart { part: Some(Part::Head(head)) };
     let outcomes = [

@@ -1,20 +1,23 @@
-//! Http tasks, webhooks and calendars reach only the addresses that their namespace allows, however these are written.
+//! Http tasks, webhooks and calendars reach only the addresses that their namespace allows, however
+//! these are written.
 
-use crate::{EVENT_TIMEOUT, set_rules};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use sched_proto::v1;
 use sched_proto::v1::action::Kind;
 use sched_proto::v1::schedule::Form;
 use sched_tests::{Cluster, Plan, Site, eventually, ports, scenario, tasks};
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tonic::Code;
+
+use crate::{EVENT_TIMEOUT, set_rules};
 
 /// Words of the reason for which a request is not sent. It also names the rule.
 const REFUSAL_TEXT: &str = "does not allow requests to";
@@ -69,7 +72,8 @@ const FORBIDDEN_ADDRESSES: [&str; 41] = [
     "[fc00::1]",
 ];
 /// Names of this machine. Some systems do not know all of them.
-const LOCALHOST_NAMES: [&str; 5] = ["localhost", "LOCALHOST", "localhost.", "x.localhost", "ip6-localhost"];
+const LOCALHOST_NAMES: [&str; 5] =
+    ["localhost", "LOCALHOST", "localhost.", "x.localhost", "ip6-localhost"];
 
 /// Accepts connections at all addresses of this machine, and notes which ones were reached.
 struct RecordingServer {
@@ -94,7 +98,8 @@ impl RecordingServer {
                 }
                 tokio::spawn(async move {
                     let mut request = [0; 4096];
-                    let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+                    let answer =
+                        b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
                     // The client may have gone.
                     let _ = stream.read(&mut request).await;
                     let _ = stream.write_all(answer).await;
@@ -115,21 +120,27 @@ fn forbidden_addresses_are_blocked_in_every_notation() {
         let trap = RecordingServer::open().await?;
         // Proxies would reach any address.
         let ports = ports::free(2)?;
-        let mut site = Site::new(format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
+        let mut site =
+            Site::new(format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
         let proxy = PathBuf::from(format!("http://127.0.0.1:{}", trap.port));
-        site.environment =
-            ["http_proxy", "HTTP_PROXY", "ALL_PROXY"].map(|name| (name.to_owned(), proxy.clone())).into();
+        site.environment = ["http_proxy", "HTTP_PROXY", "ALL_PROXY"]
+            .map(|name| (name.to_owned(), proxy.clone()))
+            .into();
         cluster.add_initial_nodes(Plan::nodes(1).with_sites(vec![site]))?;
         cluster.start_and_wait(0).await?;
-        let rules =
-            v1::NamespaceRules { http: Some(format!("public, {ALLOWED_ADDRESS}")), ..v1::NamespaceRules::default() };
+        let rules = v1::NamespaceRules {
+            http: Some(format!("public, {ALLOWED_ADDRESS}")),
+            ..v1::NamespaceRules::default()
+        };
         set_rules(cluster, "default", rules).await?;
 
         let mut accepted = Vec::new();
         for host in FORBIDDEN_ADDRESSES.into_iter().chain(LOCALHOST_NAMES) {
             let url = format!("http://{host}:{}/", trap.port);
-            let reasons =
-                [submit(cluster, get(&url), None).await?, submit(cluster, tasks::sample(0, 0), Some(&url)).await?];
+            let reasons = [
+                submit(cluster, get(&url), None).await?,
+                submit(cluster, tasks::sample(0, 0), Some(&url)).await?,
+            ];
             accepted.extend(reasons.into_iter().flatten().map(|id| (id, host)));
             let import = ["calendar", "import", "holidays", "--url", &url];
             let followed = cluster.cli(&import).await?;
@@ -141,8 +152,9 @@ fn forbidden_addresses_are_blocked_in_every_notation() {
             let run = &runs[0];
             let reason = run["reason"].as_str().unwrap_or_default();
             // Tasks with a webhook succeed themselves.
-            let is_right =
-                run["state"] == "FINISHED" || reason.contains(REFUSAL_TEXT) || LOCALHOST_NAMES.contains(host);
+            let is_right = run["state"] == "FINISHED"
+                || reason.contains(REFUSAL_TEXT)
+                || LOCALHOST_NAMES.contains(host);
             ensure!(is_right, "{host}: {run}");
         }
         // What is allowed arrives, from a task and then from a webhook.
@@ -168,10 +180,12 @@ fn get(url: &str) -> Kind {
     Kind::Http(v1::HttpAction { url: url.to_owned(), ..v1::HttpAction::default() })
 }
 
-/// Submits a task that runs at once, and notifies an address of its end. Returns `None` if an address is refused.
+/// Submits a task that runs at once, and notifies an address of its end. Returns `None` if an
+/// address is refused.
 async fn submit(cluster: &Cluster, action: Kind, notify: Option<&str>) -> Result<Option<u64>> {
     let mut task = tasks::task(Form::Now(v1::NowSchedule {}), action);
-    task.policy = notify.map(|url| v1::Param::new("notify", format!("end={url}"))).into_iter().collect();
+    task.policy =
+        notify.map(|url| v1::Param::new("notify", format!("end={url}"))).into_iter().collect();
     match cluster.nodes[0].api().submit(tasks::submit_request(task)).await {
         Ok(reply) => Ok(Some(reply.into_inner().id)),
         // Some spellings are not addresses at all.

@@ -1,6 +1,5 @@
 //! Request keys belong to the caller who chose them, and to one content.
 
-use crate::{SCENARIO_TIMEOUT, token};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::request_key::Key;
@@ -9,19 +8,28 @@ use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_tests::{Node, Plan, scenario, tasks};
 use sched_trust::Token;
 
+use crate::{SCENARIO_TIMEOUT, token};
+
 /// A key that others can guess.
 const KEY: &str = "order-1";
 
 #[test]
 fn request_key_is_bound_to_its_caller_and_content() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let (ann, bob) = (token(cluster, "submitter", |_| {}).await?, token(cluster, "submitter", |_| {}).await?);
+        let (ann, bob) = (
+            token(cluster, "submitter", |_| {}).await?,
+            token(cluster, "submitter", |_| {}).await?,
+        );
         let nodes = &cluster.nodes;
         let first = submit(&nodes[0], &ann, "books").await?;
-        ensure!(submit(&nodes[1], &ann, "books").await? == first, "a repeated request made a second task");
+        ensure!(
+            submit(&nodes[1], &ann, "books").await? == first,
+            "a repeated request made a second task"
+        );
         let other = submit(&nodes[2], &bob, "books").await?;
         ensure!(other != first, "the answer to another caller's request was given away");
-        let refused = submit(&nodes[0], &ann, "pens").await.err().context("other content was accepted")?;
+        let refused =
+            submit(&nodes[0], &ann, "pens").await.err().context("other content was accepted")?;
         ensure!(format!("{refused:#}").contains("other content"), "{refused:#}");
         let listed = cluster.json(&["list"]).await?;
         ensure!(listed.as_array().is_some_and(|tasks| tasks.len() == 2), "{listed}");

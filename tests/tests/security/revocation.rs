@@ -1,6 +1,10 @@
-//! A revoked token has no effect from the moment at which the revocation is acknowledged, whatever happens to the leader.
+//! A revoked token has no effect from the moment at which the revocation is acknowledged, whatever
+//! happens to the leader.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, audit, revoke, token};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
@@ -8,13 +12,12 @@ use sched_tests::impostor::{FakeWorker, hello};
 use sched_tests::keys::Link;
 use sched_tests::{Cluster, Plan, eventually, scenario, tasks};
 use sched_trust::Token;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_stream::StreamExt;
 use tonic::{Code, Status};
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, audit, revoke, token};
 
 /// Number of killed leaders, unless `REVOCATIONS=N` is set.
 const ROUNDS: u32 = 2;
@@ -29,13 +32,16 @@ const STREAM_LIMIT: Duration = Duration::from_secs(5 + 3);
 
 #[test]
 fn revoked_token_submits_nothing_while_leaders_are_killed() {
-    let rounds = std::env::var("REVOCATIONS").map_or(ROUNDS, |text| text.parse().expect("REVOCATIONS is a number"));
+    let rounds = std::env::var("REVOCATIONS")
+        .map_or(ROUNDS, |text| text.parse().expect("REVOCATIONS is a number"));
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT + rounds * ROUND_LIMIT, async |cluster| {
         let mut accepted = 0;
         for _ in 0..rounds {
             accepted += revoke_during_leader_kill(cluster).await?;
         }
-        println!("{rounds} tokens revoked while the leader was killed: {accepted} tasks before, 0 after");
+        println!(
+            "{rounds} tokens revoked while the leader was killed: {accepted} tasks before, 0 after"
+        );
         Ok(())
     });
 }
@@ -62,13 +68,20 @@ fn node_that_cannot_catch_up_does_not_call_a_newer_token_revoked() {
             cluster.kill9(other).await?;
         }
         cluster.start(behind)?;
-        eventually("the node refuses the revoked token without a quorum", EVENT_TIMEOUT, async || {
-            ensure!(ask(cluster, &revoked).await?.code() == Code::Unauthenticated);
-            Ok(())
-        })
+        eventually(
+            "the node refuses the revoked token without a quorum",
+            EVENT_TIMEOUT,
+            async || {
+                ensure!(ask(cluster, &revoked).await?.code() == Code::Unauthenticated);
+                Ok(())
+            },
+        )
         .await?;
         let status = ask(cluster, &valid).await?;
-        ensure!(status.code() == Code::Unavailable && status.message().contains("no quorum"), "{status}");
+        ensure!(
+            status.code() == Code::Unavailable && status.message().contains("no quorum"),
+            "{status}"
+        );
         Ok(())
     });
 }
@@ -145,11 +158,13 @@ async fn submit(link: Link, count: Arc<AtomicUsize>) -> Result<Option<Instant>> 
 async fn check_no_audit_line_after_revocation(cluster: &Cluster, token: &Token) -> Result<()> {
     let principal = format!("token {}", token.id);
     let lines = audit::lines(cluster, v1::AuditPart::Cluster).await?;
-    let revoked = lines.iter().find(|line| line.call == "RevokeToken" && line.objects == [principal.clone()]);
+    let revoked =
+        lines.iter().find(|line| line.call == "RevokeToken" && line.objects == [principal.clone()]);
     let revoked = revoked.context("the revocation is not in the audit log")?.log_index;
     let lines = audit::lines(cluster, v1::AuditPart::Tasks).await?;
     let own = lines.iter().filter(|line| line.principal == principal && line.refused == 0);
-    let last = own.map(|line| line.log_index).max().context("its tasks are not in the audit log")?;
+    let last =
+        own.map(|line| line.log_index).max().context("its tasks are not in the audit log")?;
     ensure!(last <= revoked, "revoked by entry {revoked}, and it submits with entry {last}");
     Ok(())
 }
@@ -170,7 +185,8 @@ async fn wait_for_equal_task_counts(cluster: &Cluster) -> Result<()> {
 #[test]
 fn streams_close_soon_after_token_revocation() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let (user, worker) = (token(cluster, "submitter", |_| {}).await?, token(cluster, "worker", |_| {}).await?);
+        let (user, worker) =
+            (token(cluster, "submitter", |_| {}).await?, token(cluster, "worker", |_| {}).await?);
         let long = cluster.enqueue(&["--", "/bin/sh", "-c", "echo begun; exec sleep 100"]).await?;
         let run = Some(v1::RunId { task: long, number: 1 });
         eventually("the run has output", EVENT_TIMEOUT, async || {
@@ -200,8 +216,9 @@ fn streams_close_soon_after_token_revocation() {
             revoke(cluster, token).await?;
         }
         let end = Instant::now() + STREAM_LIMIT;
-        while let Some(ended) =
-            tokio::time::timeout_at(end, streams.join_next()).await.context("a stream is still open")?
+        while let Some(ended) = tokio::time::timeout_at(end, streams.join_next())
+            .await
+            .context("a stream is still open")?
         {
             let reason = ended.context("a stream panicked")?;
             ensure!(reason.contains("revoked"), "{reason}");
@@ -230,7 +247,8 @@ async fn follow_logs(mut api: SchedulerClient<Link>, run: Option<v1::RunId>) -> 
 
 async fn wait(mut api: SchedulerClient<Link>, run: Option<v1::RunId>) -> String {
     loop {
-        let request = v1::WaitRequest { subject: run.map(v1::wait_request::Subject::Run), timeout_ms: 8_000 };
+        let request =
+            v1::WaitRequest { subject: run.map(v1::wait_request::Subject::Run), timeout_ms: 8_000 };
         if let Err(status) = api.wait(request).await {
             return reason(Some(status));
         }

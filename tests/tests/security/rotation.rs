@@ -1,15 +1,17 @@
 //! The cluster gets a new key while it works, and continues after all copies of the key were lost.
 
-use crate::{SCENARIO_TIMEOUT, token};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_client::ClientError;
 use sched_proto::v1;
 use sched_tests::load::{Arrival, Enqueue, Lateness, SubmitMode};
 use sched_tests::{Cluster, Plan, binaries, cli, eventually, is_prove_run, scenario, tasks};
 use sched_trust::{ClusterKey, Token, paths};
-use std::time::Duration;
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
+
+use crate::{SCENARIO_TIMEOUT, token};
 
 /// Calls and runs per second during a rotation.
 fn rate() -> f64 {
@@ -45,19 +47,29 @@ fn key_rotation_under_load_fails_no_calls_or_runs() {
             stop: CancellationToken::new(),
             pids: Vec::new(),
         };
-        let runs = Lateness { rate: rate(), duration: LOAD_DURATION, lead: Duration::from_secs(2), pids: Vec::new() };
+        let runs = Lateness {
+            rate: rate(),
+            duration: LOAD_DURATION,
+            lead: Duration::from_secs(2),
+            pids: Vec::new(),
+        };
         let term = cluster.nodes[0].status().await?.term;
         let mut api = cluster.nodes[cluster.leader().await?].api();
-        let (calls, runs, rotated) = tokio::join!(calls.run("calls"), runs.run(&mut api, "runs"), rotate(cluster));
+        let (calls, runs, rotated) =
+            tokio::join!(calls.run("calls"), runs.run(&mut api, "runs"), rotate(cluster));
         rotated?;
         // Each run has ended, or `Lateness` fails.
         let (calls, runs) = (calls?, runs?);
         println!("during a key rotation: {calls}\n{runs}");
-        // The generator repeats nothing. On a machine that is too busy, the leader may lose contact with a quorum for a moment, or for good.
-        // Meanwhile, calls are refused.
+        // The generator repeats nothing. On a machine that is too busy, the leader may lose contact
+        // with a quorum for a moment, or for good. Meanwhile, calls are refused.
         let is_same_term = cluster.nodes[0].status().await?.term == term;
-        let had_leader = !calls.last_error.as_deref().unwrap_or_default().contains("knows no leader");
-        ensure!(calls.ops > 0 && (calls.errors == 0 || !is_same_term || !is_prove_run() && !had_leader), "{calls}");
+        let had_leader =
+            !calls.last_error.as_deref().unwrap_or_default().contains("knows no leader");
+        ensure!(
+            calls.ops > 0 && (calls.errors == 0 || !is_same_term || !is_prove_run() && !had_leader),
+            "{calls}"
+        );
 
         // The old fingerprint still works, also for new connections.
         let after = trust(cluster).await?;
@@ -77,12 +89,22 @@ fn key_rotation_under_load_fails_no_calls_or_runs() {
         })
         .await?;
         cluster.use_key(&key)?;
-        // The rotation waits only for a majority. A node that lags presents its old certificate until it has the new key.
+        // The rotation waits only for a majority. A node that lags presents its old certificate
+        // until it has the new key.
         for node in &cluster.nodes {
-            eventually("the node presents the new key", ROTATION_TIMEOUT, async || node.status().await).await?;
+            eventually("the node presents the new key", ROTATION_TIMEOUT, async || {
+                node.status().await
+            })
+            .await?;
         }
-        let refusal = check_submit_accepted(cluster, &user).await.err().context("the old fingerprint still works")?;
-        ensure!(matches!(refusal.downcast_ref(), Some(ClientError::Untrusted { .. })), "{refusal:#}");
+        let refusal = check_submit_accepted(cluster, &user)
+            .await
+            .err()
+            .context("the old fingerprint still works")?;
+        ensure!(
+            matches!(refusal.downcast_ref(), Some(ClientError::Untrusted { .. })),
+            "{refusal:#}"
+        );
         check_submit_accepted(cluster, &newest).await
     });
 }
@@ -92,7 +114,8 @@ fn key_rotation_under_load_fails_no_calls_or_runs() {
 fn leader_drops_the_old_key_before_it_confirms_a_rotation_at_once() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let file = paths::cluster_key_path(&cluster.nodes[0].data);
-        // The node's periodic upkeep also drops the key, and is often fast enough to hide the fault.
+        // The node's periodic upkeep also drops the key, and is often fast enough to hide the
+        // fault.
         for _ in 0..20 {
             let old = file.with_file_name(format!("cluster-{}.key", cluster.keys.admin().cluster));
             request_rotation(cluster, true).await?;
@@ -114,7 +137,8 @@ fn a_cluster_continues_after_all_copies_of_its_key_were_lost() {
             std::fs::remove_file(paths::cluster_key_path(&cluster.nodes[node].data))?;
         }
         let printed = Command::new(binaries::path("schednode")?).arg("key").output().await?;
-        let key = ClusterKey::from_pem(&String::from_utf8(printed.stdout)?).context("`schednode key`")?;
+        let key =
+            ClusterKey::from_pem(&String::from_utf8(printed.stdout)?).context("`schednode key`")?;
         cluster.use_key(&key)?;
         cluster.start_all().await?;
         // Tokens need only the new fingerprint. Secrets must be set again.
@@ -130,7 +154,8 @@ fn a_cluster_continues_after_all_copies_of_its_key_were_lost() {
 #[test]
 fn rotation_at_once_lists_or_revokes_tokens() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let mut thief = token(cluster, "admin", |request| request.name = "thief".to_owned()).await?;
+        let mut thief =
+            token(cluster, "admin", |request| request.name = "thief".to_owned()).await?;
         let mut admin = token(cluster, "admin", |request| request.name = "ann".to_owned()).await?;
         for (flags, stays) in [(&[][..], true), (&["--revoke-tokens"][..], false)] {
             let line = [&["cluster", "rotate-key", "--now", "--yes"][..], flags].concat();
@@ -141,7 +166,8 @@ fn rotation_at_once_lists_or_revokes_tokens() {
             ensure!(said.code == cli::SUCCESS, "{said}");
             ensure!(said.stderr.contains("\"ann\" (admin)"), "{said}");
             ensure!(said.stderr.contains("\"thief\" (admin)") == stays, "{said}");
-            let key = ClusterKey::read(&paths::cluster_key_path(&cluster.nodes[0].data))?.context("there is no key")?;
+            let key = ClusterKey::read(&paths::cluster_key_path(&cluster.nodes[0].data))?
+                .context("there is no key")?;
             cluster.use_key(&key)?;
             (thief.cluster, admin.cluster) = (key.fingerprint(), key.fingerprint());
             check_submit_accepted(cluster, &admin).await?;
@@ -153,7 +179,11 @@ fn rotation_at_once_lists_or_revokes_tokens() {
 
 /// Asks for a new key.
 async fn request_rotation(cluster: &Cluster, now: bool) -> Result<v1::TrustReply> {
-    let request = v1::RotateKeyRequest { request: Some(tasks::request_key()), now, ..v1::RotateKeyRequest::default() };
+    let request = v1::RotateKeyRequest {
+        request: Some(tasks::request_key()),
+        now,
+        ..v1::RotateKeyRequest::default()
+    };
     let mut access = cluster.nodes[cluster.leader().await?].access_api();
     Ok(access.rotate_key(request).await.context("rotating the key")?.into_inner())
 }
@@ -189,7 +219,8 @@ async fn set_secret(cluster: &Cluster) -> Result<()> {
 
 async fn is_secret_locked(cluster: &Cluster) -> Result<bool> {
     let mut access = cluster.nodes[cluster.leader().await?].access_api();
-    let secrets = access.list_secrets(v1::ListSecretsRequest::default()).await?.into_inner().secrets;
+    let secrets =
+        access.list_secrets(v1::ListSecretsRequest::default()).await?.into_inner().secrets;
     Ok(secrets.first().context("the secret is gone")?.locked)
 }
 

@@ -1,10 +1,11 @@
 //! Tasks do only what the rules of their namespace and the owner of the worker allow.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, allow_list, set_rules};
 use anyhow::{Result, ensure};
 use sched_proto::v1::NamespaceRules;
 use sched_tests::cli::REFUSED;
 use sched_tests::{Cluster, Plan, Worker, eventually, scenario};
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, allow_list, set_rules};
 
 /// A Job whose first container alone would be allowed.
 const JOB: &str = r#"{"spec": {"template": {"spec": {"containers": [{"image": "ghcr.io/acme/a"}], "initContainers": [{"image": "alpine"}]}}}}"#;
@@ -23,7 +24,8 @@ fn rules_of_a_namespace_hold_at_submit_and_at_start() {
             "`schedcli namespace set default --users root`",
         )
         .await?;
-        expect_enqueue_refused(cluster, &["--user", "mail", "--", "/bin/true"], "user \"mail\"").await?;
+        expect_enqueue_refused(cluster, &["--user", "mail", "--", "/bin/true"], "user \"mail\"")
+            .await?;
         let rules = NamespaceRules {
             actions: allow_list(&["command", "mail"]),
             mail_domains: allow_list(&["example.org"]),
@@ -39,16 +41,27 @@ fn rules_of_a_namespace_hold_at_submit_and_at_start() {
                 (&["--kubernetes", JOB], "action \"kubernetes\""),
                 (&["--mail-to", "ann@example.net", "--subject", "x"], "mails to \"example.net\""),
             ] {
-                expect_enqueue_refused(cluster, &[&["--namespace", namespace], task].concat(), reason).await?;
+                expect_enqueue_refused(
+                    cluster,
+                    &[&["--namespace", namespace], task].concat(),
+                    reason,
+                )
+                .await?;
             }
         }
         let old = ["enqueue", "--manual", "--name", "old", "--", "/bin/true"];
         cluster.cli_ok(&old).await?;
         cluster.cli_ok(&["run", "old", "--wait"]).await?;
-        let images = NamespaceRules { images: allow_list(&["ghcr.io/acme/"]), ..NamespaceRules::default() };
+        let images =
+            NamespaceRules { images: allow_list(&["ghcr.io/acme/"]), ..NamespaceRules::default() };
         set_rules(cluster, "images", images).await?;
         for task in [&["--image", "evil.example/acme/backup"][..], &["--kubernetes", JOB]] {
-            expect_enqueue_refused(cluster, &[&["--namespace", "images"], task].concat(), "image \"").await?;
+            expect_enqueue_refused(
+                cluster,
+                &[&["--namespace", "images"], task].concat(),
+                "image \"",
+            )
+            .await?;
         }
         // A newer rule also holds for tasks that were accepted before it.
         let rules = NamespaceRules { actions: allow_list(&["sample"]), ..rules };
@@ -65,7 +78,9 @@ fn root_is_accepted_only_in_a_namespace_whose_own_rules_name_it() {
         let task = |namespace: &'static str, user: &'static str| {
             ["--manual", "--namespace", namespace, "--user", user, "--", "/bin/true"]
         };
-        let allow = |namespace: &'static str, users: &'static str| ["namespace", "set", namespace, "--users", users];
+        let allow = |namespace: &'static str, users: &'static str| {
+            ["namespace", "set", namespace, "--users", users]
+        };
         cluster.cli_ok(&allow("default", "root,mail")).await?;
         cluster.cli_ok(&allow("open", "any")).await?;
         cluster.cli_ok(&["namespace", "set", "copy", "--tasks-max", "9"]).await?;

@@ -1,12 +1,13 @@
 //! A runner starts prepared tasks with allowed values, and can do nothing else.
 
-use crate::calls::collect_refusal_messages;
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, check_no_tasks, words};
 use anyhow::{Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_tests::{Cluster, Plan, scenario, tasks};
 use sched_trust::Token;
+
+use crate::calls::collect_refusal_messages;
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, check_no_tasks, words};
 
 /// Tasks 1 to 4. Those that the runner must not see have `hidden` in their definition.
 const TASKS: &str = r#"
@@ -33,7 +34,10 @@ const TASKS: &str = r#"
 async fn prepare(cluster: &Cluster) -> Result<Token> {
     for task in TASKS.split("\n- ").skip(1) {
         let document = format!("- {task}\n");
-        cluster.cli_with_input(&["enqueue", "-f", "-"], Some(document.as_bytes())).await?.expect_success()?;
+        cluster
+            .cli_with_input(&["enqueue", "-f", "-"], Some(document.as_bytes()))
+            .await?
+            .expect_success()?;
     }
     cluster.cli_ok(&["wait", "3"]).await?;
     let create = words("token create support --role runner --tasks reindex --program");
@@ -50,8 +54,11 @@ fn parameter_without_limits_cannot_be_the_program_or_the_script() {
             r#"command: [date], env: {PATH: "{param:P}"}"#,
             r#"command: [timeout, "60", "{param:P}"], image: alpine"#,
         ] {
-            let task = format!("{{schedule: {{manual: true}}, params: {{P: {{}}}}, action: {{{action}}}}}");
-            let said = cluster.cli_with_input(&words("enqueue -f -"), Some(task.as_bytes())).await?;
+            let task = format!(
+                "{{schedule: {{manual: true}}, params: {{P: {{}}}}, action: {{{action}}}}}"
+            );
+            let said =
+                cluster.cli_with_input(&words("enqueue -f -"), Some(task.as_bytes())).await?;
             ensure!(said.stderr.contains("choices or a pattern"), "{action}: {said}");
         }
         check_no_tasks(cluster).await
@@ -72,30 +79,54 @@ fn only_declared_values_reach_a_command() {
             let answer = cluster.nodes[0]
                 .http(("POST", "/v1/tasks/reindex/run"), &["Content-Type: application/json"], &body)
                 .await?;
-            ensure!(answer.status == 422 && answer.body.contains(expected), "{params}: {}", answer.body);
+            ensure!(
+                answer.status == 422 && answer.body.contains(expected),
+                "{params}: {}",
+                answer.body
+            );
         }
         ensure!(cluster.count(&["runs", "reindex"]).await? == 0);
 
-        let run = [words("run reindex --wait --param SHOP=eu --param"), vec!["NOTE=a 'b\"\n$(id)"]].concat();
+        let run = [words("run reindex --wait --param SHOP=eu --param"), vec!["NOTE=a 'b\"\n$(id)"]]
+            .concat();
         cluster.cli_as(&runner, &run).await?.expect_success()?;
         cluster.wait_for_state("2:1", "FINISHED", EVENT_TIMEOUT).await?;
-        cluster.cli_as(&runner, &words("run reindex --wait --param SHOP=us")).await?.expect_success()?;
-        for (run, expected) in
-            [("1:1", "<eu><a 'b\"\n$(id)>"), ("1:2", "<us><none>"), ("2:1", "<eu>"), ("3:1", "<today>")]
-        {
+        cluster
+            .cli_as(&runner, &words("run reindex --wait --param SHOP=us"))
+            .await?
+            .expect_success()?;
+        for (run, expected) in [
+            ("1:1", "<eu><a 'b\"\n$(id)>"),
+            ("1:2", "<us><none>"),
+            ("2:1", "<eu>"),
+            ("3:1", "<today>"),
+        ] {
             let output = cluster.cli_ok(&["logs", run]).await?;
             ensure!(output.trim_end() == expected, "{run}: {output}");
         }
         let stored = cluster.cli_as(&runner, &words("get 1:2 -o json")).await?.json()?;
-        ensure!(stored["params"] == serde_json::json!({ "NOTE": "none", "SHOP": "us" }), "{stored}");
+        ensure!(
+            stored["params"] == serde_json::json!({ "NOTE": "none", "SHOP": "us" }),
+            "{stored}"
+        );
 
         // The follower does not allow the value that it inherits.
         let failed = cluster.wait_for_state("2:2", "FAILED", EVENT_TIMEOUT).await?;
         ensure!(failed["reason"].to_string().contains("params.SHOP"), "{failed}");
-        cluster.cli_ok(&["update", "2", "--params", r#"{"SHOP": {"default": "ch", "pattern": "[a-z]+"}}"#]).await?;
+        cluster
+            .cli_ok(&[
+                "update",
+                "2",
+                "--params",
+                r#"{"SHOP": {"default": "ch", "pattern": "[a-z]+"}}"#,
+            ])
+            .await?;
         cluster.cli_ok(&["retry", "2:2"]).await?;
         cluster.wait_for_state("2:2", "FINISHED", EVENT_TIMEOUT).await?;
-        ensure!(cluster.cli_ok(&["logs", "2:2"]).await?.trim_end() == "<us>", "a run keeps its values");
+        ensure!(
+            cluster.cli_ok(&["logs", "2:2"]).await?.trim_end() == "<us>",
+            "a run keeps its values"
+        );
         Ok(())
     });
 }
@@ -112,7 +143,13 @@ fn other_tasks_look_like_missing_ones_to_a_runner() {
         }
 
         let mut events = api.watch(v1::WatchRequest::default()).await?.into_inner();
-        for line in ["run 3 --wait", "run 1 --wait --param SHOP=eu", "shutdown", "run 3", "run 1 --param SHOP=eu"] {
+        for line in [
+            "run 3 --wait",
+            "run 1 --wait --param SHOP=eu",
+            "shutdown",
+            "run 3",
+            "run 1 --param SHOP=eu",
+        ] {
             cluster.cli_ok(&words(line)).await?;
         }
         let mut watched = String::new();

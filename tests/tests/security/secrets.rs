@@ -1,18 +1,23 @@
-//! The value of a secret reaches the process that needs it, and nothing else: no file, log, answer, metric or notification.
+//! The value of a secret reaches the process that needs it, and nothing else: no file, log, answer,
+//! metric or notification.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, audit, token};
+use std::fmt::Write;
+use std::process::Stdio;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::http::Server;
 use sched_tests::{Cluster, Plan, eventually, scenario, tasks};
 use sha2::{Digest, Sha256};
-use std::fmt::Write;
-use std::process::Stdio;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-/// Shows that the process has the secret, prints it in several ways, and fails so that a notification is sent.
-const SCRIPT: &str = "printf %s \"$WORD\" | sha256sum; echo \"$WORD\"; printf %s \"$WORD\" | base64 -w0; echo; echo \"$WORD\" >&2; exit 3";
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, audit, token};
+
+/// Shows that the process has the secret, prints it in several ways, and fails so that a
+/// notification is sent.
+const SCRIPT: &str = "printf %s \"$WORD\" | sha256sum; echo \"$WORD\"; printf %s \"$WORD\" | \
+                      base64 -w0; echo; echo \"$WORD\" >&2; exit 3";
 
 #[test]
 fn a_secret_appears_nowhere_but_in_its_task() {
@@ -28,25 +33,48 @@ fn a_secret_appears_nowhere_but_in_its_task() {
         let server = Server::start(|request| ("200 OK", request.to_owned())).await?;
 
         let hook = format!("{}/hook", server.url);
-        let line =
-            ["--name", "prints", "--secret-env", "WORD=canary", "--notify", &hook, "--", "/bin/sh", "-c", SCRIPT];
+        let line = [
+            "--name",
+            "prints",
+            "--secret-env",
+            "WORD=canary",
+            "--notify",
+            &hook,
+            "--",
+            "/bin/sh",
+            "-c",
+            SCRIPT,
+        ];
         cluster.enqueue(&line).await?;
         cluster.cli(&["wait", "prints"]).await?;
         let output = cluster.cli_ok(&["logs", "prints"]).await?;
-        let sum: String = Sha256::digest(&canary).iter().map(|byte| format!("{byte:02x}")).collect();
+        let sum: String =
+            Sha256::digest(&canary).iter().map(|byte| format!("{byte:02x}")).collect();
         ensure!(output.contains(&sum), "the task did not get the secret: {output}");
 
         let url = format!("POST {}/task", server.url);
         let line = ["enqueue", "--http", &url, "--secret-header", "Authorization=canary", "--wait"];
         cluster.cli_ok(&line).await?;
-        let line =
-            ["--name", "lasts", "--secret-env", "WORD=canary", "--", "/bin/sh", "-c", "echo begun; exec sleep 100"];
+        let line = [
+            "--name",
+            "lasts",
+            "--secret-env",
+            "WORD=canary",
+            "--",
+            "/bin/sh",
+            "-c",
+            "echo begun; exec sleep 100",
+        ];
         cluster.enqueue(&line).await?;
-        eventually("the notification has arrived, and a process has the secret", EVENT_TIMEOUT, async || {
-            ensure!(server.requests().iter().any(|request| request.contains("/hook")));
-            ensure!(cluster.cli_ok(&["logs", "lasts"]).await? == "begun\n");
-            Ok(())
-        })
+        eventually(
+            "the notification has arrived, and a process has the secret",
+            EVENT_TIMEOUT,
+            async || {
+                ensure!(server.requests().iter().any(|request| request.contains("/hook")));
+                ensure!(cluster.cli_ok(&["logs", "lasts"]).await? == "begun\n");
+                Ok(())
+            },
+        )
         .await?;
         for request in server.requests() {
             let is_task = request.starts_with("POST /task ");
@@ -69,7 +97,9 @@ fn a_secret_appears_nowhere_but_in_its_task() {
 fn a_secret_is_masked_in_its_usual_encodings() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         set_secret(cluster, &format!("p@ss/\"word\"{}", "k".repeat(64))).await?;
-        for print in ["base64", "sed 's/@/%40/; s/\"/%22/g'", r#"sed 's/"/\\"/g'"#, "od -An -v -tx1"] {
+        for print in
+            ["base64", "sed 's/@/%40/; s/\"/%22/g'", r#"sed 's/"/\\"/g'"#, "od -An -v -tx1"]
+        {
             let script = format!("printf %s \"$WORD\" | {print}");
             let line = ["--secret-env", "WORD=canary", "--", "/bin/sh", "-c", &script];
             let task = cluster.enqueue(&line).await?.to_string();
@@ -157,7 +187,13 @@ fn check_absent_from_command_lines(forms: &[String]) -> Result<()> {
 async fn check_absent_from_files(cluster: &Cluster, forms: &[String]) -> Result<()> {
     let grep = || {
         let mut command = Command::new("grep");
-        command.args(["--recursive", "--text", "--fixed-strings", "--files-with-matches", "--devices=skip"]);
+        command.args([
+            "--recursive",
+            "--text",
+            "--fixed-strings",
+            "--files-with-matches",
+            "--devices=skip",
+        ]);
         command
     };
     let mut search = grep();
@@ -184,18 +220,22 @@ async fn base64(text: &str) -> Result<String> {
 #[test]
 fn limit_that_a_request_leaves_out_is_not_lifted() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        for (flags, is_limited) in
-            [("--hosts=api.example.org", true), ("--namespace=default", true), ("--hosts=any", false)]
-        {
+        for (flags, is_limited) in [
+            ("--hosts=api.example.org", true),
+            ("--namespace=default", true),
+            ("--hosts=any", false),
+        ] {
             let line = format!("secret set api {flags}");
             let set = cluster.cli_with_input(&crate::words(&line), Some(b"a long value")).await?;
             set.expect_success()?;
             let listed = cluster.cli_ok(&["secret", "list"]).await?;
             ensure!(listed.contains("api.example.org") == is_limited, "{flags}: {listed}");
         }
-        let (admin, put) = (crate::token(cluster, "admin", |_| {}).await?, ("PUT", "/v1/namespaces/shop"));
+        let (admin, put) =
+            (crate::token(cluster, "admin", |_| {}).await?, ("PUT", "/v1/namespaces/shop"));
         let (node, json) = (&cluster.nodes[0].client, ["Content-Type: application/json"]);
-        let answer = sched_tests::http::call(node, Some(&admin), admin.cluster, put, &json, "{}").await?;
+        let answer =
+            sched_tests::http::call(node, Some(&admin), admin.cluster, put, &json, "{}").await?;
         ensure!(answer.status == 200, "{answer:?}");
         let said = cluster.cli(&crate::words("-n shop enqueue --user daemon -- true")).await?;
         said.expect_failure(1, &["daemon"]).map(drop)
@@ -223,7 +263,9 @@ fn secret_goes_only_to_the_scheme_and_port_of_its_hosts() {
             let expected = if is_sent { "refused" } else { "is only for http tasks" };
             ensure!(reason.contains(expected), "{hosts} and {address}: {reason}");
         }
-        for hosts in ["a.example/path", "ann@a.example", "ftp://a.example", "*.example", "a.example:x"] {
+        for hosts in
+            ["a.example/path", "ann@a.example", "ftp://a.example", "*.example", "a.example:x"]
+        {
             let said = set(hosts).await?;
             ensure!(said.stderr.contains("is not a host"), "{said}");
         }

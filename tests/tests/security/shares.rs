@@ -1,18 +1,20 @@
 //! One namespace cannot take what all share.
 
-use crate::names::hello_of_program;
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, token, token_in, words};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_tests::impostor::FakeWorker;
 use sched_tests::{Cluster, Plan, http, scenario};
 use serde_json::json;
-use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
+
+use crate::names::hello_of_program;
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, token, token_in, words};
 
 /// An action that lasts longer than any scenario.
 const ENDLESS: [&str; 2] = ["--sample", "ok,600000"];
@@ -21,7 +23,8 @@ const HANGING_NOTIFICATIONS: usize = 96;
 /// Timeout for an alarm, which the leader raises at its next look.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(60);
 const JSON: [&str; 1] = ["Content-Type: application/json"];
-const CALENDAR: &str = "BEGIN:VCALENDAR\r\nBEGIN:VEVENT\r\nDTSTART:20900101\r\nEND:VEVENT\r\nEND:VCALENDAR\r\n";
+const CALENDAR: &str =
+    "BEGIN:VCALENDAR\r\nBEGIN:VEVENT\r\nDTSTART:20900101\r\nEND:VEVENT\r\nEND:VCALENDAR\r\n";
 
 /// A web server that never answers below `/hang`, and answers all other requests with a calendar.
 struct Server {
@@ -44,10 +47,16 @@ impl Server {
     }
 
     /// Waits until the paths so far satisfy a condition, and returns them.
-    async fn wait_for(&self, what: &str, limit: Duration, fits: impl Fn(&[String]) -> bool) -> Result<Vec<String>> {
+    async fn wait_for(
+        &self,
+        what: &str,
+        limit: Duration,
+        fits: impl Fn(&[String]) -> bool,
+    ) -> Result<Vec<String>> {
         let mut paths = self.paths.clone();
         let found = timeout(limit, paths.wait_for(|paths| fits(paths))).await;
-        let found = found.with_context(|| format!("{what} has not come; got {:?}", *self.paths.borrow()))??;
+        let found = found
+            .with_context(|| format!("{what} has not come; got {:?}", *self.paths.borrow()))??;
         Ok(found.to_vec())
     }
 
@@ -66,7 +75,9 @@ async fn serve(stream: TcpStream, paths: watch::Sender<Vec<String>>) -> Result<(
     paths.send_modify(|paths| paths.push(path.to_owned()));
     if !path.starts_with("/hang") {
         let length = CALENDAR.len();
-        let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{CALENDAR}");
+        let answer = format!(
+            "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{CALENDAR}"
+        );
         stream.write_all(answer.as_bytes()).await?;
     }
     tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
@@ -89,7 +100,8 @@ async fn submit_endless(cluster: &Cluster, namespace: &str, priority: &str) -> R
 /// Makes notifications of namespace `a` wait for a server, each at an address of its own.
 async fn flood_notifications(cluster: &Cluster, server: &Server) -> Result<()> {
     for task in 0..HANGING_NOTIFICATIONS / 4 {
-        let hooks = [0, 1, 2, 3].map(|hook| format!("--notify=end={}/hang/{task}/{hook}", server.url));
+        let hooks =
+            [0, 1, 2, 3].map(|hook| format!("--notify=end={}/hang/{task}/{hook}", server.url));
         run_in(cluster, "a", &hooks.each_ref().map(String::as_str)).await?;
     }
     Ok(())
@@ -142,7 +154,9 @@ fn heartbeat_is_sent_while_those_of_another_namespace_hang() {
         // No end overtakes its start.
         ensure!(before.iter().any(|path| path == "/b/start"), "{before:?}");
         ensure!(
-            before.iter().all(|path| path.ends_with("/start") || before.contains(&format!("{path}/start"))),
+            before
+                .iter()
+                .all(|path| path.ends_with("/start") || before.contains(&format!("{path}/start"))),
             "{before:?}"
         );
         Ok(())
@@ -160,7 +174,12 @@ fn calendar_is_read_while_those_of_another_namespace_hang() {
             node.http(("PUT", &target), &[], &body).await
         };
         let hanging = async {
-            let answers = tokio::join!(put("a", "hang/1"), put("a", "hang/2"), put("a", "hang/3"), put("a", "hang/4"));
+            let answers = tokio::join!(
+                put("a", "hang/1"),
+                put("a", "hang/2"),
+                put("a", "hang/3"),
+                put("a", "hang/4")
+            );
             eprintln!("the hanging calls have ended: {answers:?}");
             std::future::pending::<Result<()>>().await
         };
@@ -181,7 +200,8 @@ fn calendar_is_read_while_those_of_another_namespace_hang() {
 fn token_opens_a_stream_while_another_has_all_that_it_can_get() {
     let plan = Plan::nodes(1).with_option("--calls-max", "16");
     scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
-        let (greedy, other) = (token(cluster, "viewer", |_| {}).await?, token(cluster, "viewer", |_| {}).await?);
+        let (greedy, other) =
+            (token(cluster, "viewer", |_| {}).await?, token(cluster, "viewer", |_| {}).await?);
         let mut api = SchedulerClient::new(cluster.nodes[0].dial(&greedy)?);
         let mut streams = Vec::new();
         for _ in 0..20 {
@@ -250,9 +270,15 @@ fn run_beyond_the_limit_of_its_namespace_waits_also_under_a_new_leader() {
 fn task_is_fired_while_another_namespace_has_more_due_than_the_leader_can_fire() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let app = token_in(cluster, "app", "shop").await?;
-        let task = json!({"namespace": "shop", "schedule": {"every": "10ms"}, "action": {"queue": "none"}, "policy": {"priority": 1}});
+        let task = json!({
+            "namespace": "shop",
+            "schedule": {"every": "10ms"},
+            "action": {"queue": "none"},
+            "policy": {"priority": 1},
+        });
         let (node, tasks) = (&cluster.nodes[0].client, json!(vec![task; 1000]).to_string());
-        let answer = http::call(node, Some(&app), app.cluster, ("POST", "/v1/batch"), &JSON, &tasks).await?;
+        let answer =
+            http::call(node, Some(&app), app.cluster, ("POST", "/v1/batch"), &JSON, &tasks).await?;
         ensure!(answer.status == 200, "{answer:?}");
         let line = words("enqueue -n bank --in 3s --sample ok --wait");
         cluster.cli_ok(&line).await.map(drop)
@@ -270,7 +296,9 @@ fn workers_with_large_labels_do_not_break_the_list_of_all() {
         }
         let listed = cluster.json(&["workers"]).await?;
         let is_large = |worker: &&serde_json::Value| worker["labels"]["k0"].is_string();
-        ensure!(listed.as_array().context("a list")?.iter().filter(is_large).count() == workers.len());
+        ensure!(
+            listed.as_array().context("a list")?.iter().filter(is_large).count() == workers.len()
+        );
         Ok(())
     });
 }

@@ -1,17 +1,21 @@
-//! People and links choose neither a name nor a text. `tests/browser/sign-on-attacks.mjs` has the wrong answers of providers.
+//! People and links choose neither a name nor a text. `tests/browser/sign-on-attacks.mjs` has the
+//! wrong answers of providers.
 //!
 //! Tier: ci, with browser.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, words};
+use std::process::Stdio;
+
 use anyhow::{Context, Result, ensure};
 use sched_tests::http::{self, Response};
 use sched_tests::{Cluster, Plan, binaries, scenario};
-use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
-/// A provider with one person, `u17`. Her address is not verified at the first sign-on, and changes with each further one.
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, words};
+
+/// A provider with one person, `u17`. Her address is not verified at the first sign-on, and changes
+/// with each further one.
 const PROVIDER: &str = "
 const server = new (require('oauth2-mock-server').OAuth2Server)();
 let count = 0;
@@ -30,27 +34,43 @@ async fn start_provider(cluster: &Cluster) -> Result<Child> {
         .kill_on_drop(true)
         .spawn()
         .context("starting node; run `scripts/setup.sh test`")?;
-    let port = BufReader::new(provider.stdout.take().context("its output")?).lines().next_line().await?;
+    let port =
+        BufReader::new(provider.stdout.take().context("its output")?).lines().next_line().await?;
     let port = port.context("the provider has ended")?;
-    cluster.cli_ok(&words(&format!("sso set co --issuer http://localhost:{port} --client-id sched"))).await?;
+    cluster
+        .cli_ok(&words(&format!("sso set co --issuer http://localhost:{port} --client-id sched")))
+        .await?;
     cluster.cli_ok(&words("sso allow co staff=true --role viewer")).await?;
     Ok(provider)
 }
 
 async fn open_page(cluster: &Cluster, query: &str, cookie: &str) -> Result<Response> {
     let (target, cookie) = (format!("/sign-on/co?{query}"), format!("Cookie: {cookie}"));
-    http::call(&cluster.nodes[0].client, None, cluster.keys.admin().cluster, ("GET", &target), &[&cookie], "").await
+    http::call(
+        &cluster.nodes[0].client,
+        None,
+        cluster.keys.admin().cluster,
+        ("GET", &target),
+        &[&cookie],
+        "",
+    )
+    .await
 }
 
-/// Begins a sign-on. Returns its cookie, and the query with which the provider sends the browser back.
+/// Begins a sign-on. Returns its cookie, and the query with which the provider sends the browser
+/// back.
 async fn begin(cluster: &Cluster, query: &str) -> Result<(String, String)> {
     let page = open_page(cluster, &format!("moved=1&{query}"), "none=1").await?;
     let cookie = page.header("set-cookie").and_then(|cookie| cookie.split(';').next());
-    let target = page.header("location").and_then(|url| url.strip_prefix("http://localhost:")?.split_once('/'));
+    let target = page
+        .header("location")
+        .and_then(|url| url.strip_prefix("http://localhost:")?.split_once('/'));
     let (cookie, (port, path)) = cookie.zip(target).with_context(|| format!("{page:?}"))?;
-    let request = format!("GET /{path} HTTP/1.1\r\nHost: localhost:{port}\r\nConnection: close\r\n\r\n");
-    let answer =
-        String::from_utf8(http::send(TcpStream::connect(format!("127.0.0.1:{port}")).await?, &request).await?)?;
+    let request =
+        format!("GET /{path} HTTP/1.1\r\nHost: localhost:{port}\r\nConnection: close\r\n\r\n");
+    let answer = String::from_utf8(
+        http::send(TcpStream::connect(format!("127.0.0.1:{port}")).await?, &request).await?,
+    )?;
     let back = answer.lines().find_map(|line| line.strip_prefix("Location: ")?.split_once('?'));
     Ok((cookie.to_owned(), back.with_context(|| answer.clone())?.1.to_owned()))
 }
@@ -73,7 +93,10 @@ fn person_has_a_verified_name_and_is_revoked_under_all_names() {
             sign_on(cluster, "").await?;
             sign_on(cluster, "").await?;
             let tokens = cluster.json(&["token", "list"]).await?;
-            ensure!(tokens[0]["name"] == expected[0] && tokens[1]["name"] == expected[1], "{tokens}");
+            ensure!(
+                tokens[0]["name"] == expected[0] && tokens[1]["name"] == expected[1],
+                "{tokens}"
+            );
             cluster.cli_ok(&["token", "revoke", "--name", revoked]).await?;
             ensure!(cluster.count(&["token", "list"]).await? == 0, "{revoked}");
         }
@@ -98,9 +121,11 @@ fn link_cannot_put_its_text_on_the_login_page() {
 fn link_cannot_lead_out_of_the_dashboard() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let _provider = start_provider(cluster).await?;
-        for (to, expected) in
-            [("ui/tasks", "../ui/tasks"), ("ui/../../x", "../ui/now"), ("ui/%252e%252e/x", "../ui/now")]
-        {
+        for (to, expected) in [
+            ("ui/tasks", "../ui/tasks"),
+            ("ui/../../x", "../ui/now"),
+            ("ui/%252e%252e/x", "../ui/now"),
+        ] {
             let next = sign_on(cluster, &format!("to={to}")).await?;
             ensure!(next == expected, "{to}: {next}");
         }
@@ -111,11 +136,18 @@ fn link_cannot_lead_out_of_the_dashboard() {
 /// An operator must get in to delete tasks and runs.
 #[test]
 fn person_signs_on_while_a_low_disk_stops_new_work() {
-    scenario(Plan::nodes(1).with_arg("--disk-reserve=9000000M"), SCENARIO_TIMEOUT, async |cluster| {
-        let _provider = start_provider(cluster).await?;
-        cluster.nodes[0].wait_for_log("rejecting new work", EVENT_TIMEOUT).await?;
-        let next = sign_on(cluster, "to=ui/tasks").await?;
-        ensure!(next == "../ui/tasks" && cluster.count(&["token", "list"]).await? == 1, "{next}");
-        Ok(())
-    });
+    scenario(
+        Plan::nodes(1).with_arg("--disk-reserve=9000000M"),
+        SCENARIO_TIMEOUT,
+        async |cluster| {
+            let _provider = start_provider(cluster).await?;
+            cluster.nodes[0].wait_for_log("rejecting new work", EVENT_TIMEOUT).await?;
+            let next = sign_on(cluster, "to=ui/tasks").await?;
+            ensure!(
+                next == "../ui/tasks" && cluster.count(&["token", "list"]).await? == 1,
+                "{next}"
+            );
+            Ok(())
+        },
+    );
 }

@@ -1,17 +1,19 @@
 //! A task gets no user, group or file that its namespace and its worker have not given it.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, check_no_tasks, is_root, token_in, words};
-use anyhow::{Context, Result, ensure};
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
-use sched_tests::cli::REFUSED;
-use sched_tests::{Cluster, Plan, Worker, scenario};
 use std::ffi::CString;
 use std::fs;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use sched_tests::cli::REFUSED;
+use sched_tests::{Cluster, Plan, Worker, scenario};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, check_no_tasks, is_root, token_in, words};
 
 /// Starts a worker with the label `own`, which runs as root.
 fn start_worker(cluster: &mut Cluster, users: &str) -> Result<Worker> {
@@ -30,10 +32,16 @@ async fn run(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
 #[test]
 fn users_of_the_default_namespace_are_not_inherited() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (app, line) = (token_in(cluster, "app", "shop").await?, words("enqueue -n shop --user daemon -- true"));
+        let (app, line) = (
+            token_in(cluster, "app", "shop").await?,
+            words("enqueue -n shop --user daemon -- true"),
+        );
         for rules in ["default --users any", "default --users root,daemon", "shop --tasks-max 5"] {
             cluster.cli_ok(&words(&format!("namespace set {rules}"))).await?;
-            cluster.cli_as(&app, &line).await?.expect_failure(REFUSED, &["does not allow the user"])?;
+            cluster
+                .cli_as(&app, &line)
+                .await?
+                .expect_failure(REFUSED, &["does not allow the user"])?;
         }
         let said = cluster.cli(&words("namespace set shop --users daemon,www")).await?;
         ensure!(said.stderr.contains("\"default\" also allows the users daemon;"), "{said}");
@@ -84,7 +92,11 @@ fn reason_of_a_run_says_nothing_about_files_that_its_user_cannot_see() {
             let mut reasons = Vec::new();
             for name in ["folder", "file", "absent"] {
                 let path = format!("{closed}/{name}");
-                reasons.push(run(cluster, &words(&flags.replace("PATH", &path))).await?.replace(&path, "PATH"));
+                reasons.push(
+                    run(cluster, &words(&flags.replace("PATH", &path)))
+                        .await?
+                        .replace(&path, "PATH"),
+                );
             }
             ensure!(reasons.iter().all(|reason| *reason == reasons[0]), "{reasons:#?}");
         }
@@ -119,12 +131,14 @@ fn many_namespaces_do_not_use_up_the_users_of_a_worker() {
     });
 }
 
-/// A FUSE file system without a server, which keeps root out. `fusermount3` lets each account leave one on a folder that it owns.
+/// A FUSE file system without a server, which keeps root out. `fusermount3` lets each account leave
+/// one on a folder that it owns.
 struct DeadMount(String);
 
 impl DeadMount {
     fn on(folder: &str, device: &fs::File) -> Result<Self> {
-        let options = CString::new(format!("fd={},rootmode=40000,user_id=1,group_id=1", device.as_raw_fd()))?;
+        let options =
+            CString::new(format!("fd={},rootmode=40000,user_id=1,group_id=1", device.as_raw_fd()))?;
         mount("dead", folder, "fuse", MountFlags::empty(), options.as_c_str())?;
         Ok(Self(folder.to_owned()))
     }
@@ -203,14 +217,17 @@ fn cancel_frees_the_slot_of_a_blocked_supervisor_also_after_a_restart() {
 async fn start_sleeper(cluster: &Cluster, variable: &str) -> Result<(String, String)> {
     let script = format!("echo {variable}; exec sleep 600");
     let run = format!("{}:1", cluster.enqueue(&["--lease=5m", "--", "sh", "-c", &script]).await?);
-    let (_, value) = start_until_first_line(cluster.command_at(0, &["logs", "--follow", &run])?).await?;
+    let (_, value) =
+        start_until_first_line(cluster.command_at(0, &["logs", "--follow", &run])?).await?;
     Ok((run, value))
 }
 
 /// Stops a process, as a debugger does, until the returned one is dropped.
 async fn attach_debugger(pid: &str) -> Result<Child> {
     // PTRACE_SEIZE and PTRACE_INTERRUPT.
-    let calls = format!("[ctypes.CDLL(None).ptrace(request, {pid}, None, None) for request in (0x4206, 0x4207)]");
+    let calls = format!(
+        "[ctypes.CDLL(None).ptrace(request, {pid}, None, None) for request in (0x4206, 0x4207)]"
+    );
     let mut command = Command::new("/usr/bin/python3");
     command.args(["-uc", &format!("import ctypes, signal; print({calls}); signal.pause()")]);
     let (debugger, results) = start_until_first_line(command).await?;

@@ -1,11 +1,12 @@
 //! The address of a webhook is a secret: only callers who may change the task see it.
 
-use crate::{SCENARIO_TIMEOUT, token};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_tests::{Cluster, Plan, http, scenario};
 use sched_trust::Token;
+
+use crate::{SCENARIO_TIMEOUT, token};
 
 /// Part of all secret addresses.
 const SECRET: &str = "T0-canary";
@@ -20,7 +21,8 @@ fn viewers_do_not_learn_the_addresses_of_webhooks() {
         cluster.cli_ok(&["channel", "set", "ops", &address]).await?;
         // The run fails. No server listens at the address.
         cluster.cli(&["run", "told", "--wait"]).await?;
-        let (viewer, owner) = (token(cluster, "viewer", |_| {}).await?, token(cluster, "submitter", |_| {}).await?);
+        let (viewer, owner) =
+            (token(cluster, "viewer", |_| {}).await?, token(cluster, "submitter", |_| {}).await?);
         for (token, is_owner) in [(&viewer, false), (&owner, true)] {
             let (definitions, others) = collect_api_outputs(cluster, token).await?;
             for answer in definitions {
@@ -35,10 +37,14 @@ fn viewers_do_not_learn_the_addresses_of_webhooks() {
 }
 
 /// Returns the answers that contain the definition of the task, and others about it.
-async fn collect_api_outputs(cluster: &Cluster, token: &Token) -> Result<(Vec<String>, Vec<String>)> {
+async fn collect_api_outputs(
+    cluster: &Cluster,
+    token: &Token,
+) -> Result<(Vec<String>, Vec<String>)> {
     let node = &cluster.nodes[0];
     let read = async |path: &str| {
-        let answer = http::call(&node.client, Some(token), token.cluster, ("GET", path), &[], "").await?;
+        let answer =
+            http::call(&node.client, Some(token), token.cluster, ("GET", path), &[], "").await?;
         ensure!(answer.status == 200, "{path}: {answer:?}");
         Ok::<_, anyhow::Error>(answer.body)
     };
@@ -47,8 +53,12 @@ async fn collect_api_outputs(cluster: &Cluster, token: &Token) -> Result<(Vec<St
     let mut api = SchedulerClient::new(node.dial(token)?);
     let found = api.get_task(v1::GetTaskRequest { task }).await?.into_inner();
     let listed = api.list_tasks(v1::ListTasksRequest::default()).await?.into_inner();
-    let definitions =
-        vec![format!("{found:?}"), format!("{listed:?}"), read("/v1/tasks/told").await?, read("/ui/tasks/told").await?];
+    let definitions = vec![
+        format!("{found:?}"),
+        format!("{listed:?}"),
+        read("/v1/tasks/told").await?,
+        read("/ui/tasks/told").await?,
+    ];
     let mut others = Vec::new();
     for path in [
         "/v1/tasks/told/ledger",
@@ -67,7 +77,8 @@ async fn collect_api_outputs(cluster: &Cluster, token: &Token) -> Result<(Vec<St
     Ok((definitions, others))
 }
 
-/// The owner's export changes nothing. A viewer's export has no addresses, and must not replace them.
+/// The owner's export changes nothing. A viewer's export has no addresses, and must not replace
+/// them.
 async fn check_export_round_trip(cluster: &Cluster, viewer: &Token, owner: &Token) -> Result<()> {
     let file = cluster.file("told.yaml");
     let path = file.to_str().context("a path that is text")?;
@@ -87,9 +98,10 @@ async fn check_export_round_trip(cluster: &Cluster, viewer: &Token, owner: &Toke
 fn refusal_of_a_channel_shows_no_output_to_other_namespaces() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         // Validating web frameworks repeat what they refuse.
-        let receiver =
-            sched_tests::http::Server::start(|_| ("422 Unprocessable Entity", "refused: bank-output".to_owned()))
-                .await?;
+        let receiver = sched_tests::http::Server::start(|_| {
+            ("422 Unprocessable Entity", "refused: bank-output".to_owned())
+        })
+        .await?;
         for line in [
             &format!("channel set ops {}", receiver.url),
             "config set notify=ops",
@@ -99,13 +111,20 @@ fn refusal_of_a_channel_shows_no_output_to_other_namespaces() {
             cluster.cli_ok(&crate::words(line)).await?;
         }
         let is_refused = |channels: &serde_json::Value| channels.to_string().contains("422");
-        cluster.wait_for_json("a refusal", &["channel", "list"], SCENARIO_TIMEOUT / 2, is_refused).await?;
+        cluster
+            .wait_for_json("a refusal", &["channel", "list"], SCENARIO_TIMEOUT / 2, is_refused)
+            .await?;
         let viewer = crate::token_in(cluster, "viewer", "shop").await?;
-        for (line, has_status) in
-            [("channel list -o json", true), ("explain -n shop own -o json", true), ("status -o json", false)]
-        {
+        for (line, has_status) in [
+            ("channel list -o json", true),
+            ("explain -n shop own -o json", true),
+            ("status -o json", false),
+        ] {
             let said = cluster.cli_as(&viewer, &crate::words(line)).await?.expect_success()?;
-            ensure!(!said.contains("bank-output") && said.contains("answered 422") == has_status, "{line}: {said}");
+            ensure!(
+                !said.contains("bank-output") && said.contains("answered 422") == has_status,
+                "{line}: {said}"
+            );
         }
         let status = cluster.json(&["status"]).await?.to_string();
         ensure!(status.contains("bank-output"), "{status}");

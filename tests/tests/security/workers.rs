@@ -1,12 +1,14 @@
 //! A worker gets only the runs that its token is for.
 
-use crate::{EVENT_TIMEOUT, allow_list, revoke, token};
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use sched_proto::{v1, worker as pb};
 use sched_tests::impostor::{FakeWorker, hello};
 use sched_tests::{Cluster, Node, Plan, eventually, scenario};
 use sched_trust::Token;
-use std::time::Duration;
+
+use crate::{EVENT_TIMEOUT, allow_list, revoke, token};
 
 /// Interval between reports of refused calls, and some time for the next one.
 const AUDIT_REPORT_TIMEOUT: Duration = Duration::from_secs(75);
@@ -55,7 +57,8 @@ fn workers_cannot_claim_more_than_their_token_allows() {
         let other = cluster.enqueue(&line).await?;
         let own = cluster.enqueue(&[&["--namespace", "shop"], &line[..]].concat()).await?;
         let message = worker.wait_for_message("a run", |message| !message.runs.is_empty()).await?;
-        let got: Vec<u64> = message.runs.iter().filter_map(|run| Some(run.attempt?.run?.task)).collect();
+        let got: Vec<u64> =
+            message.runs.iter().filter_map(|run| Some(run.attempt?.run?.task)).collect();
         ensure!(got == [own], "runs of {got:?}, {other} is not its own");
         let waits = cluster.json(&["get", &format!("{other}:1")]).await?;
         ensure!(waits["state"] == "PENDING", "{waits}");
@@ -79,12 +82,17 @@ async fn refusal(node: &Node, token: &Token, hello: pb::Hello) -> String {
 /// Waits until the audit log counts the refused connections.
 async fn wait_for_audited_refusals(cluster: &Cluster, token: &Token) -> Result<()> {
     let principal = format!("token {}", token.id);
-    eventually("the refusals are in the audit log", AUDIT_REPORT_TIMEOUT + EVENT_TIMEOUT, async || {
-        let lines = crate::audit::lines(cluster, v1::AuditPart::Tasks).await?;
-        let refused = lines.iter().filter(|line| line.call == "Connect" && line.principal == principal);
-        let count: u64 = refused.map(|line| line.refused).sum();
-        ensure!(count >= CLAIMS.len() as u64, "{count} of {}", CLAIMS.len());
-        Ok(())
-    })
+    eventually(
+        "the refusals are in the audit log",
+        AUDIT_REPORT_TIMEOUT + EVENT_TIMEOUT,
+        async || {
+            let lines = crate::audit::lines(cluster, v1::AuditPart::Tasks).await?;
+            let refused =
+                lines.iter().filter(|line| line.call == "Connect" && line.principal == principal);
+            let count: u64 = refused.map(|line| line.refused).sum();
+            ensure!(count >= CLAIMS.len() as u64, "{count} of {}", CLAIMS.len());
+            Ok(())
+        },
+    )
     .await
 }

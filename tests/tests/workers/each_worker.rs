@@ -1,10 +1,12 @@
 //! A task for each worker, while workers and the leader come and go.
 
-use crate::lifecycle::{await_worker, is_connected, plan_without_slots, start_worker};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use sched_tests::{Cluster, eventually, scenario};
-use std::time::Duration;
+
+use crate::lifecycle::{await_worker, is_connected, plan_without_slots, start_worker};
 
 /// Timeout for expected events.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -14,7 +16,9 @@ const WEB: [&str; 2] = ["--labels", "role=web"];
 async fn child_states(cluster: &Cluster, parent: &str) -> Result<Vec<String>> {
     let children = cluster.json(&["runs", "--parent", parent]).await?;
     let children = children.as_array().context("a list")?.iter();
-    Ok(children.map(|child| format!("{} {}", child["worker"], child["state"]).replace('"', "")).collect())
+    Ok(children
+        .map(|child| format!("{} {}", child["worker"], child["state"]).replace('"', ""))
+        .collect())
 }
 
 #[test]
@@ -25,7 +29,8 @@ fn rolling_run_reaches_each_worker_once_and_reports_the_others() {
             workers.push(start_worker(cluster, name, &WEB).await?);
         }
         let _other = start_worker(cluster, "db", &["--labels", "role=db", "--dedicated"]).await?;
-        let mut pod = start_worker(cluster, "pod", &["--labels", "role=web", "--temporary"]).await?;
+        let mut pod =
+            start_worker(cluster, "pod", &["--labels", "role=web", "--temporary"]).await?;
         pod.signal(Signal::TERM)?;
         pod.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
         workers[0].kill9(cluster).await?;
@@ -35,8 +40,8 @@ fn rolling_run_reaches_each_worker_once_and_reports_the_others() {
         // Each command holds its place until the gate exists.
         let (file, gate) = (cluster.file("names"), cluster.file("gate"));
         let script = format!(
-            "echo \"+$SCHED_WORKER\" >>{file:?}; until [ -e {gate:?} ]; do sleep 0.1; done; echo \"$SCHED_PARAM_WORD $SCHED_WORKER\"; \
-             echo \"-$SCHED_WORKER\" >>{file:?}"
+            "echo \"+$SCHED_WORKER\" >>{file:?}; until [ -e {gate:?} ]; do sleep 0.1; done; echo \
+             \"$SCHED_PARAM_WORD $SCHED_WORKER\"; echo \"-$SCHED_WORKER\" >>{file:?}"
         );
         let flags = [
             "--name",
@@ -50,7 +55,8 @@ fn rolling_run_reaches_each_worker_once_and_reports_the_others() {
             "--parallel",
             "2",
         ];
-        let task = cluster.enqueue_command(&flags, &["/bin/sh".into(), "-c".into(), script]).await?;
+        let task =
+            cluster.enqueue_command(&flags, &["/bin/sh".into(), "-c".into(), script]).await?;
         let parent = format!("{task}:1");
         cluster.cli_ok(&["run", "clean", "--param", "WORD=cleaned"]).await?;
         eventually("two workers have started", EVENT_TIMEOUT, async || {
@@ -61,10 +67,20 @@ fn rolling_run_reaches_each_worker_once_and_reports_the_others() {
         .await?;
         let states = child_states(cluster, &parent).await?;
         ensure!(
-            states == ["web1 PENDING", "web2 RUNNING", "web3 TERMINATED", "web4 RUNNING", "web5 PENDING"],
+            states
+                == [
+                    "web1 PENDING",
+                    "web2 RUNNING",
+                    "web3 TERMINATED",
+                    "web4 RUNNING",
+                    "web5 PENDING"
+                ],
             "{states:?}"
         );
-        ensure!(cluster.count(&["runs", "--state", "running"]).await? == 1, "the parent stands for its children");
+        ensure!(
+            cluster.count(&["runs", "--state", "running"]).await? == 1,
+            "the parent stands for its children"
+        );
 
         let _late = start_worker(cluster, "web6", &WEB).await?;
         cluster.kill_leader().await?;
@@ -73,7 +89,8 @@ fn rolling_run_reaches_each_worker_once_and_reports_the_others() {
         cluster.wait_for_state(&format!("{task}:6"), "FINISHED", EVENT_TIMEOUT).await?;
         let shown = cluster.cli_ok(&["get", &parent]).await?;
         ensure!(
-            shown.contains("worker web1 has not been connected since") && shown.contains("worker web3 is drained"),
+            shown.contains("worker web1 has not been connected since")
+                && shown.contains("worker web3 is drained"),
             "{shown}"
         );
 
@@ -82,11 +99,13 @@ fn rolling_run_reaches_each_worker_once_and_reports_the_others() {
         await_worker(cluster, "web1", "is back", is_connected).await?;
         let ended = cluster.wait_for_state(&parent, "FINISHED", EVENT_TIMEOUT).await?;
         ensure!(
-            ended["reason"] == "4 of 5 workers finished, 1 skipped" && ended["children"]["finished"] == 4,
+            ended["reason"] == "4 of 5 workers finished, 1 skipped"
+                && ended["children"]["finished"] == 4,
             "{ended}"
         );
         let names = std::fs::read_to_string(&file)?;
-        let mut started: Vec<&str> = names.lines().filter_map(|line| line.strip_prefix('+')).collect();
+        let mut started: Vec<&str> =
+            names.lines().filter_map(|line| line.strip_prefix('+')).collect();
         started.sort_unstable();
         ensure!(started == ["web1", "web2", "web4", "web5"], "{names}");
         let mut running = 0;
@@ -96,7 +115,9 @@ fn rolling_run_reaches_each_worker_once_and_reports_the_others() {
         }
         ensure!(cluster.cli_ok(&["logs", "clean", "--worker", "web4"]).await? == "cleaned web4\n");
         cluster.cli_fails(&["logs", "clean"], 1, &["--worker"]).await?;
-        ensure!(cluster.count(&["runs", "clean"]).await? == 1 && cluster.count(&["runs"]).await? == 1);
+        ensure!(
+            cluster.count(&["runs", "clean"]).await? == 1 && cluster.count(&["runs"]).await? == 1
+        );
 
         workers[4].signal(Signal::TERM)?;
         await_worker(cluster, "web5", "is remembered", |worker| worker["state"] == "GONE").await?;
@@ -104,7 +125,14 @@ fn rolling_run_reaches_each_worker_once_and_reports_the_others() {
         cluster.cli_ok(&["run", "clean", "--wait"]).await?;
         let states = child_states(cluster, &format!("{task}:7")).await?;
         ensure!(
-            states == ["web1 FINISHED", "web2 FINISHED", "web3 TERMINATED", "web4 FINISHED", "web6 FINISHED"],
+            states
+                == [
+                    "web1 FINISHED",
+                    "web2 FINISHED",
+                    "web3 TERMINATED",
+                    "web4 FINISHED",
+                    "web6 FINISHED"
+                ],
             "{states:?}"
         );
         Ok(())

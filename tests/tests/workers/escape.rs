@@ -1,20 +1,25 @@
-//! Child processes cannot outlive their run, even if they leave their process group, session and parent.
+//! Child processes cannot outlive their run, even if they leave their process group, session and
+//! parent.
 
-use crate::escapees::{ESCAPEES_PER_RUN, ProcessMonitor, wait_for_exits};
-use anyhow::{Context, Result, ensure};
-use rustix::process::Signal;
-use sched_tests::{Cluster, Plan, scenario};
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Runs per way of ending. With [`ESCAPEES_PER_RUN`] processes each and four ways, this makes 200 tries.
+use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
+use sched_tests::{Cluster, Plan, scenario};
+
+use crate::escapees::{ESCAPEES_PER_RUN, ProcessMonitor, wait_for_exits};
+
+/// Runs per way of ending. With [`ESCAPEES_PER_RUN`] processes each and four ways, this makes 200
+/// tries.
 const RUNS: usize = 10;
 /// Timeout for expected events.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between SIGTERM and SIGKILL by the worker.
 const GRACE: Duration = Duration::from_secs(5);
-/// Time from the last acknowledged heartbeat, which may be two seconds old, to the kill. The worker's own lease is 10 s.
+/// Time from the last acknowledged heartbeat, which may be two seconds old, to the kill. The
+/// worker's own lease is 10 s.
 const KILL_DELAY_WITHOUT_CONTACT: Duration = Duration::from_secs(8);
 /// Lease, as counted by the leader: before it expires, nothing starts on other workers.
 const LEASE: Duration = Duration::from_secs(10);
@@ -37,7 +42,8 @@ fn no_process_escapes_a_cgroup_of_version_1() {
 }
 
 fn run_containment_scenario(containment: &'static str) {
-    let plan = Plan::nodes(1).with_option("--slots", "64").with_option("--containment", containment);
+    let plan =
+        Plan::nodes(1).with_option("--slots", "64").with_option("--containment", containment);
     if let Err(reason) = check_containment_available(containment) {
         // Not an error even with CI=true: no single machine supports all of them.
         eprintln!("NOT RUN: {containment}: {reason:#}");
@@ -45,10 +51,15 @@ fn run_containment_scenario(containment: &'static str) {
     }
     scenario(plan, Duration::from_secs(240), async |cluster| {
         let mut tries = 0;
-        for way in [EndCause::TimeLimit, EndCause::Cancel, EndCause::WorkerKilled, EndCause::WorkerStopped] {
+        for way in
+            [EndCause::TimeLimit, EndCause::Cancel, EndCause::WorkerKilled, EndCause::WorkerStopped]
+        {
             let (count, after) = end_all(cluster, way).await.with_context(|| format!("{way:?}"))?;
             tries += count;
-            println!("{containment}, {way:?}: {count} tries, 0 survivors, all gone after {:.1} s", after.as_secs_f64());
+            println!(
+                "{containment}, {way:?}: {count} tries, 0 survivors, all gone after {:.1} s",
+                after.as_secs_f64()
+            );
         }
         ensure!(tries == 4 * RUNS * ESCAPEES_PER_RUN);
         check_fork_chain_is_killed(cluster).await
@@ -74,7 +85,9 @@ fn check_containment_available(containment: &str) -> Result<()> {
         (controllers == controller).then_some(path)
     });
     let (mounted, path) = mounted.zip(path).context("not available")?;
-    let dir = Path::new(mounted).join(path.trim_start_matches('/')).join(format!("sched-test-{}", std::process::id()));
+    let dir = Path::new(mounted)
+        .join(path.trim_start_matches('/'))
+        .join(format!("sched-test-{}", std::process::id()));
     fs::create_dir(&dir).with_context(|| format!("making {}", dir.display()))?;
     let has = dir.join(file).exists();
     fs::remove_dir(&dir)?;
@@ -91,7 +104,8 @@ enum EndCause {
     WorkerStopped,
 }
 
-/// Starts runs whose processes try to escape, and ends them. Returns the number of processes and the time until all were gone.
+/// Starts runs whose processes try to escape, and ends them. Returns the number of processes and
+/// the time until all were gone.
 async fn end_all(cluster: &mut Cluster, way: EndCause) -> Result<(usize, Duration)> {
     let mut witnesses = Vec::new();
     let mut ids = Vec::new();
@@ -113,7 +127,8 @@ async fn end_all(cluster: &mut Cluster, way: EndCause) -> Result<(usize, Duratio
         EndCause::TimeLimit => Duration::from_secs(3) + GRACE,
         EndCause::Cancel => {
             let runs: Vec<String> = ids.iter().map(|id| format!("{id}:1")).collect();
-            let line: Vec<&str> = std::iter::once("cancel").chain(runs.iter().map(String::as_str)).collect();
+            let line: Vec<&str> =
+                std::iter::once("cancel").chain(runs.iter().map(String::as_str)).collect();
             cluster.cli_ok(&line).await?;
             GRACE
         }

@@ -1,13 +1,16 @@
-//! Workers with copied, shared, restored or damaged data folders report the problem and do not affect other workers' runs.
+//! Workers with copied, shared, restored or damaged data folders report the problem and do not
+//! affect other workers' runs.
 
-use crate::lifecycle::{await_worker, is_connected, plan_without_slots, start_worker};
-use anyhow::{Context, Result, ensure};
-use rustix::process::Signal;
-use sched_tests::{Cluster, Recorder, Worker, eventually, scenario};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
+use sched_tests::{Cluster, Recorder, Worker, eventually, scenario};
+
+use crate::lifecycle::{await_worker, is_connected, plan_without_slots, start_worker};
 
 /// Timeout for expected events: workers wait ten seconds for a lock, and as long for a lease.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(40);
@@ -30,7 +33,12 @@ impl LongRun {
     }
 
     /// Checks that the run is still on its worker, then lets it finish.
-    async fn check_and_finish(self, cluster: &Cluster, recorder: &Recorder, on: &str) -> Result<()> {
+    async fn check_and_finish(
+        self,
+        cluster: &Cluster,
+        recorder: &Recorder,
+        on: &str,
+    ) -> Result<()> {
         let run = cluster.json(&["get", &self.run]).await?;
         ensure!(run["state"] == "RUNNING" && run["worker"] == on && run["attempts"] == 1, "{run}");
         std::fs::write(&self.go, "")?;
@@ -50,7 +58,11 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Starts a worker that must exit with an error that contains all `parts`.
-async fn expect_start_failure(cluster: &mut Cluster, worker: &mut Worker, parts: &[&str]) -> Result<()> {
+async fn expect_start_failure(
+    cluster: &mut Cluster,
+    worker: &mut Worker,
+    parts: &[&str],
+) -> Result<()> {
     let seen = worker.log().len();
     worker.start(cluster)?;
     let status = worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
@@ -82,14 +94,21 @@ fn copied_worker_folder_needs_its_own_name() {
             let log = twin.log();
             let said = log.get(seen..).unwrap_or(&log);
             ensure!(said.contains("was copied or restored"), "{said}");
-            ensure!(said.contains("another worker named \\\"a1\\\"") && said.contains("a name of its own"), "{said}");
+            ensure!(
+                said.contains("another worker named \\\"a1\\\"")
+                    && said.contains("a name of its own"),
+                "{said}"
+            );
             let leader = &cluster.nodes[cluster.leader().await?];
             ensure!(leader.metric("sched_workers_refused_total").await? > 0.0);
             ensure!(leader.log()?.contains("worker refused: its name is in use"));
             Ok(())
         })
         .await?;
-        ensure!(copied.join("worker/journal.refused").exists(), "the copied journal is not set aside");
+        ensure!(
+            copied.join("worker/journal.refused").exists(),
+            "the copied journal is not set aside"
+        );
         twin.signal(Signal::TERM)?;
         twin.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
 
@@ -111,8 +130,14 @@ fn workers_cannot_share_a_folder_or_journal() {
         let long = LongRun::start(cluster, &recorder, "which=first").await?;
         let mut second = Worker::new(cluster, "a2", &[]);
         second.data.clone_from(&a1.data);
-        expect_start_failure(cluster, &mut second, &["is in use by another worker", "a folder of its own"]).await?;
-        // A separate folder that contains the first worker's journal, by a symbolic link, which data folders never have, or by hard links.
+        expect_start_failure(
+            cluster,
+            &mut second,
+            &["is in use by another worker", "a folder of its own"],
+        )
+        .await?;
+        // A separate folder that contains the first worker's journal, by a symbolic link, which
+        // data folders never have, or by hard links.
         let mut third = Worker::new(cluster, "a3", &[]);
         std::fs::create_dir(&third.data)?;
         std::os::unix::fs::symlink(a1.data.join("worker"), third.data.join("worker"))?;

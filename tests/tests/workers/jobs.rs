@@ -1,12 +1,15 @@
-//! Jobs of Kubernetes run once, whatever happens to their worker, their node or the answers of the API.
+//! Jobs of Kubernetes run once, whatever happens to their worker, their node or the answers of the
+//! API.
 
-use crate::lifecycle::{await_worker, is_connected};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use sched_tests::kubernetes::{Kubernetes, template};
 use sched_tests::{Cluster, Plan, Worker, eventually, scenario};
 use serde_json::Value;
-use std::time::Duration;
+
+use crate::lifecycle::{await_worker, is_connected};
 
 /// Timeout for expected events.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,7 +30,12 @@ async fn worker(cluster: &mut Cluster, kubernetes: &Kubernetes, name: &str) -> R
 }
 
 /// Waits until the first run of a task satisfies a condition.
-async fn await_run(cluster: &Cluster, task: u64, what: &str, fits: impl Fn(&Value) -> bool) -> Result<Value> {
+async fn await_run(
+    cluster: &Cluster,
+    task: u64,
+    what: &str,
+    fits: impl Fn(&Value) -> bool,
+) -> Result<Value> {
     let task = task.to_string();
     let run = cluster.wait_for_run(&task, FAILOVER_TIMEOUT, fits).await;
     run.with_context(|| format!("run {task}:1 {what}"))
@@ -68,7 +76,9 @@ fn job_of_a_killed_worker_is_adopted_by_another_worker() {
         kubernetes.lose_answers(3);
         let mut tasks = Vec::new();
         for tries in ["1", "2"].repeat(3) {
-            tasks.push(cluster.enqueue(&["--tries", tries, "--kubernetes", &template(&["hold"])]).await?);
+            tasks.push(
+                cluster.enqueue(&["--tries", tries, "--kubernetes", &template(&["hold"])]).await?,
+            );
         }
         let pods = eventually("all pods run", EVENT_TIMEOUT, async || {
             let pods = kubernetes.pods();
@@ -79,7 +89,8 @@ fn job_of_a_killed_worker_is_adopted_by_another_worker() {
         lost.kill9(cluster).await?;
         let _other = worker(cluster, &kubernetes, "a2").await?;
         for task in &tasks {
-            await_run(cluster, *task, "is on the other worker", |run| run["worker"] == "a2").await?;
+            await_run(cluster, *task, "is on the other worker", |run| run["worker"] == "a2")
+                .await?;
         }
         for pod in &pods {
             kubernetes.end_pod(pod["metadata"]["name"].as_str().context("a name")?, 0)?;

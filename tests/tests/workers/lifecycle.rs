@@ -1,11 +1,13 @@
 //! Workers follow the leader, leave and return, and can be drained.
 
-use crate::escapees::{Escapee, ProcessMonitor, wait_for_exits};
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use sched_tests::{Cluster, Plan, Recorder, Worker, eventually, procfs, scenario};
 use serde_json::Value;
-use std::time::{Duration, Instant};
+
+use crate::escapees::{Escapee, ProcessMonitor, wait_for_exits};
 
 /// Timeout for expected events.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,15 +52,23 @@ pub(super) fn is_connected(worker: &Value) -> bool {
     worker["state"] == "CONNECTED"
 }
 
-pub(super) async fn start_worker(cluster: &mut Cluster, name: &str, arguments: &[&str]) -> Result<Worker> {
+pub(super) async fn start_worker(
+    cluster: &mut Cluster,
+    name: &str,
+    arguments: &[&str],
+) -> Result<Worker> {
     let mut worker = Worker::new(cluster, name, arguments);
     worker.start(cluster)?;
     await_worker(cluster, name, "is there", is_connected).await?;
     Ok(worker)
 }
 
-/// Starts a run whose processes try to outlive it. Returns the id of its task, the witness, and the processes.
-async fn start_escaping_run(cluster: &Cluster, flags: &[&str]) -> Result<(u64, ProcessMonitor, Vec<Escapee>)> {
+/// Starts a run whose processes try to outlive it. Returns the id of its task, the witness, and the
+/// processes.
+async fn start_escaping_run(
+    cluster: &Cluster,
+    flags: &[&str],
+) -> Result<(u64, ProcessMonitor, Vec<Escapee>)> {
     let mut witness = ProcessMonitor::new(cluster.file("escapees"))?;
     let id = cluster.enqueue_command(flags, &witness.argv()).await?;
     let processes = witness.wait_until_all_started(EVENT_TIMEOUT).await?;
@@ -68,9 +78,13 @@ async fn start_escaping_run(cluster: &Cluster, flags: &[&str]) -> Result<(u64, P
 #[test]
 fn worker_follows_new_leader_and_finishes_in_process_runs_on_sigterm() {
     scenario(plan_without_slots(), Duration::from_secs(180), async |cluster| {
-        let mut worker = start_worker(cluster, "a1", &["--slots", "4", "--labels", "gpu=yes"]).await?;
+        let mut worker =
+            start_worker(cluster, "a1", &["--slots", "4", "--labels", "gpu=yes"]).await?;
         let seen = await_worker(cluster, "a1", "is described", is_connected).await?;
-        ensure!(seen["slots"] == 4 && seen["labels"]["gpu"] == "yes" && seen["node"].is_null(), "{seen}");
+        ensure!(
+            seen["slots"] == 4 && seen["labels"]["gpu"] == "yes" && seen["node"].is_null(),
+            "{seen}"
+        );
         let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv_with_script("long", &wait_for_go(cluster));
         let id = cluster.enqueue_command(&["--require", "gpu=yes"], &argv).await?;
@@ -81,7 +95,10 @@ fn worker_follows_new_leader_and_finishes_in_process_runs_on_sigterm() {
         std::fs::write(cluster.file("go"), "")?;
         cluster.cli_ok(&["wait", &id.to_string()]).await?;
         let runs = cluster.json(&["runs", &id.to_string()]).await?;
-        ensure!(runs[0]["state"] == "FINISHED" && runs[0]["attempts"] == 1, "the run went on: {runs}");
+        ensure!(
+            runs[0]["state"] == "FINISHED" && runs[0]["attempts"] == 1,
+            "the run went on: {runs}"
+        );
         // On SIGTERM, the worker lets its runs finish and signs off.
         let last = cluster.enqueue(&["--sample", "ok,3000"]).await?;
         let has_started = |run: &Value| run["state"] == "RUNNING" || run["state"] == "FINISHED";
@@ -92,7 +109,10 @@ fn worker_follows_new_leader_and_finishes_in_process_runs_on_sigterm() {
         let runs = cluster.json(&["runs", &last.to_string()]).await?;
         ensure!(runs[0]["state"] == "FINISHED", "{runs}");
         let left = workers(cluster).await?;
-        ensure!(left.len() == 1 && left[0]["state"] == "GONE", "the worker has not signed off: {left:?}");
+        ensure!(
+            left.len() == 1 && left[0]["state"] == "GONE",
+            "the worker has not signed off: {left:?}"
+        );
         Ok(())
     });
 }
@@ -110,7 +130,8 @@ fn drained_worker_keeps_its_runs_and_gets_no_new_ones_under_any_leader() {
         check_explained_as_drained(cluster, waiting).await?;
         cluster.kill_leader().await?;
         cluster.leader().await?;
-        let seen = await_worker(cluster, "a1", "is drained under the next leader", is_connected).await?;
+        let seen =
+            await_worker(cluster, "a1", "is drained under the next leader", is_connected).await?;
         ensure!(seen["drained"] == true && seen["drain_note"] == "new disk", "{seen}");
         let other = cluster.enqueue(&["--", "true"]).await?;
         check_explained_as_drained(cluster, other).await?;
@@ -161,7 +182,8 @@ fn runs_survive_fork_server_kill_and_stay_killable_after_worker_restart() {
         cluster.cli_ok(&["enqueue", "--wait", "--", "true"]).await?;
         let next = fork_server(&worker)?;
         ensure!(next != server, "it is the same: {server:?}");
-        // Neither a stopped supervisor nor a stopped fork server holds up commands. Without idle supervisors, a command needs the server.
+        // Neither a stopped supervisor nor a stopped fork server holds up commands. Without idle
+        // supervisors, a command needs the server.
         for signal in [Signal::STOP, Signal::KILL] {
             for supervisor in procfs::children(next)? {
                 // It may have exited, because it was idle for too long.
@@ -186,7 +208,8 @@ fn runs_survive_fork_server_kill_and_stay_killable_after_worker_restart() {
 fn runs_of_a_stopped_worker_end_before_they_start_elsewhere() {
     scenario(plan_without_slots(), Duration::from_secs(180), async |cluster| {
         let a1 = start_worker(cluster, "a1", &[]).await?;
-        let (id, mut witness, processes) = start_escaping_run(cluster, &["--tries", "2", "--lease", "10s"]).await?;
+        let (id, mut witness, processes) =
+            start_escaping_run(cluster, &["--tries", "2", "--lease", "10s"]).await?;
         let _a2 = start_worker(cluster, "a2", &[]).await?;
         a1.signal(Signal::STOP)?;
         let stopped = Instant::now();
@@ -198,13 +221,18 @@ fn runs_of_a_stopped_worker_end_before_they_start_elsewhere() {
         cluster.wait_for_run(&id.to_string(), limit, runs_on_a2).await?;
         let again = Instant::now();
         let (dead, restarted) = (gone - stopped, again - stopped);
-        println!("stopped: dead after {:.1} s, elsewhere after {:.1} s", dead.as_secs_f64(), restarted.as_secs_f64());
+        println!(
+            "stopped: dead after {:.1} s, elsewhere after {:.1} s",
+            dead.as_secs_f64(),
+            restarted.as_secs_f64()
+        );
         ensure!(gone < again && dead < LEASE, "dead after {dead:?}, elsewhere after {restarted:?}");
         a1.signal(Signal::CONT)?;
         await_worker(cluster, "a1", "is back", is_connected).await?;
         let runs = cluster.json(&["runs", &id.to_string()]).await?;
         ensure!(runs_on_a2(&runs[0]), "{runs}");
-        // The cleanup after the test finds processes by their working folder, and one of these has left it.
+        // The cleanup after the test finds processes by their working folder, and one of these has
+        // left it.
         cluster.cli_ok(&["dequeue", "--kill", &id.to_string()]).await?;
         witness.wait_until_all_exited(EVENT_TIMEOUT).await.map(drop)
     });

@@ -1,11 +1,14 @@
-//! The jobs of a worker's own machine: starts without the cluster, and cron's rule for what is news.
+//! The jobs of a worker's own machine: starts without the cluster, and cron's rule for what is
+//! news.
 
-use crate::lifecycle::start_worker;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use sched_tests::{Cluster, Plan, eventually, scenario};
-use std::collections::BTreeSet;
-use std::time::Duration;
+
+use crate::lifecycle::start_worker;
 
 const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -13,7 +16,8 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 async fn wait_for_offline_starts(cluster: &Cluster, count: usize) -> Result<Vec<String>> {
     eventually("the worker starts the task alone", EVENT_TIMEOUT, async || {
         let starts = std::fs::read_to_string(cluster.file("starts"))?;
-        let times: Vec<_> = starts.lines().filter_map(|line| Some(line.split_once(" 0.")?.0.to_owned())).collect();
+        let times: Vec<_> =
+            starts.lines().filter_map(|line| Some(line.split_once(" 0.")?.0.to_owned())).collect();
         ensure!(times.len() >= count, "{starts}");
         Ok(times)
     })
@@ -22,51 +26,61 @@ async fn wait_for_offline_starts(cluster: &Cluster, count: usize) -> Result<Vec<
 
 #[test]
 fn local_task_starts_without_the_cluster_and_reaches_the_history() {
-    scenario(Plan::nodes(1).with_option("--slots", "0"), Duration::from_secs(240), async |cluster| {
-        let mut worker = start_worker(cluster, "db", &["--labels", "host=db"]).await?;
-        // The output is longer than the part that a report carries.
-        let script = format!("echo $SCHED_SCHEDULED_AT $SCHED_ATTEMPT_TOKEN >>{:?}; seq 9999", cluster.file("starts"));
-        let flags = ["--name", "tick", "--every", "2s", "--require", "host=db"];
-        cluster.enqueue_command(&flags, &["/bin/sh".into(), "-c".into(), script]).await?;
-        ensure!(cluster.cli_ok(&["explain", "tick"]).await?.contains("It is local"));
-        let copy = worker.data.join("worker/local-tasks");
-        eventually("the worker has stored it", EVENT_TIMEOUT, async || Ok(copy.metadata()?)).await?;
-
-        cluster.kill9(0).await?;
-        wait_for_offline_starts(cluster, 2).await?;
-        worker.signal(Signal::TERM)?;
-        worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
-        let before = wait_for_offline_starts(cluster, 2).await?.len();
-        worker.start(cluster)?;
-        let times = wait_for_offline_starts(cluster, before + 2).await?;
-
-        cluster.start_and_wait(0).await?;
-        let run = eventually("the history has these runs", EVENT_TIMEOUT, async || {
-            let runs = cluster.json(&["runs", "tick", "--state", "finished"]).await?;
-            let runs = runs.as_array().context("a list")?.iter();
-            let offline: Vec<_> = runs.filter(|run| run["reason"] == "started without the cluster").collect();
-            ensure!(
-                times.iter().all(|at| offline.iter().any(|run| run["scheduled_at"] == *at)),
-                "{times:?} {offline:?}"
+    scenario(
+        Plan::nodes(1).with_option("--slots", "0"),
+        Duration::from_secs(240),
+        async |cluster| {
+            let mut worker = start_worker(cluster, "db", &["--labels", "host=db"]).await?;
+            // The output is longer than the part that a report carries.
+            let script = format!(
+                "echo $SCHED_SCHEDULED_AT $SCHED_ATTEMPT_TOKEN >>{:?}; seq 9999",
+                cluster.file("starts")
             );
-            Ok(offline[0]["run"].as_str().context("an id")?.to_owned())
-        })
-        .await?;
-        ensure!(cluster.cli_ok(&["logs", &run]).await?.lines().count() == 9999);
+            let flags = ["--name", "tick", "--every", "2s", "--require", "host=db"];
+            cluster.enqueue_command(&flags, &["/bin/sh".into(), "-c".into(), script]).await?;
+            ensure!(cluster.cli_ok(&["explain", "tick"]).await?.contains("It is local"));
+            let copy = worker.data.join("worker/local-tasks");
+            eventually("the worker has stored it", EVENT_TIMEOUT, async || Ok(copy.metadata()?))
+                .await?;
 
-        worker.kill9(cluster).await?;
-        let starts = std::fs::read_to_string(cluster.file("starts"))?;
-        ensure!(
-            BTreeSet::from_iter(starts.lines().map(|line| line.split(' ').next())).len() == starts.lines().count(),
-            "{starts}"
-        );
-        eventually("a pause names the worker that it cannot reach", EVENT_TIMEOUT, async || {
-            let said = cluster.cli(&["pause", "tick"]).await?;
-            ensure!(said.stderr.contains("no contact with db"), "{said}");
-            Ok(())
-        })
-        .await
-    });
+            cluster.kill9(0).await?;
+            wait_for_offline_starts(cluster, 2).await?;
+            worker.signal(Signal::TERM)?;
+            worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
+            let before = wait_for_offline_starts(cluster, 2).await?.len();
+            worker.start(cluster)?;
+            let times = wait_for_offline_starts(cluster, before + 2).await?;
+
+            cluster.start_and_wait(0).await?;
+            let run = eventually("the history has these runs", EVENT_TIMEOUT, async || {
+                let runs = cluster.json(&["runs", "tick", "--state", "finished"]).await?;
+                let runs = runs.as_array().context("a list")?.iter();
+                let offline: Vec<_> =
+                    runs.filter(|run| run["reason"] == "started without the cluster").collect();
+                ensure!(
+                    times.iter().all(|at| offline.iter().any(|run| run["scheduled_at"] == *at)),
+                    "{times:?} {offline:?}"
+                );
+                Ok(offline[0]["run"].as_str().context("an id")?.to_owned())
+            })
+            .await?;
+            ensure!(cluster.cli_ok(&["logs", &run]).await?.lines().count() == 9999);
+
+            worker.kill9(cluster).await?;
+            let starts = std::fs::read_to_string(cluster.file("starts"))?;
+            ensure!(
+                BTreeSet::from_iter(starts.lines().map(|line| line.split(' ').next())).len()
+                    == starts.lines().count(),
+                "{starts}"
+            );
+            eventually("a pause names the worker that it cannot reach", EVENT_TIMEOUT, async || {
+                let said = cluster.cli(&["pause", "tick"]).await?;
+                ensure!(said.stderr.contains("no contact with db"), "{said}");
+                Ok(())
+            })
+            .await
+        },
+    );
 }
 
 #[test]
@@ -88,7 +102,10 @@ fn command_like_cron_fails_by_its_exit_code_only_if_it_prints_or_cannot_start() 
         ] {
             let argv = ["/bin/sh", "-c", script].map(str::to_owned);
             let task = cluster.enqueue_command(&["--like-cron", "--env", variable], &argv).await?;
-            cluster.wait_for_state(&task.to_string(), state, EVENT_TIMEOUT).await.context(script)?;
+            cluster
+                .wait_for_state(&task.to_string(), state, EVENT_TIMEOUT)
+                .await
+                .context(script)?;
             let runs = cluster.cli_ok(&["runs", &task.to_string()]).await?;
             ensure!(runs.contains("printed output") == script.starts_with("du"), "{runs}");
             ensure!(runs.contains("exit code 75") == (script == "exit 75"), "{runs}");

@@ -1,4 +1,5 @@
-//! Workers and their processes: failover, drains, cleanup of processes, copied or damaged data folders, and Jobs of Kubernetes.
+//! Workers and their processes: failover, drains, cleanup of processes, copied or damaged data
+//! folders, and Jobs of Kubernetes.
 //!
 //! Tier: ci, with commands.
 

@@ -1,22 +1,26 @@
-//! Commands outlive their daemon: one start, and the exit code and every line of output arrive. All tasks have default settings, unless a
-//! test is about a policy.
+//! Commands outlive their daemon: one start, and the exit code and every line of output arrive. All
+//! tasks have default settings, unless a test is about a policy.
 
-use crate::lifecycle::{await_worker, is_connected, plan_without_slots, start_worker};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use sched_tests::{Cluster, Plan, Recorder, eventually, procfs, scenario, tasks};
 use serde_json::Value;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+
+use crate::lifecycle::{await_worker, is_connected, plan_without_slots, start_worker};
 
 /// Timeout for expected events.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a test.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(240);
-/// Lines in each step of a [`Counter`]: more than the pipes between a command and a dead daemon hold.
+/// Lines in each step of a [`Counter`]: more than the pipes between a command and a dead daemon
+/// hold.
 const LINES_PER_STEP: usize = 30_000;
 
-/// A command that prints numbers in steps, each when the test allows it, and then fails with exit code 7.
+/// A command that prints numbers in steps, each when the test allows it, and then fails with exit
+/// code 7.
 struct Counter {
     run: String,
     name: &'static str,
@@ -28,8 +32,14 @@ struct Counter {
 
 impl Counter {
     /// Enqueues it, and waits until it runs.
-    async fn start(cluster: &Cluster, name: &'static str, steps: usize, flags: &[&str]) -> Result<Self> {
-        let (recorder, gate) = (Recorder::new(cluster.file(name))?, cluster.file(&format!("{name}.go")));
+    async fn start(
+        cluster: &Cluster,
+        name: &'static str,
+        steps: usize,
+        flags: &[&str],
+    ) -> Result<Self> {
+        let (recorder, gate) =
+            (Recorder::new(cluster.file(name))?, cluster.file(&format!("{name}.go")));
         let script = format!(
             "for step in $(seq {steps}); do
                  until [ -e {gate}$step ]; do sleep 0.05; done
@@ -64,12 +74,14 @@ impl Counter {
         let run = self.wait_for_state(cluster, "FAILED").await?;
         ensure!(run["exit_code"] == 7 && run["attempts"] == 1, "{run}");
         // Every shell needs more memory than this.
-        let has_usage = run["cpu_ms"].is_u64() && run["memory_peak_bytes"].as_u64() > Some(256 * 1024);
+        let has_usage =
+            run["cpu_ms"].is_u64() && run["memory_peak_bytes"].as_u64() > Some(256 * 1024);
         ensure!(has_usage, "{run}");
         let starts = self.recorder.starts_by_note();
         ensure!(starts["start"].len() == 1, "{starts:?}");
         let output = cluster.cli_ok(&["logs", &self.run]).await?;
-        let expected: String = (1..=self.steps * LINES_PER_STEP).map(|line| format!("{line}\n")).collect();
+        let expected: String =
+            (1..=self.steps * LINES_PER_STEP).map(|line| format!("{line}\n")).collect();
         ensure!(output == expected, "{} of {} bytes", output.len(), expected.len());
         Ok(())
     }
@@ -95,7 +107,8 @@ fn command_continues_through_rolling_restarts_and_kills_of_all_nodes() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let mut once = Counter::start(cluster, "once", 7, &[]).await?;
         // One try, so that its failure is final.
-        let mut again = Counter::start(cluster, "again", 7, &["--delivery", "at-least-once"]).await?;
+        let mut again =
+            Counter::start(cluster, "again", 7, &["--delivery", "at-least-once"]).await?;
         for signal in [Signal::TERM, Signal::KILL] {
             for index in 0..3 {
                 stop_node(cluster, index, signal).await?;
@@ -129,12 +142,16 @@ fn command_ending_while_worker_is_down_reports_its_actual_end_time() {
             counter.check_result_and_output(cluster).await?;
             let run = counter.wait_for_state(cluster, "FAILED").await?;
             let marker = cluster.json(&["runs", &marker.to_string()]).await?;
-            let instant = |value: &Value| tasks::parse_rfc3339_ms(value.as_str().unwrap_or_default());
-            let ended = instant(&run["assigned_at"])? + run["ran_ms"].as_i64().context("no run time")?;
+            let instant =
+                |value: &Value| tasks::parse_rfc3339_ms(value.as_str().unwrap_or_default());
+            let ended =
+                instant(&run["assigned_at"])? + run["ran_ms"].as_i64().context("no run time")?;
             ensure!(ended <= instant(&marker[0]["scheduled_at"])?, "{run} {marker}");
         }
         let log = worker.log();
-        for line in ["run started", "run continues without this process", "run adopted", "run ended"] {
+        for line in
+            ["run started", "run continues without this process", "run adopted", "run ended"]
+        {
             ensure!(log.contains(line), "no {line:?} in {log}");
         }
         eventually("the attempt files are deleted", EVENT_TIMEOUT, async || {
@@ -148,8 +165,13 @@ fn command_ending_while_worker_is_down_reports_its_actual_end_time() {
 #[test]
 fn adopted_command_keeps_its_lease_and_obeys_cancel_and_time_limit() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let mut leased =
-            Counter::start(cluster, "leased", 1, &["--delivery", "at-least-once", "--lease", "30s"]).await?;
+        let mut leased = Counter::start(
+            cluster,
+            "leased",
+            1,
+            &["--delivery", "at-least-once", "--lease", "30s"],
+        )
+        .await?;
         let cancelled = Counter::start(cluster, "cancelled", 1, &[]).await?;
         // It ends after the first lease of the other one.
         let limited = Counter::start(cluster, "limited", 1, &["--time-limit", "32s"]).await?;
@@ -191,10 +213,11 @@ fn process_group_of_an_adopted_command_ends_with_its_supervisor() {
         stop_node(cluster, 0, Signal::KILL).await?;
         let supervisors = procfs::supervisors(&cluster.nodes[0].data)?;
         cluster.start_and_wait(0).await?;
-        let child: u32 = eventually("the adopted command names its child", EVENT_TIMEOUT, async || {
-            Ok(cluster.cli_ok(&["logs", "parent"]).await?.trim().parse()?)
-        })
-        .await?;
+        let child: u32 =
+            eventually("the adopted command names its child", EVENT_TIMEOUT, async || {
+                Ok(cluster.cli_ok(&["logs", "parent"]).await?.trim().parse()?)
+            })
+            .await?;
         procfs::send_signal(supervisors[0], Signal::KILL)?;
         eventually("the child ends", EVENT_TIMEOUT, async || {
             ensure!(procfs::state(child).unwrap_or('Z') == 'Z');
@@ -211,13 +234,21 @@ fn input_is_complete_and_secrets_stay_hidden_after_a_restart() {
         let set = cluster.cli_with_input(&["secret", "set", "key"], Some(secret.as_bytes()));
         set.await?.expect_success()?;
         let (recorder, go) = (Recorder::new(cluster.file("starts"))?, cluster.file("go"));
-        let script = format!("echo $K; until [ -e {} ]; do sleep 0.05; done; wc -c; echo $K", go.display());
+        let script =
+            format!("echo $K; until [ -e {} ]; do sleep 0.05; done; wc -c; echo $K", go.display());
         let task = serde_json::json!({
             "name": "reader",
-            "action": {"command": recorder.argv_with_script("start", &script), "stdin": "x".repeat(60_000), "env": {"K": {"secret": "key"}}},
+            "action": {
+                "command": recorder.argv_with_script("start", &script),
+                "stdin": "x".repeat(60_000),
+                "env": {"K": {"secret": "key"}},
+            },
         });
         let enqueue = ["enqueue", "-f", "-"];
-        cluster.cli_with_input(&enqueue, Some(task.to_string().as_bytes())).await?.expect_success()?;
+        cluster
+            .cli_with_input(&enqueue, Some(task.to_string().as_bytes()))
+            .await?
+            .expect_success()?;
         recorder.wait_for_starts("start", 1, EVENT_TIMEOUT).await?;
         stop_node(cluster, 0, Signal::KILL).await?;
         std::fs::write(go, "")?;

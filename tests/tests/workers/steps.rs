@@ -1,13 +1,17 @@
 //! Shell scripts with `schedcli step`.
 
-use crate::lifecycle::start_worker;
-use anyhow::{Result, ensure};
-use rustix::process::Signal;
-use sched_tests::load::hostile::token;
-use sched_tests::{Cluster, Plan, Site, Worker, binaries, cli, eventually, ports, procfs, scenario};
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use rustix::process::Signal;
+use sched_tests::load::hostile::token;
+use sched_tests::{
+    Cluster, Plan, Site, Worker, binaries, cli, eventually, ports, procfs, scenario,
+};
+
+use crate::lifecycle::start_worker;
 
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(180);
 const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,9 +36,19 @@ printf %s "$receipt $answer" >"$SCHED_RESULT"
 
 /// Creates the task `label`, which the task `order` may start. It fails for `N=0`.
 async fn create_subtask(cluster: &Cluster) -> Result<()> {
-    let flags =
-        ["--name", "label", "--manual", "--label", "subtask-of=order", "--params", r#"{"N": {"default": "9"}}"#];
-    cluster.enqueue_script(&flags, "[ $SCHED_PARAM_N != 0 ] && echo L$SCHED_PARAM_N >$SCHED_RESULT").await.map(drop)
+    let flags = [
+        "--name",
+        "label",
+        "--manual",
+        "--label",
+        "subtask-of=order",
+        "--params",
+        r#"{"N": {"default": "9"}}"#,
+    ];
+    cluster
+        .enqueue_script(&flags, "[ $SCHED_PARAM_N != 0 ] && echo L$SCHED_PARAM_N >$SCHED_RESULT")
+        .await
+        .map(drop)
 }
 
 /// Returns the pid of the last process that has reached a gate.
@@ -54,7 +68,11 @@ async fn replace_script_process(cluster: &Cluster, gate: u32) -> Result<()> {
 }
 
 async fn wait_until_suspended(cluster: &Cluster, run: &str) -> Result<()> {
-    cluster.wait_for_json("it is suspended", &["get", run], EVENT_TIMEOUT, |run| run["pending"] == "suspended").await?;
+    cluster
+        .wait_for_json("it is suspended", &["get", run], EVENT_TIMEOUT, |run| {
+            run["pending"] == "suspended"
+        })
+        .await?;
     Ok(())
 }
 
@@ -73,10 +91,14 @@ async fn run_order(
 ) -> Result<()> {
     create_subtask(cluster).await?;
     fs::write(cluster.file("script"), ORDER)?;
-    let run = cluster.enqueue_script(&[flags, &["--name", "order"]].concat(), r#"eval "$(cat script)""#).await?;
+    let run = cluster
+        .enqueue_script(&[flags, &["--name", "order"]].concat(), r#"eval "$(cat script)""#)
+        .await?;
     for gate in 1..=5 {
-        eventually(&format!("the script reaches gate {gate}"), EVENT_TIMEOUT, async || read_pid_at_gate(cluster, gate))
-            .await?;
+        eventually(&format!("the script reaches gate {gate}"), EVENT_TIMEOUT, async || {
+            read_pid_at_gate(cluster, gate)
+        })
+        .await?;
         disturb(cluster, gate).await?;
         fs::write(cluster.file(&format!("open-{gate}")), "")?;
         if gate == 1 {
@@ -92,13 +114,18 @@ async fn run_order(
 
 #[test]
 fn script_runs_each_step_once() {
-    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| run_order(cluster, &[], async |_, _| Ok(())).await);
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        run_order(cluster, &[], async |_, _| Ok(())).await
+    });
 }
 
 #[test]
 fn script_has_the_same_effects_with_a_new_process_after_each_step() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        run_order(cluster, RETRY_FLAGS, async |cluster, gate| replace_script_process(cluster, gate).await).await
+        run_order(cluster, RETRY_FLAGS, async |cluster, gate| {
+            replace_script_process(cluster, gate).await
+        })
+        .await
     });
 }
 
@@ -139,10 +166,16 @@ fn script_has_the_same_effects_with_a_new_text_after_each_step() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         run_order(cluster, RETRY_FLAGS, async |cluster, gate| {
             // The new text adds a step, and its `charge` would return another receipt.
-            let text = format!("schedcli step run new-{gate} -- touch new-{gate}\n{}", ORDER.replace('7', "8"));
+            let text = format!(
+                "schedcli step run new-{gate} -- touch new-{gate}\n{}",
+                ORDER.replace('7', "8")
+            );
             fs::write(cluster.file("script"), text)?;
             replace_script_process(cluster, gate).await?;
-            ensure!(cluster.file(&format!("new-{gate}")).exists(), "the old text has reached gate {gate}");
+            ensure!(
+                cluster.file(&format!("new-{gate}")).exists(),
+                "the old text has reached gate {gate}"
+            );
             Ok(())
         })
         .await
@@ -167,7 +200,8 @@ fn retry_continues_at_the_failed_step_or_at_the_named_one() {
 #[test]
 fn open_wait_suspends_every_kind_of_command_even_without_set_e() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let script = "schedcli step wait approval --timeout 1h; schedcli step run ship -- touch shipped";
+        let script =
+            "schedcli step wait approval --timeout 1h; schedcli step run ship -- touch shipped";
         for flags in ["--like-cron --snooze-max 59s", "--success-code 75"] {
             let run = cluster.enqueue_script(&Vec::from_iter(flags.split(' ')), script).await?;
             wait_until_suspended(cluster, &run).await?;
@@ -182,7 +216,9 @@ fn open_wait_suspends_every_kind_of_command_even_without_set_e() {
 #[test]
 fn repeated_name_changes_no_step() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let run = cluster.enqueue_script(&[], "schedcli step run a -- false; schedcli step run a -- true").await?;
+        let run = cluster
+            .enqueue_script(&[], "schedcli step run a -- false; schedcli step run a -- true")
+            .await?;
         cluster.wait_for_state(&run, "FAILED", EVENT_TIMEOUT).await?;
         let explained = cluster.cli_ok(&["explain", &run]).await?;
         ensure!(explained.contains("Step \"a\" has failed (exit code 1)"), "{explained}");
@@ -198,9 +234,19 @@ fn failed_steps_have_exit_codes_and_messages() {
         create_subtask(cluster).await?;
         let mut runs = Vec::new();
         for (name, step, code, message) in [
-            ("code", "run a -- sh -c 'echo oops >&2; exit 7'", 7, "oops\nschedcli: warning: step \"a\" has failed"),
+            (
+                "code",
+                "run a -- sh -c 'echo oops >&2; exit 7'",
+                7,
+                "oops\nschedcli: warning: step \"a\" has failed",
+            ),
             ("missing", "run a -- no-such-program", 2, "no-such-program"),
-            ("twice", "run a -- true; schedcli step run a -- true", 2, "step \"a\": the name is used twice"),
+            (
+                "twice",
+                "run a -- true; schedcli step run a -- true",
+                2,
+                "step \"a\": the name is used twice",
+            ),
             ("nested", "run a -- schedcli step run b -- true", 2, "another step"),
             ("large", "run a --keep-result -- seq 50000 >/dev/null", 2, "64 KiB"),
             ("kind", "run a -- true; schedcli step wait a --timeout 1h", 2, "step \"a\""),
@@ -218,7 +264,10 @@ fn failed_steps_have_exit_codes_and_messages() {
         for (run, code, message) in runs {
             let shown = cluster.wait_for_state(&run, "FAILED", EVENT_TIMEOUT).await?;
             let output = cluster.cli_ok(&["logs", &run]).await?;
-            ensure!(shown["exit_code"] == code && output.contains(message), "{message}: {shown} {output}");
+            ensure!(
+                shown["exit_code"] == code && output.contains(message),
+                "{message}: {shown} {output}"
+            );
         }
         Ok(())
     });
@@ -227,7 +276,8 @@ fn failed_steps_have_exit_codes_and_messages() {
 #[test]
 fn script_has_its_files_and_steps_although_programs_and_data_are_in_a_closed_folder() {
     scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
-        // A clone in the home folder of root. Only a node that runs as root starts commands as others.
+        // A clone in the home folder of root. Only a node that runs as root starts commands as
+        // others.
         let closed = cluster.file("closed");
         fs::DirBuilder::new().mode(0o700).create(&closed)?;
         for program in ["schednode", "sched-supervise-8", "schedcli"] {
@@ -235,7 +285,8 @@ fn script_has_its_files_and_steps_although_programs_and_data_are_in_a_closed_fol
         }
 
         let ports = ports::free(2)?;
-        let mut site = Site::new(format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
+        let mut site =
+            Site::new(format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
         site.data = Some(closed.join("data"));
         let start_the_copy = format!("shift; exec {:?} \"$@\"", closed.join("schednode"));
         site.prefix = ["/bin/sh", "-c", &start_the_copy, "sh"].map(str::to_owned).to_vec();

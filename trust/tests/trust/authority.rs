@@ -1,11 +1,12 @@
 //! Cluster keys that another authority has certified.
 
-use crate::support::{Client, Cluster, browser_verifier, serve_one};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose,
-    NameConstraints, PKCS_ECDSA_P256_SHA256, date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, GeneralSubtree, IsCa, KeyPair,
+    KeyUsagePurpose, NameConstraints, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use sched_trust::{ClusterKey, Fingerprint};
+
+use crate::support::{Client, Cluster, browser_verifier, serve_one};
 
 /// 1 July 2020.
 const SUMMER_2020_S: u64 = 1_593_561_600;
@@ -37,7 +38,8 @@ async fn cluster_key_signed_by_external_ca_is_accepted() {
     let trusted = cluster.anchor();
     Client::default().connect(address, trusted).await.unwrap();
 
-    // Clients that know only the company's root accept the nodes too, while its certificates are valid.
+    // Clients that know only the company's root accept the nodes too, while its certificates are
+    // valid.
     let company = browser_verifier(root.der().clone());
     for (now_unix_s, accepted) in [(SUMMER_2020_S, true), (2 * SUMMER_2020_S, false)] {
         let client = Client { now_unix_s, ..Client::default() };
@@ -52,7 +54,8 @@ const REPEATED_SUBJECT_PARTS_KEY: &str = include_str!("repeated_parts.key");
 
 #[test]
 fn authorities_that_cannot_certify_nodes_are_refused() {
-    let (mut server, mut signer, mut elsewhere) = (params("server"), params("signer"), params("elsewhere"));
+    let (mut server, mut signer, mut elsewhere) =
+        (params("server"), params("signer"), params("elsewhere"));
     server.is_ca = IsCa::NoCa;
     signer.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     elsewhere.name_constraints = Some(NameConstraints {
@@ -66,7 +69,9 @@ fn authorities_that_cannot_certify_nodes_are_refused() {
         (elsewhere, "clients would refuse certificates of this authority: "),
     ] {
         let own = CertifiedIssuer::self_signed(params, key()).unwrap();
-        let error = ClusterKey::from_pem(&(own.key().serialize_pem() + &own.pem())).unwrap_err().to_string();
+        let error = ClusterKey::from_pem(&(own.key().serialize_pem() + &own.pem()))
+            .unwrap_err()
+            .to_string();
         assert!(error.starts_with(expected), "{error}");
     }
     let error = ClusterKey::from_pem(REPEATED_SUBJECT_PARTS_KEY).unwrap_err().to_string();

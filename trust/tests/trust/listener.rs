@@ -1,15 +1,15 @@
 //! A port with all kinds of clients.
 
-use crate::support::{Client, Cluster, listen};
-use futures::future::BoxFuture;
-use futures::stream;
-use sched_trust::{Listener, PlaintextHandler, endpoint};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream;
+use sched_trust::{Listener, PlaintextHandler, endpoint};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::body::Body;
@@ -18,6 +18,8 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 use tower::Service;
+
+use crate::support::{Client, Cluster, listen};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Begins a TLS record, and announces more than ever follows.
@@ -29,7 +31,11 @@ async fn open(cluster: &Cluster) -> (Listener, SocketAddr, Arc<AtomicBool>) {
     let address = socket.local_addr().unwrap();
     let ready = is_ready.clone();
     let plain = PlaintextHandler::new(&cluster.key, move || {
-        if ready.load(Ordering::Relaxed) { Ok("ready\n".to_owned()) } else { Err("no leader is known\n".to_owned()) }
+        if ready.load(Ordering::Relaxed) {
+            Ok("ready\n".to_owned())
+        } else {
+            Err("no leader is known\n".to_owned())
+        }
     });
     (Listener::new(socket, cluster.tls(), plain), address, is_ready)
 }
@@ -64,7 +70,10 @@ async fn plaintext_serves_only_livez_readyz_and_trust() {
     assert!(!http(address, "HEAD /livez").await.contains("alive"));
     is_ready.store(false, Ordering::Relaxed);
     let response = http(address, "GET /readyz").await;
-    assert!(response.starts_with("HTTP/1.1 503") && response.ends_with("no leader is known\n"), "{response}");
+    assert!(
+        response.starts_with("HTTP/1.1 503") && response.ends_with("no leader is known\n"),
+        "{response}"
+    );
 }
 
 /// Returns its request.
@@ -142,8 +151,13 @@ async fn wait_until_closed(mut stream: TcpStream) {
 async fn silent_connections_are_closed() {
     let cluster = Cluster::new();
     let (_listener, address, _) = open(&cluster).await;
-    for sent in [&[][..], &PARTIAL_CLIENT_HELLO, b"G", b"GET /livez HTTP/1.1\r\n", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"]
-    {
+    for sent in [
+        &[][..],
+        &PARTIAL_CLIENT_HELLO,
+        b"G",
+        b"GET /livez HTTP/1.1\r\n",
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+    ] {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(sent).await.unwrap();
         wait_until_closed(stream).await;

@@ -1,16 +1,19 @@
 //! Servers and clients over loopback.
 
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use sched_trust::{CLUSTER_TLS_SERVER_NAME, ClusterKey, NodeCertificate, NodeKey, Peer, ServerTls, TrustAnchor};
-use std::io;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use sched_trust::{
+    CLUSTER_TLS_SERVER_NAME, ClusterKey, NodeCertificate, NodeKey, Peer, ServerTls, TrustAnchor,
+};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio_rustls::client::TlsStream;
@@ -36,7 +39,11 @@ impl Cluster {
 
     pub(crate) fn with_key(key: ClusterKey) -> Self {
         let node_key = NodeKey::generate().unwrap();
-        Self { certificate: key.issue_node_certificate(&node_key, 7).unwrap(), key: Arc::new(key), node_key }
+        Self {
+            certificate: key.issue_node_certificate(&node_key, 7).unwrap(),
+            key: Arc::new(key),
+            node_key,
+        }
     }
 
     pub(crate) fn anchor(&self) -> TrustAnchor {
@@ -49,7 +56,10 @@ impl Cluster {
 }
 
 /// Accepts one connection, and returns the node that has connected.
-pub(crate) async fn serve_one(tls: ServerTls, cluster: &Cluster) -> (SocketAddr, JoinHandle<io::Result<Option<Peer>>>) {
+pub(crate) async fn serve_one(
+    tls: ServerTls,
+    cluster: &Cluster,
+) -> (SocketAddr, JoinHandle<io::Result<Option<Peer>>>) {
     let (listener, fingerprint) = (listen().await, cluster.key.fingerprint());
     let address = listener.local_addr().unwrap();
     let served = tokio::spawn(async move {
@@ -101,7 +111,11 @@ impl Client {
         Self { name, now_unix_s }
     }
 
-    pub(crate) async fn connect(&self, address: SocketAddr, trusted: TrustAnchor) -> io::Result<TlsStream<TcpStream>> {
+    pub(crate) async fn connect(
+        &self,
+        address: SocketAddr,
+        trusted: TrustAnchor,
+    ) -> io::Result<TlsStream<TcpStream>> {
         self.connect_with(address, Arc::new(trusted)).await
     }
 
@@ -121,7 +135,8 @@ impl Client {
         let provider = Arc::new(ring::default_provider());
         let config = ClientConfig::builder_with_details(provider, Arc::new(Clock(self.now_unix_s)));
         let config = config.with_safe_default_protocol_versions().unwrap();
-        let mut config = config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+        let mut config =
+            config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec()];
         let name = ServerName::try_from(self.name).unwrap();
         TlsConnector::from(Arc::new(config)).connect(name, stream).await

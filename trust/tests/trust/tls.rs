@@ -1,16 +1,18 @@
 //! Who accepts whom.
 
-use crate::support::{Client, Cluster, YEAR_S, certificates, now_unix_s, serve_foreign, serve_one};
+use std::sync::Arc;
+use std::time::Duration;
+
 use rustls::crypto::ring::{default_provider, sign::any_ecdsa_type};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ServerConfig};
 use sched_trust::{NodeKey, Peer, TrustAnchor, UntrustedServerError, endpoint};
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+
+use crate::support::{Client, Cluster, YEAR_S, certificates, now_unix_s, serve_foreign, serve_one};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -35,8 +37,14 @@ async fn server_with_wrong_cluster_or_node_key_is_refused() {
     let (here, there) = (cluster.key.fingerprint(), other.key.fingerprint());
     let (this_key, other_key) = (cluster.node_key.hash(), other.node_key.hash());
     for (trusted, expected) in [
-        (TrustAnchor::Cluster(there), UntrustedServerError::Cluster { expected: there, found: here }),
-        (TrustAnchor::Node(other_key), UntrustedServerError::Node { expected: other_key, found: this_key }),
+        (
+            TrustAnchor::Cluster(there),
+            UntrustedServerError::Cluster { expected: there, found: here },
+        ),
+        (
+            TrustAnchor::Node(other_key),
+            UntrustedServerError::Node { expected: other_key, found: this_key },
+        ),
     ] {
         let (address, served) = serve_one(cluster.tls(), &cluster).await;
         let error = Client::default().connect(address, trusted).await.unwrap_err();
@@ -72,7 +80,8 @@ async fn copied_certificate_without_private_key_is_refused() {
     let key = any_ecdsa_type(&PrivateKeyDer::Pkcs8(key.serialize_der().into())).unwrap();
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-    let impostor = config.with_cert_resolver(Arc::new(Impostor(Arc::new(CertifiedKey::new(copied, key)))));
+    let impostor =
+        config.with_cert_resolver(Arc::new(Impostor(Arc::new(CertifiedKey::new(copied, key)))));
     for trusted in [trusted, TrustAnchor::Node(cluster.node_key.hash())] {
         let address = serve_foreign(impostor.clone()).await;
         let error = Client::default().connect(address, trusted).await.unwrap_err().to_string();

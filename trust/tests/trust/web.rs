@@ -1,6 +1,9 @@
 //! The certificate for browsers.
 
-use crate::support::{Client, Cluster, browser_verifier, certificates, now_unix_s, serve_one};
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
 use rcgen::{CertificateParams, CertifiedKey, KeyPair, date_time_ymd, generate_simple_self_signed};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring::default_provider;
@@ -8,9 +11,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, SignatureScheme};
 use sched_trust::{UntrustedServerError, WebCertificate, WebCertificateFiles};
-use std::fs;
-use std::path::Path;
-use std::sync::Arc;
+
+use crate::support::{Client, Cluster, browser_verifier, certificates, now_unix_s, serve_one};
 
 const DAY_S: u64 = 24 * 60 * 60;
 
@@ -35,7 +37,11 @@ async fn a_generated_certificate_is_renewed_in_time() {
     let first = fetch_web_certificate(&cluster, &web, now).await.unwrap();
     web.refresh(now + 10 * DAY_S - 1).unwrap();
     assert_eq!(fetch_web_certificate(&cluster, &web, now + 29 * DAY_S).await, Some(first.clone()));
-    assert_eq!(fetch_web_certificate(&cluster, &web, now + 31 * DAY_S).await, None, "it has expired");
+    assert_eq!(
+        fetch_web_certificate(&cluster, &web, now + 31 * DAY_S).await,
+        None,
+        "it has expired"
+    );
     for refreshed_at in [now + 10 * DAY_S, now - 1000 * DAY_S, u64::MAX, now] {
         web.refresh(refreshed_at).unwrap();
     }
@@ -53,7 +59,10 @@ async fn a_generated_certificate_is_renewed_in_time() {
     let client = Client::for_host("localhost");
     let error = client.connect(address, cluster.anchor()).await.unwrap_err();
     assert!(
-        matches!(UntrustedServerError::find_in_error_chain(&error), Some(UntrustedServerError::NotANode)),
+        matches!(
+            UntrustedServerError::find_in_error_chain(&error),
+            Some(UntrustedServerError::NotANode)
+        ),
         "{error}"
     );
 }
@@ -68,9 +77,12 @@ async fn custom_certificate_files_are_reloaded_once_key_matches() {
     let (certificate, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
     let files = WebCertificateFiles { certificate: certificate.clone(), key: key.clone() };
     let names = vec!["localhost".to_owned()];
-    let web = Arc::new(WebCertificate::new(cluster.key.clone(), names.clone(), Some(files), now).unwrap());
+    let web = Arc::new(
+        WebCertificate::new(cluster.key.clone(), names.clone(), Some(files), now).unwrap(),
+    );
     let served = async |now| {
-        let (address, _) = serve_one(cluster.tls().with_web_certificate(web.clone()), &cluster).await;
+        let (address, _) =
+            serve_one(cluster.tls().with_web_certificate(web.clone()), &cluster).await;
         let client = Client { name: "localhost", now_unix_s: now };
         // This client accepts everything that it is shown.
         let shown = client.connect_with(address, Arc::new(AcceptAllVerifier)).await.unwrap();
@@ -121,7 +133,10 @@ async fn custom_certificate_files_are_reloaded_once_key_matches() {
     write(&certificate, &old.self_signed(&second.signing_key).unwrap().pem());
     for _ in 0..2 {
         let error = refusal();
-        assert!(error.ends_with("tls.crt: the certificate has expired; replace it and its key"), "{error}");
+        assert!(
+            error.ends_with("tls.crt: the certificate has expired; replace it and its key"),
+            "{error}"
+        );
     }
 }
 

@@ -1,9 +1,5 @@
 //! HTTP routes for tokens, namespaces, secrets, cluster keys and the audit log.
 
-use super::call::call;
-use super::response::{Page, json_response, page_response};
-use super::route::{HandlerResult, ParsedRequest, Route, parse_number, route};
-use crate::problem::Problem;
 use sched_core::Rejection;
 use sched_core::access::Role;
 use sched_document::request::{Duration, InstantOrAge};
@@ -12,6 +8,11 @@ use sched_proto::v1;
 use sched_trust::{Secret, Token};
 use schemars::JsonSchema;
 use serde::Deserialize;
+
+use super::call::call;
+use super::response::{Page, json_response, page_response};
+use super::route::{HandlerResult, ParsedRequest, Route, parse_number, route};
+use crate::problem::Problem;
 
 /// Lifetime of a new token if the request does not specify a lifetime.
 const DEFAULT_TOKEN_LIFETIME_MS: u64 = 90 * 86_400_000;
@@ -76,7 +77,8 @@ struct CreateToken {
     role: String,
     /// Restricts the token to these namespaces
     namespaces: Option<v1::AllowList>,
-    /// Restricts a runner token to the tasks with these names; if `namespaces` is omitted, the namespace is `default`
+    /// Restricts a runner token to the tasks with these names; if `namespaces` is omitted, the
+    /// namespace is `default`
     tasks: Option<v1::AllowList>,
     /// Restricts the token to worker names with these prefixes
     workers: Option<v1::AllowList>,
@@ -90,7 +92,8 @@ struct CreateToken {
     calls_per_second_max: Option<u32>,
 }
 
-/// Creates a bearer token. A retry with the same idempotency key is rejected, because the token is not stored and cannot be returned again.
+/// Creates a bearer token. A retry with the same idempotency key is rejected, because the token is
+/// not stored and cannot be returned again.
 async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult {
     let role = body.role;
     let name = body.name.unwrap_or_default();
@@ -105,14 +108,23 @@ async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult
         workers: body.workers,
         queues: body.queues,
         labels: body.labels,
-        // Worker tokens do not expire by default, because nothing renews them automatically on the workers' machines.
-        lifetime_ms: lifetime.or((!role.parse().is_ok_and(Role::is_for_workers)).then_some(DEFAULT_TOKEN_LIFETIME_MS)),
+        // Worker tokens do not expire by default, because nothing renews them automatically on the
+        // workers' machines.
+        lifetime_ms: lifetime
+            .or((!role.parse().is_ok_and(Role::is_for_workers))
+                .then_some(DEFAULT_TOKEN_LIFETIME_MS)),
         calls_per_second_max: body.calls_per_second_max,
         ..v1::CreateTokenRequest::default()
     };
     let id = input.call_grpc(request).await?.id;
     let token = Token::new(input.node.fingerprint(), id, secret);
-    Ok(json_response(&NewToken { id, name, role, token: token.to_text().to_string(), command: None }))
+    Ok(json_response(&NewToken {
+        id,
+        name,
+        role,
+        token: token.to_text().to_string(),
+        command: None,
+    }))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -121,7 +133,10 @@ struct SecretValue {
     value: String,
 }
 
-fn secret_request(_: &ParsedRequest, SecretValue { value }: SecretValue) -> Result<v1::SetSecretRequest, Problem> {
+fn secret_request(
+    _: &ParsedRequest,
+    SecretValue { value }: SecretValue,
+) -> Result<v1::SetSecretRequest, Problem> {
     if value.is_empty() {
         return Err(Rejection::invalid("value", "is empty").into());
     }
@@ -146,13 +161,21 @@ enum AuditLogKind {
 }
 
 /// Reads a part of the audit log. The cursor is the number of the next line.
-async fn list_audit_entries(input: &ParsedRequest, audit: AuditQuery, Page { limit, cursor }: Page) -> HandlerResult {
+async fn list_audit_entries(
+    input: &ParsedRequest,
+    audit: AuditQuery,
+    Page { limit, cursor }: Page,
+) -> HandlerResult {
     let from = (!cursor.is_empty()).then(|| parse_number("cursor", &cursor)).transpose()?;
     let request = v1::AuditRequest {
         part: audit.part.unwrap_or(AuditLogKind::Cluster) as i32,
         from: from.unwrap_or(0),
-        since_unix_ms: InstantOrAge::optional_unix_ms(&audit.since, "since", &input.request_scope())?
-            .filter(|_| from.is_none()),
+        since_unix_ms: InstantOrAge::optional_unix_ms(
+            &audit.since,
+            "since",
+            &input.request_scope(),
+        )?
+        .filter(|_| from.is_none()),
         limit,
         wait_ms: u32::try_from(audit.wait.unwrap_or_default().ms).unwrap_or(u32::MAX),
     };

@@ -1,4 +1,5 @@
-//! HTTP routes for notification channels and problems. The list of problems is served by `GET /status`.
+//! HTTP routes for notification channels and problems. The list of problems is served by
+//! `GET /status`.
 
 use super::call::call;
 use super::route::Route;

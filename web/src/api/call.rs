@@ -1,18 +1,17 @@
-//! Plain routes. A plain route builds one gRPC request, makes one call, and responds with the reply.
+//! Plain routes. A plain route builds one gRPC request, makes one call, and responds with the
+//! reply.
 //!
-//! Such a route has no handler. Its entry in the route table names the request type, says where each field comes from, and ends with the
-//! kind of response:
+//! Such a route has no handler. Its entry in the route table names the request type, says where
+//! each field comes from, and ends with the kind of response:
 //!
 //! ```text
 //! call!(PUT "/channels/{channel}" SetChannelRequest { name: path, format: body }, "Sets a channel").document()
 //! ```
 //!
-//! Types and descriptions of the parameters come from the `.proto` files. A field that the entry does not name cannot be set over HTTP.
-//! Routes that make several calls, stream, or read task documents have handlers.
+//! Types and descriptions of the parameters come from the `.proto` files. A field that the entry
+//! does not name cannot be set over HTTP. Routes that make several calls, stream, or read task
+//! documents have handlers.
 
-use super::response::{Page, json_response, page_response, with_generation_etag};
-use super::route::{BodyKind, HandlerResult, NAMESPACE_OF_NAMES, ParsedRequest, Route};
-use crate::problem::Problem;
 use axum::http::Method;
 use sched_core::Rejection;
 use sched_document::request::RequestScope;
@@ -22,8 +21,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Starts to define a plain route, which makes a single gRPC call. In each `field: source` pair, `source` names the [`PlainRoute`] method
-/// that reads the field from the HTTP request.
+use super::response::{Page, json_response, page_response, with_generation_etag};
+use super::route::{BodyKind, HandlerResult, NAMESPACE_OF_NAMES, ParsedRequest, Route};
+use crate::problem::Problem;
+
+/// Starts to define a plain route, which makes a single gRPC call. In each `field: source` pair,
+/// `source` names the [`PlainRoute`] method that reads the field from the HTTP request.
 macro_rules! call {
     (
         $method:ident $path:tt $request:ident $({ $($field:ident $(.$inner:ident)?: $source:ident),+ })?,
@@ -56,15 +59,17 @@ impl<R: UnaryRpc, T> Field<R, T> {
     }
 }
 
-/// Creates the initial gRPC request. The route's `Step` functions then fill in the request's fields.
+/// Creates the initial gRPC request. The route's `Step` functions then fill in the request's
+/// fields.
 type Start<R> = Box<dyn Fn(&ParsedRequest) -> Result<R, Problem> + Send + Sync>;
 /// Fills in a part of the gRPC request from the HTTP request.
 type Step<R> = Box<dyn Fn(&ParsedRequest, &mut R) -> Result<(), Problem> + Send + Sync>;
-/// Builds the gRPC request for a task from options of type `T`. The command line uses the same option types.
+/// Builds the gRPC request for a task from options of type `T`. The command line uses the same
+/// option types.
 type ToMessage<T, R> = fn(&T, &str, &RequestScope<'_>) -> Result<R, Rejection>;
 
-/// Builder for a route that makes a single gRPC call with the request `R`. The last builder step chooses the HTTP response and returns the
-/// finished route.
+/// Builder for a route that makes a single gRPC call with the request `R`. The last builder step
+/// chooses the HTTP response and returns the finished route.
 pub(super) struct PlainRoute<R> {
     route: Route,
     start: Start<R>,
@@ -88,7 +93,10 @@ impl<R: UnaryRpc> PlainRoute<R> {
         }
     }
 
-    fn step(mut self, step: impl Fn(&ParsedRequest, &mut R) -> Result<(), Problem> + Send + Sync + 'static) -> Self {
+    fn step(
+        mut self,
+        step: impl Fn(&ParsedRequest, &mut R) -> Result<(), Problem> + Send + Sync + 'static,
+    ) -> Self {
         self.steps.push(Box::new(step));
         self
     }
@@ -101,7 +109,8 @@ impl<R: UnaryRpc> PlainRoute<R> {
         self.step(move |input, request| read(input).map(|value| *place(request) = value))
     }
 
-    /// Sets the function that creates the gRPC request. The fields listed in `call!` are filled in afterwards.
+    /// Sets the function that creates the gRPC request. The fields listed in `call!` are filled in
+    /// afterwards.
     pub(super) fn request(
         mut self,
         read: impl Fn(&ParsedRequest) -> Result<R, Problem> + Send + Sync + 'static,
@@ -128,12 +137,20 @@ impl<R: UnaryRpc> PlainRoute<R> {
         self.request(move |input| convert(input, input.body()?))
     }
 
-    /// Creates the gRPC request for the task named in the URL path. The options `T` are read from the body for a POST, and from the query
-    /// string otherwise.
-    pub(super) fn task_options<T: DeserializeOwned + JsonSchema + 'static>(self, to_message: ToMessage<T, R>) -> Self {
-        let convert =
-            move |input: &ParsedRequest, options: T| Ok(to_message(&options, &input.subject, &input.request_scope())?);
-        if self.route.method == Method::POST { self.body_struct(convert) } else { self.query_struct(convert) }
+    /// Creates the gRPC request for the task named in the URL path. The options `T` are read from
+    /// the body for a POST, and from the query string otherwise.
+    pub(super) fn task_options<T: DeserializeOwned + JsonSchema + 'static>(
+        self,
+        to_message: ToMessage<T, R>,
+    ) -> Self {
+        let convert = move |input: &ParsedRequest, options: T| {
+            Ok(to_message(&options, &input.subject, &input.request_scope())?)
+        };
+        if self.route.method == Method::POST {
+            self.body_struct(convert)
+        } else {
+            self.query_struct(convert)
+        }
     }
 
     pub(super) fn path(self, field: Field<R, String>) -> Self {
@@ -158,15 +175,25 @@ impl<R: UnaryRpc> PlainRoute<R> {
         self.set(field.of, |input| input.condition.generation())
     }
 
-    pub(super) fn query<T: DeserializeOwned + JsonSchema + Default + 'static>(mut self, field: Field<R, T>) -> Self {
+    pub(super) fn query<T: DeserializeOwned + JsonSchema + Default + 'static>(
+        mut self,
+        field: Field<R, T>,
+    ) -> Self {
         self.route.query.add_field::<T>(field.name(), field.help());
-        self.set(field.of, move |input| input.route.query.deserialize_field(&input.query, field.name()))
+        self.set(field.of, move |input| {
+            input.route.query.deserialize_field(&input.query, field.name())
+        })
     }
 
-    pub(super) fn body<T: DeserializeOwned + JsonSchema + Default + 'static>(mut self, field: Field<R, T>) -> Self {
+    pub(super) fn body<T: DeserializeOwned + JsonSchema + Default + 'static>(
+        mut self,
+        field: Field<R, T>,
+    ) -> Self {
         self.route.body = BodyKind::Fields;
         self.route.fields.add_field::<T>(field.name(), field.help());
-        self.set(field.of, move |input| input.route.fields.deserialize_field(&input.fields, field.name()))
+        self.set(field.of, move |input| {
+            input.route.fields.deserialize_field(&input.fields, field.name())
+        })
     }
 
     pub(super) fn required_body<T: DeserializeOwned + JsonSchema + Default + 'static>(
@@ -180,7 +207,8 @@ impl<R: UnaryRpc> PlainRoute<R> {
 
 /// Methods that complete the route by choosing its response.
 impl<R: UnaryRpc> PlainRoute<R> {
-    /// Completes the route with a function that turns the reply into a response. `T` describes that response in OpenAPI.
+    /// Completes the route with a function that turns the reply into a response. `T` describes that
+    /// response in OpenAPI.
     pub(super) fn respond<T: JsonSchema>(
         self,
         respond: impl Fn(&ParsedRequest, R::Reply) -> HandlerResult + Copy + Send + Sync + 'static,
@@ -196,7 +224,10 @@ impl<R: UnaryRpc> PlainRoute<R> {
     }
 
     /// Responds with the JSON document that `view` builds from the HTTP request and the gRPC reply.
-    pub(super) fn view<T: Serialize + JsonSchema + 'static>(self, view: fn(&ParsedRequest, R::Reply) -> T) -> Route {
+    pub(super) fn view<T: Serialize + JsonSchema + 'static>(
+        self,
+        view: fn(&ParsedRequest, R::Reply) -> T,
+    ) -> Route {
         self.respond::<T>(move |input, reply| Ok(json_response(&view(input, reply))))
     }
 
@@ -208,12 +239,15 @@ impl<R: UnaryRpc> PlainRoute<R> {
         self.view(|_, reply| reply)
     }
 
-    /// Responds with the reply, and sets the `ETag` header to the object's generation (version number).
+    /// Responds with the reply, and sets the `ETag` header to the object's generation (version
+    /// number).
     pub(super) fn versioned(self, generation: fn(&R::Reply) -> u64) -> Route
     where
         R::Reply: Serialize + JsonSchema,
     {
-        self.respond::<R::Reply>(move |_, reply| Ok(with_generation_etag(json_response(&reply), generation(&reply))))
+        self.respond::<R::Reply>(move |_, reply| {
+            Ok(with_generation_etag(json_response(&reply), generation(&reply)))
+        })
     }
 
     /// Responds with the name of the deleted object.
@@ -227,7 +261,8 @@ impl<R: UnaryRpc> PlainRoute<R> {
         name: &'static str,
         items: fn(R::Reply) -> Vec<T>,
     ) -> Route {
-        self.respond::<T>(move |input, reply| page_response(input, items(reply), "")).with_paged_response(name)
+        self.respond::<T>(move |input, reply| page_response(input, items(reply), ""))
+            .with_paged_response(name)
     }
 
     /// Responds with the page that the parameters `limit` and `cursor` ask for.

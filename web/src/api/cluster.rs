@@ -1,8 +1,5 @@
 //! HTTP routes for the scheduler as a whole: nodes, workers, spool, settings and calendars.
 
-use super::call::call;
-use super::route::{BodyKind, ParsedRequest, Route, parse_number};
-use crate::problem::Problem;
 use sched_core::Rejection;
 use sched_core::text::truncate_for_message;
 use sched_document::request::{RequestScope, Time};
@@ -13,6 +10,10 @@ use sched_proto::v1::{self, ReplaceMember};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
+
+use super::call::call;
+use super::route::{BodyKind, ParsedRequest, Route, parse_number};
+use crate::problem::Problem;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -78,7 +79,10 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 /// Builds the request that applies a membership `change` to the node named in the URL path.
-fn change_member(input: &ParsedRequest, change: impl Fn(u64) -> Change) -> Result<v1::ChangeMembersRequest, Problem> {
+fn change_member(
+    input: &ParsedRequest,
+    change: impl Fn(u64) -> Change,
+) -> Result<v1::ChangeMembersRequest, Problem> {
     Ok(v1::ChangeMembersRequest { change: Some(change(parse_number("node", &input.subject)?)) })
 }
 
@@ -88,7 +92,10 @@ struct ReplaceNodeRequest {
     new: String,
 }
 
-fn replace_node(input: &ParsedRequest, body: ReplaceNodeRequest) -> Result<v1::ChangeMembersRequest, Problem> {
+fn replace_node(
+    input: &ParsedRequest,
+    body: ReplaceNodeRequest,
+) -> Result<v1::ChangeMembersRequest, Problem> {
     let new = parse_number("new", &body.new)?;
     change_member(input, |old| Change::Replace(ReplaceMember { old, new }))
 }
@@ -147,13 +154,15 @@ struct Calendar {
     days: Vec<String>,
     /// Time intervals in which tasks do not run
     intervals: Vec<Interval>,
-    /// URL of an iCalendar file to use instead of days and intervals; the cluster reads it immediately and once a day
+    /// URL of an iCalendar file to use instead of days and intervals; the cluster reads it
+    /// immediately and once a day
     url: Option<String>,
     /// Use only events that contain one of these strings; requires url
     only: Vec<String>,
     /// Ignore events that contain one of these strings; requires url
     except: Vec<String>,
-    /// Days and intervals in which tasks may run even if the iCalendar file excludes them; requires url
+    /// Days and intervals in which tasks may run even if the iCalendar file excludes them; requires
+    /// url
     open: Vec<String>,
     /// Let tasks run only during the file's events; requires url
     invert: bool,
@@ -163,7 +172,9 @@ struct Calendar {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(title = r#"an interval, for example {"from": "2027-03-01T18:00:00Z", "to": "2027-03-02T06:00:00Z"}"#)]
+#[schemars(
+    title = r#"an interval, for example {"from": "2027-03-01T18:00:00Z", "to": "2027-03-02T06:00:00Z"}"#
+)]
 struct Interval {
     from: Time,
     to: Time,
@@ -178,8 +189,13 @@ impl Calendar {
             ("invert", self.invert),
             ("strict", self.strict),
         ];
-        if let Some((field, _)) = of_source.into_iter().find(|(_, is_given)| *is_given && self.url.is_none()) {
-            return Err(Rejection::invalid(field, "applies only to a file; expected its address in url"));
+        if let Some((field, _)) =
+            of_source.into_iter().find(|(_, is_given)| *is_given && self.url.is_none())
+        {
+            return Err(Rejection::invalid(
+                field,
+                "applies only to a file; expected its address in url",
+            ));
         }
         let not_a_date = |text: &str| {
             Rejection::invalid(
@@ -187,7 +203,8 @@ impl Calendar {
                 format!("{:?} is not a date, for example 2027-12-24", truncate_for_message(text)),
             )
         };
-        let days = self.days.iter().map(|text| parse_epoch_day(text).ok_or_else(|| not_a_date(text)));
+        let days =
+            self.days.iter().map(|text| parse_epoch_day(text).ok_or_else(|| not_a_date(text)));
         let intervals = self.intervals.iter().map(|Interval { from, to }| {
             match (from.unix_ms("intervals", scope)?, to.unix_ms("intervals", scope)?) {
                 (from_unix_ms, to_unix_ms) if from_unix_ms < to_unix_ms => {
@@ -215,18 +232,28 @@ impl Calendar {
     }
 }
 
-fn calendar_request(input: &ParsedRequest, calendar: Calendar) -> Result<v1::SetCalendarRequest, Problem> {
-    Ok(v1::SetCalendarRequest { calendar: Some(calendar.into_message(&input.request_scope())?), ..Default::default() })
+fn calendar_request(
+    input: &ParsedRequest,
+    calendar: Calendar,
+) -> Result<v1::SetCalendarRequest, Problem> {
+    Ok(v1::SetCalendarRequest {
+        calendar: Some(calendar.into_message(&input.request_scope())?),
+        ..Default::default()
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn list_becomes_one_setting() {
-        assert_eq!(setting_param("notify", &json!(["ops", "pager"])), Ok(v1::Param::new("notify", "ops,pager")));
+        assert_eq!(
+            setting_param("notify", &json!(["ops", "pager"])),
+            Ok(v1::Param::new("notify", "ops,pager"))
+        );
         assert!(setting_param("notify", &json!([["ops"]])).is_err());
     }
 }

@@ -1,9 +1,7 @@
 //! HTTP routes for the calls of jobs.
 
-use super::call::call;
-use super::raw_json;
-use super::response::json_response;
-use super::route::{BodyKind, HandlerResult, NAMESPACE_OF_NAMES, ParsedRequest, Route, route};
+use std::collections::BTreeMap;
+
 use sched_core::Rejection;
 use sched_document::request::{Duration, RequestScope, Time};
 use sched_document::{Object, ParseError};
@@ -13,7 +11,11 @@ use sched_proto::v1::{self, CallChange};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use std::collections::BTreeMap;
+
+use super::call::call;
+use super::raw_json;
+use super::response::json_response;
+use super::route::{BodyKind, HandlerResult, NAMESPACE_OF_NAMES, ParsedRequest, Route, route};
 
 pub(super) fn routes() -> Vec<Route> {
     let sweep = |path, change: CallChange, summary| {
@@ -52,11 +54,13 @@ pub(super) struct NewCall {
     expires: Option<String>,
     /// Of the job's calls with the same key, at most one runs and one waits
     key: Option<String>,
-    /// What happens to a waiting call with the same key; keep by default. With join, a call that has started is kept too
+    /// What happens to a waiting call with the same key; keep by default. With join, a call that
+    /// has started is kept too
     if_exists: Option<IfExists>,
     /// Longest time by which replacements can postpone a call; ten times `delay` by default
     max_wait: Option<Duration>,
-    /// The job's rate and concurrency limits count separately for each group key, such as the id of a customer
+    /// The job's rate and concurrency limits count separately for each group key, such as the id of
+    /// a customer
     group_key: Option<String>,
     /// Replaces the job's priority
     #[schemars(range(min = -100, max = 100))]
@@ -86,8 +90,14 @@ async fn enqueue(input: &ParsedRequest) -> HandlerResult {
     Ok(json_response(&input.call_grpc(v1::EnqueueRequest { request, namespace, calls }).await?))
 }
 
-pub(super) fn to_messages(calls: Vec<NewCall>, scope: &RequestScope<'_>) -> Result<Vec<v1::NewCall>, Rejection> {
-    (0..).zip(calls).map(|(index, call)| call.into_message(scope).map_err(|error| error.at_index(index))).collect()
+pub(super) fn to_messages(
+    calls: Vec<NewCall>,
+    scope: &RequestScope<'_>,
+) -> Result<Vec<v1::NewCall>, Rejection> {
+    (0..)
+        .zip(calls)
+        .map(|(index, call)| call.into_message(scope).map_err(|error| error.at_index(index)))
+        .collect()
 }
 
 pub(super) fn parse_calls(json: &[u8]) -> Result<Vec<NewCall>, ParseError> {
@@ -98,15 +108,24 @@ pub(super) fn parse_calls(json: &[u8]) -> Result<Vec<NewCall>, ParseError> {
         return Err(ParseError { field: String::new(), problem, is_malformed: false });
     }
     let calls: Vec<Object<NewCall>> = raw_json::parse(json)?;
-    let args = written.into_iter().map(|object| raw_json::member(object, "args").unwrap_or_default().to_vec());
-    Ok(calls.into_iter().zip(args).map(|(Object(call), raw_args)| NewCall { raw_args, ..call }).collect())
+    let args = written
+        .into_iter()
+        .map(|object| raw_json::member(object, "args").unwrap_or_default().to_vec());
+    Ok(calls
+        .into_iter()
+        .zip(args)
+        .map(|(Object(call), raw_args)| NewCall { raw_args, ..call })
+        .collect())
 }
 
 impl NewCall {
     fn into_message(self, scope: &RequestScope<'_>) -> Result<v1::NewCall, Rejection> {
         let start = match (self.delay, Time::optional_unix_ms(&self.at, "at", scope)?) {
             (Some(_), Some(_)) => {
-                return Err(Rejection::invalid("at", "is given beside `delay`; expected one of them"));
+                return Err(Rejection::invalid(
+                    "at",
+                    "is given beside `delay`; expected one of them",
+                ));
             }
             (delay, at) => delay.map(|delay| Start::DelayMs(delay.ms)).or(at.map(Start::AtUnixMs)),
         };

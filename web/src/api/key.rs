@@ -1,17 +1,20 @@
-//! Idempotency keys: a request that is repeated with the same key is carried out once, and gets the first response again.
+//! Idempotency keys: a request that is repeated with the same key is carried out once, and gets the
+//! first response again.
 
-use crate::problem::Problem;
 use axum::http::{HeaderMap, HeaderValue};
 use sched_core::limits::REQUEST_TTL_MS;
 use sched_core::{Rejection, Timestamp};
 use sched_proto::v1::{CallerKey, ClientKey, RequestKey, request_key};
 
+use crate::problem::Problem;
+
 /// The header that carries the idempotency key, in both requests and responses.
 pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
-/// Maximum length of a caller's key. It leaves space for the suffix that is added for each item of a batch.
+/// Maximum length of a caller's key. It leaves space for the suffix that is added for each item of
+/// a batch.
 const KEY_BYTES_MAX: usize = 200;
-/// Prefix of the idempotency keys that a node generates. These keys are valid for only ten minutes, so the cluster can forget them sooner
-/// than callers' keys, which it stores for a day.
+/// Prefix of the idempotency keys that a node generates. These keys are valid for only ten minutes,
+/// so the cluster can forget them sooner than callers' keys, which it stores for a day.
 const GENERATED_KEY_PREFIX: &str = "once";
 
 /// The idempotency key of one request.
@@ -24,13 +27,17 @@ pub(super) enum IdempotencyKey {
 }
 
 impl IdempotencyKey {
-    /// Reads the idempotency key from the request headers, or generates a key if the header is missing.
+    /// Reads the idempotency key from the request headers, or generates a key if the header is
+    /// missing.
     ///
     /// # Errors
     /// Fails if the header is empty, too long, or has characters other than printable ASCII.
     pub(super) fn from_headers(headers: &HeaderMap, now: Timestamp) -> Result<Self, Problem> {
         let Some(value) = headers.get(IDEMPOTENCY_KEY) else {
-            return Ok(Self::Made { expires_at: now.plus_millis(REQUEST_TTL_MS).as_millis(), nonce: rand::random() });
+            return Ok(Self::Made {
+                expires_at: now.plus_millis(REQUEST_TTL_MS).as_millis(),
+                nonce: rand::random(),
+            });
         };
         // Reject tabs explicitly, because `to_str` accepts them.
         let text = value.to_str().ok().filter(|text| !text.contains('\t'));
@@ -46,18 +53,21 @@ impl IdempotencyKey {
     pub(super) fn to_header_value(&self) -> Option<HeaderValue> {
         let text = match self {
             Self::Given(text) => text.clone(),
-            Self::Made { expires_at, nonce } => format!("{GENERATED_KEY_PREFIX}-{expires_at}-{nonce:032x}"),
+            Self::Made { expires_at, nonce } => {
+                format!("{GENERATED_KEY_PREFIX}-{expires_at}-{nonce:032x}")
+            }
         };
         HeaderValue::try_from(text).ok()
     }
 
-    /// Converts this key to the request key for a gRPC call. A key that the caller gave is scoped to `namespace`, where an empty string
-    /// means `default`.
+    /// Converts this key to the request key for a gRPC call. A key that the caller gave is scoped
+    /// to `namespace`, where an empty string means `default`.
     pub(super) fn to_request_key(&self, namespace: &str) -> RequestKey {
         let key = match self {
-            Self::Given(key) => {
-                request_key::Key::Caller(CallerKey { namespace: namespace.to_owned(), key: key.clone() })
-            }
+            Self::Given(key) => request_key::Key::Caller(CallerKey {
+                namespace: namespace.to_owned(),
+                key: key.clone(),
+            }),
             Self::Made { expires_at, nonce } => request_key::Key::Client(ClientKey {
                 expires_at_unix_ms: *expires_at,
                 nonce_high: (nonce >> 64) as u64,
@@ -68,9 +78,11 @@ impl IdempotencyKey {
     }
 }
 
-/// Parses a key that a node generated for an earlier request, and that the client now sends with its retry.
+/// Parses a key that a node generated for an earlier request, and that the client now sends with
+/// its retry.
 fn parse_generated_key(text: &str) -> Option<IdempotencyKey> {
-    let (expires_at, nonce) = text.strip_prefix(GENERATED_KEY_PREFIX)?.strip_prefix('-')?.split_once('-')?;
+    let (expires_at, nonce) =
+        text.strip_prefix(GENERATED_KEY_PREFIX)?.strip_prefix('-')?.split_once('-')?;
     Some(IdempotencyKey::Made {
         expires_at: expires_at.parse().ok()?,
         nonce: u128::from_str_radix(nonce, 16).ok().filter(|_| nonce.len() == 32)?,
@@ -89,8 +101,14 @@ mod tests {
         assert_ne!(first, IdempotencyKey::from_headers(&headers, now).unwrap());
         headers.insert(IDEMPOTENCY_KEY, first.to_header_value().unwrap());
         assert_eq!(IdempotencyKey::from_headers(&headers, now.plus_millis(5_000)).unwrap(), first);
-        assert_eq!(first.to_request_key("").for_step("42:1"), first.to_request_key("").for_step("42:1"));
-        assert_ne!(first.to_request_key("").for_step("42:1"), first.to_request_key("").for_step("42:2"));
+        assert_eq!(
+            first.to_request_key("").for_step("42:1"),
+            first.to_request_key("").for_step("42:1")
+        );
+        assert_ne!(
+            first.to_request_key("").for_step("42:1"),
+            first.to_request_key("").for_step("42:2")
+        );
     }
 
     #[test]
@@ -103,7 +121,10 @@ mod tests {
             IdempotencyKey::from_headers(&headers, Timestamp::EPOCH)
         };
         assert_eq!(read("\"a b\"").unwrap(), IdempotencyKey::Given("a b".to_owned()));
-        assert_eq!(read("once-upon-a-time").unwrap(), IdempotencyKey::Given("once-upon-a-time".to_owned()));
+        assert_eq!(
+            read("once-upon-a-time").unwrap(),
+            IdempotencyKey::Given("once-upon-a-time".to_owned())
+        );
         for wrong in ["", "\"\"", "a\tb", &"x".repeat(201), &format!("\"{}\"", "x".repeat(200))] {
             assert_eq!(read(wrong).unwrap_err().status.as_u16(), 422, "{wrong}");
         }

@@ -1,8 +1,10 @@
 //! The HTTP API: the calls of the gRPC services as JSON, under `/v1`.
 //!
-//! [`table`] lists all routes. The router, the checks of parameters and the OpenAPI document are derived from that list, so they cannot
-//! disagree. Most routes are declarative entries that [`mod@call`] serves. The other routes have their own handler function. Replies are
-//! serialized as they are, to the same JSON that the command line prints. Permissions and all other rules are left to the node.
+//! [`table`] lists all routes. The router, the checks of parameters and the OpenAPI document are
+//! derived from that list, so they cannot disagree. Most routes are declarative entries that
+//! [`mod@call`] serves. The other routes have their own handler function. Replies are serialized as
+//! they are, to the same JSON that the command line prints. Permissions and all other rules are
+//! left to the node.
 
 mod access;
 mod alerts;
@@ -25,8 +27,8 @@ mod tasks;
 mod wait;
 mod watch;
 
-use crate::backend::Backend;
-use crate::problem::Problem;
+use std::sync::Arc;
+
 use axum::Router;
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -35,7 +37,9 @@ use axum::routing::{MethodFilter, on};
 use route::Route;
 use sched_core::text::truncate_for_message;
 use sched_proto::v1::FailureKind;
-use std::sync::Arc;
+
+use crate::backend::Backend;
+use crate::problem::Problem;
 
 /// Prefix of all paths.
 pub const PREFIX: &str = "/v1";
@@ -58,12 +62,14 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
 /// Rejects a method that the path does not support. The router adds the header `Allow`.
 async fn handle_wrong_method(request: Request) -> Problem {
     let path = request.uri().path().strip_prefix(PREFIX).unwrap_or_default();
-    // As in the router, a fixed path such as `/runs/retry` takes precedence over a pattern such as `/runs/{run}`.
+    // As in the router, a fixed path such as `/runs/retry` takes precedence over a pattern such as
+    // `/runs/{run}`.
     let is_fixed = table::routes().iter().any(|route| route.path == path);
     let is_meant = |route: &&Route| route.matches_path(path) && (route.path == path || !is_fixed);
     let known = table::routes().iter().filter(is_meant);
     let methods: Vec<&str> = known.map(|route| route.method.as_str()).collect();
-    let detail = format!("{} is not accepted here; expected {}", request.method(), methods.join(", "));
+    let detail =
+        format!("{} is not accepted here; expected {}", request.method(), methods.join(", "));
     Problem::new(FailureKind::Unsupported, detail).with_status(StatusCode::METHOD_NOT_ALLOWED)
 }
 
@@ -83,7 +89,8 @@ mod tests {
 
     #[test]
     fn routes_match_paths_by_segment() {
-        let matching = |path: &str| table::routes().iter().filter(|route| route.matches_path(path)).count();
+        let matching =
+            |path: &str| table::routes().iter().filter(|route| route.matches_path(path)).count();
         assert_eq!(matching("/tasks/42"), 4);
         assert_eq!(matching("/tasks/42/pause"), 1);
         assert_eq!(matching("/tasks//pause"), 0);

@@ -1,21 +1,26 @@
-//! The description of the API as OpenAPI 3.1, generated from the table of routes and the types of the documents.
+//! The description of the API as OpenAPI 3.1, generated from the table of routes and the types of
+//! the documents.
 
-use super::key::IDEMPOTENCY_KEY;
-use super::route::{BodyKind, HandlerResult, ParsedRequest, ResponseKind, Route, route};
-use super::table::routes;
-use crate::problem;
+use std::sync::LazyLock;
+
 use axum::http::{Method, header};
 use axum::response::IntoResponse;
 use sched_document::Document;
 use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
-use std::sync::LazyLock;
+
+use super::key::IDEMPOTENCY_KEY;
+use super::route::{BodyKind, HandlerResult, ParsedRequest, ResponseKind, Route, route};
+use super::table::routes;
+use crate::problem;
 
 static OPENAPI_JSON: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", build_document()));
 
 pub(super) fn openapi_routes() -> Vec<Route> {
-    vec![route!(GET "/openapi.json" [] get_openapi_document => Map<String, Value>, "Describes this API")]
+    vec![
+        route!(GET "/openapi.json" [] get_openapi_document => Map<String, Value>, "Describes this API"),
+    ]
 }
 
 async fn get_openapi_document(_: &ParsedRequest) -> HandlerResult {
@@ -32,14 +37,16 @@ fn build_document() -> Value {
     let mut paths = Map::new();
     for route in routes() {
         let path = paths.entry(route.path).or_insert_with(|| json!({}));
-        path[route.method.as_str().to_lowercase()] = describe_operation(route, &mut generator, &problem);
+        path[route.method.as_str().to_lowercase()] =
+            describe_operation(route, &mut generator, &problem);
     }
     json!({
         "openapi": "3.1.0",
         "info": {
             "title": "sched",
             "version": "1",
-            "description": "The calls of the gRPC API as JSON. docs/reference/http.md has examples.",
+            "description": "The calls of the gRPC API as JSON. docs/reference/http.md has \
+                            examples.",
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
         },
         // The URL is relative to this document, so that it stays correct behind any path prefix.
@@ -62,19 +69,34 @@ pub(super) fn operation_id(route: &Route) -> String {
 fn describe_operation(route: &Route, generator: &mut SchemaGenerator, problem: &Value) -> Value {
     let names = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let mut parameters: Vec<Value> = names
-        .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": path_parameter_schema(name) }))
+        .map(|name| {
+            json!({
+                "name": name,
+                "in": "path",
+                "required": true,
+                "schema": path_parameter_schema(name),
+            })
+        })
         .collect();
-    parameters.extend(route.query.fields.iter().map(|(name, field)| query_parameter(name, field.clone())));
+    parameters.extend(
+        route.query.fields.iter().map(|(name, field)| query_parameter(name, field.clone())),
+    );
     if route.is_mutating() {
-        let text = "Makes it safe to repeat the request for 24 hours: the same key gets the first answer";
+        let text =
+            "Makes it safe to repeat the request for 24 hours: the same key gets the first answer";
         let schema = json!({ "type": "string", "pattern": "^[ -~]{1,200}$" });
         parameters.push(header_parameter(IDEMPOTENCY_KEY, text, &schema));
     }
     if route.compares {
-        let text = "The ETag of the state that is to be changed; PUT and PATCH of tasks also take *";
+        let text =
+            "The ETag of the state that is to be changed; PUT and PATCH of tasks also take *";
         let schema = json!({ "type": "string", "pattern": "^(\"[1-9][0-9]{0,18}\"|\\*)$" });
         parameters.push(header_parameter("if-match", text, &schema));
-        parameters.push(header_parameter("if-none-match", "* only creates", &json!({ "enum": ["*"] })));
+        parameters.push(header_parameter(
+            "if-none-match",
+            "* only creates",
+            &json!({ "enum": ["*"] }),
+        ));
     }
     let mut operation = json!({
         "operationId": operation_id(route),
@@ -89,7 +111,8 @@ fn describe_operation(route: &Route, generator: &mut SchemaGenerator, problem: &
         },
     });
     if let Some(schema) = body_schema(route, generator) {
-        let is_required = !matches!(route.body, BodyKind::Fields) || !route.fields.required.is_empty();
+        let is_required =
+            !matches!(route.body, BodyKind::Fields) || !route.fields.required.is_empty();
         let mut content = json!({ "schema": schema });
         if matches!(route.body, BodyKind::Task) {
             content["example"] = json!({ "action": { "sample": "ok" } });
@@ -115,7 +138,8 @@ fn path_parameter_schema(name: &str) -> Value {
 
 fn query_parameter(name: &str, mut schema: Value) -> Value {
     let help = schema.as_object_mut().and_then(|schema| schema.remove("description"));
-    let mut described = json!({ "name": name, "in": "query", "description": help, "schema": schema });
+    let mut described =
+        json!({ "name": name, "in": "query", "description": help, "schema": schema });
     if schema["type"] == "boolean" {
         // A flag needs no value: `?failing` means `?failing=true`.
         described["allowEmptyValue"] = true.into();
@@ -140,7 +164,8 @@ fn make_nullable(mut schema: Value) -> Value {
 
 fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> {
     let mut task = || generator.subschema_for::<Document>().to_value();
-    let list = |item: Value| json!({ "type": "array", "items": item, "minItems": 1, "maxItems": 1000 });
+    let list =
+        |item: Value| json!({ "type": "array", "items": item, "minItems": 1, "maxItems": 1000 });
     Some(match route.body {
         BodyKind::Nothing => return None,
         BodyKind::Task => task(),
@@ -159,8 +184,11 @@ fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> 
             ] },
         }),
         BodyKind::Fields | BodyKind::Unparsed | BodyKind::UnparsedList => {
-            let properties =
-                route.fields.fields.iter().map(|(name, field)| (name.clone(), make_nullable(field.clone())));
+            let properties = route
+                .fields
+                .fields
+                .iter()
+                .map(|(name, field)| (name.clone(), make_nullable(field.clone())));
             let object = json!({
                 "type": "object",
                 "properties": properties.collect::<Map<_, _>>(),
@@ -186,8 +214,16 @@ fn success_response(route: &Route, generator: &mut SchemaGenerator, problem: &Va
         ResponseKind::Text(_) => json!({ "type": "string" }),
         ResponseKind::One(schema) if matches!(route.body, BodyKind::Tasks) => {
             let result = json!({ "anyOf": [schema(generator), problem] });
-            let results = json!({ "type": "array", "items": result, "description": "One for each task, in order" });
-            json!({ "type": "object", "properties": { "results": results }, "required": ["results"] })
+            let results = json!({
+                "type": "array",
+                "items": result,
+                "description": "One for each task, in order",
+            });
+            json!({
+                "type": "object",
+                "properties": { "results": results },
+                "required": ["results"],
+            })
         }
         ResponseKind::One(schema) => schema(generator).to_value(),
         ResponseKind::Page(name, schema) => {
@@ -196,44 +232,58 @@ fn success_response(route: &Route, generator: &mut SchemaGenerator, problem: &Va
                 "type": "object",
                 "properties": {
                     (name): { "type": "array", "items": items, "description": "The entries of this page" },
-                    "next_cursor": { "type": ["string", "null"], "description": "The `cursor` of the next page" },
+                    "next_cursor": {
+                        "type": ["string", "null"],
+                        "description": "The `cursor` of the next page",
+                    },
                 },
                 "required": [name, "next_cursor"],
             })
         }
     };
-    let mut response = json!({ "description": "Done", "content": { (kind): { "schema": schema } } });
+    let mut response =
+        json!({ "description": "Done", "content": { (kind): { "schema": schema } } });
     if let Some(links) = response_links(route) {
         response["links"] = links;
     }
     response
 }
 
-/// For a route that creates a task or run, returns OpenAPI links to the operations that take its id.
+/// For a route that creates a task or run, returns OpenAPI links to the operations that take its
+/// id.
 fn response_links(route: &Route) -> Option<Value> {
     let (path, id) = match (&route.method, route.path) {
-        (&Method::POST, "/tasks") | (&Method::PUT, "/tasks/{task}") => ("task", "$response.body#/id"),
+        (&Method::POST, "/tasks") | (&Method::PUT, "/tasks/{task}") => {
+            ("task", "$response.body#/id")
+        }
         (&Method::POST, "/tasks/{task}/run") => ("run", "$response.body#/run"),
         _ => return None,
     };
     let uses = |other: &&Route| other.path.contains(&format!("{{{path}}}"));
     let link = |other: &Route| {
-        (operation_id(other), json!({ "operationId": operation_id(other), "parameters": { (path): id } }))
+        (
+            operation_id(other),
+            json!({ "operationId": operation_id(other), "parameters": { (path): id } }),
+        )
     };
     Some(routes().iter().filter(uses).map(link).collect::<Map<_, _>>().into())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::collections::BTreeSet;
     use std::path::Path;
+
+    use super::*;
 
     #[test]
     fn each_operation_has_a_name_of_its_own() {
         let names: BTreeSet<String> = routes().iter().map(operation_id).collect();
         assert_eq!(names.len(), routes().len());
-        assert!(names.contains("get_tasks_task") && names.contains("post_nodes_hand_over"), "{names:?}");
+        assert!(
+            names.contains("get_tasks_task") && names.contains("post_nodes_hand_over"),
+            "{names:?}"
+        );
     }
 
     #[test]

@@ -1,6 +1,5 @@
 //! The output of a run, as text.
 
-use super::route::{HandlerResult, ParsedRequest, Route, route};
 use axum::body::Body;
 use axum::http::header;
 use axum::response::IntoResponse;
@@ -9,14 +8,18 @@ use sched_proto::v1::LogsRequest;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use super::route::{HandlerResult, ParsedRequest, Route, route};
+
 /// Header with the number of the attempt.
 const ATTEMPT_HEADER: &str = "sched-attempt";
-/// Header with the offset of the response's first byte within the run's output. To resume reading, a client adds the number of bytes
-/// received to this offset.
+/// Header with the offset of the response's first byte within the run's output. To resume reading,
+/// a client adds the number of bytes received to this offset.
 const OFFSET_HEADER: &str = "sched-offset";
-/// Header that is set if only the end of the output is available, because the earlier output is deleted or unreachable.
+/// Header that is set if only the end of the output is available, because the earlier output is
+/// deleted or unreachable.
 const TAIL_ONLY_HEADER: &str = "sched-tail-only";
-/// Header that is set if the response has the output of all attempts, because no worker keeps them apart.
+/// Header that is set if the response has the output of all attempts, because no worker keeps them
+/// apart.
 const ALL_ATTEMPTS_HEADER: &str = "sched-all-attempts";
 
 pub(super) fn routes() -> Vec<Route> {
@@ -39,7 +42,8 @@ struct OutputQuery {
     follow: bool,
 }
 
-/// Streams a run's output as it arrives. If an error occurs midway, the response is aborted, so that it does not look complete.
+/// Streams a run's output as it arrives. If an error occurs midway, the response is aborted, so
+/// that it does not look complete.
 async fn stream_run_output(input: &ParsedRequest, logs: OutputQuery) -> HandlerResult {
     let request = LogsRequest {
         run: Some(input.path_run()?),

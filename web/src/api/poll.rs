@@ -1,9 +1,8 @@
-//! The route through which HTTP workers poll for work. `docs/reference/http-workers.md` describes the protocol.
+//! The route through which HTTP workers poll for work. `docs/reference/http-workers.md` describes
+//! the protocol.
 
-use super::raw_json;
-use super::response::encoded_json_response;
-use super::route::{BodyKind, HandlerResult, ParsedRequest, Route, route};
-use crate::problem::Problem;
+use std::collections::{BTreeMap, HashMap};
+
 use axum::body::Bytes;
 use sched_core::ids::{AttemptToken, RunId};
 use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
@@ -15,7 +14,8 @@ use sched_document::Object;
 use sched_document::request::Duration;
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{
-    PROTOCOL_VERSION, WireError, attempt_from_wire, attempt_to_wire, job_from_wire, journal_id_to_wire,
+    PROTOCOL_VERSION, WireError, attempt_from_wire, attempt_to_wire, job_from_wire,
+    journal_id_to_wire,
 };
 use sched_proto::show::decode_result;
 use sched_proto::v1::FailureKind;
@@ -24,7 +24,11 @@ use schemars::JsonSchema;
 use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
-use std::collections::{BTreeMap, HashMap};
+
+use super::raw_json;
+use super::response::encoded_json_response;
+use super::route::{BodyKind, HandlerResult, ParsedRequest, Route, route};
+use crate::problem::Problem;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -37,7 +41,8 @@ pub(super) fn routes() -> Vec<Route> {
 
 #[derive(Deserialize, JsonSchema)]
 struct PollQuery {
-    /// Maximum time to wait for new instructions; capped at 2s, or at 1s while the worker has attempts
+    /// Maximum time to wait for new instructions; capped at 2s, or at 1s while the worker has
+    /// attempts
     wait: Option<Duration>,
 }
 
@@ -100,7 +105,8 @@ struct EndedAttempt {
     raw_result: Vec<u8>,
     /// Whether the run may be retried if the outcome is `failed`; true by default.
     retry: Option<bool>,
-    /// Time until the run starts again; required with the outcome `snoozed`. With `failed`, it replaces the task's retry delay.
+    /// Time until the run starts again; required with the outcome `snoozed`. With `failed`, it
+    /// replaces the task's retry delay.
     delay: Option<Duration>,
     /// Start time in milliseconds since 1970; defaults to the end time.
     started_at_ms: Option<i64>,
@@ -124,8 +130,8 @@ enum Outcome {
     Unfit,
 }
 
-// A string that tolerates invalid Unicode. With a plain `String`, output that was cut within a surrogate pair would fail the worker's whole
-// poll.
+// A string that tolerates invalid Unicode. With a plain `String`, output that was cut within a
+// surrogate pair would fail the worker's whole poll.
 #[derive(Default, JsonSchema)]
 pub(super) struct Text(pub(super) String);
 
@@ -148,10 +154,13 @@ impl TryFrom<String> for AttemptName {
         let parse = || {
             let (run, token) = text.split_once('@')?;
             let (index, position) = token.split_once('.')?;
-            let token = AttemptToken { index: index.parse().ok()?, position: position.parse().ok()? };
+            let token =
+                AttemptToken { index: index.parse().ok()?, position: position.parse().ok()? };
             Some(Self(attempt_to_wire(run.parse().ok()?, token)))
         };
-        parse().ok_or_else(|| format!("{:?} is not an attempt, such as 42:3@1057.0", truncate_for_message(&text)))
+        parse().ok_or_else(|| {
+            format!("{:?} is not an attempt, such as 42:3@1057.0", truncate_for_message(&text))
+        })
     }
 }
 
@@ -166,7 +175,8 @@ struct PollAnswer {
     start: Vec<AttemptToStart>,
     /// Attempts that the worker must stop and then report as ended.
     stop: Vec<String>,
-    /// Attempts that the worker must report as refused if they have not started. Those that have started go on.
+    /// Attempts that the worker must report as refused if they have not started. Those that have
+    /// started go on.
     recall: Vec<String>,
     /// Attempts whose end the cluster has recorded, so the worker can forget them.
     recorded: Vec<String>,
@@ -174,7 +184,8 @@ struct PollAnswer {
     send_output: Vec<String>,
 }
 
-/// An attempt that the worker should start, for a run from one of its queues. Fields without a value are left out.
+/// An attempt that the worker should start, for a run from one of its queues. Fields without a
+/// value are left out.
 #[derive(Serialize, JsonSchema)]
 struct AttemptToStart {
     /// Attempt id, which consists of the run id and the attempt token.
@@ -242,7 +253,8 @@ async fn poll(input: &ParsedRequest, query: PollQuery) -> HandlerResult {
         ..input.take_body(Poll::parse).await?.into_message(input.now)?
     };
     let response = PollAnswer::from_message(input.call_grpc(request).await?);
-    let response = response.map_err(|error| Problem::new(FailureKind::Unsupported, error.to_string()))?;
+    let response =
+        response.map_err(|error| Problem::new(FailureKind::Unsupported, error.to_string()))?;
     Ok(encoded_json_response(response.into_json()))
 }
 
@@ -260,8 +272,11 @@ impl Poll {
     }
 
     fn into_message(self, now: Timestamp) -> Result<pb::PollRequest, Rejection> {
-        let journal = u128::from_str_radix(&self.instance, 16).ok().filter(|_| self.instance.len() == 32);
-        let journal = journal.ok_or_else(|| Rejection::invalid("instance", "expected 32 random hexadecimal digits"))?;
+        let journal =
+            u128::from_str_radix(&self.instance, 16).ok().filter(|_| self.instance.len() == 32);
+        let journal = journal.ok_or_else(|| {
+            Rejection::invalid("instance", "expected 32 random hexadecimal digits")
+        })?;
         let (journal_high, journal_low) = journal_id_to_wire(journal);
         let (draining, running) = (self.slots == 0, self.running.unwrap_or_default());
         let hello = pb::Hello {
@@ -284,7 +299,11 @@ impl Poll {
             ..pb::PollRequest::default()
         };
         for Object(running) in running {
-            request.outputs.extend(output_tail(running.attempt, running.output, running.output_size));
+            request.outputs.extend(output_tail(
+                running.attempt,
+                running.output,
+                running.output_size,
+            ));
             if running.progress.is_some() || running.message.is_some() {
                 request.progress.push(pb::Progress {
                     attempt: Some(running.attempt.0),
@@ -294,9 +313,11 @@ impl Poll {
             }
         }
         for (index, Object(ended)) in self.ended.into_iter().flatten().enumerate() {
-            if ended.outcome != Outcome::Failed && ended.delay.is_some() != (ended.outcome == Outcome::Snoozed) {
-                let problem =
-                    "expected a duration such as \"30s\" with the outcome snoozed; only failed may have one too";
+            if ended.outcome != Outcome::Failed
+                && ended.delay.is_some() != (ended.outcome == Outcome::Snoozed)
+            {
+                let problem = "expected a duration such as \"30s\" with the outcome snoozed; \
+                               only failed may have one too";
                 return Err(Rejection::invalid(format!("ended[{index}].delay"), problem));
             }
             if str::from_utf8(&ended.raw_result).is_err() {
@@ -311,8 +332,10 @@ impl Poll {
 
 impl EndedAttempt {
     fn add_to(self, request: &mut pb::PollRequest, now: Timestamp) {
-        let (attempt, reason) =
-            (Some(self.attempt.0), self.reason.map_or_else(|| "its worker gave no reason".to_owned(), |text| text.0));
+        let (attempt, reason) = (
+            Some(self.attempt.0),
+            self.reason.map_or_else(|| "its worker gave no reason".to_owned(), |text| text.0),
+        );
         let verdict = match self.outcome {
             Outcome::Refused => return request.nacks.push(pb::Nack { attempt, reason }),
             Outcome::Finished => pb::Verdict::Success,
@@ -339,7 +362,11 @@ impl EndedAttempt {
     }
 }
 
-fn output_tail(attempt: AttemptName, output: Option<Text>, size: Option<u64>) -> Option<pb::OutputTail> {
+fn output_tail(
+    attempt: AttemptName,
+    output: Option<Text>,
+    size: Option<u64>,
+) -> Option<pb::OutputTail> {
     let output = Bytes::from(output?.0);
     Some(pb::OutputTail {
         attempt: Some(attempt.0),
@@ -350,18 +377,29 @@ fn output_tail(attempt: AttemptName, output: Option<Text>, size: Option<u64>) ->
 
 impl PollAnswer {
     fn into_json(self) -> Vec<u8> {
-        /// Room for the other fields of an attempt, and for the other lists, so that they do not cause a copy of a large payload.
+        /// Room for the other fields of an attempt, and for the other lists, so that they do not
+        /// cause a copy of a large payload.
         const FIELD_BYTES: usize = 512;
         let Self { start, stop, recall, recorded, send_output } = self;
-        let payload_bytes: usize = start.iter().flat_map(|attempt| &attempt.raw_payload).map(Bytes::len).sum();
+        let payload_bytes: usize =
+            start.iter().flat_map(|attempt| &attempt.raw_payload).map(Bytes::len).sum();
         let mut json = Vec::with_capacity(payload_bytes + FIELD_BYTES * (start.len() + 1));
-        let others =
-            BTreeMap::from([("stop", stop), ("recall", recall), ("recorded", recorded), ("send_output", send_output)]);
+        let others = BTreeMap::from([
+            ("stop", stop),
+            ("recall", recall),
+            ("recorded", recorded),
+            ("send_output", send_output),
+        ]);
         raw_json::write_with_member(&mut json, &others, "start", Some(b"[]"));
         let end = json.split_off(json.len() - "]}".len());
         for (index, attempt) in start.iter().enumerate() {
             json.extend((index > 0).then_some(b','));
-            raw_json::write_with_member(&mut json, attempt, "payload", attempt.raw_payload.as_deref());
+            raw_json::write_with_member(
+                &mut json,
+                attempt,
+                "payload",
+                attempt.raw_payload.as_deref(),
+            );
         }
         json.extend(end);
         json
@@ -369,10 +407,17 @@ impl PollAnswer {
 
     fn from_message(reply: pb::PollReply) -> Result<Self, WireError> {
         let names = |attempts: &[pb::Attempt]| -> Result<_, WireError> {
-            attempts.iter().map(|attempt| attempt_from_wire(Some(attempt)).map(format_attempt)).collect()
+            attempts
+                .iter()
+                .map(|attempt| attempt_from_wire(Some(attempt)).map(format_attempt))
+                .collect()
         };
         Ok(Self {
-            start: reply.start.into_iter().map(AttemptToStart::from_message).collect::<Result<_, _>>()?,
+            start: reply
+                .start
+                .into_iter()
+                .map(AttemptToStart::from_message)
+                .collect::<Result<_, _>>()?,
             stop: names(&reply.stop)?,
             recall: names(&reply.recall)?,
             recorded: names(&reply.recorded)?,
@@ -389,12 +434,13 @@ impl AttemptToStart {
         let Action::Worker(action) = job.action else {
             return Err(WireError::Action);
         };
-        // Check whether the payload is JSON. Too deeply nested JSON fails this check and is sent as Base64. That is intended, because
-        // embedding such JSON could make the whole response unreadable for the worker.
+        // Check whether the payload is JSON. Too deeply nested JSON fails this check and is sent as
+        // Base64. That is intended, because embedding such JSON could make the whole response
+        // unreadable for the worker.
         let is_json = serde_json::from_slice::<CheckedJson>(&action.payload).is_ok();
         let is_binary = !is_json && !action.payload.is_empty();
-        let timeouts =
-            (job.delivery == DeliveryGuarantee::AtLeastOnce && !may_overlap).then(|| stop_and_kill_timeouts(job.lease));
+        let timeouts = (job.delivery == DeliveryGuarantee::AtLeastOnce && !may_overlap)
+            .then(|| stop_and_kill_timeouts(job.lease));
         Ok(Self {
             attempt: format_attempt((job.run, job.token)),
             run: job.run.to_string(),
@@ -412,7 +458,11 @@ impl AttemptToStart {
             stop_after_ms: timeouts.map(|(stop, _)| stop.as_millis() as u64),
             kill_after_ms: timeouts.map(|(_, kill)| kill.as_millis() as u64),
             params: job.params.into_iter().collect(),
-            inputs: job.inputs.into_iter().map(|(task, result)| (task, decode_result(&result))).collect(),
+            inputs: job
+                .inputs
+                .into_iter()
+                .map(|(task, result)| (task, decode_result(&result)))
+                .collect(),
             follows: job.follows.map(|run| run.to_string()),
             last_result: decode_result(&job.last_result),
             traceparent: job.trace.map(|trace| trace.to_string()),
@@ -421,7 +471,8 @@ impl AttemptToStart {
     }
 }
 
-/// Accepts the same JSON as [`Value`], but builds no tree. [`IgnoredAny`] would check neither the depth, nor strings and numbers.
+/// Accepts the same JSON as [`Value`], but builds no tree. [`IgnoredAny`] would check neither the
+/// depth, nor strings and numbers.
 struct CheckedJson;
 
 impl<'de> Deserialize<'de> for CheckedJson {
@@ -439,7 +490,14 @@ macro_rules! accept {
 impl<'de> Visitor<'de> for CheckedJson {
     type Value = Self;
 
-    accept!(visit_unit(), visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_f64(f64), visit_str(&str));
+    accept!(
+        visit_unit(),
+        visit_bool(bool),
+        visit_i64(i64),
+        visit_u64(u64),
+        visit_f64(f64),
+        visit_str(&str)
+    );
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("JSON")
@@ -463,7 +521,17 @@ mod tests {
     // Tier: ci.
     #[test]
     fn fuzz_poll() {
-        let words = ["\"result\":", "\"delay\":\"1s\",", "null", "snoozed", "refused", "\\ud83d", "\\\"", "{}", "[]"];
+        let words = [
+            "\"result\":",
+            "\"delay\":\"1s\",",
+            "null",
+            "snoozed",
+            "refused",
+            "\\ud83d",
+            "\\\"",
+            "{}",
+            "[]",
+        ];
         sched_fuzz::run("poll", &[], &words, |input| {
             let poll = match Poll::parse(input) {
                 Ok(poll) => poll,
@@ -472,11 +540,13 @@ mod tests {
             // The results are cut out of the text, and must be those that a parser finds.
             if let Ok(tree) = serde_json::from_slice::<Value>(input) {
                 for (index, Object(ended)) in poll.ended.iter().flatten().enumerate() {
-                    let result: Value = serde_json::from_slice(&ended.raw_result).unwrap_or_default();
+                    let result: Value =
+                        serde_json::from_slice(&ended.raw_result).unwrap_or_default();
                     assert_eq!(result, tree["ended"][index]["result"]);
                 }
             }
-            poll.into_message(Timestamp::EPOCH).map_or_else(|error| error.to_string(), |_| "accepted".to_owned())
+            poll.into_message(Timestamp::EPOCH)
+                .map_or_else(|error| error.to_string(), |_| "accepted".to_owned())
         });
     }
 
@@ -493,6 +563,9 @@ mod tests {
         ] {
             assert_eq!(serde_json::from_str::<CheckedJson>(payload).is_ok(), is_json, "{payload}");
         }
-        assert!(serde_json::from_slice::<CheckedJson>(b"\"\xff\"").is_err(), "the text is not UTF-8");
+        assert!(
+            serde_json::from_slice::<CheckedJson>(b"\"\xff\"").is_err(),
+            "the text is not UTF-8"
+        );
     }
 }

@@ -1,8 +1,9 @@
 //! HTTP routes for queues.
 
+use sched_proto::v1;
+
 use super::call::call;
 use super::route::Route;
-use sched_proto::v1;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![

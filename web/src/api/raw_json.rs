@@ -1,19 +1,21 @@
-//! Reads and writes parts of JSON verbatim. Payloads and results therefore pass through a node unchanged, and a result is never parsed into
-//! a tree.
+//! Reads and writes parts of JSON verbatim. Payloads and results therefore pass through a node
+//! unchanged, and a result is never parsed into a tree.
 //!
-//! serde_json's `RawValue` does the same, but `.cargo/deny.toml` forbids the Cargo feature that enables it.
+//! serde_json's `RawValue` does the same, but `.cargo/deny.toml` forbids the Cargo feature that
+//! enables it.
 
 use sched_document::ParseError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Like [`sched_document::from_json`], for frequent requests. Tracking the path of a field copies every key, so only a failure pays for it.
+/// Like [`sched_document::from_json`], for frequent requests. Tracking the path of a field copies
+/// every key, so only a failure pays for it.
 pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, ParseError> {
     serde_json::from_slice(json).or_else(|_| sched_document::from_json(json))
 }
 
-/// Returns the raw elements of a JSON array. For a JSON object, it returns keys and values alternately. Nothing is checked, so the
-/// elements of invalid JSON have no meaning.
+/// Returns the raw elements of a JSON array. For a JSON object, it returns keys and values
+/// alternately. Nothing is checked, so the elements of invalid JSON have no meaning.
 pub(super) fn elements(json: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = json;
     std::iter::from_fn(move || {
@@ -30,7 +32,9 @@ fn value_len(json: &[u8]) -> Option<usize> {
     let (mut at, mut depth) = (0, 0usize);
     loop {
         match json.get(at)? {
-            b']' | b'}' | b',' | b':' | b' ' | b'\t' | b'\r' | b'\n' if depth == 0 => return Some(at),
+            b']' | b'}' | b',' | b':' | b' ' | b'\t' | b'\r' | b'\n' if depth == 0 => {
+                return Some(at);
+            }
             b']' | b'}' => depth -= 1,
             b'[' | b'{' => depth += 1,
             b'"' => loop {
@@ -58,8 +62,14 @@ pub(super) fn member<'a>(object: &'a [u8], name: &str) -> Option<&'a [u8]> {
     }
 }
 
-/// Appends a non-empty struct to `json`. If `value` is given, adds it verbatim as the last member, under `name`.
-pub(super) fn write_with_member(json: &mut Vec<u8>, fields: &impl Serialize, name: &str, value: Option<&[u8]>) {
+/// Appends a non-empty struct to `json`. If `value` is given, adds it verbatim as the last member,
+/// under `name`.
+pub(super) fn write_with_member(
+    json: &mut Vec<u8>,
+    fields: &impl Serialize,
+    name: &str,
+    value: Option<&[u8]>,
+) {
     // All keys are strings, so serializing cannot fail.
     let _ = serde_json::to_writer(&mut *json, fields);
     if let Some(value) = value {
@@ -70,7 +80,8 @@ pub(super) fn write_with_member(json: &mut Vec<u8>, fields: &impl Serialize, nam
     }
 }
 
-/// Returns a copy of a serialized struct in which `name` is the last member, and has the raw `value`.
+/// Returns a copy of a serialized struct in which `name` is the last member, and has the raw
+/// `value`.
 pub(super) fn set_member(object: &[u8], name: &str, value: &[u8]) -> Vec<u8> {
     let (name, parts) = (format!("\"{name}\""), Vec::from_iter(elements(object)));
     let mut pieces: Vec<&[u8]> = vec![b"{"];
@@ -87,15 +98,25 @@ mod tests {
 
     #[test]
     fn member_is_read_and_written_with_its_own_spelling() {
-        for value in ["1.10", "null", "[]", r#"{"b": 18446744073709551616, "a": "}"}"#, r#""\ud83d""#] {
+        for value in
+            ["1.10", "null", "[]", r#"{"b": 18446744073709551616, "a": "}"}"#, r#""\ud83d""#]
+        {
             let object = format!(r#" {{ "a" : "x" , "b": {{"x": 0}}, "\u0078" : {value}}} "#);
             assert_eq!(member(object.as_bytes(), "x"), Some(value.as_bytes()));
             assert_eq!(member(object.as_bytes(), "y"), None);
             let (mut written, expected) = (Vec::new(), format!(r#"{{"a":1,"x":{value}}}"#));
-            write_with_member(&mut written, &serde_json::json!({"a": 1}), "x", Some(value.as_bytes()));
+            write_with_member(
+                &mut written,
+                &serde_json::json!({"a": 1}),
+                "x",
+                Some(value.as_bytes()),
+            );
             assert_eq!(written, expected.as_bytes());
             for before in [r#"{"x":null,"a":1}"#, r#"{"a":1}"#] {
-                assert_eq!(set_member(before.as_bytes(), "x", value.as_bytes()), expected.as_bytes());
+                assert_eq!(
+                    set_member(before.as_bytes(), "x", value.as_bytes()),
+                    expected.as_bytes()
+                );
             }
         }
     }
@@ -105,12 +126,18 @@ mod tests {
         const ALPHABET: &[u8] = br#"[]"\,1 "#;
         let mut valid = 0;
         for number in 0..ALPHABET.len().pow(6) {
-            let inside = (0..6).map(|place| ALPHABET[number / ALPHABET.len().pow(place) % ALPHABET.len()]);
+            let inside =
+                (0..6).map(|place| ALPHABET[number / ALPHABET.len().pow(place) % ALPHABET.len()]);
             let json = Vec::from_iter([b'['].into_iter().chain(inside).chain([b']']));
             let found = Vec::from_iter(elements(&json));
             if let Ok(expected) = serde_json::from_slice::<Vec<serde_json::Value>>(&json) {
                 let parse = |raw| serde_json::from_slice::<serde_json::Value>(raw).unwrap();
-                assert_eq!(Vec::from_iter(found.into_iter().map(parse)), expected, "{}", json.escape_ascii());
+                assert_eq!(
+                    Vec::from_iter(found.into_iter().map(parse)),
+                    expected,
+                    "{}",
+                    json.escape_ascii()
+                );
                 valid += 1;
             }
         }

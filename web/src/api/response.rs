@@ -1,11 +1,12 @@
 //! Responses: JSON documents, and pages of lists.
 
-use super::route::{HandlerResult, ParsedRequest, ResponseKind};
-use crate::problem::Problem;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use super::route::{HandlerResult, ParsedRequest, ResponseKind};
+use crate::problem::Problem;
 
 /// Responds with a value as one line of JSON.
 pub(super) fn json_response<T: Serialize>(value: &T) -> Response {
@@ -19,8 +20,8 @@ pub(super) fn encoded_json_response(mut body: Vec<u8>) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-/// Sets the `ETag` header to an object's generation (version number). Sets no header for generation 0, which means that the object no
-/// longer exists.
+/// Sets the `ETag` header to an object's generation (version number). Sets no header for generation
+/// 0, which means that the object no longer exists.
 pub(super) fn with_generation_etag(response: Response, generation: u64) -> Response {
     let tag = (generation > 0).then(|| [(header::ETAG, format!("\"{generation}\""))]);
     (tag, response).into_response()
@@ -37,13 +38,21 @@ pub(super) struct Page {
     pub(super) cursor: String,
 }
 
-/// Responds with one page of a list, under the JSON key that the route declares. `cursor` is empty for the last page.
-pub(super) fn page_response<T: Serialize>(input: &ParsedRequest, items: Vec<T>, cursor: &str) -> HandlerResult {
+/// Responds with one page of a list, under the JSON key that the route declares. `cursor` is empty
+/// for the last page.
+pub(super) fn page_response<T: Serialize>(
+    input: &ParsedRequest,
+    items: Vec<T>,
+    cursor: &str,
+) -> HandlerResult {
     let ResponseKind::Page(name, _) = input.route.output else {
         return Err(Problem::internal("the route has no pages"));
     };
     let next = (!cursor.is_empty()).then_some(cursor);
-    let page = serde_json::json!({ name: serde_json::to_value(items).unwrap_or_default(), "next_cursor": next });
+    let page = serde_json::json!({
+        name: serde_json::to_value(items).unwrap_or_default(),
+        "next_cursor": next,
+    });
     let link = next.map(|cursor| [(header::LINK, next_page_link(input.parts.uri.query(), cursor))]);
     Ok((link, json_response(&page)).into_response())
 }

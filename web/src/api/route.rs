@@ -1,9 +1,8 @@
 //! Defines an API route, and parses an HTTP request into the input for the route's handler.
 
-use super::key::{IDEMPOTENCY_KEY, IdempotencyKey};
-use super::schema::Schema;
-use crate::backend::{BODY_MEMORY_BYTES_MAX, Backend, InProcessTransport, run_blocking_with_result};
-use crate::problem::Problem;
+use std::error::Error;
+use std::sync::Arc;
+
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::extract::{FromRequestParts, RawPathParams, Request};
 use axum::http::request::Parts;
@@ -27,16 +26,23 @@ use sched_proto::v1;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use std::error::Error;
-use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Upper estimate of the memory for one parsed JSON or YAML value, not counting the contents of strings.
+use super::key::{IDEMPOTENCY_KEY, IdempotencyKey};
+use super::schema::Schema;
+use crate::backend::{
+    BODY_MEMORY_BYTES_MAX, Backend, InProcessTransport, run_blocking_with_result,
+};
+use crate::problem::Problem;
+
+/// Upper estimate of the memory for one parsed JSON or YAML value, not counting the contents of
+/// strings.
 const PARSED_VALUE_BYTES_MAX: usize = 320;
-/// JSON bodies up to this size are parsed on the current thread, which is faster than waking another thread.
+/// JSON bodies up to this size are parsed on the current thread, which is faster than waking
+/// another thread.
 const INLINE_PARSE_BYTES_MAX: usize = 4096;
-/// Like [`INLINE_PARSE_BYTES_MAX`], but for a body that is deserialized directly into a struct. That is much faster, so the limit is
-/// higher.
+/// Like [`INLINE_PARSE_BYTES_MAX`], but for a body that is deserialized directly into a struct.
+/// That is much faster, so the limit is higher.
 pub(super) const INLINE_STRUCT_BYTES_MAX: usize = 64 * 1024;
 /// Result of a handler.
 pub(super) type HandlerResult = Result<Response, Problem>;
@@ -45,9 +51,10 @@ type Handler = Box<dyn Fn(ParsedRequest) -> BoxFuture<'static, HandlerResult> + 
 /// Returns the schema of a body.
 type SchemaFn = fn(&mut SchemaGenerator) -> schemars::Schema;
 
-/// Declares a route that has a handler function. The arguments are, in order: the HTTP method, the path, the gRPC calls that the handler
-/// makes, the handler, the response type, and a summary. The handler's name may be followed by a list of structs, as in
-/// `(query: A, body: B)`. These structs are parsed from the request and passed to the handler.
+/// Declares a route that has a handler function. The arguments are, in order: the HTTP method, the
+/// path, the gRPC calls that the handler makes, the handler, the response type, and a summary. The
+/// handler's name may be followed by a list of structs, as in `(query: A, body: B)`. These structs
+/// are parsed from the request and passed to the handler.
 macro_rules! route {
     ($method:ident $path:literal [$($call:ident),*] $handler:ident $(($($place:ident: $request:ty),+))? => $response:ty, $summary:literal) => {
         Route::new(axum::http::Method::$method, $path, &[$(sched_core::call::Call::$call),*], $summary)
@@ -65,10 +72,13 @@ const NAMESPACE: &str = "namespace";
 pub(super) const NAMESPACE_OF_NAMES: &str = "Namespace of names; `default` by default";
 /// Help text for the `namespace` parameter on routes that use it to filter a list.
 pub(super) const NAMESPACE_FILTER: &str = "Only this namespace";
-/// Help text for the `namespace` parameter on routes that use it either to filter a list or to resolve the name in the `task` parameter.
-pub(super) const NAMESPACE_OF_TASKS: &str = "Only this namespace; with a name in `task`, the namespace of that name";
+/// Help text for the `namespace` parameter on routes that use it either to filter a list or to
+/// resolve the name in the `task` parameter.
+pub(super) const NAMESPACE_OF_TASKS: &str =
+    "Only this namespace; with a name in `task`, the namespace of that name";
 
-/// The declaration of a route. It is used to build the router, to generate the OpenAPI document, and to validate requests.
+/// The declaration of a route. It is used to build the router, to generate the OpenAPI document,
+/// and to validate requests.
 pub(super) struct Route {
     pub(super) method: Method,
     /// Path without the prefix `/v1`.
@@ -80,7 +90,8 @@ pub(super) struct Route {
     /// Schema of the body's fields, if the body is parsed into a request struct.
     pub(super) fields: Schema,
     pub(super) body: BodyKind,
-    /// Whether the route supports `If-Match`, which is compared with the stored object's generation (version number).
+    /// Whether the route supports `If-Match`, which is compared with the stored object's generation
+    /// (version number).
     pub(super) compares: bool,
     pub(super) output: ResponseKind,
     pub(super) handler: Handler,
@@ -92,7 +103,8 @@ pub(super) enum BodyKind {
     Nothing,
     /// A JSON object with the fields of a request struct.
     Fields,
-    /// A JSON object that the handler parses itself. No memory is reserved for parsing, because the resulting struct has a bounded size.
+    /// A JSON object that the handler parses itself. No memory is reserved for parsing, because the
+    /// resulting struct has a bounded size.
     Unparsed,
     /// A list of 1 to 1000 such objects.
     UnparsedList,
@@ -120,8 +132,14 @@ pub(super) enum ResponseKind {
 }
 
 impl Route {
-    /// Creates a route without a body. It has no query parameters, except `namespace` if the path contains `{task}`.
-    pub(super) fn new(method: Method, path: &'static str, calls: &'static [Call], summary: &'static str) -> Self {
+    /// Creates a route without a body. It has no query parameters, except `namespace` if the path
+    /// contains `{task}`.
+    pub(super) fn new(
+        method: Method,
+        path: &'static str,
+        calls: &'static [Call],
+        summary: &'static str,
+    ) -> Self {
         let route = Self {
             method,
             path,
@@ -132,9 +150,15 @@ impl Route {
             body: BodyKind::Nothing,
             compares: false,
             output: ResponseKind::One(SchemaGenerator::subschema_for::<()>),
-            handler: Box::new(|_| Box::pin(async { Ok(StatusCode::NOT_IMPLEMENTED.into_response()) })),
+            handler: Box::new(|_| {
+                Box::pin(async { Ok(StatusCode::NOT_IMPLEMENTED.into_response()) })
+            }),
         };
-        if path.contains("{task}") { route.with_namespace_parameter(NAMESPACE_OF_NAMES) } else { route }
+        if path.contains("{task}") {
+            route.with_namespace_parameter(NAMESPACE_OF_NAMES)
+        } else {
+            route
+        }
     }
 
     /// Sets the handler, which responds with a document of the type `T`.
@@ -142,10 +166,15 @@ impl Route {
         self,
         handler: impl Fn(ParsedRequest) -> BoxFuture<'static, HandlerResult> + Send + Sync + 'static,
     ) -> Self {
-        Self { handler: Box::new(handler), output: ResponseKind::One(SchemaGenerator::subschema_for::<T>), ..self }
+        Self {
+            handler: Box::new(handler),
+            output: ResponseKind::One(SchemaGenerator::subschema_for::<T>),
+            ..self
+        }
     }
 
-    /// Adds the fields of the struct `T` as query parameters. Skips fields that are already path parameters.
+    /// Adds the fields of the struct `T` as query parameters. Skips fields that are already path
+    /// parameters.
     pub(super) fn query<T: JsonSchema>(mut self) -> Self {
         self.query.add::<T>();
         self.query.fields.retain(|name, _| !self.path.contains(&format!("{{{name}}}")));
@@ -193,19 +222,32 @@ impl Route {
 
     /// Whether a path belongs to this route. A name in braces matches any non-empty segment.
     pub(super) fn matches_path(&self, path: &str) -> bool {
-        let fits = |(own, given): (&str, &str)| own == given || (own.starts_with('{') && !given.is_empty());
+        let fits = |(own, given): (&str, &str)| {
+            own == given || (own.starts_with('{') && !given.is_empty())
+        };
         let (own, given) = (self.path.split('/'), path.split('/'));
         own.clone().count() == given.clone().count() && own.zip(given).all(fits)
     }
 
     /// Parses a request, runs the handler, and adds the headers that all responses share.
-    pub(super) async fn handle_request(&'static self, node: Arc<dyn Backend>, request: Request) -> Response {
+    pub(super) async fn handle_request(
+        &'static self,
+        node: Arc<dyn Backend>,
+        request: Request,
+    ) -> Response {
         let now = node.now();
-        let key = match self.is_mutating().then(|| IdempotencyKey::from_headers(request.headers(), now)).transpose() {
+        let key = match self
+            .is_mutating()
+            .then(|| IdempotencyKey::from_headers(request.headers(), now))
+            .transpose()
+        {
             Ok(key) => key,
             Err(problem) => return problem.into_response(),
         };
-        let echoed_key = key.as_ref().and_then(IdempotencyKey::to_header_value).map(|key| [(IDEMPOTENCY_KEY, key)]);
+        let echoed_key = key
+            .as_ref()
+            .and_then(IdempotencyKey::to_header_value)
+            .map(|key| [(IDEMPOTENCY_KEY, key)]);
         let response = match self.parse_request(node.clone(), request, key, now).await {
             Ok(input) => (self.handler)(input).await,
             Err(problem) => Err(problem),
@@ -213,7 +255,8 @@ impl Route {
         let leader = node
             .leader_address()
             .and_then(|address| Some([(LEADER_ADDRESS_KEY, HeaderValue::try_from(address).ok()?)]));
-        let fixed = [(header::CACHE_CONTROL, "no-store"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+        let fixed =
+            [(header::CACHE_CONTROL, "no-store"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
         (echoed_key, leader, fixed, response).into_response()
     }
 
@@ -250,16 +293,20 @@ impl Route {
             input.unparsed = read_body(&input.parts, body).await?.into();
         } else if !(matches!(self.body, BodyKind::Nothing) && body.is_end_stream()) {
             let bytes = read_body(&input.parts, body).await?;
-            let is_quick = bytes.len() <= INLINE_PARSE_BYTES_MAX && is_json(content_type(&input.parts));
+            let is_quick =
+                bytes.len() <= INLINE_PARSE_BYTES_MAX && is_json(content_type(&input.parts));
             let memory = estimate_body_memory(&bytes, is_json(content_type(&input.parts)))?;
-            // Reserve memory only if the route takes a body. Other routes parse nothing, and a request that waits for a long time would
-            // withhold the memory from other requests.
+            // Reserve memory only if the route takes a body. Other routes parse nothing, and a
+            // request that waits for a long time would withhold the memory from other requests.
             if !matches!(self.body, BodyKind::Nothing) {
                 input.memory = Some(node.reserve_memory(memory)?);
             }
             let parse = move || input.parse_body(&bytes).map(|()| input);
-            input =
-                if is_quick { parse()? } else { run_blocking_with_result(&*node, access.principal, parse).await?? };
+            input = if is_quick {
+                parse()?
+            } else {
+                run_blocking_with_result(&*node, access.principal, parse).await??
+            };
         }
         Ok(input)
     }
@@ -267,22 +314,28 @@ impl Route {
 
 /// Estimates the memory for a body and the values parsed from it.
 fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, Problem> {
-    // Estimate the number of values by counting the bytes that can come before a value, such as `[` and `,`. In YAML, these bytes also
-    // include `-`, `?`, CR, and the last bytes of the Unicode line breaks NEL, LS and PS.
+    // Estimate the number of values by counting the bytes that can come before a value, such as `[`
+    // and `,`. In YAML, these bytes also include `-`, `?`, CR, and the last bytes of the Unicode
+    // line breaks NEL, LS and PS.
     let marks: &[u8] = if is_json { b"{[,\n" } else { b"{[,\n\r-?\x85\xa8\xa9" };
     let values = body.iter().filter(|byte| marks.contains(byte)).count();
     let memory = 4 * body.len() + PARSED_VALUE_BYTES_MAX * values;
     if memory > BODY_MEMORY_BYTES_MAX {
-        let problem = format!("has about {values} values and lines, which is too many; send several requests");
+        let problem = format!(
+            "has about {values} values and lines, which is too many; send several requests"
+        );
         return Err(Problem::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE));
     }
     Ok(memory)
 }
 
-/// Reads a request body. The node's server limits how long this may take and how much memory it may use.
+/// Reads a request body. The node's server limits how long this may take and how much memory it may
+/// use.
 async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, Problem> {
     let too_large = || {
-        let problem = format!("is larger than {MESSAGE_BYTES_MAX} bytes; send several requests, or smaller values");
+        let problem = format!(
+            "is larger than {MESSAGE_BYTES_MAX} bytes; send several requests, or smaller values"
+        );
         Problem::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE)
     };
     let length = parts.headers.get(header::CONTENT_LENGTH);
@@ -292,11 +345,13 @@ async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, Problem> {
     }
     to_bytes(body, MESSAGE_BYTES_MAX).await.map_err(|error| match error.source() {
         Some(source) if source.is::<LengthLimitError>() => too_large(),
-        _ => Problem::malformed("body", format!("did not arrive: {error}")).with_status(StatusCode::REQUEST_TIMEOUT),
+        _ => Problem::malformed("body", format!("did not arrive: {error}"))
+            .with_status(StatusCode::REQUEST_TIMEOUT),
     })
 }
 
-/// Returns the request's content type, without parameters such as `charset`. Defaults to JSON if the header is missing.
+/// Returns the request's content type, without parameters such as `charset`. Defaults to JSON if
+/// the header is missing.
 fn content_type(parts: &Parts) -> &str {
     let value = parts.headers.get(header::CONTENT_TYPE);
     let value = value.map_or("application/json", |value| value.to_str().unwrap_or_default());
@@ -334,7 +389,9 @@ fn parse_json_object(parts: &Parts, bytes: &[u8]) -> Result<Map<String, Value>, 
     check_json_type(parts)?;
     match serde_json::from_slice(bytes) {
         Ok(Value::Object(fields)) => Ok(fields),
-        Ok(_) => Err(Rejection::invalid("body", "is not a JSON object; expected for example {}").into()),
+        Ok(_) => {
+            Err(Rejection::invalid("body", "is not a JSON object; expected for example {}").into())
+        }
         Err(error) => Err(Problem::malformed("body", format!("is not JSON: {error}"))),
     }
 }
@@ -348,7 +405,8 @@ fn parse_documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem
     if !["application/yaml", "application/x-yaml", "text/yaml"].contains(&kind) {
         return Err(content_type_error(kind, "application/json or application/yaml"));
     }
-    let text = std::str::from_utf8(bytes).map_err(|error| Problem::malformed("body", error.to_string()))?;
+    let text = std::str::from_utf8(bytes)
+        .map_err(|error| Problem::malformed("body", error.to_string()))?;
     sched_document::read_without_aliases("body.yaml", text)
         .map_err(|problem| Rejection::invalid("body", problem).into())
 }
@@ -367,7 +425,8 @@ pub(super) enum Precondition {
 
 impl Precondition {
     fn from_request(parts: &Parts, is_known: bool) -> Result<Self, Problem> {
-        let (wanted, unwanted) = (parts.headers.get(header::IF_MATCH), parts.headers.get(header::IF_NONE_MATCH));
+        let (wanted, unwanted) =
+            (parts.headers.get(header::IF_MATCH), parts.headers.get(header::IF_NONE_MATCH));
         if parts.method == Method::GET || (wanted.is_none() && unwanted.is_none()) {
             return Ok(Self::None);
         }
@@ -375,7 +434,9 @@ impl Precondition {
             return Err(Problem::malformed("If-Match", "this request compares no generations"));
         }
         let text = |value: &HeaderValue| value.to_str().unwrap_or_default().trim().to_owned();
-        let problem = |name: &str, expected: &str| Err(Rejection::invalid(name, format!("expected {expected}")).into());
+        let problem = |name: &str, expected: &str| {
+            Err(Rejection::invalid(name, format!("expected {expected}")).into())
+        };
         match (wanted.map(text).as_deref(), unwanted.map(text).as_deref()) {
             (Some("*"), None) => Ok(Self::Exists),
             (None, Some("*")) => Ok(Self::Absent),
@@ -388,7 +449,8 @@ impl Precondition {
         }
     }
 
-    /// Returns the generation (version number) that the stored object must have. The value 0 means that the object must not exist.
+    /// Returns the generation (version number) that the stored object must have. The value 0 means
+    /// that the object must not exist.
     ///
     /// # Errors
     /// Fails for `If-Match: *`, because that condition cannot be expressed as a generation.
@@ -398,7 +460,8 @@ impl Precondition {
             Self::Generation(generation) => Ok(Some(generation)),
             Self::Absent => Ok(Some(0)),
             Self::Exists => {
-                let problem = "* is not accepted here; expected the ETag of an answer, for example \"7\"";
+                let problem =
+                    "* is not accepted here; expected the ETag of an answer, for example \"7\"";
                 Err(Rejection::invalid("If-Match", problem).into())
             }
         }
@@ -409,8 +472,8 @@ impl Precondition {
 pub(super) struct ParsedRequest {
     pub(super) node: Arc<dyn Backend>,
     pub(super) parts: Parts,
-    /// Value of the route's path parameter, such as a task name. A route has at most one path parameter. The string is empty if the route
-    /// has none.
+    /// Value of the route's path parameter, such as a task name. A route has at most one path
+    /// parameter. The string is empty if the route has none.
     pub(super) subject: String,
     pub(super) route: &'static Route,
     pub(super) query: Map<String, Value>,
@@ -430,20 +493,30 @@ pub(super) struct ParsedRequest {
 }
 
 impl ParsedRequest {
-    /// Parses the body into `fields` or `documents`, depending on the kind of body that the route expects.
+    /// Parses the body into `fields` or `documents`, depending on the kind of body that the route
+    /// expects.
     fn parse_body(&mut self, bytes: &[u8]) -> Result<(), Problem> {
         let is_empty = bytes.trim_ascii().is_empty();
         let object = || parse_json_object(&self.parts, bytes);
         match self.route.body {
-            // Many clients send `{}` with every POST. Compare the bytes, because no memory is reserved for parsing this body.
-            BodyKind::Nothing if is_empty || bytes.iter().filter(|byte| !byte.is_ascii_whitespace()).eq(b"{}") => {}
+            // Many clients send `{}` with every POST. Compare the bytes, because no memory is
+            // reserved for parsing this body.
+            BodyKind::Nothing
+                if is_empty
+                    || bytes.iter().filter(|byte| !byte.is_ascii_whitespace()).eq(b"{}") => {}
             BodyKind::Unparsed | BodyKind::UnparsedList => {}
-            BodyKind::Nothing => return Err(Problem::malformed("body", "this request has no body")),
+            BodyKind::Nothing => {
+                return Err(Problem::malformed("body", "this request has no body"));
+            }
             // Treat an empty body as `{}`, so that a client that sets no fields can omit the body.
-            BodyKind::Fields => self.fields = self.route.fields.check(if is_empty { Map::new() } else { object()? })?,
+            BodyKind::Fields => {
+                self.fields =
+                    self.route.fields.check(if is_empty { Map::new() } else { object()? })?
+            }
             BodyKind::TaskSet if serde_json::from_slice::<[(); 0]>(bytes).is_ok() => {}
             BodyKind::Task if is_json(content_type(&self.parts)) => {
-                self.documents = vec![sched_document::parse_one(bytes).map_err(parse_problem)?].into();
+                self.documents =
+                    vec![sched_document::parse_one(bytes).map_err(parse_problem)?].into();
             }
             BodyKind::Task | BodyKind::Tasks | BodyKind::TaskSet => {
                 self.documents = parse_documents(&self.parts, bytes)?.into()
@@ -488,8 +561,8 @@ impl ParsedRequest {
         run_blocking_with_result(&*self.node, self.principal, work).await
     }
 
-    /// Makes a gRPC call. If the message needs a request key for deduplication and does not have one yet, the HTTP request's idempotency
-    /// key is used.
+    /// Makes a gRPC call. If the message needs a request key for deduplication and does not have
+    /// one yet, the HTTP request's idempotency key is used.
     pub(super) async fn call_grpc<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, Problem> {
         self.transport().unary(request.with_request_key(|| self.key.to_request_key(""))).await
     }
@@ -506,20 +579,28 @@ impl ParsedRequest {
     /// Parses the run id in the URL path, for example `42:3`.
     pub(super) fn path_run(&self) -> Result<v1::RunId, Problem> {
         let run = self.subject.parse::<RunId>();
-        run.map(to_wire::run_id).map_err(|error| Rejection::invalid("run", error.to_string()).into())
+        run.map(to_wire::run_id)
+            .map_err(|error| Rejection::invalid("run", error.to_string()).into())
     }
 
-    /// Returns the namespace in which the request's names are resolved: the `namespace` query parameter, or else `default`.
+    /// Returns the namespace in which the request's names are resolved: the `namespace` query
+    /// parameter, or else `default`.
     pub(super) fn namespace(&self) -> &str {
         self.request_scope().namespace.unwrap_or("default")
     }
 
-    /// Returns the namespace and the current time, against which names and relative times are resolved.
+    /// Returns the namespace and the current time, against which names and relative times are
+    /// resolved.
     pub(super) fn request_scope(&self) -> RequestScope<'_> {
-        RequestScope { namespace: self.query.get(NAMESPACE).and_then(Value::as_str), now: self.now, zone: None }
+        RequestScope {
+            namespace: self.query.get(NAMESPACE).and_then(Value::as_str),
+            now: self.now,
+            zone: None,
+        }
     }
 
-    /// Returns the task that the URL path refers to. A value that consists of digits is a task id, and any other value is a task name.
+    /// Returns the task that the URL path refers to. A value that consists of digits is a task id,
+    /// and any other value is a task name.
     pub(super) fn task_ref_from_path(&self) -> TaskRef {
         TaskRef::parse(&self.subject, self.namespace())
     }
@@ -545,7 +626,9 @@ mod tests {
 
     #[test]
     fn body_memory_estimate_counts_every_value_separator() {
-        for (item, is_json) in [("1,", true), ("-\n", false), ("a:\r", false), ("- ", false), ("a:\u{2028}", false)] {
+        for (item, is_json) in
+            [("1,", true), ("-\n", false), ("a:\r", false), ("- ", false), ("a:\u{2028}", false)]
+        {
             let memory = estimate_body_memory(item.repeat(10).as_bytes(), is_json).unwrap();
             assert!(memory >= 10 * PARSED_VALUE_BYTES_MAX, "{item:?}: {memory}");
         }
@@ -553,7 +636,9 @@ mod tests {
 
     #[test]
     fn if_match_headers_parse_to_generations() {
-        let read = |headers: &[(&str, &str)]| Precondition::from_request(&parts(Method::PUT, headers), true);
+        let read = |headers: &[(&str, &str)]| {
+            Precondition::from_request(&parts(Method::PUT, headers), true)
+        };
         assert_eq!(read(&[]).unwrap(), Precondition::None);
         assert_eq!(read(&[("if-match", "\"7\"")]).unwrap(), Precondition::Generation(7));
         assert_eq!(read(&[("if-match", "*")]).unwrap(), Precondition::Exists);
@@ -578,12 +663,16 @@ mod tests {
     fn body_requires_json_or_yaml_content_type() {
         let read = |kind: Option<&str>, text: &str| {
             let headers = kind.map(|kind| ("content-type", kind));
-            parse_documents(&parts(Method::POST, headers.as_slice()), text.as_bytes()).map(|documents| documents.len())
+            parse_documents(&parts(Method::POST, headers.as_slice()), text.as_bytes())
+                .map(|documents| documents.len())
         };
         let json = r#"{"action":{"sample":"ok"}}"#;
-        for kind in
-            [None, Some("application/json"), Some("Application/JSON; charset=utf-8"), Some("application/x+json")]
-        {
+        for kind in [
+            None,
+            Some("application/json"),
+            Some("Application/JSON; charset=utf-8"),
+            Some("application/x+json"),
+        ] {
             assert_eq!(read(kind, json).unwrap(), 1, "{kind:?}");
         }
         assert_eq!(read(Some("application/yaml"), "action: {sample: ok}").unwrap(), 1);
@@ -594,6 +683,9 @@ mod tests {
         assert_eq!(repeated.unwrap_err().status.as_u16(), 422);
         assert_eq!(read(None, "{").unwrap_err().status.as_u16(), 400);
         let problem = read(None, r#"{"policy":{"tries":"x"}}"#).unwrap_err();
-        assert_eq!((problem.status.as_u16(), problem.failure.field.as_str()), (422, "policy.tries"));
+        assert_eq!(
+            (problem.status.as_u16(), problem.failure.field.as_str()),
+            (422, "policy.tries")
+        );
     }
 }

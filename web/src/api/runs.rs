@@ -1,11 +1,5 @@
 //! HTTP routes for runs.
 
-use super::call::{PlainRoute, call};
-use super::raw_json;
-use super::response::{Page, encoded_json_response};
-use super::route::{HandlerResult, INLINE_STRUCT_BYTES_MAX, NAMESPACE_OF_TASKS, ParsedRequest, Route, route};
-use super::wait::WaitQuery;
-use crate::problem::Problem;
 use sched_document::request::{ListRuns, ResolveLostRun};
 use sched_proto::v1::wait_request::Subject;
 use sched_proto::v1::{self, explain_request};
@@ -13,6 +7,15 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
+
+use super::call::{PlainRoute, call};
+use super::raw_json;
+use super::response::{Page, encoded_json_response};
+use super::route::{
+    HandlerResult, INLINE_STRUCT_BYTES_MAX, NAMESPACE_OF_TASKS, ParsedRequest, Route, route,
+};
+use super::wait::WaitQuery;
+use crate::problem::Problem;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -51,7 +54,10 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-fn list_request(input: &ParsedRequest, mut filter: ListRuns) -> Result<v1::ListRunsRequest, Problem> {
+fn list_request(
+    input: &ParsedRequest,
+    mut filter: ListRuns,
+) -> Result<v1::ListRunsRequest, Problem> {
     if !input.subject.is_empty() {
         filter.task = Some(input.subject.clone());
     }
@@ -63,18 +69,27 @@ async fn get(input: &ParsedRequest, wait: WaitQuery) -> HandlerResult {
     wait.until_ended(input, Subject::Run(run)).await?;
     let reply = input.call_grpc(v1::GetRunRequest { run: Some(run) }).await?;
     let is_small = reply.args.len() + reply.result.len() <= INLINE_STRUCT_BYTES_MAX;
-    Ok(encoded_json_response(if is_small { write_run(reply) } else { input.offload(|| write_run(reply)).await? }))
+    Ok(encoded_json_response(if is_small {
+        write_run(reply)
+    } else {
+        input.offload(|| write_run(reply)).await?
+    }))
 }
 
 /// Serializes a run. Its arguments and its result keep their bytes if they are JSON.
 fn write_run(mut reply: v1::GetRunReply) -> Vec<u8> {
-    let verbatim = [("args", &mut reply.args), ("result", &mut reply.result)].map(|(name, bytes)| {
-        let is_json = str::from_utf8(bytes).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
-        is_json.then(|| (name, std::mem::take(bytes)))
-    });
+    let verbatim =
+        [("args", &mut reply.args), ("result", &mut reply.result)].map(|(name, bytes)| {
+            let is_json = str::from_utf8(bytes)
+                .is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
+            is_json.then(|| (name, std::mem::take(bytes)))
+        });
     // All keys are strings, so serializing cannot fail.
     let object = serde_json::to_vec(&reply).unwrap_or_default();
-    verbatim.into_iter().flatten().fold(object, |object, (name, value)| raw_json::set_member(&object, name, &value))
+    verbatim
+        .into_iter()
+        .flatten()
+        .fold(object, |object, (name, value)| raw_json::set_member(&object, name, &value))
 }
 
 /// Result of retrying or cancelling all runs that match a filter.
@@ -97,13 +112,14 @@ struct SkippedRun {
     problem: Value,
 }
 
-/// Finishes building a route for bulk changes. The route selects one page of runs by the request's query parameters, and applies `change`
-/// to these runs.
+/// Finishes building a route for bulk changes. The route selects one page of runs by the request's
+/// query parameters, and applies `change` to these runs.
 fn change_matching(route: PlainRoute<v1::ChangeRunsRequest>, change: v1::RunChange) -> Route {
     route
         .query_struct(move |input, filter| {
             let Page { limit, cursor } = input.query()?;
-            let filter = Some(v1::ListRunsRequest { limit, cursor, ..list_request(input, filter)? });
+            let filter =
+                Some(v1::ListRunsRequest { limit, cursor, ..list_request(input, filter)? });
             Ok(v1::ChangeRunsRequest { change: change.into(), filter, ..Default::default() })
         })
         .view(bulk_result)
@@ -111,7 +127,8 @@ fn change_matching(route: PlainRoute<v1::ChangeRunsRequest>, change: v1::RunChan
         .with_namespace_parameter(NAMESPACE_OF_TASKS)
 }
 
-/// Converts the gRPC reply to the HTTP result. Each failure becomes a problem document, which is the HTTP API's error format.
+/// Converts the gRPC reply to the HTTP result. Each failure becomes a problem document, which is
+/// the HTTP API's error format.
 fn bulk_result(_: &ParsedRequest, reply: v1::ChangeRunsReply) -> BulkChangeResult {
     let skipped = |v1::RejectedRun { run, failure }| SkippedRun {
         run: run.unwrap_or_default(),

@@ -1,6 +1,8 @@
-//! Parses a query string or request body into a request struct. The struct's JSON schema defines the allowed fields and their values.
+//! Parses a query string or request body into a request struct. The struct's JSON schema defines
+//! the allowed fields and their values.
 
-use crate::problem::Problem;
+use std::collections::BTreeMap;
+
 use sched_core::Rejection;
 use sched_core::text::{closest_match, truncate_for_message};
 use schemars::JsonSchema;
@@ -8,7 +10,8 @@ use schemars::generate::SchemaSettings;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use serde_path_to_error::Segment;
-use std::collections::BTreeMap;
+
+use crate::problem::Problem;
 
 /// The fields that a query string or body may contain, collected from request structs.
 #[derive(Clone, Default, Debug)]
@@ -37,7 +40,8 @@ impl Schema {
         self.fields.insert(name.to_owned(), field);
     }
 
-    /// Parses a query string, and converts each value to the JSON type that the schema declares for it.
+    /// Parses a query string, and converts each value to the JSON type that the schema declares for
+    /// it.
     ///
     /// # Errors
     /// Fails if a parameter is unknown or given twice.
@@ -47,7 +51,8 @@ impl Schema {
             let field = self.field(&name)?;
             if let Some(item) = field.get("items") {
                 let separators: &[char] = if item.get("enum").is_some() { &[','] } else { &[] };
-                if let Value::Array(items) = values.entry(name).or_insert(Value::Array(Vec::new())) {
+                if let Value::Array(items) = values.entry(name).or_insert(Value::Array(Vec::new()))
+                {
                     items.extend(text.split(separators).map(|text| parse_query_value(item, text)));
                 }
             } else if values.insert(name.to_string(), parse_query_value(field, &text)).is_some() {
@@ -61,14 +66,22 @@ impl Schema {
     ///
     /// # Errors
     /// Fails if a field is unknown, is required and missing, or is outside its range.
-    pub(super) fn check(&self, mut values: Map<String, Value>) -> Result<Map<String, Value>, Problem> {
+    pub(super) fn check(
+        &self,
+        mut values: Map<String, Value>,
+    ) -> Result<Map<String, Value>, Problem> {
         for (name, value) in &values {
             let field = self.field(name)?;
-            let is_too_large = value.as_u64().zip(field["maximum"].as_u64()).is_some_and(|(given, most)| given > most);
-            let is_other_word =
-                value.is_string() && field["enum"].as_array().is_some_and(|words| !words.contains(value));
-            // Reject nested lists. No field has that type, but serde would accept the inner list as a struct.
-            if let Some(list) = value.as_array().into_iter().flatten().find(|item| item.is_array()) {
+            let is_too_large = value
+                .as_u64()
+                .zip(field["maximum"].as_u64())
+                .is_some_and(|(given, most)| given > most);
+            let is_other_word = value.is_string()
+                && field["enum"].as_array().is_some_and(|words| !words.contains(value));
+            // Reject nested lists. No field has that type, but serde would accept the inner list as
+            // a struct.
+            if let Some(list) = value.as_array().into_iter().flatten().find(|item| item.is_array())
+            {
                 return Err(wrong_value_error(name, list, field.get("items").unwrap_or(field)));
             }
             if is_too_large || is_other_word {
@@ -77,7 +90,8 @@ impl Schema {
         }
         values.retain(|_, value| !value.is_null());
         if let Some(name) = self.required.iter().find(|name| !values.contains_key(*name)) {
-            let problem = format!("is missing; expected {}", describe_accepted_values(self.field(name)?));
+            let problem =
+                format!("is missing; expected {}", describe_accepted_values(self.field(name)?));
             return Err(Rejection::invalid(name, problem).into());
         }
         Ok(values)
@@ -87,7 +101,10 @@ impl Schema {
     ///
     /// # Errors
     /// Fails if a value has the wrong type or format.
-    pub(super) fn deserialize<T: DeserializeOwned>(&self, values: &Map<String, Value>) -> Result<T, Problem> {
+    pub(super) fn deserialize<T: DeserializeOwned>(
+        &self,
+        values: &Map<String, Value>,
+    ) -> Result<T, Problem> {
         serde_path_to_error::deserialize(values).map_err(|error| {
             let mut path = error.path().iter();
             let name = path.next().map(ToString::to_string).unwrap_or_default();
@@ -101,7 +118,8 @@ impl Schema {
         })
     }
 
-    /// Deserializes one field from values that were already checked against the schema. Returns the type's default if the field is absent.
+    /// Deserializes one field from values that were already checked against the schema. Returns the
+    /// type's default if the field is absent.
     pub(super) fn deserialize_field<T: DeserializeOwned + Default>(
         &self,
         values: &Map<String, Value>,
@@ -118,7 +136,9 @@ impl Schema {
             let detail = match (closest_match(&name, &names), names.is_empty()) {
                 (Some(meant), _) => format!("unknown parameter {name:?}; did you mean {meant:?}?"),
                 (None, true) => format!("unknown parameter {name:?}; this request has none"),
-                (None, false) => format!("unknown parameter {name:?}; expected {}", names.join(", ")),
+                (None, false) => {
+                    format!("unknown parameter {name:?}; expected {}", names.join(", "))
+                }
             };
             Problem::malformed(&name, detail)
         })
@@ -126,11 +146,13 @@ impl Schema {
 }
 
 fn inline_schema<T: JsonSchema>() -> Value {
-    let settings = SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
+    let settings =
+        SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
     T::json_schema(&mut settings.into_generator()).to_value()
 }
 
-/// Removes the `null` type and the default value from a field's schema. For an integer field, it adds an explicit maximum.
+/// Removes the `null` type and the default value from a field's schema. For an integer field, it
+/// adds an explicit maximum.
 fn normalize_field_schema(mut field: Value) -> Value {
     if let Some(kind) = field["type"].get(0).cloned() {
         field["type"] = kind;
@@ -142,13 +164,18 @@ fn normalize_field_schema(mut field: Value) -> Value {
         keywords.remove("default");
         if keywords.get("type").is_some_and(|kind| kind == "integer") {
             let is_short = keywords.remove("format").is_some_and(|format| format == "uint32");
-            keywords.entry("maximum").or_insert(if is_short { u32::MAX.into() } else { u64::MAX.into() });
+            keywords.entry("maximum").or_insert(if is_short {
+                u32::MAX.into()
+            } else {
+                u64::MAX.into()
+            });
         }
     }
     field
 }
 
-/// Converts a query value to the JSON type of its field. A value that does not convert stays a string, and is rejected later.
+/// Converts a query value to the JSON type of its field. A value that does not convert stays a
+/// string, and is rejected later.
 fn parse_query_value(field: &Value, text: &str) -> Value {
     let is_instant = field["title"].as_str().is_some_and(|title| title.starts_with("an instant"));
     match (field["type"].as_str(), text) {
@@ -157,7 +184,8 @@ fn parse_query_value(field: &Value, text: &str) -> Value {
         (Some("integer"), _) => text.parse::<u64>().map_or_else(|_| text.into(), Value::from),
         // Accept enum values in capitals too, because responses write them that way.
         _ if field.get("enum").is_some() => text.to_lowercase().into(),
-        // Turn spaces back into plus signs, because an unencoded `+` in a UTC offset arrives as a space.
+        // Turn spaces back into plus signs, because an unencoded `+` in a UTC offset arrives as a
+        // space.
         _ if is_instant => text.replace(' ', "+").into(),
         _ => text.into(),
     }
@@ -166,7 +194,11 @@ fn parse_query_value(field: &Value, text: &str) -> Value {
 fn wrong_value_error(name: &str, value: &Value, field: &Value) -> Problem {
     Rejection::invalid(
         name,
-        format!("{} is not {}", truncate_for_message(&value.to_string()), describe_accepted_values(field)),
+        format!(
+            "{} is not {}",
+            truncate_for_message(&value.to_string()),
+            describe_accepted_values(field)
+        ),
     )
     .into()
 }
@@ -182,7 +214,9 @@ fn describe_accepted_values(field: &Value) -> String {
     }
     match field["type"].as_str() {
         Some("boolean") => "true or false".to_owned(),
-        Some("integer") if field["maximum"] == u64::MAX => "a whole number, for example 10".to_owned(),
+        Some("integer") if field["maximum"] == u64::MAX => {
+            "a whole number, for example 10".to_owned()
+        }
         Some("integer") => format!("a whole number up to {}", field["maximum"]),
         Some("array") => format!("a list, each item {}", describe_accepted_values(&field["items"])),
         Some("object") => "names with texts, for example {\"size\": \"large\"}".to_owned(),
@@ -192,11 +226,12 @@ fn describe_accepted_values(field: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::Timestamp;
     use sched_document::request::{Backfill, ListRuns, ListTasks, RequestScope};
     use sched_proto::v1::{ListRunsRequest, RunState};
     use serde_json::json;
+
+    use super::*;
 
     #[derive(serde::Deserialize, JsonSchema)]
     struct Limit {
@@ -213,14 +248,23 @@ mod tests {
 
     fn runs(text: &str) -> Result<ListRunsRequest, Problem> {
         let now = Timestamp::from_millis(100_000_000);
-        Ok(query::<ListRuns>(text)?.to_message(&RequestScope { namespace: None, now, zone: None })?)
+        Ok(query::<ListRuns>(text)?.to_message(&RequestScope {
+            namespace: None,
+            now,
+            zone: None,
+        })?)
     }
 
     #[test]
     fn query_string_converts_to_grpc_message() {
-        let request =
-            runs("since=1h&until=1970-01-02T01:00:00+01:00&state=FAILED,lost&label=a=b,c%3Dd&label=e=").unwrap();
-        assert_eq!((request.since_unix_ms, request.until_unix_ms), (Some(96_400_000), Some(86_400_000)));
+        let request = runs(
+            "since=1h&until=1970-01-02T01:00:00+01:00&state=FAILED,lost&label=a=b,c%3Dd&label=e=",
+        )
+        .unwrap();
+        assert_eq!(
+            (request.since_unix_ms, request.until_unix_ms),
+            (Some(96_400_000), Some(86_400_000))
+        );
         assert_eq!(request.states().collect::<Vec<_>>(), [RunState::Failed, RunState::Lost]);
         assert_eq!(json!(request.labels), json!({ "a": "b,c=d", "e": "" }));
         assert!(query::<ListTasks>("failing&paused=false").is_ok());
@@ -233,7 +277,12 @@ mod tests {
             (runs("x").err(), "x", 400, "since, state"),
             (runs("task=a&task=b").err(), "task", 400, "twice"),
             (runs("since=soon").err(), "since", 422, "2027-03-01T09:00:00Z"),
-            (runs("state=failed,dead").err(), "state", 422, "\"dead\" is not one of pending, assigned"),
+            (
+                runs("state=failed,dead").err(),
+                "state",
+                422,
+                "\"dead\" is not one of pending, assigned",
+            ),
             (runs("label=x").err(), "label", 422, "KEY=VALUE"),
             (query::<Limit>("limit=-1").err(), "limit", 422, "a whole number"),
             (query::<Limit>("limit=1001").err(), "limit", 422, "up to 1000"),
@@ -249,7 +298,9 @@ mod tests {
     fn body_fields_need_their_json_types() {
         let mut schema = Schema::default();
         schema.add::<Backfill>();
-        let read = |body: Value| schema.deserialize::<Backfill>(&schema.check(body.as_object().unwrap().clone())?);
+        let read = |body: Value| {
+            schema.deserialize::<Backfill>(&schema.check(body.as_object().unwrap().clone())?)
+        };
         assert!(read(json!({ "from": "a", "to": "b", "at_once": null })).is_ok());
         for (body, field, status) in [
             (json!({ "from": 7, "to": "b" }), "from", 422),
@@ -258,7 +309,11 @@ mod tests {
             (json!({ "form": "a" }), "form", 400),
         ] {
             let problem = read(body.clone()).unwrap_err();
-            assert_eq!((problem.failure.field.as_str(), problem.status.as_u16()), (field, status), "{body}");
+            assert_eq!(
+                (problem.failure.field.as_str(), problem.status.as_u16()),
+                (field, status),
+                "{body}"
+            );
         }
     }
 }

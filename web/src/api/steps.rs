@@ -1,11 +1,5 @@
 //! HTTP routes for the steps of runs.
 
-use super::call::call;
-use super::jobs::{parse_calls, to_messages};
-use super::poll::{AttemptName, Text};
-use super::raw_json;
-use super::response::json_response;
-use super::route::{BodyKind, HandlerResult, ParsedRequest, Route, route};
 use sched_core::Rejection;
 use sched_document::request::Duration;
 use sched_document::{Object, ParseError};
@@ -14,6 +8,13 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
+
+use super::call::call;
+use super::jobs::{parse_calls, to_messages};
+use super::poll::{AttemptName, Text};
+use super::raw_json;
+use super::response::json_response;
+use super::route::{BodyKind, HandlerResult, ParsedRequest, Route, route};
 
 pub(super) fn routes() -> Vec<Route> {
     let takes_answer = |route: Route| route.body::<Answer>().with_body_kind(BodyKind::Unparsed);
@@ -43,7 +44,8 @@ struct NewStep {
     _value: Option<IgnoredAny>,
     /// Reports this failure
     error: Option<Text>,
-    /// With `error`: whether a later attempt repeats the step; by default, it does if the run has a try left
+    /// With `error`: whether a later attempt repeats the step; by default, it does if the run has a
+    /// try left
     retry: Option<bool>,
     /// With `value` or `error`: how long the step has run
     ran_ms: Option<u64>,
@@ -75,14 +77,22 @@ struct Answer {
 
 /// Returns the member `value` of a valid object, as it was written.
 fn raw_value(json: &[u8]) -> Result<Option<String>, ParseError> {
-    let value = raw_json::member(json, "value").map(|value| String::from_utf8(value.to_vec())).transpose();
-    value.map_err(|error| ParseError { field: "value".into(), problem: error.to_string(), is_malformed: true })
+    let value =
+        raw_json::member(json, "value").map(|value| String::from_utf8(value.to_vec())).transpose();
+    value.map_err(|error| ParseError {
+        field: "value".into(),
+        problem: error.to_string(),
+        is_malformed: true,
+    })
 }
 
 async fn write(input: &ParsedRequest) -> HandlerResult {
     let parse = |json: &[u8]| {
         let Object::<NewStep>(step) = raw_json::parse(json)?;
-        let calls = step.calls.and_then(|_| raw_json::member(json, "calls")).map_or(Ok(Vec::new()), parse_calls)?;
+        let calls = step
+            .calls
+            .and_then(|_| raw_json::member(json, "calls"))
+            .map_or(Ok(Vec::new()), parse_calls)?;
         Ok((step, raw_value(json)?, calls))
     };
     let run = Some(input.path_run()?);
@@ -98,7 +108,11 @@ async fn write(input: &ParsedRequest) -> HandlerResult {
         step.calls.map(|_| Action::Gather(v1::NewSubtasks { calls })),
     ];
     if actions.iter().flatten().count() != 1 {
-        return Err(Rejection::invalid("body", "expected exactly one of value, error, sleep, timeout and calls").into());
+        return Err(Rejection::invalid(
+            "body",
+            "expected exactly one of value, error, sleep, timeout and calls",
+        )
+        .into());
     }
     let request = v1::WriteStepRequest {
         run,
@@ -123,7 +137,11 @@ async fn answer_task(input: &ParsedRequest) -> HandlerResult {
 }
 
 async fn answer(input: &ParsedRequest, target: v1::AnswerRequest) -> HandlerResult {
-    let parse = |json: &[u8]| Ok((raw_json::parse::<Object<Answer>>(json)?.0, raw_value(json)?.unwrap_or_default()));
+    let parse = |json: &[u8]| {
+        Ok((raw_json::parse::<Object<Answer>>(json)?.0, raw_value(json)?.unwrap_or_default()))
+    };
     let (Answer { name, key, .. }, value_json) = input.take_body(parse).await?;
-    Ok(json_response(&input.call_grpc(v1::AnswerRequest { name, key, value_json, ..target }).await?))
+    Ok(json_response(
+        &input.call_grpc(v1::AnswerRequest { name, key, value_json, ..target }).await?,
+    ))
 }

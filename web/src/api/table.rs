@@ -1,8 +1,12 @@
-//! The table of all routes. A test checks that each gRPC call either has a route or is listed as an exception, with a reason.
+//! The table of all routes. A test checks that each gRPC call either has a route or is listed as an
+//! exception, with a reason.
+
+use std::sync::LazyLock;
 
 use super::route::Route;
-use super::{access, alerts, cluster, jobs, openapi, output, poll, queues, runs, steps, tasks, watch};
-use std::sync::LazyLock;
+use super::{
+    access, alerts, cluster, jobs, openapi, output, poll, queues, runs, steps, tasks, watch,
+};
 
 /// Returns all routes.
 pub(super) fn routes() -> &'static [Route] {
@@ -28,9 +32,11 @@ pub(super) fn routes() -> &'static [Route] {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use sched_core::call::Call;
     use std::collections::BTreeSet;
+
+    use sched_core::call::Call;
+
+    use super::*;
 
     /// Calls without a route, each with the reason.
     const CALLS_WITHOUT_ROUTE: [(Call, &str); 13] = [
@@ -51,9 +57,13 @@ mod tests {
 
     #[test]
     fn every_grpc_call_has_a_route_or_is_exempt() {
-        let mut covered: BTreeSet<Call> = routes().iter().flat_map(|route| route.calls).copied().collect();
+        let mut covered: BTreeSet<Call> =
+            routes().iter().flat_map(|route| route.calls).copied().collect();
         for (call, reason) in CALLS_WITHOUT_ROUTE {
-            assert!(covered.insert(call), "{call:?} has a route, and a reason to have none: {reason}");
+            assert!(
+                covered.insert(call),
+                "{call:?} has a route, and a reason to have none: {reason}"
+            );
         }
         let missing: Vec<_> = Call::ALL.iter().filter(|call| !covered.contains(call)).collect();
         assert!(missing.is_empty(), "add routes, or reasons here: {missing:?}");
@@ -74,7 +84,8 @@ mod tests {
 
     #[test]
     fn namespace_route_accepts_the_backlog_limit() {
-        let route = routes().iter().find(|route| route.calls.contains(&Call::SetNamespace)).unwrap();
+        let route =
+            routes().iter().find(|route| route.calls.contains(&Call::SetNamespace)).unwrap();
         assert!(route.fields.fields.contains_key("backlog_bytes_max"));
     }
 

@@ -1,22 +1,19 @@
 //! HTTP routes for tasks.
 
-use super::call::call;
-use super::key::IdempotencyKey;
-use super::response::{json_response, page_response, with_generation_etag};
-use super::route::{
-    BodyKind, HandlerResult, NAMESPACE_FILTER, NAMESPACE_OF_NAMES, ParsedRequest, Precondition, Route, route,
-};
-use super::wait::WaitQuery;
-use crate::occurrences::explain_schedule;
-use crate::problem::Problem;
+use std::collections::BTreeMap;
+
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use sched_core::ids::TaskRef;
 use sched_core::run::queue::ACTION_KIND_QUEUE_PREFIX;
 use sched_core::task::ScheduleKind;
 use sched_core::{Rejection, Timestamp};
-use sched_document::request::{Backfill, DeleteHistory, ListOutcomes, ListTasks, MoveTask, Pause, Time};
-use sched_document::view::{AppliedTaskView, OccurrenceView, RevisionView, TaskDetails, list_occurrences_newest_first};
+use sched_document::request::{
+    Backfill, DeleteHistory, ListOutcomes, ListTasks, MoveTask, Pause, Time,
+};
+use sched_document::view::{
+    AppliedTaskView, OccurrenceView, RevisionView, TaskDetails, list_occurrences_newest_first,
+};
 use sched_document::{Context, Document, ScheduleExplanation, Task, field, name};
 use sched_proto::convert::to_wire;
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
@@ -27,10 +24,20 @@ use sched_proto::v1::{self, FailureKind, explain_request, submit_result};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::collections::BTreeMap;
 
-/// Maximum number of times that a task's runs are read. The read is repeated if the task's ledger (its record of occurrences without a run)
-/// changed meanwhile.
+use super::call::call;
+use super::key::IdempotencyKey;
+use super::response::{json_response, page_response, with_generation_etag};
+use super::route::{
+    BodyKind, HandlerResult, NAMESPACE_FILTER, NAMESPACE_OF_NAMES, ParsedRequest, Precondition,
+    Route, route,
+};
+use super::wait::WaitQuery;
+use crate::occurrences::explain_schedule;
+use crate::problem::Problem;
+
+/// Maximum number of times that a task's runs are read. The read is repeated if the task's ledger
+/// (its record of occurrences without a run) changed meanwhile.
 const LEDGER_READS_MAX: u32 = 5;
 /// Number of upcoming occurrences to return if the request gives no `count`.
 const OCCURRENCES_DEFAULT: u32 = 5;
@@ -101,8 +108,12 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 /// Validates a task document from a request, and converts it to a task.
-async fn check_document(input: &ParsedRequest, document: Document) -> Result<Result<Task, Rejection>, Problem> {
-    let (zones, now, namespace) = (input.node.time_zones(), input.now, input.namespace().to_owned());
+async fn check_document(
+    input: &ParsedRequest,
+    document: Document,
+) -> Result<Result<Task, Rejection>, Problem> {
+    let (zones, now, namespace) =
+        (input.node.time_zones(), input.now, input.namespace().to_owned());
     let is_quick = document.is_quick_to_read();
     let check = move || document.to_task(&Context::for_network_document(&*zones, now, &namespace));
     if !is_quick {
@@ -113,37 +124,54 @@ async fn check_document(input: &ParsedRequest, document: Document) -> Result<Res
     Ok(check())
 }
 
-/// Validates and returns the task in the request body, which must contain exactly one task document.
+/// Validates and returns the task in the request body, which must contain exactly one task
+/// document.
 async fn read_task(input: &ParsedRequest) -> Result<Task, Problem> {
     let Ok([document]) = <[Document; 1]>::try_from(input.take_documents()) else {
-        return Err(Rejection::invalid("body", "has several tasks; expected one, or POST /v1/batch").into());
+        return Err(Rejection::invalid(
+            "body",
+            "has several tasks; expected one, or POST /v1/batch",
+        )
+        .into());
     };
     Ok(check_document(input, document).await??)
 }
 
-/// Validates and returns the tasks in the request body. If any task document is invalid, the whole request is rejected.
+/// Validates and returns the tasks in the request body. If any task document is invalid, the whole
+/// request is rejected.
 async fn read_tasks(input: &ParsedRequest, documents: Vec<Document>) -> Result<Vec<Task>, Problem> {
     if documents.len() > SUBMIT_MANY_ITEMS_MAX {
-        let problem = format!("has {} tasks; expected at most {SUBMIT_MANY_ITEMS_MAX}", documents.len());
+        let problem =
+            format!("has {} tasks; expected at most {SUBMIT_MANY_ITEMS_MAX}", documents.len());
         return Err(Rejection::invalid("body", problem).into());
     }
     let mut tasks = Vec::with_capacity(documents.len());
     for (index, document) in documents.into_iter().enumerate() {
-        tasks.push(check_document(input, document).await?.map_err(|reject| reject.at_index(index))?);
+        tasks
+            .push(check_document(input, document).await?.map_err(|reject| reject.at_index(index))?);
     }
     Ok(tasks)
 }
 
-/// Builds the gRPC request that submits a task. The idempotency key is the task's `request_id` if that is set, and otherwise the HTTP
-/// request's `key`. `index` is the task's position in a batch.
-fn build_submit_request(task: &Task, key: &IdempotencyKey, index: Option<usize>) -> v1::SubmitRequest {
+/// Builds the gRPC request that submits a task. The idempotency key is the task's `request_id` if
+/// that is set, and otherwise the HTTP request's `key`. `index` is the task's position in a batch.
+fn build_submit_request(
+    task: &Task,
+    key: &IdempotencyKey,
+    index: Option<usize>,
+) -> v1::SubmitRequest {
     let namespace = &task.spec.namespace;
     let key = match (&task.request_id, index) {
         (Some(own), _) => IdempotencyKey::Given(own.clone()).to_request_key(namespace),
         (None, Some(index)) => key.to_request_key(namespace).for_step(&index.to_string()),
         (None, None) => key.to_request_key(namespace),
     };
-    v1::SubmitRequest { request: Some(key), task: Some(task.to_message()), late_ok: task.late_ok, advise: false }
+    v1::SubmitRequest {
+        request: Some(key),
+        task: Some(task.to_message()),
+        late_ok: task.late_ok,
+        advise: false,
+    }
 }
 
 fn created_response<T: Serialize>(location: String, value: &T) -> Response {
@@ -152,11 +180,20 @@ fn created_response<T: Serialize>(location: String, value: &T) -> Response {
 
 async fn submit(input: &ParsedRequest) -> HandlerResult {
     let task = read_task(input).await?;
-    // Do not compute warnings for one-shot tasks in a queue, because programs submit them at a high rate and nobody reads the warnings.
+    // Do not compute warnings for one-shot tasks in a queue, because programs submit them at a high
+    // rate and nobody reads the warnings.
     let is_bulk = ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot
-        && task.spec.action.queue.as_ref().is_some_and(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
+        && task
+            .spec
+            .action
+            .queue
+            .as_ref()
+            .is_some_and(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
     let reply = input
-        .call_grpc(v1::SubmitRequest { advise: !is_bulk, ..build_submit_request(&task, &input.key, None) })
+        .call_grpc(v1::SubmitRequest {
+            advise: !is_bulk,
+            ..build_submit_request(&task, &input.key, None)
+        })
         .await?;
     Ok(created_response(format!("tasks/{}", reply.id), &reply))
 }
@@ -164,10 +201,13 @@ async fn submit(input: &ParsedRequest) -> HandlerResult {
 async fn submit_batch(input: &ParsedRequest) -> HandlerResult {
     let tasks = read_tasks(input, input.take_documents()).await?;
     let numbered = tasks.iter().enumerate();
-    let items = numbered.map(|(index, task)| build_submit_request(task, &input.key, Some(index))).collect();
+    let items =
+        numbered.map(|(index, task)| build_submit_request(task, &input.key, Some(index))).collect();
     let reply = input.call_grpc(v1::SubmitManyRequest { items }).await?;
     let results = reply.results.into_iter().map(|item| match item.result {
-        Some(submit_result::Result::Accepted(reply)) => serde_json::to_value(reply).unwrap_or_default(),
+        Some(submit_result::Result::Accepted(reply)) => {
+            serde_json::to_value(reply).unwrap_or_default()
+        }
         Some(submit_result::Result::Refused(failure)) => Problem::from(failure).to_value(),
         None => Problem::new(FailureKind::OutcomeUnknown, "the task was not answered").to_value(),
     });
@@ -192,7 +232,8 @@ async fn put(input: &ParsedRequest) -> HandlerResult {
         TaskRef::Name { name, .. } => {
             let own = task.spec.name.get_or_insert_with(|| name.clone());
             if *own != name {
-                let problem = format!("{own:?} is not {name:?}, as in the path; PATCH renames a task");
+                let problem =
+                    format!("{own:?} is not {name:?}, as in the path; PATCH renames a task");
                 return Err(Rejection::invalid("name", problem).into());
             }
             let namespace = task.spec.namespace.clone();
@@ -239,7 +280,11 @@ async fn patch(input: &ParsedRequest) -> HandlerResult {
     apply_task_change(input, &input.task_ref_from_path(), request).await
 }
 
-async fn apply_task_change(input: &ParsedRequest, task: &TaskRef, mut request: v1::ApplyRequest) -> HandlerResult {
+async fn apply_task_change(
+    input: &ParsedRequest,
+    task: &TaskRef,
+    mut request: v1::ApplyRequest,
+) -> HandlerResult {
     request.task = Some(to_wire::task_ref(task));
     match input.condition {
         Precondition::Exists => request.must_exist = true,
@@ -262,7 +307,10 @@ struct TriggerRunRequest {
     params: BTreeMap<String, String>,
 }
 
-fn trigger_request(_: &ParsedRequest, body: TriggerRunRequest) -> Result<v1::TriggerRequest, Problem> {
+fn trigger_request(
+    _: &ParsedRequest,
+    body: TriggerRunRequest,
+) -> Result<v1::TriggerRequest, Problem> {
     let params = body.params.into_iter().map(|(key, value)| v1::Param { key, value }).collect();
     Ok(v1::TriggerRequest { params, ..Default::default() })
 }
@@ -283,7 +331,8 @@ struct LedgerQuery {
     limit: u32,
 }
 
-/// Returns the outcome of each occurrence as one list: the stored runs, and the ledger lines about occurrences without a run.
+/// Returns the outcome of each occurrence as one list: the stored runs, and the ledger lines about
+/// occurrences without a run.
 async fn list_occurrence_outcomes(
     input: &ParsedRequest,
     LedgerQuery { limit }: LedgerQuery,
@@ -294,11 +343,12 @@ async fn list_occurrence_outcomes(
     let outcomes = input.call_grpc(request).await?;
     let mut lines = fetch_task(input).await?.ledger;
     let mut runs = Vec::new();
-    // Repeat until the ledger is the same before and after the runs are read. A ledger line that is written between the reads would
-    // otherwise be missing from the list.
+    // Repeat until the ledger is the same before and after the runs are read. A ledger line that is
+    // written between the reads would otherwise be missing from the list.
     for _ in 0..LEDGER_READS_MAX {
         let task = Some(input.path_task());
-        let request = v1::ListRunsRequest { task, limit, until_unix_ms: before, ..Default::default() };
+        let request =
+            v1::ListRunsRequest { task, limit, until_unix_ms: before, ..Default::default() };
         runs = input.call_grpc(request).await?.runs;
         let now = fetch_task(input).await?.ledger;
         if now == lines {
@@ -326,7 +376,9 @@ async fn list_next_occurrences(input: &ParsedRequest, next: NextOccurrencesQuery
         return Err(Problem::new(FailureKind::Unsupported, problem));
     };
     let count = next.count.unwrap_or(OCCURRENCES_DEFAULT);
-    let after =
-        Time::optional_unix_ms(&next.after, "after", &input.request_scope())?.map_or(input.now, Timestamp::from_millis);
-    Ok(json_response(&explain_schedule(input.transport(), input.principal, spec, after, count).await?))
+    let after = Time::optional_unix_ms(&next.after, "after", &input.request_scope())?
+        .map_or(input.now, Timestamp::from_millis);
+    Ok(json_response(
+        &explain_schedule(input.transport(), input.principal, spec, after, count).await?,
+    ))
 }

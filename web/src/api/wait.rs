@@ -1,7 +1,7 @@
 //! Waiting for the end of a task or run.
 
-use super::route::ParsedRequest;
-use crate::problem::Problem;
+use std::time::Duration;
+
 use sched_core::Rejection;
 use sched_document::request;
 use sched_proto::convert::is_retryable;
@@ -9,8 +9,10 @@ use sched_proto::limits::WAIT_MS_MAX;
 use sched_proto::v1::{WaitRequest, wait_request::Subject};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use std::time::Duration;
 use tokio::time::{Instant, sleep};
+
+use super::route::ParsedRequest;
+use crate::problem::Problem;
 
 /// Maximum time that one request may wait. Proxies often time out sooner than this.
 const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -24,9 +26,14 @@ pub(super) struct WaitQuery {
 }
 
 impl WaitQuery {
-    /// Waits until the task or run `subject` has ended, or the time in the `wait` parameter has passed. Returns at once if the request has
-    /// no such parameter. The wait continues across a change of leader.
-    pub(super) async fn until_ended(&self, input: &ParsedRequest, subject: Subject) -> Result<(), Problem> {
+    /// Waits until the task or run `subject` has ended, or the time in the `wait` parameter has
+    /// passed. Returns at once if the request has no such parameter. The wait continues across a
+    /// change of leader.
+    pub(super) async fn until_ended(
+        &self,
+        input: &ParsedRequest,
+        subject: Subject,
+    ) -> Result<(), Problem> {
         let Some(most) = self.wait.map(|wait| Duration::from_millis(wait.ms)) else {
             return Ok(());
         };
@@ -43,7 +50,9 @@ impl WaitQuery {
             match input.call_grpc(request).await {
                 Ok(reply) if reply.ended || left.is_zero() => return Ok(()),
                 Ok(_) => {}
-                Err(problem) if left.is_zero() || !is_retryable(problem.failure.kind()) => return Err(problem),
+                Err(problem) if left.is_zero() || !is_retryable(problem.failure.kind()) => {
+                    return Err(problem);
+                }
                 Err(_) => sleep(RETRY_DELAY.min(left)).await,
             }
         }

@@ -1,9 +1,8 @@
 //! Streams changes to tasks and runs as server-sent events.
 //!
-//! When a client reconnects, it sends the id of its last event in the `Last-Event-ID` header. Browsers do this automatically. Any node can
-//! resume the stream from that event.
+//! When a client reconnects, it sends the id of its last event in the `Last-Event-ID` header.
+//! Browsers do this automatically. Any node can resume the stream from that event.
 
-use super::route::{HandlerResult, NAMESPACE_OF_TASKS, ParsedRequest, Route, route};
 use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::IntoResponse;
@@ -15,10 +14,13 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::to_string;
 
+use super::route::{HandlerResult, NAMESPACE_OF_TASKS, ParsedRequest, Route, route};
+
 const LAST_EVENT_ID: &str = "last-event-id";
 /// Asks reverse proxies not to buffer events.
 const BUFFERING_HEADER: &str = "x-accel-buffering";
-/// Name of an event that reports no change. It only gives the client an id from which to resume the stream.
+/// Name of an event that reports no change. It only gives the client an id from which to resume the
+/// stream.
 const RESUME_POINT_EVENT: &str = "bookmark";
 
 pub(super) fn routes() -> Vec<Route> {
@@ -63,14 +65,16 @@ async fn watch(input: &ParsedRequest, watch: WatchQuery) -> HandlerResult {
         task: task.and_then(|task| scope.parse_task_ref(task)),
     };
     let events = input.transport().stream(request).await?;
-    // An error in the stream aborts the response without a message. The client learns the reason when it reconnects.
+    // An error in the stream aborts the response without a message. The client learns the reason
+    // when it reconnects.
     let body = Body::from_stream(events.map(|event| event.map(encode_event)));
-    Ok(([(header::CONTENT_TYPE, "text/event-stream")], [(BUFFERING_HEADER, "no")], body).into_response())
+    Ok(([(header::CONTENT_TYPE, "text/event-stream")], [(BUFFERING_HEADER, "no")], body)
+        .into_response())
 }
 
-/// Encodes a server-sent event, and works around two common client bugs. Every event has data, because many clients ignore the id of an
-/// event without data. The id comes last, because some clients store it before the event is complete, and would then skip an event that was
-/// cut off.
+/// Encodes a server-sent event, and works around two common client bugs. Every event has data,
+/// because many clients ignore the id of an event without data. The id comes last, because some
+/// clients store it before the event is complete, and would then skip an event that was cut off.
 fn encode_event(event: WatchEvent) -> Bytes {
     let id = event.id;
     let (name, data) = match event.event {
@@ -88,8 +92,9 @@ fn encode_event(event: WatchEvent) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_proto::v1::{WatchGone, WatchReset};
+
+    use super::*;
 
     #[test]
     fn events_have_data_and_end_with_their_id() {
@@ -98,7 +103,10 @@ mod tests {
             String::from_utf8(encode_event(WatchEvent { id, event }).to_vec()).unwrap()
         };
         assert_eq!(written(None), "event: bookmark\ndata: {}\nid: 17.3\n\n");
-        assert_eq!(written(Some(Event::Reset(WatchReset {}))), "event: reset\ndata: {}\nid: 17.3\n\n");
+        assert_eq!(
+            written(Some(Event::Reset(WatchReset {}))),
+            "event: reset\ndata: {}\nid: 17.3\n\n"
+        );
         assert_eq!(
             written(Some(Event::Gone(WatchGone { task: 4, run: 2 }))),
             "event: gone\ndata: {\"task\":4,\"run\":\"4:2\"}\nid: 17.3\n\n"

@@ -1,23 +1,24 @@
 //! The dashboard: pages under `/ui`, rendered by the node and readable without a script.
 //!
-//! A request becomes a [`PageRequest`]: the caller, the filters of its link, and its time zone. A page first brings this node's tables up
-//! to date, and then reads them with the usual calls. Without a quorum it shows the contents of the tables, with a warning. A rendered page
-//! is cached for a second, and shared by viewers with the same rights. Under overload, older cached pages are served too
-//! ([`components::renders`]).
+//! A request becomes a [`PageRequest`]: the caller, the filters of its link, and its time zone. A
+//! page first brings this node's tables up to date, and then reads them with the usual calls.
+//! Without a quorum it shows the contents of the tables, with a warning. A rendered page is cached
+//! for a second, and shared by viewers with the same rights. Under overload, older cached pages are
+//! served too ([`components::renders`]).
 //!
-//! Every change is made by posting a form. A form takes effect only once, even if it is posted repeatedly ([`actions`], [`session`]). A
-//! stream notifies browsers of changes, and the script loads the page again ([`live`]).
+//! Every change is made by posting a form. A form takes effect only once, even if it is posted
+//! repeatedly ([`actions`], [`session`]). A stream notifies browsers of changes, and the script
+//! loads the page again ([`live`]).
 //!
-//! [`pages`] are built from [`components`]. Templates escape every string. Only [`Html`](components::format::Html), nested templates,
-//! charts and the output of runs are inserted as they are; the code that builds them escapes untrusted text.
+//! [`pages`] are built from [`components`]. Templates escape every string. Only
+//! [`Html`](components::format::Html), nested templates, charts and the output of runs are inserted
+//! as they are; the code that builds them escapes untrusted text.
 
 mod components;
 mod pages;
 
-pub use pages::sign_on::sign_on_url;
+use std::sync::Arc;
 
-use crate::backend::Backend;
-use crate::problem::Problem;
 use askama::Template;
 use axum::Router;
 use axum::body::Body;
@@ -31,13 +32,16 @@ use components::renders::{PageCache, PageContent};
 use components::request::{self, DashboardState, PageRequest, read_form};
 use components::session::{self, CsrfToken, redirect};
 use components::{assets, output};
+pub use pages::sign_on::sign_on_url;
 use pages::{
-    actions, channels, cluster, edit, find, jobs, live, now, run, runs, sign_on, task, tasks, timeline, trigger,
-    workers,
+    actions, channels, cluster, edit, find, jobs, live, now, run, runs, sign_on, task, tasks,
+    timeline, trigger, workers,
 };
 use sched_proto::v1::FailureKind;
-use std::sync::Arc;
 use tokio::sync::watch;
+
+use crate::backend::Backend;
+use crate::problem::Problem;
 
 /// Returns the routes of the dashboard.
 pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
@@ -68,8 +72,9 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
         .with_state(ui)
 }
 
-/// Redirects to the dashboard's start page. If the node is behind a proxy with a path prefix, the redirect uses an absolute path. A
-/// relative path would lose the prefix if the browser's URL had no final slash.
+/// Redirects to the dashboard's start page. If the node is behind a proxy with a path prefix, the
+/// redirect uses an absolute path. A relative path would lose the prefix if the browser's URL had
+/// no final slash.
 async fn redirect_to_dashboard(State(ui): State<DashboardState>, parts: Parts) -> Response {
     match session::base_path(&*ui.node, &parts).as_str() {
         "/" => redirect("ui/now"),
@@ -77,14 +82,17 @@ async fn redirect_to_dashboard(State(ui): State<DashboardState>, parts: Parts) -
     }
 }
 
-/// Authenticates a request. Without a valid login, a GET is redirected to the login page, and other methods get an error.
+/// Authenticates a request. Without a valid login, a GET is redirected to the login page, and other
+/// methods get an error.
 impl FromRequestParts<DashboardState> for PageRequest {
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, ui: &DashboardState) -> Result<Self, Response> {
         match Self::authenticate(ui.clone(), parts.clone()).await {
             Ok(request) => Ok(request),
-            Err(problem) if problem.status == StatusCode::UNAUTHORIZED && parts.method == Method::GET => {
+            Err(problem)
+                if problem.status == StatusCode::UNAUTHORIZED && parts.method == Method::GET =>
+            {
                 let up = request::relative_path_to_ui_root(parts.uri.path());
                 Err(redirect(&session::login_link(&parts.uri, &up)))
             }
@@ -100,12 +108,16 @@ async fn show_page(request: PageRequest) -> Response {
     let rendered = if request.has_message() {
         render(&request).await
     } else {
-        let rendered = request.ui.renders.get_or_render(request.cache_key(), change, render(&request)).await;
+        let rendered =
+            request.ui.renders.get_or_render(request.cache_key(), change, render(&request)).await;
         let of_token = [FailureKind::Unauthenticated, FailureKind::Denied];
         match rendered {
-            // The cached error may belong to another viewer, whose access token was rejected. So render the page again with this viewer's
-            // token. `Overloaded` is not retried, because a retry would add to the load.
-            Err(problem) if of_token.into_iter().any(|kind| problem.has_kind(kind)) => render(&request).await,
+            // The cached error may belong to another viewer, whose access token was rejected. So
+            // render the page again with this viewer's token. `Overloaded` is not retried, because
+            // a retry would add to the load.
+            Err(problem) if of_token.into_iter().any(|kind| problem.has_kind(kind)) => {
+                render(&request).await
+            }
             rendered => rendered,
         }
     };
@@ -118,10 +130,15 @@ async fn show_page(request: PageRequest) -> Response {
 /// Shows the form that starts a run, or the task editor. These pages bypass the shared page cache.
 async fn show_form(task: Option<Path<String>>, request: PageRequest) -> Response {
     let content = match task {
-        Some(task) if request.parts.uri.path().ends_with("/run") => trigger::show(&request, &task).await,
+        Some(task) if request.parts.uri.path().ends_with("/run") => {
+            trigger::show(&request, &task).await
+        }
         _ => edit::show(&request, task.as_deref()).await,
     };
-    content.map_or_else(|problem| error_page_response(&request, &problem), |content| request.respond(&content))
+    content.map_or_else(
+        |problem| error_page_response(&request, &problem),
+        |content| request.respond(&content),
+    )
 }
 
 /// Checks the CSRF token of a posted form, and passes the form to the handler of its page.
@@ -155,11 +172,14 @@ fn error_page_response(request: &PageRequest, problem: &Problem) -> Response {
         StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => "Not possible now",
         _ => "This did not work",
     };
-    let page = ErrorPage { heading, text: &problem.failure.message, back: format!("{}now", request.up) };
+    let page =
+        ErrorPage { heading, text: &problem.failure.message, back: format!("{}now", request.up) };
     match PageContent::new(heading, &page) {
-        Ok(content) => {
-            request.respond(&PageContent { status: problem.status, retry_after_s: problem.retry_after_s(), ..content })
-        }
+        Ok(content) => request.respond(&PageContent {
+            status: problem.status,
+            retry_after_s: problem.retry_after_s(),
+            ..content
+        }),
         Err(problem) => problem.into_response(),
     }
 }
@@ -192,7 +212,8 @@ async fn render(request: &PageRequest) -> Result<Arc<PageContent>, Problem> {
 
 /// Decodes a part of a path.
 fn decode_path_segment(part: &str) -> String {
-    // Escape `+` and `&` first. They are literal in a path, but the query parser used here reads them as a space and a separator.
+    // Escape `+` and `&` first. They are literal in a path, but the query parser used here reads
+    // them as a space and a separator.
     let pair = format!("={}", part.replace('+', "%2B").replace('&', "%26"));
     let text = form_urlencoded::parse(pair.as_bytes()).next();
     text.map_or_else(String::new, |(_, text)| text.into_owned())
@@ -205,7 +226,9 @@ mod tests {
     #[test]
     fn parts_of_paths_are_decoded() {
         assert_eq!(decode_path_segment("a&b"), "a&b");
-        for (part, text) in [("42:1", "42:1"), ("a%2Fb+c%20d", "a/b+c d"), ("a%26b%3Dc", "a&b=c"), ("", "")] {
+        for (part, text) in
+            [("42:1", "42:1"), ("a%2Fb+c%20d", "a/b+c d"), ("a%26b%3Dc", "a&b=c"), ("", "")]
+        {
             assert_eq!(decode_path_segment(part), text);
         }
     }

@@ -1,16 +1,18 @@
 //! Reading and checking of settings, shared by nodes and workers.
 
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+
 use sched_core::limits::{LABELS_MAX, NAME_BYTES_MAX, NOTIFY_URL_BYTES_MAX};
 use sched_core::schedule::{format_duration, parse_duration};
 use sched_core::text::{closest_match, is_http_url};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-/// Default number of slots (concurrent runs). It is high because most tasks spend their time waiting rather than using the CPU.
+/// Default number of slots (concurrent runs). It is high because most tasks spend their time
+/// waiting rather than using the CPU.
 pub const SLOTS_DEFAULT: u32 = 64;
 /// Maximum size of a configuration file, in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -60,7 +62,8 @@ pub enum ConfigError {
 /// Reads a TOML settings file. Its keys are the names of the clap arguments of `T`.
 ///
 /// # Errors
-/// Fails if the file cannot be read, or has an unknown key or a value of the wrong type. The message includes the line number.
+/// Fails if the file cannot be read, or has an unknown key or a value of the wrong type. The
+/// message includes the line number.
 pub fn read_toml<T: DeserializeOwned + clap::Args>(path: &Path) -> Result<T, ConfigError> {
     let bad = |problem: String| ConfigError::File { path: path.to_owned(), problem };
     let size = std::fs::metadata(path).map_err(|e| bad(e.to_string()))?.len();
@@ -68,10 +71,12 @@ pub fn read_toml<T: DeserializeOwned + clap::Args>(path: &Path) -> Result<T, Con
         return Err(bad(format!("has {size} bytes, the limit is {FILE_BYTES_MAX}")));
     }
     let text = std::fs::read_to_string(path).map_err(|e| bad(e.to_string()))?;
-    let settings: toml::Table = toml::from_str(&text).map_err(|e| bad(e.to_string().trim_end().to_owned()))?;
+    let settings: toml::Table =
+        toml::from_str(&text).map_err(|e| bad(e.to_string().trim_end().to_owned()))?;
     let arguments = T::augment_args(clap::Command::new("settings"));
     let known: Vec<&str> = arguments.get_arguments().map(|arg| arg.get_id().as_str()).collect();
-    // Check each key separately: with flattened structs, serde neither rejects unknown keys nor reports the line of a wrong value.
+    // Check each key separately: with flattened structs, serde neither rejects unknown keys nor
+    // reports the line of a wrong value.
     for (key, value) in &settings {
         let alone = toml::Table::from_iter([(key.clone(), value.clone())]);
         let problem = match alone.try_into::<T>() {
@@ -97,7 +102,11 @@ fn find_key_line(text: &str, key: &str) -> usize {
 }
 
 /// Returns the error for a value that cannot be used.
-pub fn invalid_setting(setting: &'static str, value: &dyn ToString, problem: impl Into<String>) -> ConfigError {
+pub fn invalid_setting(
+    setting: &'static str,
+    value: &dyn ToString,
+    problem: impl Into<String>,
+) -> ConfigError {
     ConfigError::Bad { setting, value: value.to_string(), problem: problem.into() }
 }
 
@@ -112,13 +121,17 @@ pub fn parse_duration_within(
 ) -> Result<u64, ConfigError> {
     let ms = parse_duration(value).ok().filter(|ms| range_ms.contains(ms));
     let (least, most) = (format_duration(*range_ms.start()), format_duration(*range_ms.end()));
-    ms.ok_or_else(|| invalid_setting(setting, &value, format!("expected a duration from {least} to {most}")))
+    ms.ok_or_else(|| {
+        invalid_setting(setting, &value, format!("expected a duration from {least} to {most}"))
+    })
 }
 
-/// Maximum length of an address, in bytes. A DNS name has at most 253 bytes, and a port has at most five digits.
+/// Maximum length of an address, in bytes. A DNS name has at most 253 bytes, and a port has at most
+/// five digits.
 pub const ADDRESS_BYTES_MAX: usize = 260;
 
-/// Checks the syntax of an address. The host name is not resolved here, but each time a connection is opened.
+/// Checks the syntax of an address. The host name is not resolved here, but each time a connection
+/// is opened.
 ///
 /// # Errors
 /// Fails if the value is not `host:port`.
@@ -134,7 +147,11 @@ pub fn check_member_address(setting: &'static str, value: String) -> Result<Stri
     if fine {
         Ok(value)
     } else {
-        Err(invalid_setting(setting, &value, "expected host:port, for example node1.example.org:7500"))
+        Err(invalid_setting(
+            setting,
+            &value,
+            "expected host:port, for example node1.example.org:7500",
+        ))
     }
 }
 
@@ -151,11 +168,15 @@ pub fn check_http_url(setting: &'static str, value: Option<String>) -> Result<St
     Err(invalid_setting(setting, &value, expected))
 }
 
-/// Checks a list of addresses. Empty entries are ignored, because an environment variable can be set but empty.
+/// Checks a list of addresses. Empty entries are ignored, because an environment variable can be
+/// set but empty.
 ///
 /// # Errors
 /// Fails if an address is invalid or listed twice, or if there are too many addresses.
-pub fn check_member_addresses(setting: &'static str, values: Option<Vec<String>>) -> Result<Vec<String>, ConfigError> {
+pub fn check_member_addresses(
+    setting: &'static str,
+    values: Option<Vec<String>>,
+) -> Result<Vec<String>, ConfigError> {
     let mut found: Vec<String> = Vec::new();
     for value in values.unwrap_or_default().into_iter().filter(|value| !value.trim().is_empty()) {
         let value = check_member_address(setting, value)?;
@@ -199,8 +220,13 @@ pub fn parse_labels(values: Vec<String>) -> Result<BTreeMap<String, String>, Con
         let Some((key, label)) = value.split_once('=').filter(|(key, _)| !key.is_empty()) else {
             return Err(invalid_setting("labels", &value, "expected key=value"));
         };
-        if key.len() > NAME_BYTES_MAX || label.len() > NAME_BYTES_MAX || value.chars().any(char::is_control) {
-            let problem = format!("key and value have at most {NAME_BYTES_MAX} bytes each and no control characters");
+        if key.len() > NAME_BYTES_MAX
+            || label.len() > NAME_BYTES_MAX
+            || value.chars().any(char::is_control)
+        {
+            let problem = format!(
+                "key and value have at most {NAME_BYTES_MAX} bytes each and no control characters"
+            );
             return Err(invalid_setting("labels", &value, problem));
         }
         if found.insert(key.to_owned(), label.to_owned()).is_some() {
@@ -208,7 +234,11 @@ pub fn parse_labels(values: Vec<String>) -> Result<BTreeMap<String, String>, Con
         }
     }
     if found.len() > LABELS_MAX {
-        return Err(invalid_setting("labels", &found.len(), format!("labels are too many; the limit is {LABELS_MAX}")));
+        return Err(invalid_setting(
+            "labels",
+            &found.len(),
+            format!("labels are too many; the limit is {LABELS_MAX}"),
+        ));
     }
     Ok(found)
 }
@@ -218,7 +248,11 @@ pub fn parse_labels(values: Vec<String>) -> Result<BTreeMap<String, String>, Con
 /// # Errors
 /// Fails if `value` is greater than `most`.
 pub fn check_at_most(setting: &'static str, value: u32, most: u32) -> Result<u32, ConfigError> {
-    if value <= most { Ok(value) } else { Err(invalid_setting(setting, &value, format!("must be at most {most}"))) }
+    if value <= most {
+        Ok(value)
+    } else {
+        Err(invalid_setting(setting, &value, format!("must be at most {most}")))
+    }
 }
 
 /// Checks that a number is not 0.
@@ -234,9 +268,14 @@ pub fn check_nonzero(setting: &'static str, value: u32) -> Result<u32, ConfigErr
 /// # Errors
 /// Fails if the value is not a list of levels and targets.
 pub fn check_log_filter(value: String) -> Result<String, ConfigError> {
-    // `Targets` reads an unknown word, such as `warning`, as a target, and then logs no other target.
+    // `Targets` reads an unknown word, such as `warning`, as a target, and then logs no other
+    // target.
     if value.split(',').any(|part| !part.contains('=') && part.parse::<LevelFilter>().is_err()) {
-        return Err(invalid_setting("log", &value, "expected error, warn, info, debug, trace, or target=level"));
+        return Err(invalid_setting(
+            "log",
+            &value,
+            "expected error, warn, info, debug, trace, or target=level",
+        ));
     }
     match value.parse::<Targets>() {
         Ok(_) => Ok(value),

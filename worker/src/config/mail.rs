@@ -1,13 +1,15 @@
 //! Mail settings: the relay, the login for the relay, and the default sender.
 
-use super::CommonSettings;
-use super::checks::{ConfigError, check_member_address, invalid_setting};
-use crate::executors::{MAIL_TIMEOUT_DEFAULT, MailOptions, Relay, SmtpTls, read_certificates};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
 use sched_core::text::is_mail_address;
 use sched_trust::is_loopback;
 use serde::Serialize;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+
+use super::CommonSettings;
+use super::checks::{ConfigError, check_member_address, invalid_setting};
+use crate::executors::{MAIL_TIMEOUT_DEFAULT, MailOptions, Relay, SmtpTls, read_certificates};
 
 /// Validated mail settings. A setting that was not given is empty.
 #[derive(Clone, PartialEq, Serialize, Debug, Default)]
@@ -36,7 +38,8 @@ impl MailConfig {
     /// Checks the mail settings.
     ///
     /// # Errors
-    /// Fails if a setting is invalid. The error names the first such setting, and says what would be accepted.
+    /// Fails if a setting is invalid. The error names the first such setting, and says what would
+    /// be accepted.
     pub fn resolve(settings: &CommonSettings) -> Result<Self, ConfigError> {
         let mail = Self {
             relay: settings.smtp_relay.clone().unwrap_or_default(),
@@ -78,7 +81,8 @@ impl MailConfig {
         })
     }
 
-    /// Returns the options for the mail executor. The `cluster` callback returns the name of the cluster.
+    /// Returns the options for the mail executor. The `cluster` callback returns the name of the
+    /// cluster.
     pub fn options(&self, cluster: impl Fn() -> String + Send + Sync + 'static) -> MailOptions {
         MailOptions {
             relay: self.to_relay(),
@@ -88,15 +92,21 @@ impl MailConfig {
         }
     }
 
-    /// Checks a configuration that has no relay. It must not set `smtp_user`, `smtp_password_file` or `smtp_ca`, because these settings
-    /// need a relay. Without this check, the mistake would show only when the first mail fails.
+    /// Checks a configuration that has no relay. It must not set `smtp_user`, `smtp_password_file`
+    /// or `smtp_ca`, because these settings need a relay. Without this check, the mistake would
+    /// show only when the first mail fails.
     fn check_unset_without_relay(&self) -> Result<(), ConfigError> {
-        let problem = "means something only together with smtp_relay, for example mail.example.org:587";
+        let problem =
+            "means something only together with smtp_relay, for example mail.example.org:587";
         if !self.user.is_empty() {
             return Err(invalid_setting("smtp_user", &self.user, problem));
         }
         if !self.password_file.as_os_str().is_empty() {
-            return Err(invalid_setting("smtp_password_file", &self.password_file.display(), problem));
+            return Err(invalid_setting(
+                "smtp_password_file",
+                &self.password_file.display(),
+                problem,
+            ));
         }
         if !self.ca.as_os_str().is_empty() {
             return Err(invalid_setting("smtp_ca", &self.ca.display(), problem));
@@ -114,7 +124,9 @@ impl MailConfig {
             return Err(invalid_setting("smtp_ca", &file.display(), problem));
         }
         check_readable("smtp_ca", file)?;
-        read_certificates(file).map(drop).map_err(|e| invalid_setting("smtp_ca", &file.display(), e))
+        read_certificates(file)
+            .map(drop)
+            .map_err(|e| invalid_setting("smtp_ca", &file.display(), e))
     }
 
     fn check_login(&self) -> Result<(), ConfigError> {
@@ -123,7 +135,8 @@ impl MailConfig {
             (true, true) => return Ok(()),
             (false, false) => {}
             (false, true) => {
-                let problem = "needs smtp_password_file, a file that holds the password and nothing else";
+                let problem =
+                    "needs smtp_password_file, a file that holds the password and nothing else";
                 return Err(invalid_setting("smtp_user", &self.user, problem));
             }
             (true, false) => {
@@ -132,7 +145,8 @@ impl MailConfig {
             }
         }
         if self.tls == SmtpTls::None && !is_loopback(&self.relay) {
-            let problem = "would send the password of smtp_user in the clear; expected starttls or tls for a relay on another machine";
+            let problem = "would send the password of smtp_user in the clear; expected starttls \
+                           or tls for a relay on another machine";
             return Err(invalid_setting("smtp_tls", &"none", problem));
         }
         check_readable("smtp_password_file", file)
@@ -143,9 +157,11 @@ fn check_readable(field: &'static str, file: &Path) -> Result<(), ConfigError> {
     match std::fs::File::open(file).and_then(|file| file.metadata()) {
         Ok(meta) if meta.is_file() => Ok(()),
         Ok(_) => Err(invalid_setting(field, &file.display(), "is no file")),
-        Err(e) => {
-            Err(invalid_setting(field, &file.display(), format!("{e}; expected a file that this process can read")))
-        }
+        Err(e) => Err(invalid_setting(
+            field,
+            &file.display(),
+            format!("{e}; expected a file that this process can read"),
+        )),
     }
 }
 

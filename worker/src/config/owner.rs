@@ -1,15 +1,17 @@
 //! The rules with which a worker's owner restricts the tasks that run on that worker.
 
-use super::CommonSettings;
-use super::checks::{ConfigError, invalid_setting};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
 use sched_core::access::AllowList;
 use sched_core::workers::session::ANY_QUEUE;
 use sched_proto::action::{
     Action, CONTAINER_QUEUE, CommandAction, ContainerAction, HOST_NETWORK, KUBERNETES_QUEUE, Volume,
 };
 use serde::{Serialize, Serializer};
-use std::collections::BTreeSet;
-use std::path::PathBuf;
+
+use super::CommonSettings;
+use super::checks::{ConfigError, invalid_setting};
 
 /// Actions that a worker executes itself.
 const ACTIONS: [&str; 6] = ["command", "container", "http", "kubernetes", "mail", "sample"];
@@ -44,7 +46,8 @@ impl EngineChoice {
             AUTO_ENGINE_KEYWORD => Ok(Self::Auto),
             _ if path.starts_with('/') => Ok(Self::Socket(path.into())),
             _ => {
-                let problem = "expected auto, none, or the path of a socket, for example /var/run/docker.sock";
+                let problem = "expected auto, none, or the path of a socket, for example \
+                               /var/run/docker.sock";
                 Err(invalid_setting("containers", &text, problem))
             }
         }
@@ -61,7 +64,8 @@ impl Serialize for EngineChoice {
     }
 }
 
-/// The restrictions that a worker's owner sets for tasks. An action must also pass the rules of its task's namespace.
+/// The restrictions that a worker's owner sets for tasks. An action must also pass the rules of its
+/// task's namespace.
 #[derive(Clone, PartialEq, Eq, Serialize, Debug, Default)]
 pub struct OwnerRules {
     /// Kinds of actions that this worker may execute.
@@ -72,18 +76,29 @@ pub struct OwnerRules {
     pub allow_users: AllowList,
     /// Whether local tasks need contact with the cluster, as all others do.
     pub online_only: bool,
-    /// The engine that runs containers. This field and the following fields are `None` if the owner did not set them. Their defaults depend
-    /// on the cluster, and `OwnerRules::with_cluster_defaults` fills them in.
+    /// The engine that runs containers. This field and the following fields are `None` if the owner
+    /// did not set them. Their defaults depend on the cluster, and
+    /// `OwnerRules::with_cluster_defaults` fills them in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub containers: Option<EngineChoice>,
-    /// Folders and files of this machine that containers may mount. Listing a folder does not allow mounting a path inside it.
-    #[serde(serialize_with = "serialize_optional_allow_list", skip_serializing_if = "Option::is_none")]
+    /// Folders and files of this machine that containers may mount. Listing a folder does not allow
+    /// mounting a path inside it.
+    #[serde(
+        serialize_with = "serialize_optional_allow_list",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub container_paths: Option<AllowList>,
     /// Extra privileges that a task may request for its container.
-    #[serde(serialize_with = "serialize_optional_allow_list", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        serialize_with = "serialize_optional_allow_list",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub container_privileges: Option<AllowList>,
     /// Kubernetes namespaces in which Jobs may run.
-    #[serde(serialize_with = "serialize_optional_allow_list", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        serialize_with = "serialize_optional_allow_list",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub kubernetes: Option<AllowList>,
 }
 
@@ -120,25 +135,33 @@ impl OwnerRules {
         })
     }
 
-    /// Tightens the rules for the worker inside a node. Only stand-alone workers may run commands as root.
+    /// Tightens the rules for the worker inside a node. Only stand-alone workers may run commands
+    /// as root.
     ///
-    /// `may_share_user` says whether commands may run under the node's own user id. If it is false, and the node cannot switch users
-    /// because it is not root, `allow_actions = any` becomes `none`.
+    /// `may_share_user` says whether commands may run under the node's own user id. If it is false,
+    /// and the node cannot switch users because it is not root, `allow_actions = any` becomes
+    /// `none`.
     ///
     /// # Errors
-    /// Fails if `allow_users` lists root, or if `allow_actions` lists `command` although the node must not run commands.
-    pub fn restrict_to_node(&mut self, is_root: bool, may_share_user: bool) -> Result<(), ConfigError> {
+    /// Fails if `allow_users` lists root, or if `allow_actions` lists `command` although the node
+    /// must not run commands.
+    pub fn restrict_to_node(
+        &mut self,
+        is_root: bool,
+        may_share_user: bool,
+    ) -> Result<(), ConfigError> {
         let names = |list: &AllowList, name| !list.is_any() && list.allows(name);
         if names(&self.allow_users, "root") {
-            let problem = "a node runs no commands as root; start `schedworker --allow-users root` beside it";
+            let problem =
+                "a node runs no commands as root; start `schedworker --allow-users root` beside it";
             return Err(invalid_setting("allow_users", &self.allow_users, problem));
         }
         if is_root || may_share_user {
             return Ok(());
         }
         if names(&self.allow_actions, "command") {
-            let problem =
-                "commands would have the node's user id, and could read its keys; start `schedworker` beside the node";
+            let problem = "commands would have the node's user id, and could read its keys; \
+                           start `schedworker` beside the node";
             return Err(invalid_setting("allow_actions", &self.allow_actions, problem));
         }
         if self.allow_actions.is_any() {
@@ -147,9 +170,10 @@ impl OwnerRules {
         Ok(())
     }
 
-    /// Fills in defaults for the container and Kubernetes settings. `is_own` means that the user who runs this process also owns the
-    /// cluster. In that case the defaults allow everything, because a task's command could use the same container engines and credentials
-    /// anyway. Otherwise, the defaults allow nothing.
+    /// Fills in defaults for the container and Kubernetes settings. `is_own` means that the user
+    /// who runs this process also owns the cluster. In that case the defaults allow everything,
+    /// because a task's command could use the same container engines and credentials anyway.
+    /// Otherwise, the defaults allow nothing.
     pub(crate) fn with_cluster_defaults(mut self, is_own: bool) -> Self {
         let (engine, names) = if is_own {
             (EngineChoice::Auto, AllowList::ANY)
@@ -157,7 +181,9 @@ impl OwnerRules {
             (EngineChoice::None, AllowList::from_names::<String>([]))
         };
         self.containers.get_or_insert(engine);
-        for list in [&mut self.container_paths, &mut self.container_privileges, &mut self.kubernetes] {
+        for list in
+            [&mut self.container_paths, &mut self.container_privileges, &mut self.kubernetes]
+        {
             list.get_or_insert_with(|| names.clone());
         }
         self
@@ -165,9 +191,12 @@ impl OwnerRules {
 
     /// Returns the queues from which this worker can take runs.
     pub(crate) fn queues(&self) -> BTreeSet<String> {
-        let has_engine = self.containers.as_ref().is_some_and(|engine| *engine != EngineChoice::None);
-        let has_jobs =
-            self.kubernetes.as_ref().is_some_and(|names| names.names().is_none_or(|names| !names.is_empty()));
+        let has_engine =
+            self.containers.as_ref().is_some_and(|engine| *engine != EngineChoice::None);
+        let has_jobs = self
+            .kubernetes
+            .as_ref()
+            .is_some_and(|names| names.names().is_none_or(|names| !names.is_empty()));
         let others = ["command", "http", "mail", "sample"];
         let kinds = [
             (CONTAINER_QUEUE, has_engine && self.allow_actions.allows("container")),
@@ -178,7 +207,8 @@ impl OwnerRules {
         queues.map(|(queue, _)| queue.to_owned()).collect()
     }
 
-    /// If exactly one Kubernetes namespace is allowed, returns it. That namespace is the default for Jobs that do not specify a namespace.
+    /// If exactly one Kubernetes namespace is allowed, returns it. That namespace is the default
+    /// for Jobs that do not specify a namespace.
     pub(crate) fn sole_kubernetes_namespace(&self) -> Option<&str> {
         let names = self.kubernetes.as_ref()?.names()?;
         names.first().filter(|_| names.len() == 1).map(String::as_str)
@@ -195,11 +225,13 @@ impl OwnerRules {
         let is_allowed = |volume: &&Volume| {
             !volume.is_path()
                 || paths.allows(&volume.source)
-                || (volume.read_only && paths.allows(&format!("{}{READ_ONLY_SUFFIX}", volume.source)))
+                || (volume.read_only
+                    && paths.allows(&format!("{}{READ_ONLY_SUFFIX}", volume.source)))
         };
         if let Some(volume) = container.volumes.iter().find(|volume| !is_allowed(volume)) {
             return Err(format!(
-                "the owner of this worker does not allow containers the path {:?}, only {paths} (--container-paths)",
+                "the owner of this worker does not allow containers the path {:?}, only {paths} \
+                 (--container-paths)",
                 volume.source
             ));
         }
@@ -210,7 +242,8 @@ impl OwnerRules {
         match asked.find(|name| !privileges.allows(name)) {
             None => Ok(()),
             Some(name) => Err(format!(
-                "the owner of this worker does not allow containers the privilege {name:?}, only {privileges} (--container-privileges)"
+                "the owner of this worker does not allow containers the privilege {name:?}, only \
+                 {privileges} (--container-privileges)"
             )),
         }
     }
@@ -222,16 +255,20 @@ impl OwnerRules {
                 Some(names) if names.is_empty() => " or any other".to_owned(),
                 _ => format!(", only {allowed}"),
             };
-            Err(format!("the owner of this worker does not allow the {what} {given:?}{others} ({flag})"))
+            Err(format!(
+                "the owner of this worker does not allow the {what} {given:?}{others} ({flag})"
+            ))
         };
         let kind = action.name();
-        // Exempt `Action::Worker` from the check. A node's worker uses this action for the cluster's internal work, and the rules for tasks
-        // do not apply to that work.
+        // Exempt `Action::Worker` from the check. A node's worker uses this action for the
+        // cluster's internal work, and the rules for tasks do not apply to that work.
         if !matches!(action, Action::Worker(_)) && !self.allow_actions.allows(kind) {
             return refuse("action", kind, &self.allow_actions, "--allow-actions");
         }
         match action {
-            Action::Command(CommandAction { user: Some(user), .. }) if !self.allow_users.allows(user) => {
+            Action::Command(CommandAction { user: Some(user), .. })
+                if !self.allow_users.allows(user) =>
+            {
                 refuse("user", user, &self.allow_users, "--allow-users")
             }
             Action::Container(container) => self.check_container(container),
@@ -241,13 +278,20 @@ impl OwnerRules {
 }
 
 /// Rejects `list` if it contains a name that is not in `known`.
-fn check_known_names(setting: &'static str, what: &str, list: &AllowList, known: &[&str]) -> Result<(), ConfigError> {
+fn check_known_names(
+    setting: &'static str,
+    what: &str,
+    list: &AllowList,
+    known: &[&str],
+) -> Result<(), ConfigError> {
     let mut names = list.names().into_iter().flatten();
     match names.find(|name| !known.contains(&name.as_str())) {
         None => Ok(()),
         Some(unknown) => {
-            let problem =
-                format!("is not {what}; expected {}, {ALLOW_ANY_KEYWORD} or {ALLOW_NONE_KEYWORD}", known.join(", "));
+            let problem = format!(
+                "is not {what}; expected {}, {ALLOW_ANY_KEYWORD} or {ALLOW_NONE_KEYWORD}",
+                known.join(", ")
+            );
             Err(invalid_setting(setting, unknown, problem))
         }
     }
@@ -255,7 +299,8 @@ fn check_known_names(setting: &'static str, what: &str, list: &AllowList, known:
 
 /// Parses a list of names, or the keyword `any` or `none`. An empty list allows nothing.
 fn parse_allow_list(names: Vec<String>) -> AllowList {
-    let names: Vec<String> = names.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
+    let names: Vec<String> =
+        names.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
     match names.as_slice() {
         [only] if only == ALLOW_ANY_KEYWORD => AllowList::ANY,
         [only] if only == ALLOW_NONE_KEYWORD => AllowList::from_names::<String>([]),
@@ -273,7 +318,10 @@ fn serialize_allow_list<S: Serializer>(list: &AllowList, to: S) -> Result<S::Ok,
 }
 
 /// Serializes an optional allow list in the format that [`parse_allow_list`] reads.
-fn serialize_optional_allow_list<S: Serializer>(list: &Option<AllowList>, to: S) -> Result<S::Ok, S::Error> {
+fn serialize_optional_allow_list<S: Serializer>(
+    list: &Option<AllowList>,
+    to: S,
+) -> Result<S::Ok, S::Error> {
     match list {
         Some(list) => serialize_allow_list(list, to),
         None => to.serialize_none(),
@@ -282,8 +330,9 @@ fn serialize_optional_allow_list<S: Serializer>(list: &Option<AllowList>, to: S)
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_proto::action::{HttpAction, SampleAction};
+
+    use super::*;
 
     fn list(text: &str) -> Option<Vec<String>> {
         (!text.is_empty()).then(|| text.split(',').map(str::to_owned).collect())
@@ -314,9 +363,17 @@ mod tests {
         for (rules, action, refusal) in [
             (rules("", ""), command(Some("www")), None),
             (rules("any", "none"), command(None), None),
-            (rules("any", "none"), command(Some("www")), Some("user \"www\" or any other (--allow-users)")),
+            (
+                rules("any", "none"),
+                command(Some("www")),
+                Some("user \"www\" or any other (--allow-users)"),
+            ),
             (rules("command, http", "www,db"), command(Some("db")), None),
-            (rules("http", "any"), command(None), Some("action \"command\", only http (--allow-actions)")),
+            (
+                rules("http", "any"),
+                command(None),
+                Some("action \"command\", only http (--allow-actions)"),
+            ),
             (rules("http", "any"), Action::Http(http), None),
             (rules("none", "any"), Action::Sample(sample), Some("or any other")),
         ] {
@@ -340,7 +397,11 @@ mod tests {
         ] {
             let mut rules = rules(actions, users);
             let found = rules.restrict_to_node(is_root, may_share_user).ok();
-            assert_eq!(found.map(|()| rules.allow_actions.to_string()).as_deref(), expected, "{actions} {users}");
+            assert_eq!(
+                found.map(|()| rules.allow_actions.to_string()).as_deref(),
+                expected,
+                "{actions} {users}"
+            );
         }
     }
 
@@ -358,7 +419,11 @@ mod tests {
             edit(&mut action);
             Action::Container(action)
         };
-        let volume = |source: &str, read_only| Volume { source: source.to_owned(), target: "/x".to_owned(), read_only };
+        let volume = |source: &str, read_only| Volume {
+            source: source.to_owned(),
+            target: "/x".to_owned(),
+            read_only,
+        };
         let plain = container(|_| {});
         let on_host = container(|action| action.network = Some("host".to_owned()));
         let privileged = container(|action| action.privileged = true);
@@ -391,7 +456,10 @@ mod tests {
         }
         assert!(!closed.allows_jobs_in("shop") && own.allows_jobs_in("shop"));
         assert_eq!(own.sole_kubernetes_namespace(), None);
-        assert_eq!((closed.containers, own.containers), (Some(EngineChoice::None), Some(EngineChoice::Auto)));
+        assert_eq!(
+            (closed.containers, own.containers),
+            (Some(EngineChoice::None), Some(EngineChoice::Auto))
+        );
     }
 
     #[test]
@@ -403,7 +471,8 @@ mod tests {
                 kubernetes: list(kubernetes),
                 ..CommonSettings::default()
             };
-            let queues = OwnerRules::resolve(settings).unwrap().with_cluster_defaults(false).queues();
+            let queues =
+                OwnerRules::resolve(settings).unwrap().with_cluster_defaults(false).queues();
             queues.into_iter().collect::<Vec<_>>().join(" ")
         };
         assert_eq!(queues("any", "none", "none"), "@any");
@@ -421,8 +490,14 @@ mod tests {
                 settings_with(|settings| settings.allow_actions = list("http,queue")),
                 "expected command, container, http, kubernetes, mail, sample, any or none",
             ),
-            (settings_with(|settings| settings.containers = Some("docker".to_owned())), "/var/run/docker.sock"),
-            (settings_with(|settings| settings.container_paths = list("srv")), "not an absolute path"),
+            (
+                settings_with(|settings| settings.containers = Some("docker".to_owned())),
+                "/var/run/docker.sock",
+            ),
+            (
+                settings_with(|settings| settings.container_paths = list("srv")),
+                "not an absolute path",
+            ),
             (
                 settings_with(|settings| settings.container_privileges = list("root")),
                 "expected host-network, privileged, any or none",

@@ -1,11 +1,12 @@
 //! The effective configuration as text, each setting with its documentation.
 
-use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// Environment variables that start with `SCHED_` but must not be reported as unknown settings. They configure the command line, hold
-/// credentials, or are passed to task processes.
+use serde::{Serialize, Serializer};
+
+/// Environment variables that start with `SCHED_` but must not be reported as unknown settings.
+/// They configure the command line, hold credentials, or are passed to task processes.
 const NON_SETTING_VARIABLES: [&str; 24] = [
     "SCHED_CONFIG",
     "SCHED_ENDPOINT",
@@ -37,7 +38,10 @@ const NON_SETTING_VARIABLES: [&str; 24] = [
 ///
 /// # Errors
 /// Fails if the serializer fails.
-pub fn serialize_labels<S: Serializer>(labels: &BTreeMap<String, String>, to: S) -> Result<S::Ok, S::Error> {
+pub fn serialize_labels<S: Serializer>(
+    labels: &BTreeMap<String, String>,
+    to: S,
+) -> Result<S::Ok, S::Error> {
     to.collect_seq(sched_core::text::format_pairs(labels))
 }
 
@@ -49,14 +53,17 @@ pub fn serialize_duration<S: Serializer>(ms: &u64, to: S) -> Result<S::Ok, S::Er
     to.serialize_str(&sched_core::schedule::format_duration(*ms))
 }
 
-/// Returns a configuration as a TOML config file. Above each setting, a comment gives the help text of the matching command-line argument.
+/// Returns a configuration as a TOML config file. Above each setting, a comment gives the help text
+/// of the matching command-line argument.
 pub fn to_documented_toml(command: &clap::Command, config: &impl Serialize) -> String {
     let values = toml::Table::try_from(config).unwrap_or_default();
-    let mut text = String::from("# A flag wins over the environment, the environment over the file.\n");
+    let mut text =
+        String::from("# A flag wins over the environment, the environment over the file.\n");
     for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
         let key = arg.get_id().as_str();
         let Some(value) = values.get(key) else { continue };
-        let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
+        let help =
+            arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
         text.push('\n');
         for line in help.lines().filter(|line| !line.trim().is_empty()) {
             let _ = writeln!(text, "# {line}");
@@ -70,9 +77,15 @@ pub fn to_documented_toml(command: &clap::Command, config: &impl Serialize) -> S
 }
 
 /// Returns the environment variables that start with `SCHED_` but match no argument of `command`.
-pub fn find_unknown_variables(command: &clap::Command, names: impl Iterator<Item = String>) -> Vec<String> {
-    let known: Vec<String> =
-        command.get_arguments().filter_map(|arg| arg.get_env()).map(|v| v.to_string_lossy().into_owned()).collect();
+pub fn find_unknown_variables(
+    command: &clap::Command,
+    names: impl Iterator<Item = String>,
+) -> Vec<String> {
+    let known: Vec<String> = command
+        .get_arguments()
+        .filter_map(|arg| arg.get_env())
+        .map(|v| v.to_string_lossy().into_owned())
+        .collect();
     let mut unknown: Vec<String> = names
         .filter(|name| name.starts_with("SCHED_") && !name.starts_with("SCHED_PARAM_"))
         .filter(|name| !known.contains(name) && !NON_SETTING_VARIABLES.contains(&name.as_str()))

@@ -1,27 +1,6 @@
-//! The action `command`: runs a process with the task's user, limits and input, captures its output, and kills any child processes that
-//! remain after it exits.
+//! The action `command`: runs a process with the task's user, limits and input, captures its
+//! output, and kills any child processes that remain after it exits.
 
-use super::not_started::StartPlace;
-use super::steps::{SUSPENDED_FILE, StepServer};
-use super::{Outcome, not_started, secrets};
-use crate::WorkerClock;
-use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
-use crate::offload::NamespaceThreads;
-use crate::output::OutputWriter;
-use crate::results::{FileUser, path_variables};
-use crate::stop::{StopSignal, StopUrgency};
-use crate::supervisor_client::{
-    NextAction, ProcessEnd, ProcessLaunch, ProcessOutcome, SupervisedProcess, SupervisorManager, cause_from_stop_reason,
-};
-use crate::users::{CommandUsers, ProcessContext, inspect_as};
-use crate::wire::Job;
-use futures::FutureExt;
-use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
-use rustix::io::Errno;
-use rustix::process::Signal;
-use sched_core::run::Verdict;
-use sched_proto::action::{CommandAction, ProcessLimits};
-use sched_supervisor::{AttemptFile, ProcessSpec};
 use std::borrow::Cow;
 use std::ffi::OsString;
 use std::fs::File;
@@ -35,24 +14,51 @@ use std::pin::pin;
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
+
+use futures::FutureExt;
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+use rustix::io::Errno;
+use rustix::process::Signal;
+use sched_core::run::Verdict;
+use sched_proto::action::{CommandAction, ProcessLimits};
+use sched_supervisor::{AttemptFile, ProcessSpec};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::time::{sleep, timeout};
 
+use super::not_started::StartPlace;
+use super::steps::{SUSPENDED_FILE, StepServer};
+use super::{Outcome, not_started, secrets};
+use crate::WorkerClock;
+use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
+use crate::offload::NamespaceThreads;
+use crate::output::OutputWriter;
+use crate::results::{FileUser, path_variables};
+use crate::stop::{StopSignal, StopUrgency};
+use crate::supervisor_client::{
+    NextAction, ProcessEnd, ProcessLaunch, ProcessOutcome, SupervisedProcess, SupervisorManager,
+    cause_from_stop_reason,
+};
+use crate::users::{CommandUsers, ProcessContext, inspect_as};
+use crate::wire::Job;
+
 /// `EX_TEMPFAIL`: the process or container asks to be run again later.
 const SNOOZE_CODE: i32 = 75;
-/// How long a run is postponed after it exits with [`SNOOZE_CODE`]. The delay is fixed, because an exit code cannot carry a duration.
+/// How long a run is postponed after it exits with [`SNOOZE_CODE`]. The delay is fixed, because an
+/// exit code cannot carry a duration.
 const SNOOZE_MS: u64 = 60_000;
-/// Exit codes that suggest that the program never ran. Either an interpreter rejected an argument (2), or `env` or a shell could not start
-/// the program (126 and 127).
+/// Exit codes that suggest that the program never ran. Either an interpreter rejected an argument
+/// (2), or `env` or a shell could not start the program (126 and 127).
 const NOT_EXECUTED_EXIT_CODES: [i32; 3] = [2, 126, 127];
-/// Value of the `SHELL` variable for commands. POSIX specifies the same value for cron. The user's login shell is not used, because it is
-/// often `nologin` for service accounts.
+/// Value of the `SHELL` variable for commands. POSIX specifies the same value for cron. The user's
+/// login shell is not used, because it is often `nologin` for service accounts.
 const SHELL: &str = "/bin/sh";
-/// Maximum time that a starting command may hold a start permit. Permits limit how many commands start at once. The timeout is needed
-/// because the command's user can stall the start for ever, for example with a file lease on the program.
+/// Maximum time that a starting command may hold a start permit. Permits limit how many commands
+/// start at once. The timeout is needed because the command's user can stall the start for ever,
+/// for example with a file lease on the program.
 const START_PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of times that a start request is sent to a supervisor. If every request is lost, the run is snoozed (postponed).
+/// Maximum number of times that a start request is sent to a supervisor. If every request is lost,
+/// the run is snoozed (postponed).
 const START_REQUESTS_MAX: u32 = 3;
 /// Maximum number of output bytes to read at once. It equals the capacity of a pipe.
 const READ_BYTES: usize = 64 * 1024;
@@ -60,8 +66,8 @@ const READ_BYTES: usize = 64 * 1024;
 /// Timeout for inspecting the program of a failed command, to explain the failure.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Dedicated threads for accessing file paths that tasks specify. Such an access can block for ever, on a hanging mount or on a folder that
-/// a command has locked.
+/// Dedicated threads for accessing file paths that tasks specify. Such an access can block for
+/// ever, on a hanging mount or on a folder that a command has locked.
 static FILE_THREADS: NamespaceThreads = NamespaceThreads::new(16);
 
 /// The environment variables that every command inherits from the worker. No others are passed on.
@@ -74,13 +80,14 @@ pub struct BaseEnvironment {
 }
 
 impl BaseEnvironment {
-    /// Reads `PATH` and `LANG` from the daemon's environment, with a default for each. `programs` is
-    /// the folder of `schedcli`. `PATH` gets it too, so that scripts with steps work without an
+    /// Reads `PATH` and `LANG` from the daemon's environment, with a default for each. `programs`
+    /// is the folder of `schedcli`. `PATH` gets it too, so that scripts with steps work without an
     /// installation.
     pub fn from_environment(programs: Option<&Path>) -> Self {
         let get = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        let mut path =
-            get("PATH").unwrap_or_else(|| "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".into());
+        let mut path = get("PATH").unwrap_or_else(|| {
+            "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".into()
+        });
         if let Some(dir) = programs
             && !std::env::split_paths(&path).any(|known| known == dir)
         {
@@ -104,7 +111,8 @@ pub struct CommandExecutor {
 }
 
 impl CommandExecutor {
-    /// Creates the executor. Its processes keep running when the daemon exits, until their lease or time limit expires.
+    /// Creates the executor. Its processes keep running when the daemon exits, until their lease or
+    /// time limit expires.
     pub(crate) fn new(
         surroundings: BaseEnvironment,
         users: CommandUsers,
@@ -122,7 +130,9 @@ impl CommandExecutor {
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        if let Some((record, file)) = self.outside.record(job.token).zip(self.outside.file(job.token)) {
+        if let Some((record, file)) =
+            self.outside.record(job.token).zip(self.outside.file(job.token))
+        {
             return self.adopt(&record, file, action, stop, output).await;
         }
         let prepared = tokio::select! {
@@ -140,7 +150,8 @@ impl CommandExecutor {
             if !job.inputs.is_empty() {
                 return Outcome::snooze(SNOOZE_MS, format!("its inputs cannot be written: {e}"));
             }
-            // Start anyway: few commands write a result, and this command may be the one that frees a full disk.
+            // Start anyway: few commands write a result, and this command may be the one that frees
+            // a full disk.
             tracing::warn!(run = %job.run, error = %e, "result file not created");
         }
         let launch = || self.build_launch(job, action, place.clone(), &input);
@@ -151,7 +162,8 @@ impl CommandExecutor {
         }
     }
 
-    /// Takes over a command that was started before the worker restarted, and waits for its outcome.
+    /// Takes over a command that was started before the worker restarted, and waits for its
+    /// outcome.
     async fn adopt(
         &self,
         record: &AttemptRecord,
@@ -162,8 +174,12 @@ impl CommandExecutor {
     ) -> Outcome {
         let (ended, at) = self.supervision.adopt(&record.job, file, stop, output).await;
         match ended.end {
-            ProcessEnd::Unknown if record.is_over => Outcome::lost("its machine was restarted while it ran"),
-            ProcessEnd::Unknown => Outcome::lost("it was killed with its supervisor, during a restart of its worker"),
+            ProcessEnd::Unknown if record.is_over => {
+                Outcome::lost("its machine was restarted while it ran")
+            }
+            ProcessEnd::Unknown => {
+                Outcome::lost("it was killed with its supervisor, during a restart of its worker")
+            }
             _ => Outcome {
                 ended_at: at.map(|at| record.started.to_wall_clock_time(at)),
                 ..self.outcome_from_process_end(&record.job, action, ended)
@@ -171,7 +187,8 @@ impl CommandExecutor {
         }
     }
 
-    /// Returns the outcome of a process. If its program seems not to have started, inspects the program's file to give a better reason.
+    /// Returns the outcome of a process. If its program seems not to have started, inspects the
+    /// program's file to give a better reason.
     async fn judge_with_inspection(
         &self,
         job: &Job,
@@ -187,16 +204,19 @@ impl CommandExecutor {
             _ => (None, false),
         };
         let mut outcome = self.outcome_from_process_end(job, action, ended);
-        let Some(Verdict::Failure { reason }) = outcome.verdict.as_mut().filter(|_| is_suspect) else {
+        let Some(Verdict::Failure { reason }) = outcome.verdict.as_mut().filter(|_| is_suspect)
+        else {
             return outcome;
         };
-        let (program, path, plain) = (action.argv.first().cloned(), self.surroundings.path.clone(), reason.clone());
+        let (program, path, plain) =
+            (action.argv.first().cloned(), self.surroundings.path.clone(), reason.clone());
         let inspect = move || {
             let (program, dir) = (program?, context.dirs.last().or(context.entry.as_ref())?);
             let place = StartPlace { dir, path: &path };
             inspect_as(context.credentials.as_ref(), || match errno {
                 Some(errno) => not_started::explain_start_error(&program, place, errno),
-                None => not_started::crlf_shebang_hint(&program, place).map(|why| format!("{plain}: {why}")),
+                None => not_started::crlf_shebang_hint(&program, place)
+                    .map(|why| format!("{plain}: {why}")),
             })?
         };
         if let Ok(Some(Some(explained))) =
@@ -207,36 +227,50 @@ impl CommandExecutor {
         outcome
     }
 
-    fn outcome_from_process_end(&self, job: &Job, action: &CommandAction, ended: ProcessOutcome) -> Outcome {
+    fn outcome_from_process_end(
+        &self,
+        job: &Job,
+        action: &CommandAction,
+        ended: ProcessOutcome,
+    ) -> Outcome {
         let program = action.argv.first().map_or("", String::as_str);
         let outcome = match (ended.end, ended.why) {
             (ProcessEnd::Detached, _) => Outcome::detached(),
             (ProcessEnd::SupervisorBlocked, _) => {
-                tracing::warn!(run = %job.run, "the supervisor of a run is blocked; the run ends without it");
+                tracing::warn!(
+                    run = %job.run,
+                    "the supervisor of a run is blocked; the run ends without it"
+                );
                 Outcome::stopped()
             }
             (ProcessEnd::NotStarted(e), _) => not_started::outcome_from_start_error(program, &e),
-            (ProcessEnd::Unknown, _) => {
-                Outcome::failure("the exit code is not known: the supervisor of the process was killed, and it with it")
-            }
+            (ProcessEnd::Unknown, _) => Outcome::failure(
+                "the exit code is not known: the supervisor of the process was killed, and it \
+                 with it",
+            ),
             (ProcessEnd::Exited(status), Some(why)) => {
-                Outcome::stopped_with_cause(cause_from_stop_reason(why, job)).with_code(shell_exit_code(status))
+                Outcome::stopped_with_cause(cause_from_stop_reason(why, job))
+                    .with_code(shell_exit_code(status))
             }
-            // Neither the task's success codes nor cron's rule, which looks at the reason, may turn a suspension into a success.
+            // Neither the task's success codes nor cron's rule, which looks at the reason, may turn
+            // a suspension into a success.
             (ProcessEnd::Exited(status), None)
                 if status.code() == Some(SNOOZE_CODE)
                     && self.outside.results.path(job.token).join(SUSPENDED_FILE).exists() =>
             {
                 Outcome::snooze(SNOOZE_MS, "waits for a step").with_code(SNOOZE_CODE)
             }
-            (ProcessEnd::Exited(status), None) => {
-                outcome_from_status(status, &action.success_codes, &action.limits.unwrap_or_default())
-            }
+            (ProcessEnd::Exited(status), None) => outcome_from_status(
+                status,
+                &action.success_codes,
+                &action.limits.unwrap_or_default(),
+            ),
         };
         Outcome { usage: ended.usage, ..outcome }
     }
 
-    /// Runs the process under a supervisor until it ends. Returns `None` if the attempt was stopped while it waited for its turn to start.
+    /// Runs the process under a supervisor until it ends. Returns `None` if the attempt was stopped
+    /// while it waited for its turn to start.
     ///
     /// # Errors
     /// Fails if the process could not be started.
@@ -257,11 +291,18 @@ impl CommandExecutor {
             };
             let (launch, pipe) = launch()?;
             let record = self.outside.encode(job, "", StartTime::now(&self.clock));
-            let ended = match self.supervision.start(job, launch, &file, record, permit, requests > 1).await {
-                Ok(process) => monitor_process(&self.supervision, process, pipe, stop, output).await,
+            let ended = match self
+                .supervision
+                .start(job, launch, &file, record, permit, requests > 1)
+                .await
+            {
+                Ok(process) => {
+                    monitor_process(&self.supervision, process, pipe, stop, output).await
+                }
                 Err(e) => ProcessEnd::NotStarted(e).into(),
             };
-            // If the start request was lost, no process was started. So repeating the request is safe even for at-most-once runs.
+            // If the start request was lost, no process was started. So repeating the request is
+            // safe even for at-most-once runs.
             if ended.is_request_lost() && requests < START_REQUESTS_MAX {
                 requests += 1;
                 continue;
@@ -273,8 +314,8 @@ impl CommandExecutor {
         }
     }
 
-    /// Returns the process's context (user and working directory) and its standard input. If the context is not cached, looks it up on
-    /// another thread, because the lookup can block.
+    /// Returns the process's context (user and working directory) and its standard input. If the
+    /// context is not cached, looks it up on another thread, because the lookup can block.
     async fn prepare<'a>(
         &self,
         job: &Job,
@@ -295,8 +336,8 @@ impl CommandExecutor {
         Ok((place.ok_or("the worker stops")??, input))
     }
 
-    /// Builds the launch description of the process, and a pipe for reading its output. Stdout and stderr share this pipe, so that their
-    /// order is kept.
+    /// Builds the launch description of the process, and a pipe for reading its output. Stdout and
+    /// stderr share this pipe, so that their order is kept.
     fn build_launch(
         &self,
         job: &Job,
@@ -321,13 +362,16 @@ impl CommandExecutor {
             keep_processes: action.keep_processes,
             ..ProcessSpec::default()
         };
-        let launch =
-            ProcessLaunch { spec, stdin: (!input.is_empty()).then(|| input_file(input)).transpose()?, output: writer };
+        let launch = ProcessLaunch {
+            spec,
+            stdin: (!input.is_empty()).then(|| input_file(input)).transpose()?,
+            output: writer,
+        };
         Ok((launch, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))
     }
 
-    /// Returns the environment of a command. The task's variables override the worker's variables. The variables that identify the run,
-    /// such as `SCHED_RUN`, override both.
+    /// Returns the environment of a command. The task's variables override the worker's variables.
+    /// The variables that identify the run, such as `SCHED_RUN`, override both.
     fn environment(
         &self,
         job: &Job,
@@ -341,7 +385,8 @@ impl CommandExecutor {
             ("USER".into(), place.name.clone()),
             ("LOGNAME".into(), place.name.clone()),
         ];
-        // Set `LANG` only if the command has no PAM session. A PAM session takes `LANG` from the system's settings.
+        // Set `LANG` only if the command has no PAM session. A PAM session takes `LANG` from the
+        // system's settings.
         all.extend(place.login.is_none().then(|| ("LANG".into(), self.surroundings.lang.clone())));
         let owned = |(name, value): (String, String)| (name.into(), value.into());
         all.extend(trace_variable(job).map(owned));
@@ -350,7 +395,8 @@ impl CommandExecutor {
             let value = secrets::resolve_secret_ref(secret, &job.secrets)?;
             if value.contains(&0) {
                 return Err(format!(
-                    "secret {:?} has a zero byte, which no environment variable can contain; give it as input",
+                    "secret {:?} has a zero byte, which no environment variable can contain; \
+                     give it as input",
                     secret.name
                 ));
             }
@@ -364,8 +410,8 @@ impl CommandExecutor {
     }
 }
 
-/// Puts a command's standard input into an in-memory file. A pipe is not used, because the command would lose part of its input if the
-/// worker exited before the command had finished reading.
+/// Puts a command's standard input into an in-memory file. A pipe is not used, because the command
+/// would lose part of its input if the worker exited before the command had finished reading.
 fn input_file(bytes: &[u8]) -> io::Result<File> {
     let file = File::from(memfd_create("input", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
     file.write_all_at(bytes, 0)?;
@@ -387,16 +433,20 @@ pub(super) fn run_identity_env_vars(job: &Job) -> Vec<(String, String)> {
         identity.push(("SCHED_AFTER_SCHEDULED_AT".to_owned(), job.scheduled_at.to_string()));
     }
     identity.extend(job.worker.clone().map(|name| ("SCHED_WORKER".to_owned(), name)));
-    identity.extend(job.params.iter().map(|(name, value)| (format!("SCHED_PARAM_{name}"), value.clone())));
+    identity.extend(
+        job.params.iter().map(|(name, value)| (format!("SCHED_PARAM_{name}"), value.clone())),
+    );
     identity
 }
 
-/// Returns the variable `TRACEPARENT`, if the run belongs to a trace. If the task sets this variable itself, the task's value wins.
+/// Returns the variable `TRACEPARENT`, if the run belongs to a trace. If the task sets this
+/// variable itself, the task's value wins.
 pub(super) fn trace_variable(job: &Job) -> Option<(String, String)> {
     Some(("TRACEPARENT".to_owned(), job.trace?.to_string()))
 }
 
-/// Copies the output of a process and forwards stop requests to its supervisor, until the process has ended or is detached.
+/// Copies the output of a process and forwards stop requests to its supervisor, until the process
+/// has ended or is detached.
 async fn monitor_process(
     supervision: &SupervisorManager,
     mut process: SupervisedProcess,
@@ -421,8 +471,8 @@ async fn monitor_process(
         }
     }
     let ended = process.collect_outcome().await;
-    // Read the rest of the output. This cannot hang: the supervisor is the only writer, and closes the pipe before it reports that the
-    // process has ended.
+    // Read the rest of the output. This cannot hang: the supervisor is the only writer, and closes
+    // the pipe before it reports that the process has ended.
     if is_open && !matches!(ended.end, ProcessEnd::NotStarted(_) | ProcessEnd::SupervisorBlocked) {
         pump.await;
     }
@@ -448,9 +498,15 @@ async fn copy_output(mut pipe: pipe::Receiver, output: &mut OutputWriter) {
     }
 }
 
-fn outcome_from_status(status: ExitStatus, success_codes: &[i32], limits: &ProcessLimits) -> Outcome {
+fn outcome_from_status(
+    status: ExitStatus,
+    success_codes: &[i32],
+    limits: &ProcessLimits,
+) -> Outcome {
     let code = shell_exit_code(status);
-    let outcome = if let (Some(seconds), true) = (limits.cpu_s, status.signal() == Some(Signal::XCPU.as_raw())) {
+    let outcome = if let (Some(seconds), true) =
+        (limits.cpu_s, status.signal() == Some(Signal::XCPU.as_raw()))
+    {
         Outcome::failure(format!("used up its {seconds} s of processor time"))
     } else if let Some(signal) = status.signal() {
         Outcome::failure(format!("ended by signal {signal}"))
@@ -461,7 +517,11 @@ fn outcome_from_status(status: ExitStatus, success_codes: &[i32], limits: &Proce
 }
 
 /// Returns the outcome of a process or container that has exited.
-pub(super) fn outcome_from_exit_code(code: i32, out_of_memory: bool, success_codes: &[i32]) -> Outcome {
+pub(super) fn outcome_from_exit_code(
+    code: i32,
+    out_of_memory: bool,
+    success_codes: &[i32],
+) -> Outcome {
     let outcome = if success_codes.contains(&code) || (success_codes.is_empty() && code == 0) {
         Outcome::success()
     } else if code == SNOOZE_CODE {

@@ -1,14 +1,39 @@
 //! `container`: runs an image on this machine, through Docker or Podman.
 //!
-//! The container belongs to its engine, so it survives a restart of the worker. The restarted worker finds the container by its name and by
-//! the attempt's record ([`crate::detached`]). The container is created under a name that is unique for the attempt, started once, and
-//! removed when the cluster has recorded the attempt's end. A [supervisor](sched_supervisor::container) stops the container if the worker
-//! cannot do so.
+//! The container belongs to its engine, so it survives a restart of the worker. The restarted
+//! worker finds the container by its name and by the attempt's record ([`crate::detached`]). The
+//! container is created under a name that is unique for the attempt, started once, and removed when
+//! the cluster has recorded the attempt's end. A [supervisor](sched_supervisor::container) stops
+//! the container if the worker cannot do so.
 
 mod engine;
 mod log;
 mod registry;
 mod watch;
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::io::{self, ErrorKind};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
+use engine::{ContainerInfo, Engine, EngineError, State};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use sched_core::task::DeliveryGuarantee;
+use sched_core::text::{format_pairs, hex};
+use sched_proto::action::{ContainerAction, PullPolicy, Volume};
+use sched_supervisor::SupervisorCommand;
+use sha2::{Digest as _, Sha256};
+use tokio::sync::watch as values;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+use watch::ContainerSupervision;
 
 use super::command::{outcome_from_exit_code, run_identity_env_vars, trace_variable};
 use super::written::copy_log;
@@ -21,39 +46,19 @@ use crate::results::{FileUser, INPUTS_FOLDER, RESULT_FILE, format_token, path_va
 use crate::stop::{StopSignal, StopUrgency};
 use crate::supervisor_client::{NextAction, SupervisorManager, cause_from_stop_reason};
 use crate::wire::Job;
-use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
-use engine::{ContainerInfo, Engine, EngineError, State};
-use futures::FutureExt;
-use futures::future::BoxFuture;
-use sched_core::task::DeliveryGuarantee;
-use sched_core::text::{format_pairs, hex};
-use sched_proto::action::{ContainerAction, PullPolicy, Volume};
-use sched_supervisor::SupervisorCommand;
-use sha2::{Digest as _, Sha256};
-use std::collections::HashMap;
-use std::future::pending;
-use std::io::{self, ErrorKind};
-use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
-use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-use tokio::sync::watch as values;
-use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
-use watch::ContainerSupervision;
 
 /// Names of the two labels on each container. They hold the cluster's id and the attempt token.
 const LABELS: [&str; 2] = ["sched.cluster", "sched.attempt"];
-/// Size limits of a container's log, beyond which the engine deletes the oldest part. The engine adds about 75 bytes to each line.
+/// Size limits of a container's log, beyond which the engine deletes the oldest part. The engine
+/// adds about 75 bytes to each line.
 const LOG_OPTIONS: [(&str, &str); 2] = [("max-size", "20m"), ("max-file", "3")];
 /// Delay before the next try if the engine or the disk fails before the container has started.
 const ENGINE_FAILURE_RETRY_DELAY_MS: u64 = 10_000;
-/// Maximum number of tries to create and start a container. The worker tries again if the container engine does not respond to the start
-/// request.
+/// Maximum number of tries to create and start a container. The worker tries again if the container
+/// engine does not respond to the start request.
 const START_TRIES_MAX: usize = 3;
-/// How long a restarted worker waits for the engine to create and start a container that was requested before the restart.
+/// How long a restarted worker waits for the engine to create and start a container that was
+/// requested before the restart.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a restarted worker polls for the container that it adopts.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -78,7 +83,10 @@ impl ContainerExecutor {
     /// Removes an attempt's container, after the cluster has recorded the attempt's end.
     pub(crate) async fn remove(&self, record: &AttemptRecord) -> Result<(), String> {
         let engine = self.connect_engine().map_err(|e| e.to_string())?;
-        engine.remove(&container_name(&record.cluster, &record.job)).await.map_err(|e| e.to_string())
+        engine
+            .remove(&container_name(&record.cluster, &record.job))
+            .await
+            .map_err(|e| e.to_string())
     }
 
     /// Connects to the engine that the worker's owner has chosen.
@@ -91,20 +99,24 @@ impl ContainerExecutor {
                 sockets.retain(|socket| socket.exists());
                 if sockets.is_empty() {
                     return Err(EngineError::Absent(
-                        "this machine has no Docker or Podman; install one, or name its socket with --containers",
+                        "this machine has no Docker or Podman; install one, or name its socket \
+                         with --containers",
                     ));
                 }
-                let silent = || EngineError::Silent("neither Docker nor Podman accepts connections".to_owned());
+                let silent = || {
+                    EngineError::Silent("neither Docker nor Podman accepts connections".to_owned())
+                };
                 Engine::connect(&sockets.into_iter().find(answers).ok_or_else(silent)?)
             }
-            EngineChoice::None => {
-                Err(EngineError::Absent("this worker runs no containers; start it with --containers auto"))
-            }
+            EngineChoice::None => Err(EngineError::Absent(
+                "this worker runs no containers; start it with --containers auto",
+            )),
         }
     }
 
-    /// Waits until the container engine is reachable, so that a restarted worker can adopt a container. Failing at once would be wrong,
-    /// because the engine may be restarting too, and the container may already have run.
+    /// Waits until the container engine is reachable, so that a restarted worker can adopt a
+    /// container. Failing at once would be wrong, because the engine may be restarting too, and the
+    /// container may already have run.
     async fn wait_for_engine(&self, stop: &mut StopSignal) -> Result<Engine, Outcome> {
         loop {
             let problem = match self.connect_engine() {
@@ -143,14 +155,16 @@ impl ContainerExecutor {
             () = stop.requested() => return Outcome::stopped_before_start(stop),
         };
         match prepared {
-            Ok((record, body)) => self.supervise(&engine, &record, Some(body), action, stop, output).await,
+            Ok((record, body)) => {
+                self.supervise(&engine, &record, Some(body), action, stop, output).await
+            }
             Err(outcome) => outcome,
         }
     }
 
-    /// Starts the container that `body` describes, and waits for it to end. If `body` is `None`, adopts the container that an earlier
-    /// worker process started. The attempt's lease is renewed concurrently, because a single call to the engine can take longer than the
-    /// lease.
+    /// Starts the container that `body` describes, and waits for it to end. If `body` is `None`,
+    /// adopts the container that an earlier worker process started. The attempt's lease is renewed
+    /// concurrently, because a single call to the engine can take longer than the lease.
     async fn supervise(
         &self,
         engine: &Engine,
@@ -160,12 +174,20 @@ impl ContainerExecutor {
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        // Give the supervisor the container's name instead of its id, because the id changes if the container has to be created again.
+        // Give the supervisor the container's name instead of its id, because the id changes if the
+        // container has to be created again.
         let name = container_name(&record.cluster, &record.job);
-        let watch = ContainerSupervision::new(&self.outside, &self.supervision, record, &engine.socket, &name);
+        let watch = ContainerSupervision::new(
+            &self.outside,
+            &self.supervision,
+            record,
+            &engine.socket,
+            &name,
+        );
         let watch = watch.as_ref();
         let run = async {
-            // Whether this worker process or an earlier process has asked the engine to start the container.
+            // Whether this worker process or an earlier process has asked the engine to start the
+            // container.
             let was_asked = AtomicBool::new(body.is_none());
             let found = async {
                 match &body {
@@ -173,9 +195,9 @@ impl ContainerExecutor {
                     None => find_adopted_container(engine, &name, action, output).await,
                 }
             };
-            // After a restart, the worker has to search for the container that it adopts. Only a kill request interrupts this search. A
-            // terminate request waits until the search ends, so that the worker can report the real result if the container has already
-            // exited.
+            // After a restart, the worker has to search for the container that it adopts. Only a
+            // kill request interrupts this search. A terminate request waits until the search ends,
+            // so that the worker can report the real result if the container has already exited.
             let urgency = body.as_ref().map_or(StopUrgency::Kill, |_| StopUrgency::Terminate);
             let outcome = tokio::select! {
                 found = found => match found {
@@ -188,7 +210,8 @@ impl ContainerExecutor {
                     false => Outcome::stopped_before_start(stop),
                 },
             };
-            // Remove the container, because the engine may still be processing the start request. The removal makes that request fail.
+            // Remove the container, because the engine may still be processing the start request.
+            // The removal makes that request fail.
             if was_asked.load(Ordering::Relaxed)
                 && let Err(problem) = engine.remove(&name).await
             {
@@ -205,7 +228,8 @@ impl ContainerExecutor {
         }
     }
 
-    /// Pulls the image if necessary, writes the attempt's record to disk, and builds the request that creates the container.
+    /// Pulls the image if necessary, writes the attempt's record to disk, and builds the request
+    /// that creates the container.
     async fn prepare(
         &self,
         engine: &Engine,
@@ -220,7 +244,8 @@ impl ContainerExecutor {
             return Err(Outcome::snooze(ENGINE_FAILURE_RETRY_DELAY_MS, reason));
         }
         mount_result_and_inputs(&mut body, job, &self.outside.results.path(job.token));
-        let (outside, job, started) = (self.outside.clone(), job.clone(), StartTime::now(&self.clock));
+        let (outside, job, started) =
+            (self.outside.clone(), job.clone(), StartTime::now(&self.clock));
         let note = move || {
             outside.write_record(&job, &cluster, started)?;
             outside.record(job.token).ok_or(io::Error::from(ErrorKind::InvalidData))
@@ -234,7 +259,8 @@ impl ContainerExecutor {
         }
     }
 
-    /// Monitors a container and copies its output, until it exits or the worker leaves it running (detaches).
+    /// Monitors a container and copies its output, until it exits or the worker leaves it running
+    /// (detaches).
     async fn monitor(
         &self,
         engine: &Engine,
@@ -248,7 +274,11 @@ impl ContainerExecutor {
         let attended = copy_log(output, |mut copier| async move {
             let attended = if state == State::Running {
                 if let Some(Err(e)) = watch.map(ContainerSupervision::ensure_supervisor) {
-                    tracing::warn!(container = id, error = %e, "a container has no supervisor; trying again with the next heartbeat");
+                    tracing::warn!(
+                        container = id,
+                        error = %e,
+                        "a container has no supervisor; trying again with the next heartbeat"
+                    );
                 }
                 tokio::select! {
                     attended = self.wait_for_exit(engine, job, &id, stop) => attended?,
@@ -269,17 +299,23 @@ impl ContainerExecutor {
             watch.release().await;
         }
         let Some(State::Ended { code, out_of_memory }) = state else {
-            return if told { Outcome::stopped() } else { Outcome::failure("the container was removed while it ran") };
+            return if told {
+                Outcome::stopped()
+            } else {
+                Outcome::failure("the container was removed while it ran")
+            };
         };
         match self.outside.file(job.token).and_then(|file| file.stop_reason()) {
             _ if told => Outcome::stopped().with_code(code),
-            Some(why) => Outcome::stopped_with_cause(cause_from_stop_reason(why, job)).with_code(code),
+            Some(why) => {
+                Outcome::stopped_with_cause(cause_from_stop_reason(why, job)).with_code(code)
+            }
             None => outcome_from_exit_code(code, out_of_memory, &action.success_codes),
         }
     }
 
-    /// Stops a container. The reason is stored first, so that a restarted worker does not mistake the exit code for the container's own
-    /// result.
+    /// Stops a container. The reason is stored first, so that a restarted worker does not mistake
+    /// the exit code for the container's own result.
     async fn stop_container(&self, engine: &Engine, job: &Job, id: &str, order: SupervisorCommand) {
         if let (SupervisorCommand::Terminate(why) | SupervisorCommand::Kill(why), Some(file)) =
             (order, self.outside.file(job.token))
@@ -293,7 +329,8 @@ impl ContainerExecutor {
         }
     }
 
-    /// Waits for a container to exit, and forwards stop requests to it. Returns its final state, and whether it was asked to stop.
+    /// Waits for a container to exit, and forwards stop requests to it. Returns its final state,
+    /// and whether it was asked to stop.
     async fn wait_for_exit(
         &self,
         engine: &Engine,
@@ -322,7 +359,8 @@ impl ContainerExecutor {
     }
 }
 
-/// Creates the container that `body` describes, names it `name`, and starts it. Returns the container's id and state.
+/// Creates the container that `body` describes, names it `name`, and starts it. Returns the
+/// container's id and state.
 async fn start(
     engine: &Engine,
     name: &str,
@@ -342,8 +380,8 @@ async fn start(
         if has_started.map_err(|problem| Outcome::failure(problem.to_string()))? {
             return Ok((id, State::Running));
         }
-        // The engine did not confirm the start, so remove the container. If the engine is still processing the start request, the removal
-        // makes that request fail.
+        // The engine did not confirm the start, so remove the container. If the engine is still
+        // processing the start request, the removal makes that request fail.
         let removed = engine.remove(&id).await;
         removed.map_err(kill_failed_outcome)?;
         if job.delivery == DeliveryGuarantee::AtMostOnce {
@@ -356,8 +394,8 @@ async fn start(
     ))
 }
 
-/// Asks the engine to kill a container, and returns only after [`KILL_TIMEOUT`]. The caller drops this future as soon as the container
-/// exits. So if this function returns, the kill has failed.
+/// Asks the engine to kill a container, and returns only after [`KILL_TIMEOUT`]. The caller drops
+/// this future as soon as the container exits. So if this function returns, the kill has failed.
 async fn kill(engine: &Engine, id: &str) {
     let killed = async {
         engine.stop(id, Duration::ZERO).await;
@@ -366,11 +404,14 @@ async fn kill(engine: &Engine, id: &str) {
     let _ = timeout(KILL_TIMEOUT, killed).await;
 }
 
-/// Returns the paths at which to look for a container engine's socket, in the order in which to try them.
+/// Returns the paths at which to look for a container engine's socket, in the order in which to try
+/// them.
 pub(crate) fn default_engine_sockets() -> Vec<PathBuf> {
     let variable = |name: &str| std::env::var(name).ok();
-    let named = variable("DOCKER_HOST").and_then(|host| host.strip_prefix("unix://").map(PathBuf::from));
-    let of_user = variable("XDG_RUNTIME_DIR").map(|folder| PathBuf::from(folder).join("podman/podman.sock"));
+    let named =
+        variable("DOCKER_HOST").and_then(|host| host.strip_prefix("unix://").map(PathBuf::from));
+    let of_user =
+        variable("XDG_RUNTIME_DIR").map(|folder| PathBuf::from(folder).join("podman/podman.sock"));
     let usual = ROOT_ENGINE_SOCKETS.map(PathBuf::from);
     named.into_iter().chain(of_user).chain(usual).collect()
 }
@@ -383,12 +424,14 @@ fn container_name(cluster: &str, job: &Job) -> String {
 fn not_started_outcome(problem: EngineError) -> Outcome {
     match &problem {
         EngineError::Absent(_) | EngineError::Refused(_) => Outcome::failure(problem.to_string()),
-        EngineError::Silent(_) => Outcome::snooze(ENGINE_FAILURE_RETRY_DELAY_MS, problem.to_string()),
+        EngineError::Silent(_) => {
+            Outcome::snooze(ENGINE_FAILURE_RETRY_DELAY_MS, problem.to_string())
+        }
     }
 }
 
-/// Returns the outcome for a container that could not be killed. The attempt counts as lost, because the container may still be running
-/// when a later attempt starts.
+/// Returns the outcome for a container that could not be killed. The attempt counts as lost,
+/// because the container may still be running when a later attempt starts.
 fn kill_failed_outcome(why: impl std::fmt::Display) -> Outcome {
     Outcome::lost(format!("the container may still run, because it could not be killed: {why}"))
 }
@@ -398,13 +441,17 @@ async fn ensure_image(engine: &Engine, action: &ContainerAction) -> Result<(), O
     let is_needed = match action.pull() {
         PullPolicy::Always => true,
         PullPolicy::Never => false,
-        PullPolicy::Missing | PullPolicy::Unspecified => !engine.has_image(image).await.map_err(not_started_outcome)?,
+        PullPolicy::Missing | PullPolicy::Unspecified => {
+            !engine.has_image(image).await.map_err(not_started_outcome)?
+        }
     };
     if !is_needed {
         return Ok(());
     }
     let pulled = engine.pull(image).await;
-    pulled.map_err(|problem| Outcome::failure(format!("the image {image} cannot be pulled: {problem}")))
+    pulled.map_err(|problem| {
+        Outcome::failure(format!("the image {image} cannot be pulled: {problem}"))
+    })
 }
 
 /// Finds the container that was started before the worker was restarted.
@@ -417,9 +464,10 @@ async fn find_adopted_container(
     let give_up = Instant::now() + CREATE_TIMEOUT;
     let found = loop {
         match engine.inspect(name).await {
-            // The previous worker process may have requested the container just before exiting, so give the container engine time to start
-            // the container.
-            Ok(None | Some(ContainerInfo { state: State::Created, .. })) if Instant::now() < give_up => {}
+            // The previous worker process may have requested the container just before exiting, so
+            // give the container engine time to start the container.
+            Ok(None | Some(ContainerInfo { state: State::Created, .. }))
+                if Instant::now() < give_up => {}
             Ok(found) => break found,
             // The container engine may be restarting along with the worker, so try again.
             Err(_) => {}
@@ -428,15 +476,16 @@ async fn find_adopted_container(
     };
     match found {
         Some(found) if found.state != State::Created => {
-            // Read the secrets from the container's environment, to mask them in the output. The worker lost its own copy when it
-            // restarted.
+            // Read the secrets from the container's environment, to mask them in the output. The
+            // worker lost its own copy when it restarted.
             let values = found.env.iter().filter_map(|variable| {
                 let (name, value) = variable.split_once('=')?;
                 let prefix = &action.secret_env.get(name)?.prefix;
                 Some(value.strip_prefix(prefix).unwrap_or(value).as_bytes())
             });
             output.set_secret_mask(SecretRedactor::new(values));
-            // Delete the output stored so far, because the whole output is copied again from the container engine's log.
+            // Delete the output stored so far, because the whole output is copied again from the
+            // container engine's log.
             output.delete_previous_output().await;
             Ok((found.id, found.state))
         }
@@ -445,23 +494,34 @@ async fn find_adopted_container(
 }
 
 /// Builds the request body that asks the engine to create the container.
-fn build_create_body(job: &Job, action: &ContainerAction, cluster: &str) -> Result<ContainerCreateBody, String> {
+fn build_create_body(
+    job: &Job,
+    action: &ContainerAction,
+    cluster: &str,
+) -> Result<ContainerCreateBody, String> {
     let words = |words: &[String]| (!words.is_empty()).then(|| words.to_vec());
     let values = [cluster.to_owned(), format_token(job.token)];
     let labels = LABELS.map(str::to_owned).into_iter().zip(values).collect();
     let limits = action.limits.unwrap_or_default();
     let log_options = LOG_OPTIONS.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let log_config =
-        HostConfigLogConfig { typ: Some("json-file".to_owned()), config: Some(HashMap::from(log_options)) };
+    let log_config = HostConfigLogConfig {
+        typ: Some("json-file".to_owned()),
+        config: Some(HashMap::from(log_options)),
+    };
     let host_config = HostConfig {
         binds: Some(
-            action.volumes.iter().map(|volume| format_bind_mount(volume, &job.namespace)).collect::<Result<_, _>>()?,
+            action
+                .volumes
+                .iter()
+                .map(|volume| format_bind_mount(volume, &job.namespace))
+                .collect::<Result<_, _>>()?,
         ),
         memory: limits.memory_bytes.and_then(|bytes| i64::try_from(bytes).ok()),
         nano_cpus: limits.millicpus.map(|thousandths| i64::from(thousandths) * 1_000_000),
         network_mode: action.network.clone(),
         privileged: Some(action.privileged),
-        // Prevent processes in an unprivileged container from gaining privileges, for example through setuid programs.
+        // Prevent processes in an unprivileged container from gaining privileges, for example
+        // through setuid programs.
         security_opt: (!action.privileged).then(|| vec!["no-new-privileges".to_owned()]),
         log_config: Some(log_config),
         ..HostConfig::default()
@@ -479,11 +539,13 @@ fn build_create_body(job: &Job, action: &ContainerAction, cluster: &str) -> Resu
     })
 }
 
-/// Mounts the attempt's result file and inputs into a container. The result file has its own mount, so that the container can write to the
-/// file but not replace it.
+/// Mounts the attempt's result file and inputs into a container. The result file has its own mount,
+/// so that the container can write to the file but not replace it.
 fn mount_result_and_inputs(body: &mut ContainerCreateBody, job: &Job, folder: &Path) {
     // The mount option `z` lets the container access the mounted files under SELinux.
-    let bind = |name: &str, mode: &str| format!("{}:{RESULTS_MOUNT}/{name}:{mode},z", folder.join(name).display());
+    let bind = |name: &str, mode: &str| {
+        format!("{}:{RESULTS_MOUNT}/{name}:{mode},z", folder.join(name).display())
+    };
     let binds = body.host_config.get_or_insert_default().binds.get_or_insert_default();
     binds.push(bind(RESULT_FILE, "rw"));
     if !job.inputs.is_empty() {
@@ -494,27 +556,33 @@ fn mount_result_and_inputs(body: &mut ContainerCreateBody, job: &Job, folder: &P
     }
 }
 
-/// Formats a volume as `source:target[:ro]`. A missing path is an error, because the engine would create it. A named volume gets a suffix
-/// for its namespace, so that a task cannot mount the volumes of other namespaces.
+/// Formats a volume as `source:target[:ro]`. A missing path is an error, because the engine would
+/// create it. A named volume gets a suffix for its namespace, so that a task cannot mount the
+/// volumes of other namespaces.
 fn format_bind_mount(volume: &Volume, namespace: &str) -> Result<String, String> {
     if volume.is_path() && !Path::new(&volume.source).exists() {
         return Err(format!("{} does not exist on this worker", volume.source));
     }
     let mode = if volume.read_only { ":ro" } else { "" };
-    let suffix =
-        if volume.is_path() { String::new() } else { format!(".sched-{}", hex(&Sha256::digest(namespace)[..8])) };
+    let suffix = if volume.is_path() {
+        String::new()
+    } else {
+        format!(".sched-{}", hex(&Sha256::digest(namespace)[..8]))
+    };
     Ok(format!("{}{suffix}:{}{mode}", volume.source, volume.target))
 }
 
 fn environment(job: &Job, action: &ContainerAction) -> Result<Vec<String>, String> {
-    let is_own = |name: &String| action.env.contains_key(name) || action.secret_env.contains_key(name);
+    let is_own =
+        |name: &String| action.env.contains_key(name) || action.secret_env.contains_key(name);
     let trace = trace_variable(job).filter(|(name, _)| !is_own(name));
     let mut all: Vec<(String, String)> = trace.into_iter().chain(action.env.clone()).collect();
     for (name, secret) in &action.secret_env {
         let value = String::from_utf8(secrets::resolve_secret_ref(secret, &job.secrets)?);
         let value = value.ok().filter(|value| !value.contains('\0'));
-        let value =
-            value.ok_or_else(|| format!("secret {:?} is not a text, and a container gets only texts", secret.name))?;
+        let value = value.ok_or_else(|| {
+            format!("secret {:?} is not a text, and a container gets only texts", secret.name)
+        })?;
         all.push((name.clone(), value));
     }
     all.extend(run_identity_env_vars(job));

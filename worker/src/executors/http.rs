@@ -1,10 +1,26 @@
-//! The action `http`: sends one request. The response's status decides whether the run succeeds. A task can also set conditions on the
-//! response's headers and body.
+//! The action `http`: sends one request. The response's status decides whether the run succeeds. A
+//! task can also set conditions on the response's headers and body.
 //!
-//! Redirects are not followed. Following a redirect would silently turn a POST into a GET, and would send headers meant for one host to
-//! another host.
+//! Redirects are not followed. Following a redirect would silently turn a POST into a GET, and
+//! would send headers meant for one host to another host.
 //!
-//! Failure reasons show at most the host of a URL, because the rest, including the path, may contain secrets.
+//! Failure reasons show at most the host of a URL, because the rest, including the path, may
+//! contain secrets.
+
+use std::io::{self, Read};
+use std::time::Duration;
+
+use flate2::read::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
+use reqwest::header::{
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, HeaderMap, HeaderName,
+    HeaderValue, LOCATION, RETRY_AFTER,
+};
+use reqwest::{Client, Method, Request, Response, StatusCode, Url};
+use sched_core::Timestamp;
+use sched_core::text::format_error_chain;
+use sched_proto::action::{Header, HttpAction};
+use sched_proto::pattern::compile_pattern;
+use tokio::sync::watch;
 
 use super::{Outcome, egress_client, format_timeout, on_behalf_of, secrets};
 use crate::WorkerClock;
@@ -12,21 +28,9 @@ use crate::offload::NamespaceThreads;
 use crate::output::OutputWriter;
 use crate::stop::StopSignal;
 use crate::wire::Job;
-use flate2::read::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
-use reqwest::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, LOCATION,
-    RETRY_AFTER,
-};
-use reqwest::{Client, Method, Request, Response, StatusCode, Url};
-use sched_core::Timestamp;
-use sched_core::text::format_error_chain;
-use sched_proto::action::{Header, HttpAction};
-use sched_proto::pattern::compile_pattern;
-use std::io::{self, Read};
-use std::time::Duration;
-use tokio::sync::watch;
 
-/// Header that identifies the run. All attempts send the same value, so that the server can detect a repeated request.
+/// Header that identifies the run. All attempts send the same value, so that the server can detect
+/// a repeated request.
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// The idempotency key includes this many characters from the start of the cluster's id.
 const CLUSTER_ID_PREFIX_CHARS: usize = 8;
@@ -36,13 +40,14 @@ const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const BODY_BYTES_MAX: usize = 1024 * 1024;
 /// Default request timeout, used if the task does not set a timeout.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
-/// Longest delay that `Retry-After` can ask for, so that a server's mistake cannot postpone the run for ever.
+/// Longest delay that `Retry-After` can ask for, so that a server's mistake cannot postpone the run
+/// for ever.
 const RETRY_AFTER_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// Delay if `Retry-After` is zero or names a time in the past.
 const RETRY_AFTER_MS_DEFAULT: u64 = 10 * 1000;
 
-/// Dedicated threads for processing HTTP responses. They are needed because matching a large regular expression can take minutes, and
-/// decompressing can take seconds.
+/// Dedicated threads for processing HTTP responses. They are needed because matching a large
+/// regular expression can take minutes, and decompressing can take seconds.
 static RESPONSE_THREADS: NamespaceThreads = NamespaceThreads::new(1);
 
 /// Sends requests.
@@ -58,8 +63,9 @@ impl HttpExecutor {
         Self { clock, cluster }
     }
 
-    /// Returns the idempotency key of a run. The key includes the cluster's id, because a cluster restored from a backup reuses the run
-    /// numbers that were issued after that backup. Without the id, a server would ignore the new runs as repeats.
+    /// Returns the idempotency key of a run. The key includes the cluster's id, because a cluster
+    /// restored from a backup reuses the run numbers that were issued after that backup. Without
+    /// the id, a server would ignore the new runs as repeats.
     fn idempotency_key(&self, job: &Job) -> String {
         let cluster = self.cluster.borrow();
         match cluster.get(..CLUSTER_ID_PREFIX_CHARS).unwrap_or(cluster.as_str()) {
@@ -76,11 +82,14 @@ impl HttpExecutor {
         output: &mut OutputWriter,
     ) -> Outcome {
         let limit = action.timeout_ms.map_or(TIMEOUT_DEFAULT, Duration::from_millis);
-        let exchange = on_behalf_of(&job.namespace, self.send_request_and_read_response(job, action, output));
+        let exchange =
+            on_behalf_of(&job.namespace, self.send_request_and_read_response(job, action, output));
         tokio::select! {
             done = tokio::time::timeout(limit, exchange) => match done {
                 Ok(outcome) => outcome.unwrap_or_else(Outcome::failure),
-                Err(_) => Outcome::failure(format!("no full answer within {}", format_timeout(limit))),
+                Err(_) => Outcome::failure(
+                    format!("no full answer within {}", format_timeout(limit))
+                ),
             },
             () = stop.requested() => Outcome::stopped(),
         }
@@ -92,29 +101,36 @@ impl HttpExecutor {
         action: &HttpAction,
         output: &mut OutputWriter,
     ) -> Result<Outcome, String> {
-        let url = Url::parse(&action.url).map_err(|e| format!("the task's URL is not an address: {e}"))?;
+        let url = Url::parse(&action.url)
+            .map_err(|e| format!("the task's URL is not an address: {e}"))?;
         let client = egress_client(&job.rules, &url).await?;
         let request = build_request(&client, url, job, action, &self.idempotency_key(job))?;
         let host = format_host_and_port(request.url());
-        let mut response =
-            client.execute(request).await.map_err(|e| format!("{host}: {}", format_error_chain(&e.without_url())))?;
+        let mut response = client
+            .execute(request)
+            .await
+            .map_err(|e| format!("{host}: {}", format_error_chain(&e.without_url())))?;
         let status = response.status();
         let now = self.clock.wall_clock_time();
         let outcome = outcome_from_response(job, &response, &action.success_statuses, now);
         output.keep_head_for_report();
         let has_expectations = action.expect.is_some() || !action.expect_headers.is_empty();
-        let body = read_body(job, &mut response, output, action.expect.is_some() || action.keep_result).await;
+        let body =
+            read_body(job, &mut response, output, action.expect.is_some() || action.keep_result)
+                .await;
         let outcome = match body {
             // If the status already means failure or snooze, problems with the body do not matter.
             _ if outcome.verdict != Outcome::success().verdict => outcome,
             Err(problem) => Outcome::failure(problem),
             Ok(body) if has_expectations => {
-                // Mask secrets in the response headers before matching the task's patterns against the headers. Without masking, a task
-                // could use its patterns to guess a secret that the server echoes.
+                // Mask secrets in the response headers before matching the task's patterns against
+                // the headers. Without masking, a task could use its patterns to guess a secret
+                // that the server echoes.
                 let mask = |(name, value): (&HeaderName, &HeaderValue)| {
                     (name.clone(), output.redact(value.as_bytes().to_vec()))
                 };
-                let (action, headers) = (action.clone(), Vec::from_iter(response.headers().iter().map(mask)));
+                let (action, headers) =
+                    (action.clone(), Vec::from_iter(response.headers().iter().map(mask)));
                 let judge = move || match check_expectations(&action, &headers, &body) {
                     Ok(()) => success(&action, body),
                     Err(problem) => Outcome::failure(format!("answered {status}, but {problem}")),
@@ -138,14 +154,25 @@ fn format_host_and_port(url: &Url) -> String {
     url.port().map_or_else(|| name.to_owned(), |port| format!("{name}:{port}"))
 }
 
-fn build_request(client: &Client, url: Url, job: &Job, action: &HttpAction, identity: &str) -> Result<Request, String> {
+fn build_request(
+    client: &Client,
+    url: Url,
+    job: &Job,
+    action: &HttpAction,
+    identity: &str,
+) -> Result<Request, String> {
     let method = &action.method;
-    let method = Method::from_bytes(method.as_bytes()).map_err(|_| format!("{method:?} is not an HTTP method"))?;
+    let method = Method::from_bytes(method.as_bytes())
+        .map_err(|_| format!("{method:?} is not an HTTP method"))?;
     if !matches!(url.scheme(), "http" | "https") {
-        return Err(format!("the task's URL begins with {}:, not with http: or https:", url.scheme()));
+        return Err(format!(
+            "the task's URL begins with {}:, not with http: or https:",
+            url.scheme()
+        ));
     }
     // The builder turns a user name and password in the URL into an `Authorization` header.
-    let mut request = client.request(method, url).build().map_err(|e| format_error_chain(&e.without_url()))?;
+    let mut request =
+        client.request(method, url).build().map_err(|e| format_error_chain(&e.without_url()))?;
     let identity = HeaderValue::try_from(identity).map_err(|e| e.to_string())?;
     request.headers_mut().insert(IDEMPOTENCY_KEY, identity);
     if let Some(trace) = job.trace {
@@ -154,30 +181,38 @@ fn build_request(client: &Client, url: Url, job: &Job, action: &HttpAction, iden
     }
     // Without this header, the server may choose an encoding that cannot be decoded here.
     request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
-    let plain = action.headers.iter().map(|header| (&header.name, header.value.clone().into_bytes()));
+    let plain =
+        action.headers.iter().map(|header| (&header.name, header.value.clone().into_bytes()));
     let mut headers: Vec<(&String, Vec<u8>)> = plain.collect();
     for (name, secret) in &action.secret_headers {
         headers.push((name, secrets::resolve_secret_ref(secret, &job.secrets)?));
     }
     let mut own = Vec::new();
     for (name, value) in headers {
-        let name = HeaderName::try_from(name).map_err(|_| format!("{name:?} is not the name of a header"))?;
+        let name = HeaderName::try_from(name)
+            .map_err(|_| format!("{name:?} is not the name of a header"))?;
         let value = HeaderValue::try_from(value);
         let mut value = value.map_err(|_| {
-            format!("the value of header {name} is not allowed: it must be one line, without control characters")
+            format!(
+                "the value of header {name} is not allowed: it must be one line, without control \
+                 characters"
+            )
         })?;
         // Mark the value as sensitive, so that it does not appear in debug output.
         value.set_sensitive(true);
         // The task's headers replace the default headers that were set above.
-        if [IDEMPOTENCY_KEY, AUTHORIZATION, ACCEPT_ENCODING, TRACEPARENT].contains(&name) && !own.contains(&name) {
+        if [IDEMPOTENCY_KEY, AUTHORIZATION, ACCEPT_ENCODING, TRACEPARENT].contains(&name)
+            && !own.contains(&name)
+        {
             request.headers_mut().remove(&name);
             own.push(name.clone());
         }
         request.headers_mut().append(name, value);
     }
     if let Some(secret) = &action.secret_input {
-        // The request body is a secret. Ignore the task's `Content-Length` header, because too small a length would truncate the secret. If
-        // the server echoed the truncated secret, masking would not recognize it.
+        // The request body is a secret. Ignore the task's `Content-Length` header, because too
+        // small a length would truncate the secret. If the server echoed the truncated secret,
+        // masking would not recognize it.
         request.headers_mut().remove(CONTENT_LENGTH);
         *request.body_mut() = Some(secrets::resolve_secret_ref(secret, &job.secrets)?.into());
     } else if !action.body.is_empty() {
@@ -189,7 +224,12 @@ fn build_request(client: &Client, url: Url, job: &Job, action: &HttpAction, iden
     Ok(request)
 }
 
-fn outcome_from_response(job: &Job, response: &Response, success: &[u32], now: Timestamp) -> Outcome {
+fn outcome_from_response(
+    job: &Job,
+    response: &Response,
+    success: &[u32],
+    now: Timestamp,
+) -> Outcome {
     let (status, headers) = (response.status(), response.headers());
     let succeeded = match success {
         [] => status.is_success(),
@@ -205,14 +245,15 @@ fn outcome_from_response(job: &Job, response: &Response, success: &[u32], now: T
         Some(target) => {
             let target = target.to_str().ok().and_then(|target| Url::parse(target).ok());
             let place = match target {
-                // Hide the redirect target if the task has secrets. The URL parser normalizes host names, so masking could miss a secret in
-                // the host.
+                // Hide the redirect target if the task has secrets. The URL parser normalizes host
+                // names, so masking could miss a secret in the host.
                 Some(_) if has_secrets(job) => "another address".to_owned(),
                 Some(target) => format!("{}://{}", target.scheme(), format_host_and_port(&target)),
                 None => "another path".to_owned(),
             };
             Outcome::failure(format!(
-                "answered {status}, to {place}; redirects are not followed: `curl -I` shows the address to use instead"
+                "answered {status}, to {place}; redirects are not followed: `curl -I` shows the \
+                 address to use instead"
             ))
         }
         None => Outcome::failure(format!("answered {status}")),
@@ -223,8 +264,13 @@ fn has_secrets(job: &Job) -> bool {
     job.secrets.values().next().is_some()
 }
 
-/// Checks a response's headers and body against the task's conditions. This blocks the calling thread.
-fn check_expectations(action: &HttpAction, headers: &[(HeaderName, Vec<u8>)], body: &[u8]) -> Result<(), String> {
+/// Checks a response's headers and body against the task's conditions. This blocks the calling
+/// thread.
+fn check_expectations(
+    action: &HttpAction,
+    headers: &[(HeaderName, Vec<u8>)],
+    body: &[u8],
+) -> Result<(), String> {
     for Header { name, value: pattern } in &action.expect_headers {
         let regex = compile_pattern(pattern)?;
         let named = headers.iter().filter(|(found, _)| found.as_str().eq_ignore_ascii_case(name));
@@ -243,14 +289,16 @@ fn check_expectations(action: &HttpAction, headers: &[(HeaderName, Vec<u8>)], bo
     }
 }
 
-/// Returns the delay that an overloaded server requests with `Retry-After`, in milliseconds. The delay is capped at one day.
+/// Returns the delay that an overloaded server requests with `Retry-After`, in milliseconds. The
+/// delay is capped at one day.
 pub fn requested_delay_ms(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Option<u64> {
-    let is_overloaded = matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
+    let is_overloaded =
+        matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
     retry_after_ms(headers.get(RETRY_AFTER).filter(|_| is_overloaded)?.to_str().ok()?, now)
 }
 
-/// Parses `Retry-After`, in seconds or as a date. A delay of zero becomes the default delay, because an overloaded server should not get an
-/// immediate retry.
+/// Parses `Retry-After`, in seconds or as a date. A delay of zero becomes the default delay,
+/// because an overloaded server should not get an immediate retry.
 fn retry_after_ms(value: &str, now: Timestamp) -> Option<u64> {
     let value = value.trim();
     let ms = match value.parse::<u64>() {
@@ -267,12 +315,14 @@ fn parse_http_date(text: &str) -> Option<Timestamp> {
         let civil = jiff::civil::DateTime::strptime(format, text).ok()?;
         Some(civil.to_zoned(jiff::tz::TimeZone::UTC).ok()?.timestamp())
     };
-    let at = today().or_else(|| former("%A, %d-%b-%y %H:%M:%S GMT")).or_else(|| former("%a %b %e %H:%M:%S %Y"))?;
+    let at = today()
+        .or_else(|| former("%A, %d-%b-%y %H:%M:%S GMT"))
+        .or_else(|| former("%a %b %e %H:%M:%S %Y"))?;
     Some(Timestamp::from_millis(at.as_millisecond()))
 }
 
-/// Reads the response body up to the size limit, decompresses it, masks secrets, and writes it to the run's output. If `keep` is set, also
-/// returns the body.
+/// Reads the response body up to the size limit, decompresses it, masks secrets, and writes it to
+/// the run's output. If `keep` is set, also returns the body.
 async fn read_body(
     job: &Job,
     response: &mut Response,
@@ -287,10 +337,13 @@ async fn read_body(
         return if keep { Err(note.to_owned()) } else { Ok(Vec::new()) };
     }
     let (mut room, mut kept) = (BODY_BYTES_MAX, Vec::new());
-    // Do not stream the body to the output if the task has secrets. Masking holds back bytes that match the start of a secret. An attacker
-    // could have the server echo a guess, and see from the delay in the live output that the guess is right.
+    // Do not stream the body to the output if the task has secrets. Masking holds back bytes that
+    // match the start of a secret. An attacker could have the server echo a guess, and see from the
+    // delay in the live output that the guess is right.
     let is_streamed = encoding.is_none() && !has_secrets(job);
-    let broke_off = |e: reqwest::Error| format!("the answer broke off: {}", format_error_chain(&e.without_url()));
+    let broke_off = |e: reqwest::Error| {
+        format!("the answer broke off: {}", format_error_chain(&e.without_url()))
+    };
     while room > 0
         && let Some(chunk) = response.chunk().await.map_err(broke_off)?
     {
@@ -314,7 +367,8 @@ async fn read_body(
     let text = output.redact(text);
     output.write_masked(&text).await;
     match problem {
-        // Ignore a decompression error if the body was cut off at the size limit, because the error is then expected.
+        // Ignore a decompression error if the body was cut off at the size limit, because the error
+        // is then expected.
         Some(problem) if room > 0 => Err(format!("the answer cannot be decompressed: {problem}")),
         _ => Ok(text),
     }
@@ -336,13 +390,15 @@ impl Encoding {
         }
     }
 
-    /// Decompresses a body up to the size limit. Returns the bytes, and the error that stopped the decoder, if any.
+    /// Decompresses a body up to the size limit. Returns the bytes, and the error that stopped the
+    /// decoder, if any.
     fn decode(self, body: &[u8]) -> (Vec<u8>, Option<io::Error>) {
         let decoder: Box<dyn Read + '_> = match (self, body.first()) {
             // The body is empty, for example in the response to `HEAD`.
             (_, None) => Box::new(io::empty()),
             (Self::Gzip, _) => Box::new(MultiGzDecoder::new(body)),
-            // Some servers send `deflate` data without the zlib header. Detect that header by its first byte, whose low four bits are 8.
+            // Some servers send `deflate` data without the zlib header. Detect that header by its
+            // first byte, whose low four bits are 8.
             (Self::Deflate, Some(first)) if first & 0x0f == 8 => Box::new(ZlibDecoder::new(body)),
             (Self::Deflate, _) => Box::new(DeflateDecoder::new(body)),
         };

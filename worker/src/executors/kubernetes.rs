@@ -1,45 +1,51 @@
 //! The action `kubernetes`: runs a Kubernetes Job and waits for it to end.
 //!
-//! The Job runs in the Kubernetes cluster, not on this worker. The Job's name identifies the run and the try. A worker that takes over the
-//! run can therefore reattach to the previous worker's Job, and nothing starts twice. For this reason, a worker that is stopped or loses
-//! contact with the leader leaves the Job running. This applies to both at-least-once and at-most-once runs. The worker keeps no local
-//! record of the Job.
+//! The Job runs in the Kubernetes cluster, not on this worker. The Job's name identifies the run
+//! and the try. A worker that takes over the run can therefore reattach to the previous worker's
+//! Job, and nothing starts twice. For this reason, a worker that is stopped or loses contact with
+//! the leader leaves the Job running. This applies to both at-least-once and at-most-once runs. The
+//! worker keeps no local record of the Job.
 
 pub(super) mod api;
 mod log;
 mod pod;
 mod template;
 
-use super::written::LogCopier;
-use super::{Outcome, format_timeout, wait_for_cluster_id};
-use crate::config::OwnerRules;
-use crate::stop::{StopCause, StopSignal};
-use crate::wire::Job;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use api::{Api, ApiError};
 use pod::WaitReason;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::{AttemptToken, RunId};
 use sched_proto::action::KubernetesAction;
 use serde_json::Value;
-use std::collections::BTreeMap;
-use std::time::Duration;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, sleep};
 
+use super::written::LogCopier;
+use super::{Outcome, format_timeout, wait_for_cluster_id};
+use crate::config::OwnerRules;
+use crate::stop::{StopCause, StopSignal};
+use crate::wire::Job;
+
 /// How often to poll a Job.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the run is postponed if Kubernetes does not respond to the request that creates the Job. The next attempt reattaches to the Job
-/// if it exists.
+/// How long the run is postponed if Kubernetes does not respond to the request that creates the
+/// Job. The next attempt reattaches to the Job if it exists.
 const API_TIMEOUT_RETRY_DELAY_MS: u64 = 10_000;
-/// How long to keep retrying the request that creates a Job. Kubernetes keeps an ended Job for longer than this, so a late retry finds the
-/// name taken and cannot run the Job a second time.
+/// How long to keep retrying the request that creates a Job. Kubernetes keeps an ended Job for
+/// longer than this, so a late retry finds the name taken and cannot run the Job a second time.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum number of tries to fetch the pod of an ended Job. The pod is needed for the exit code and the last part of the output.
+/// Maximum number of tries to fetch the pod of an ended Job. The pod is needed for the exit code
+/// and the last part of the output.
 const POD_LOOKUP_TRIES: usize = 5;
-/// How long to wait for the pods of a deleted Job to terminate. For comparison, a pod's default grace period is 30 s.
+/// How long to wait for the pods of a deleted Job to terminate. For comparison, a pod's default
+/// grace period is 30 s.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The attempts that are waiting for their pods to start. Each value holds the id of the attempt's run, and the reason for the wait.
+/// The attempts that are waiting for their pods to start. Each value holds the id of the attempt's
+/// run, and the reason for the wait.
 pub(crate) type PodWaitReasons = BTreeMap<AttemptToken, (RunId, String)>;
 
 /// Why the wait for a Job has ended.
@@ -66,8 +72,8 @@ impl KubernetesExecutor {
         Self { rules, cluster, client: OnceCell::new(), waits: watch::Sender::default() }
     }
 
-    /// Returns a channel with the reasons why attempts are waiting for their pods. The worker reports each reason as that attempt's
-    /// progress.
+    /// Returns a channel with the reasons why attempts are waiting for their pods. The worker
+    /// reports each reason as that attempt's progress.
     pub(crate) fn watch_wait_reasons(&self) -> watch::Receiver<PodWaitReasons> {
         self.waits.subscribe()
     }
@@ -96,9 +102,14 @@ impl KubernetesExecutor {
         self.waits.send_if_modified(|waits| waits.remove(&job.token).is_some());
         let ended = match followed {
             None => return self.handle_stop(job, &template, stop).await,
-            Some(JobEnd::Deleted) => return Outcome::failure(format!("the Job {name} was deleted while it ran")),
-            // Delete the Job. Otherwise its pod could still start, and run at the same time as the next try.
-            Some(JobEnd::Stuck(reason)) => return delete(&api, &name, Outcome::failure(reason)).await,
+            Some(JobEnd::Deleted) => {
+                return Outcome::failure(format!("the Job {name} was deleted while it ran"));
+            }
+            // Delete the Job. Otherwise its pod could still start, and run at the same time as the
+            // next try.
+            Some(JobEnd::Stuck(reason)) => {
+                return delete(&api, &name, Outcome::failure(reason)).await;
+            }
             Some(JobEnd::Ended(condition)) => condition,
         };
         let pod = last_pod(&api, &name).await;
@@ -108,40 +119,55 @@ impl KubernetesExecutor {
         outcome_from_job_end(&ended, &pod, job)
     }
 
-    /// Returns an API client for the Job's Kubernetes namespace. Fails if the worker's owner does not allow that namespace.
+    /// Returns an API client for the Job's Kubernetes namespace. Fails if the worker's owner does
+    /// not allow that namespace.
     async fn api_for_job_namespace(&self, template: &Value) -> Result<Api, String> {
-        let named = template["metadata"]["namespace"].as_str().or(self.rules.sole_kubernetes_namespace());
-        // If the worker's owner has not allowed any Kubernetes namespace, fail without connecting to Kubernetes.
-        if self.rules.kubernetes.as_ref().is_some_and(|names| names.names().is_some_and(|names| names.is_empty())) {
+        let named =
+            template["metadata"]["namespace"].as_str().or(self.rules.sole_kubernetes_namespace());
+        // If the worker's owner has not allowed any Kubernetes namespace, fail without connecting
+        // to Kubernetes.
+        if self
+            .rules
+            .kubernetes
+            .as_ref()
+            .is_some_and(|names| names.names().is_some_and(|names| names.is_empty()))
+        {
             return Err("this worker runs no Jobs; start it with --kubernetes NAMESPACE".to_owned());
         }
         let client = self.client.get_or_try_init(api::connect).await?;
         let namespace = named.unwrap_or(client.default_namespace()).to_owned();
         if !self.rules.allows_jobs_in(&namespace) {
             return Err(format!(
-                "the owner of this worker does not allow Jobs in the namespace {namespace:?} of Kubernetes (--kubernetes)"
+                "the owner of this worker does not allow Jobs in the namespace {namespace:?} of \
+                 Kubernetes (--kubernetes)"
             ));
         }
         Ok(Api { client: client.clone(), namespace })
     }
 
     /// Finds the Job of this try, or creates it.
-    async fn find_or_create_job(&self, job: &Job, template: &Value) -> Result<(Api, String), Outcome> {
+    async fn find_or_create_job(
+        &self,
+        job: &Job,
+        template: &Value,
+    ) -> Result<(Api, String), Outcome> {
         let api = self.api_for_job_namespace(template).await.map_err(Outcome::failure)?;
         let cluster = wait_for_cluster_id(&self.cluster).await?;
         let name = template::job_name(&cluster, job);
         let wanted = template::build_job(&cluster, job, template);
         let give_up = Instant::now() + CREATE_TIMEOUT;
         let found = loop {
-            // If the attempt is only allowed to reattach, look up the Job but never create it. Even if the Job is missing, it may already
-            // have run and been deleted.
-            let answer = if job.reattach_only { api.job(&name).await } else { api.create(&wanted).await };
+            // If the attempt is only allowed to reattach, look up the Job but never create it. Even
+            // if the Job is missing, it may already have run and been deleted.
+            let answer =
+                if job.reattach_only { api.job(&name).await } else { api.create(&wanted).await };
             let answer = match answer {
                 Err(ApiError::Exists) => api.job(&name).await,
                 answer => answer,
             };
             match answer {
-                // A Job with this name is being deleted. Try again, because the name will soon be free.
+                // A Job with this name is being deleted. Try again, because the name will soon be
+                // free.
                 Ok(found) if found["metadata"]["deletionTimestamp"].is_string() => {
                     if Instant::now() >= give_up {
                         let reason = format!("an earlier Job {name} is still being deleted");
@@ -154,7 +180,9 @@ impl KubernetesExecutor {
                         "the Job {name} of an earlier attempt is not there"
                     )));
                 }
-                Err(problem @ ApiError::Refused(_)) => return Err(Outcome::failure(problem.describe())),
+                Err(problem @ ApiError::Refused(_)) => {
+                    return Err(Outcome::failure(problem.describe()));
+                }
                 Err(problem) if Instant::now() >= give_up => {
                     return Err(Outcome::snooze(API_TIMEOUT_RETRY_DELAY_MS, problem.describe()));
                 }
@@ -163,13 +191,18 @@ impl KubernetesExecutor {
             sleep(POLL_INTERVAL).await;
         };
         if !template::labels_match(&cluster, job, &found) {
-            return Err(Outcome::failure(format!("there is another Job with the name {name}; delete it")));
+            return Err(Outcome::failure(format!(
+                "there is another Job with the name {name}; delete it"
+            )));
         }
-        if job.delivery == DeliveryGuarantee::AtMostOnce && found["spec"]["podReplacementPolicy"] != "Failed" {
-            // Delete the Job, because without `podReplacementPolicy` Kubernetes could start a second pod. Ignore a failed deletion, because
-            // the run fails either way.
+        if job.delivery == DeliveryGuarantee::AtMostOnce
+            && found["spec"]["podReplacementPolicy"] != "Failed"
+        {
+            // Delete the Job, because without `podReplacementPolicy` Kubernetes could start a
+            // second pod. Ignore a failed deletion, because the run fails either way.
             let _ = api.delete(&name).await;
-            let reason = "this release of Kubernetes starts a deleted pod again, so it cannot run tasks at most once; use 1.29 or later";
+            let reason = "this release of Kubernetes starts a deleted pod again, so it cannot \
+                          run tasks at most once; use 1.29 or later";
             return Err(Outcome::failure(reason));
         }
         Ok((api, name))
@@ -197,7 +230,11 @@ impl KubernetesExecutor {
                 Err(ApiError::Missing) => return JobEnd::Deleted,
                 Err(problem) if !is_failing => {
                     let error = problem.describe();
-                    tracing::warn!(job = name, %error, "the state of a Job cannot be read; trying again");
+                    tracing::warn!(
+                        job = name,
+                        %error,
+                        "the state of a Job cannot be read; trying again"
+                    );
                     Value::Null
                 }
                 found => found.unwrap_or_default(),
@@ -205,7 +242,8 @@ impl KubernetesExecutor {
             is_failing = found.is_null();
             let mut conditions = found["status"]["conditions"].as_array().into_iter().flatten();
             let is_end = |condition: &&Value| {
-                condition["status"] == "True" && (condition["type"] == "Complete" || condition["type"] == "Failed")
+                condition["status"] == "True"
+                    && (condition["type"] == "Complete" || condition["type"] == "Failed")
             };
             if let Some(end) = conditions.find(is_end) {
                 return JobEnd::Ended(end.clone());
@@ -215,21 +253,25 @@ impl KubernetesExecutor {
             {
                 let wait = WaitReason::for_job(api, &found, pod.as_ref()).await;
                 self.report_wait_reason(job, wait.as_ref());
-                // The timeout depends on why the pod is waiting. Restart the timer if a new reason has a different timeout.
+                // The timeout depends on why the pod is waiting. Restart the timer if a new reason
+                // has a different timeout.
                 let timeout = wait.as_ref().map(WaitReason::timeout);
                 since = since.filter(|(before, _)| Some(*before) == timeout);
                 if let Some((wait, timeout)) = wait.zip(timeout)
                     && since.get_or_insert((timeout, Instant::now())).1.elapsed() >= timeout
                 {
                     let (time, reason) = (format_timeout(timeout), wait.reason());
-                    return JobEnd::Stuck(format!("the pod has not started within {time}: {reason}"));
+                    return JobEnd::Stuck(format!(
+                        "the pod has not started within {time}: {reason}"
+                    ));
                 }
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Publishes why an attempt's pod has not started. Publishes nothing if the pod starts normally.
+    /// Publishes why an attempt's pod has not started. Publishes nothing if the pod starts
+    /// normally.
     fn report_wait_reason(&self, job: &Job, wait: Option<&WaitReason>) {
         self.waits.send_if_modified(|waits| {
             let text = match wait {
@@ -247,15 +289,17 @@ impl KubernetesExecutor {
 async fn delete(api: &Api, name: &str, outcome: Outcome) -> Outcome {
     let give_up = Instant::now() + DELETE_TIMEOUT;
     loop {
-        // Repeat the deletion until Kubernetes reports that the Job does not exist, because a request to create the Job may still be in
-        // flight.
+        // Repeat the deletion until Kubernetes reports that the Job does not exist, because a
+        // request to create the Job may still be in flight.
         let problem = match api.delete(name).await {
             Err(ApiError::Missing) => return outcome,
             Ok(()) => "its pods do not end".to_owned(),
             Err(problem) => problem.describe(),
         };
         if Instant::now() >= give_up {
-            return Outcome::permanently_unknown(format!("the Job {name} may still run: {problem}"));
+            return Outcome::permanently_unknown(format!(
+                "the Job {name} may still run: {problem}"
+            ));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -272,24 +316,27 @@ async fn last_pod(api: &Api, name: &str) -> Value {
     Value::Null
 }
 
-/// Derives the outcome from the Job's final status condition `end`, and from its pod. `pod` is JSON null if the pod was not found.
+/// Derives the outcome from the Job's final status condition `end`, and from its pod. `pod` is JSON
+/// null if the pod was not found.
 fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
     let status = &pod["status"];
     let failed = pod::first_failed_container(pod);
-    let of_main = pod::container_state(pod, pod::main_container(pod))["terminated"]["exitCode"].as_i64();
+    let of_main =
+        pod::container_state(pod, pod::main_container(pod))["terminated"]["exitCode"].as_i64();
     let code = failed.as_ref().map(|failed| failed.code);
     let code = code.or(of_main.and_then(|code| i32::try_from(code).ok()));
     if end["type"] == "Complete" {
         return Outcome::success().with_code(code);
     }
-    let is_late = [&end["reason"], &status["reason"]].iter().any(|reason| **reason == "DeadlineExceeded");
-    // Report a timeout only if the task has a time limit. Otherwise the deadline came from the Job's template, and exceeding it counts as
-    // an ordinary failure.
+    let is_late =
+        [&end["reason"], &status["reason"]].iter().any(|reason| **reason == "DeadlineExceeded");
+    // Report a timeout only if the task has a time limit. Otherwise the deadline came from the
+    // Job's template, and exceeding it counts as an ordinary failure.
     if let Some(limit) = job.time_limit.filter(|_| is_late) {
         return Outcome::stopped_with_cause(StopCause::TimeLimit(limit)).with_code(code);
     }
-    // Prefer the pod's failure reason. The Job usually reports only that it has exceeded its backoff limit, which says little to a user who
-    // never set that limit.
+    // Prefer the pod's failure reason. The Job usually reports only that it has exceeded its
+    // backoff limit, which says little to a user who never set that limit.
     let reason = pod::disruption_reason(pod).or(failed.map(|failed| failed.reason));
     Outcome::failure(reason.unwrap_or_else(|| {
         if end["reason"] == "BackoffLimitExceeded" {
@@ -303,25 +350,38 @@ fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::tests::{command, failure, job};
     use sched_core::run::Verdict;
     use serde_json::json;
 
+    use super::*;
+    use crate::tests::{command, failure, job};
+
     #[test]
     fn failed_job_reports_reason_and_exit_code() {
-        let failed =
-            json!({ "type": "Failed", "reason": "BackoffLimitExceeded", "message": "Job has reached the limit" });
+        let failed = json!({
+            "type": "Failed",
+            "reason": "BackoffLimitExceeded",
+            "message": "Job has reached the limit",
+        });
         let with = |state: Value| {
-            let status = json!({ "containerStatuses": [{ "name": "c", "state": { "terminated": state } }] });
+            let status =
+                json!({ "containerStatuses": [{ "name": "c", "state": { "terminated": state } }] });
             json!({ "spec": { "containers": [{ "name": "c" }] }, "status": status })
         };
         let unlimited = job(1, command(&["x"]));
         for (pod, reason, code) in [
             (Value::Null, "its pod was deleted or evicted", None),
             (with(json!({ "exitCode": 3, "reason": "Error" })), "exit code 3", Some(3)),
-            (with(json!({ "exitCode": 137, "reason": "OOMKilled" })), "exit code 137, OOMKilled", Some(137)),
-            (json!({ "status": { "reason": "Evicted", "message": "low on memory" } }), "Evicted: low on memory", None),
+            (
+                with(json!({ "exitCode": 137, "reason": "OOMKilled" })),
+                "exit code 137, OOMKilled",
+                Some(137),
+            ),
+            (
+                json!({ "status": { "reason": "Evicted", "message": "low on memory" } }),
+                "Evicted: low on memory",
+                None,
+            ),
         ] {
             let outcome = outcome_from_job_end(&failed, &pod, &unlimited);
             assert_eq!(outcome.verdict, Some(failure(reason)));
@@ -333,7 +393,11 @@ mod tests {
             outcome_from_job_end(&failed, &late, &limited).cause,
             Some(StopCause::TimeLimit(Duration::from_secs(9)))
         );
-        assert_eq!(outcome_from_job_end(&failed, &late, &unlimited).cause, None, "a limit of the template");
+        assert_eq!(
+            outcome_from_job_end(&failed, &late, &unlimited).cause,
+            None,
+            "a limit of the template"
+        );
         let done = outcome_from_job_end(&json!({ "type": "Complete" }), &Value::Null, &unlimited);
         assert_eq!(done.verdict, Some(Verdict::Success));
     }

@@ -1,18 +1,20 @@
 //! The action `mail`: sends one message through the worker's configured SMTP relay.
 //!
-//! The relay's reply decides the outcome. If the relay accepts the mail, the run succeeds. A 5xx reply is a failure. A 4xx reply postpones
-//! the run without using up a try. If no reply arrives, the mail may or may not have been sent. The next try then uses the same
-//! `Message-ID`, so that recipients can recognize a duplicate.
+//! The relay's reply decides the outcome. If the relay accepts the mail, the run succeeds. A 5xx
+//! reply is a failure. A 4xx reply postpones the run without using up a try. If no reply arrives,
+//! the mail may or may not have been sent. The next try then uses the same `Message-ID`, so that
+//! recipients can recognize a duplicate.
 //!
-//! The relay accepts or rejects each recipient separately, and the accepted recipients always get the mail. If a recipient is rejected, the
-//! run fails or is postponed, and its reason names that recipient. The run's result lists who already has the mail, and the next attempt
-//! skips those recipients.
+//! The relay accepts or rejects each recipient separately, and the accepted recipients always get
+//! the mail. If a recipient is rejected, the run fails or is postponed, and its reason names that
+//! recipient. The run's result lists who already has the mail, and the next attempt skips those
+//! recipients.
 
-use super::{Outcome, format_timeout};
-use crate::WorkerClock;
-use crate::output::OutputWriter;
-use crate::stop::StopSignal;
-use crate::wire::Job;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
 use lettre::Address;
 use lettre::address::Envelope;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
@@ -29,19 +31,24 @@ use sched_core::run::Verdict;
 use sched_core::text::format_error_chain;
 use sched_proto::action::{Action, MailAction};
 use serde::{Deserialize, Serialize};
-use std::io::Read as _;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 use tokio::io::AsyncReadExt;
 
-/// Default timeout of the whole exchange with the relay. Relays that scan messages can be slow to reply.
+use super::{Outcome, format_timeout};
+use crate::WorkerClock;
+use crate::output::OutputWriter;
+use crate::stop::StopSignal;
+use crate::wire::Job;
+
+/// Default timeout of the whole exchange with the relay. Relays that scan messages can be slow to
+/// reply.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
-/// Delay after a temporary rejection. A relay that uses greylisting expects another try after some minutes.
+/// Delay after a temporary rejection. A relay that uses greylisting expects another try after some
+/// minutes.
 const SNOOZE_MS: u64 = 5 * 60 * 1000;
 /// Timeout for the relay's reply to `QUIT`. That reply does not affect the attempt's outcome.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Reply code with which a relay closes the connection. It does not mean that the current recipient was rejected.
+/// Reply code with which a relay closes the connection. It does not mean that the current recipient
+/// was rejected.
 const SMTP_CLOSING_CODE: u16 = 421;
 /// Maximum number of bytes to read from the password file.
 const PASSWORD_BYTES_MAX: u64 = 4096;
@@ -65,15 +72,18 @@ pub enum SmtpTls {
 /// Connection settings for the SMTP relay.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Relay {
-    /// Host name or IP address of the relay. The relay's TLS certificate must be valid for this host.
+    /// Host name or IP address of the relay. The relay's TLS certificate must be valid for this
+    /// host.
     pub host: String,
     /// Usually 587 with STARTTLS, 465 with TLS, 25 without either.
     pub port: u16,
     /// How the connection is protected.
     pub tls: SmtpTls,
-    /// PEM file with certificates to trust in addition to the system's certificates. The file is read again for each mail.
+    /// PEM file with certificates to trust in addition to the system's certificates. The file is
+    /// read again for each mail.
     pub ca: Option<PathBuf>,
-    /// User name and password file for the login. The file is read again for each mail, so that the password can be changed.
+    /// User name and password file for the login. The file is read again for each mail, so that the
+    /// password can be changed.
     pub login: Option<(String, PathBuf)>,
 }
 
@@ -86,7 +96,8 @@ pub struct MailOptions {
     pub from: Option<String>,
     /// Timeout of the whole exchange with the relay.
     pub timeout: Duration,
-    /// Returns the cluster's id. It is part of each `Message-ID`, because run numbers are unique only within a cluster.
+    /// Returns the cluster's id. It is part of each `Message-ID`, because run numbers are unique
+    /// only within a cluster.
     pub cluster: Arc<dyn Fn() -> String + Send + Sync>,
 }
 
@@ -108,7 +119,12 @@ impl MailExecutor {
         Self { options, clock }
     }
 
-    pub(super) async fn run(&self, job: &Job, stop: &mut StopSignal, output: &mut OutputWriter) -> Outcome {
+    pub(super) async fn run(
+        &self,
+        job: &Job,
+        stop: &mut StopSignal,
+        output: &mut OutputWriter,
+    ) -> Outcome {
         let limit = self.options.timeout;
         let mut delivered = DeliveredRecipients::decode(&job.last_result);
         let mut outcome = tokio::select! {
@@ -126,7 +142,12 @@ impl MailExecutor {
         outcome
     }
 
-    async fn send(&self, job: &Job, delivered: &mut Vec<String>, output: &mut OutputWriter) -> Outcome {
+    async fn send(
+        &self,
+        job: &Job,
+        delivered: &mut Vec<String>,
+        output: &mut OutputWriter,
+    ) -> Outcome {
         let id = self.message_id_for_run(job.run);
         match self.deliver(&job.action, &id, delivered).await {
             Ok((code, answer)) => {
@@ -141,8 +162,9 @@ impl MailExecutor {
         message_id(&format!("run-{}-{}", run.task, run.number), &(self.options.cluster)())
     }
 
-    /// Sends a mail through the relay, with `id` as its `Message-ID`. Skips the recipients that are already in `delivered`, and adds each
-    /// newly accepted recipient to that list. Returns the relay's reply code and a human-readable text.
+    /// Sends a mail through the relay, with `id` as its `Message-ID`. Skips the recipients that are
+    /// already in `delivered`, and adds each newly accepted recipient to that list. Returns the
+    /// relay's reply code and a human-readable text.
     ///
     /// # Errors
     /// Fails if any recipient did not get the mail. The error is the attempt's outcome.
@@ -158,12 +180,15 @@ impl MailExecutor {
             ));
         };
         let message = self.build_message(mail, id).map_err(Outcome::failure)?;
-        let has_it = |to: &Address| delivered.iter().any(|address| address == AsRef::<str>::as_ref(to));
+        let has_it =
+            |to: &Address| delivered.iter().any(|address| address == AsRef::<str>::as_ref(to));
         if message.envelope().to().iter().all(has_it) {
             return Ok((None, "was taken for every recipient before".to_owned()));
         }
         let mut connection = connect(relay, self.options.timeout).await?;
-        let answer = send_message(&mut connection, message.envelope(), &message.formatted(), delivered).await;
+        let answer =
+            send_message(&mut connection, message.envelope(), &message.formatted(), delivered)
+                .await;
         let _ = tokio::time::timeout(QUIT_TIMEOUT, connection.abort()).await;
         let (response, refused) = answer.map_err(|e| smtp_error_outcome(relay, &e))?;
         match response {
@@ -182,7 +207,8 @@ impl MailExecutor {
             return Err(format!("not a mail: {}", mail.name()));
         };
         let from = from.as_ref().or(self.options.from.as_ref()).ok_or(
-            "the task names no sender, nor does this worker's node; --smtp-from ADDRESS names one for all its mails",
+            "the task names no sender, nor does this worker's node; --smtp-from ADDRESS names \
+             one for all its mails",
         )?;
         let since_epoch = u64::try_from(self.clock.wall_clock_time().as_millis()).unwrap_or(0);
         let mut message = Message::builder()
@@ -191,7 +217,10 @@ impl MailExecutor {
             .from(mailbox(from)?)
             .subject(subject.as_str())
             // This header suppresses automatic replies, such as out-of-office notices.
-            .raw_header(HeaderValue::new(HeaderName::new_from_ascii_str("Auto-Submitted"), "auto-generated".to_owned()))
+            .raw_header(HeaderValue::new(
+                HeaderName::new_from_ascii_str("Auto-Submitted"),
+                "auto-generated".to_owned(),
+            ))
             .header(ContentType::TEXT_PLAIN);
         for address in to {
             message = message.to(mailbox(address)?);
@@ -199,15 +228,16 @@ impl MailExecutor {
         for address in cc {
             message = message.cc(mailbox(address)?);
         }
-        // Normalize the line ends. Some relays treat a dot between two bare carriage returns as the end of the mail, and would execute the
-        // remaining text as SMTP commands.
+        // Normalize the line ends. Some relays treat a dot between two bare carriage returns as the
+        // end of the mail, and would execute the remaining text as SMTP commands.
         message
             .body(text.replace("\r\n", "\n").replace('\r', "\n"))
             .map_err(|e| format!("no mail can be made of it: {}", format_error_chain(&e)))
     }
 }
 
-/// The result that an attempt stores if the mail did not reach all recipients. It tells the next attempt whom to skip.
+/// The result that an attempt stores if the mail did not reach all recipients. It tells the next
+/// attempt whom to skip.
 #[derive(Serialize, Deserialize, Default)]
 struct DeliveredRecipients {
     /// Recipients for whom the relay has already accepted the mail.
@@ -219,8 +249,8 @@ impl DeliveredRecipients {
         serde_json::from_slice(result).unwrap_or_else(|_| Self::default()).delivered
     }
 
-    /// Encodes the list as a run's result. About a hundred long addresses fit within the size limit. Further addresses are dropped, so a
-    /// retry sends the mail to those recipients again.
+    /// Encodes the list as a run's result. About a hundred long addresses fit within the size
+    /// limit. Further addresses are dropped, so a retry sends the mail to those recipients again.
     fn encode(mut self) -> Vec<u8> {
         while !self.delivered.is_empty() {
             match serde_json::to_vec(&self) {
@@ -232,7 +262,8 @@ impl DeliveredRecipients {
     }
 }
 
-/// Returns a `Message-ID` for the mail identified by `name`. The id stays the same when sending is retried, but differs between clusters.
+/// Returns a `Message-ID` for the mail identified by `name`. The id stays the same when sending is
+/// retried, but differs between clusters.
 pub fn message_id(name: &str, cluster: &str) -> String {
     let cluster = if cluster.is_empty() { "cluster" } else { cluster };
     format!("<{name}@{cluster}.sched.invalid>")
@@ -248,12 +279,17 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
     let parameters = || {
         let mut builder = TlsParameters::builder(relay.host.clone());
         if let Some(file) = &relay.ca {
-            let ca = read_certificates(file).map_err(|e| format!("smtp_ca {}: {e}", file.display()))?;
+            let ca =
+                read_certificates(file).map_err(|e| format!("smtp_ca {}: {e}", file.display()))?;
             builder = builder.add_root_certificate(ca);
         }
-        builder
-            .build()
-            .map_err(|e| format!("TLS with the relay {} cannot be set up: {}", relay.host, format_error_chain(&e)))
+        builder.build().map_err(|e| {
+            format!(
+                "TLS with the relay {} cannot be set up: {}",
+                relay.host,
+                format_error_chain(&e)
+            )
+        })
     };
     let tls = match relay.tls {
         SmtpTls::None => None,
@@ -262,18 +298,21 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
     let credentials = match &relay.login {
         Some((user, file)) => {
             let password = read_password(file).await;
-            let password =
-                password.map_err(|e| Outcome::failure(format!("smtp_password_file {}: {e}", file.display())))?;
+            let password = password.map_err(|e| {
+                Outcome::failure(format!("smtp_password_file {}: {e}", file.display()))
+            })?;
             Some(Credentials::new(user.clone(), password))
         }
         None => None,
     };
     let (first, later) = if relay.tls == SmtpTls::Tls { (tls, None) } else { (None, tls) };
     let connected = async {
-        // Use this machine's host name in the SMTP greeting, because strict relays reject a client that calls itself `localhost` or
-        // `[127.0.0.1]`.
-        let (to, name) = ((relay.host.as_str(), relay.port), ClientId::Domain(crate::standalone::hostname()));
-        let mut connection = AsyncSmtpConnection::connect_tokio1(to, Some(timeout), &name, first, None).await?;
+        // Use this machine's host name in the SMTP greeting, because strict relays reject a client
+        // that calls itself `localhost` or `[127.0.0.1]`.
+        let (to, name) =
+            ((relay.host.as_str(), relay.port), ClientId::Domain(crate::standalone::hostname()));
+        let mut connection =
+            AsyncSmtpConnection::connect_tokio1(to, Some(timeout), &name, first, None).await?;
         if let Some(tls) = later {
             connection.starttls(tls, &name).await?;
         }
@@ -299,7 +338,8 @@ pub(crate) fn read_certificates(file: &Path) -> Result<Certificate, String> {
         let begins = String::from_utf8_lossy(begins);
         return Err(format!("holds no certificate; expected PEM, which begins with {begins}"));
     }
-    Certificate::from_pem(&pem).map_err(|e| format!("holds what is no certificate: {}", format_error_chain(&e)))
+    Certificate::from_pem(&pem)
+        .map_err(|e| format!("holds what is no certificate: {}", format_error_chain(&e)))
 }
 
 /// Reads a password from a file, and strips trailing line breaks.
@@ -310,8 +350,8 @@ async fn read_password(file: &Path) -> std::io::Result<String> {
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// Sends a mail to the recipients that are not in `delivered`, and adds the accepted recipients to that list. Returns the relay's reply
-/// (`None` if it accepted nobody) and the rejected recipients.
+/// Sends a mail to the recipients that are not in `delivered`, and adds the accepted recipients to
+/// that list. Returns the relay's reply (`None` if it accepted nobody) and the rejected recipients.
 async fn send_message(
     connection: &mut AsyncSmtpConnection,
     envelope: &Envelope,
@@ -343,20 +383,27 @@ async fn send_message(
 }
 
 /// Returns the outcome for a mail if the relay rejected some or all of its recipients.
-fn refused_recipients_outcome(relay: &Relay, refused: &[(Address, smtp::Error)], others_have_it: bool) -> Outcome {
-    let named: Vec<_> = refused.iter().map(|(to, error)| format!("{to} ({})", format_error_chain(error))).collect();
+fn refused_recipients_outcome(
+    relay: &Relay,
+    refused: &[(Address, smtp::Error)],
+    others_have_it: bool,
+) -> Outcome {
+    let named: Vec<_> =
+        refused.iter().map(|(to, error)| format!("{to} ({})", format_error_chain(error))).collect();
     let others = if others_have_it { "; the others have it" } else { "" };
     let errors: Vec<_> = refused.iter().map(|(_, error)| error).collect();
     undelivered_outcome(relay, &format!(" for {}{others}", named.join(", ")), &errors)
 }
 
-/// Returns the outcome for an SMTP error that affects the whole mail. A missing reply from the relay counts as such an error.
+/// Returns the outcome for an SMTP error that affects the whole mail. A missing reply from the
+/// relay counts as such an error.
 fn smtp_error_outcome(relay: &Relay, error: &smtp::Error) -> Outcome {
     let mut what = format!(": {}", format_error_chain(error));
-    // Add a hint, because `openssl req -x509` by default marks a self-signed certificate as a CA certificate, which is not valid for a
-    // server.
+    // Add a hint, because `openssl req -x509` by default marks a self-signed certificate as a CA
+    // certificate, which is not valid for a server.
     if what.contains("CaUsedAsEndEntity") {
-        what += "; its certificate is that of an authority: create it with `openssl req -x509 -addext basicConstraints=CA:FALSE …`";
+        what += "; its certificate is that of an authority: create it with `openssl req -x509 \
+                 -addext basicConstraints=CA:FALSE …`";
     }
     undelivered_outcome(relay, &what, &[error])
 }
@@ -368,7 +415,9 @@ fn undelivered_outcome(relay: &Relay, what: &str, errors: &[&smtp::Error]) -> Ou
     } else {
         Outcome::failure(reason)
     };
-    outcome.with_code(errors.iter().filter_map(|error| error.status()).map(u16::from).max().map(i32::from))
+    outcome.with_code(
+        errors.iter().filter_map(|error| error.status()).map(u16::from).max().map(i32::from),
+    )
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! The executors: one for each kind of action, such as a command, a container or an HTTP request.
 //!
-//! An executor runs its action, writes the output, obeys a stop signal, and returns an [`Outcome`]. It knows nothing of the journal or the
-//! leader, and the cluster decides whether a failed run is retried.
+//! An executor runs its action, writes the output, obeys a stop signal, and returns an [`Outcome`].
+//! It knows nothing of the journal or the leader, and the cluster decides whether a failed run is
+//! retried.
 
 mod command;
 mod container;
@@ -15,31 +16,35 @@ mod secrets;
 mod steps;
 mod written;
 
+use std::sync::Arc;
+use std::time::Duration;
+
 pub use command::{BaseEnvironment, CommandExecutor};
 pub use container::ContainerExecutor;
 pub use egress::{egress_client, on_behalf_of};
+use futures::FutureExt;
+use futures::future::BoxFuture;
 pub use http::{HttpExecutor, requested_delay_ms};
 pub use kubernetes::KubernetesExecutor;
 pub(crate) use kubernetes::PodWaitReasons;
 pub use kubernetes::api::{Api as KubernetesApi, ApiError as KubernetesError};
 pub(crate) use mail::read_certificates;
-pub use mail::{MailExecutor, MailOptions, Relay, SmtpTls, TIMEOUT_DEFAULT as MAIL_TIMEOUT_DEFAULT, message_id};
-pub(crate) use steps::{STEPS_SOCKET, StepServer};
-
-use super::output::OutputWriter;
-use super::stop::{StopCause, StopSignal};
-use super::wire::Job;
-use futures::FutureExt;
-use futures::future::BoxFuture;
+pub use mail::{
+    MailExecutor, MailOptions, Relay, SmtpTls, TIMEOUT_DEFAULT as MAIL_TIMEOUT_DEFAULT, message_id,
+};
 use sched_core::Timestamp;
 use sched_core::run::{ResourceUsage, Verdict};
 use sched_core::schedule::format_duration;
 use sched_proto::action::Action;
-use std::sync::Arc;
-use std::time::Duration;
+pub(crate) use steps::{STEPS_SOCKET, StepServer};
 use tokio::sync::watch;
 
-/// How long a run is postponed if its worker is stopping and hands the run back without starting it.
+use super::output::OutputWriter;
+use super::stop::{StopCause, StopSignal};
+use super::wire::Job;
+
+/// How long a run is postponed if its worker is stopping and hands the run back without starting
+/// it.
 const NOT_STARTED_SNOOZE_MS: u64 = 1_000;
 
 /// How an execution ended.
@@ -51,11 +56,14 @@ pub struct Outcome {
     pub exit_code: Option<i32>,
     /// CPU time and memory that a command's processes have used.
     pub usage: Option<ResourceUsage>,
-    /// Why the execution was stopped. It is set if a supervisor or Kubernetes stopped the execution, rather than the worker itself.
+    /// Why the execution was stopped. It is set if a supervisor or Kubernetes stopped the
+    /// execution, rather than the worker itself.
     pub cause: Option<StopCause>,
-    /// On success, this is the run's result. Otherwise, it is passed to the next attempt as `last_result`.
+    /// On success, this is the run's result. Otherwise, it is passed to the next attempt as
+    /// `last_result`.
     pub result: Vec<u8>,
-    /// End time of the execution. It is set if the execution ended before this worker process started.
+    /// End time of the execution. It is set if the execution ended before this worker process
+    /// started.
     pub ended_at: Option<Timestamp>,
     /// Whether the execution is still running, and continues without this worker process.
     pub is_detached: bool,
@@ -82,12 +90,14 @@ impl Outcome {
         Self::new(Verdict::Snooze { delay_ms, reason })
     }
 
-    /// Returns the outcome of an execution that the worker has lost track of. It is unknown whether and how the execution ended.
+    /// Returns the outcome of an execution that the worker has lost track of. It is unknown whether
+    /// and how the execution ended.
     pub fn lost(reason: impl Into<String>) -> Self {
         Self::new(Verdict::Lost { reason: reason.into() })
     }
 
-    /// Returns the outcome of an execution whose result is unknown, and cannot be determined by another worker either.
+    /// Returns the outcome of an execution whose result is unknown, and cannot be determined by
+    /// another worker either.
     pub fn permanently_unknown(reason: impl Into<String>) -> Self {
         Self::new(Verdict::Unknown { reason: reason.into() })
     }
@@ -97,11 +107,14 @@ impl Outcome {
         Self::default()
     }
 
-    /// Returns the outcome of an execution that was stopped before it started anything. If the cause is that the worker is stopping, the
-    /// run may start on another worker, even with at-most-once delivery.
+    /// Returns the outcome of an execution that was stopped before it started anything. If the
+    /// cause is that the worker is stopping, the run may start on another worker, even with
+    /// at-most-once delivery.
     pub fn stopped_before_start(stop: &StopSignal) -> Self {
         match stop.cause() {
-            Some(StopCause::Leaving) => Self::snooze(NOT_STARTED_SNOOZE_MS, "not started: the worker is stopping"),
+            Some(StopCause::Leaving) => {
+                Self::snooze(NOT_STARTED_SNOOZE_MS, "not started: the worker is stopping")
+            }
             _ => Self::stopped(),
         }
     }
@@ -111,7 +124,8 @@ impl Outcome {
         Self { is_detached: true, ..Self::stopped() }
     }
 
-    /// Returns the outcome of an execution that was stopped for `cause`, for example by its supervisor.
+    /// Returns the outcome of an execution that was stopped for `cause`, for example by its
+    /// supervisor.
     pub fn stopped_with_cause(cause: StopCause) -> Self {
         Self { cause: Some(cause), ..Self::stopped() }
     }
@@ -125,9 +139,10 @@ impl Outcome {
 
 /// Runs actions.
 ///
-/// An executor must return soon after `stop` signals *terminate*, and immediately after it signals *kill*. When the executor returns,
-/// nothing that it started may still be running, unless the outcome is detached. Dropping the future has the same effect on the action as a
-/// crash of the worker.
+/// An executor must return soon after `stop` signals *terminate*, and immediately after it signals
+/// *kill*. When the executor returns, nothing that it started may still be running, unless the
+/// outcome is detached. Dropping the future has the same effect on the action as a crash of the
+/// worker.
 pub trait Executor: Send + Sync {
     /// Runs the job's action to its end.
     fn execute<'a>(
@@ -150,7 +165,8 @@ pub struct Executors {
     pub container: ContainerExecutor,
     /// Runs Kubernetes Jobs.
     pub kubernetes: KubernetesExecutor,
-    /// Runs the cluster's internal tasks, such as backups. Only the worker inside a node has this executor.
+    /// Runs the cluster's internal tasks, such as backups. Only the worker inside a node has this
+    /// executor.
     pub node: Option<Arc<dyn Executor>>,
 }
 
@@ -167,13 +183,15 @@ impl Executor for Executors {
             Action::Sample(action) => sample::run(action, stop).boxed(),
             Action::Mail(_) => self.mail.run(job, stop, output).boxed(),
             Action::Container(action) => self.container.run(job, action, stop, output).boxed(),
-            Action::Kubernetes(action) => {
-                written::copy_log(output, move |copier| self.kubernetes.run(job, action, stop, copier)).boxed()
-            }
+            Action::Kubernetes(action) => written::copy_log(output, move |copier| {
+                self.kubernetes.run(job, action, stop, copier)
+            })
+            .boxed(),
             Action::Worker(_) => match &self.node {
                 Some(node) => node.execute(job, stop, output),
                 None => {
-                    let reason = "this worker serves no queue: a run of a queue is for a remote worker";
+                    let reason =
+                        "this worker serves no queue: a run of a queue is for a remote worker";
                     async move { Outcome::failure(reason) }.boxed()
                 }
             },
@@ -181,7 +199,8 @@ impl Executor for Executors {
     }
 }
 
-/// Waits until the cluster's id is known, and returns it. If the worker stops first, returns a stopped outcome as the error.
+/// Waits until the cluster's id is known, and returns it. If the worker stops first, returns a
+/// stopped outcome as the error.
 async fn wait_for_cluster_id(cluster: &watch::Receiver<String>) -> Result<String, Outcome> {
     let mut cluster = cluster.clone();
     let known = cluster.wait_for(|id| !id.is_empty()).await.map(|id| id.clone());

@@ -1,9 +1,11 @@
 //! The action `sample`: sleeps, and then succeeds or fails, as the task specifies.
 
+use std::time::Duration;
+
+use sched_proto::action::SampleAction;
+
 use super::Outcome;
 use crate::stop::StopSignal;
-use sched_proto::action::SampleAction;
-use std::time::Duration;
 
 pub(super) async fn run(sample: &SampleAction, stop: &mut StopSignal) -> Outcome {
     if sample.duration_ms > 0 {

@@ -1,8 +1,9 @@
-//! Copies the log of a container or pod to an attempt's output. After a reconnect, the log is read again from its start, so the bytes that
-//! were already copied are skipped.
+//! Copies the log of a container or pod to an attempt's output. After a reconnect, the log is read
+//! again from its start, so the bytes that were already copied are skipped.
+
+use tokio::sync::mpsc::{self, Sender};
 
 use crate::output::OutputWriter;
-use tokio::sync::mpsc::{self, Sender};
 
 /// Takes the chunks of a log.
 pub(super) struct LogCopier {
@@ -15,7 +16,8 @@ pub(super) struct LogCopier {
 }
 
 impl LogCopier {
-    /// Begins another pass over the log. If the start of the log was deleted since the previous pass, some new bytes are wrongly skipped.
+    /// Begins another pass over the log. If the start of the log was deleted since the previous
+    /// pass, some new bytes are wrongly skipped.
     pub(super) fn rewind(&mut self) {
         self.seen = [0; 2];
     }
@@ -36,10 +38,13 @@ impl LogCopier {
     }
 }
 
-/// Receives chunks from `read` and writes them to `output`, until `read` completes. Reading and writing are separate futures, so that the
-/// read can be cancelled without cancelling a write. After a cancelled write, it would be unknown how much of the chunk had reached the
-/// output.
-pub(super) async fn copy_log<F: Future>(output: &mut OutputWriter, read: impl FnOnce(LogCopier) -> F) -> F::Output {
+/// Receives chunks from `read` and writes them to `output`, until `read` completes. Reading and
+/// writing are separate futures, so that the read can be cancelled without cancelling a write.
+/// After a cancelled write, it would be unknown how much of the chunk had reached the output.
+pub(super) async fn copy_log<F: Future>(
+    output: &mut OutputWriter,
+    read: impl FnOnce(LogCopier) -> F,
+) -> F::Output {
     let (sender, mut parts) = mpsc::channel(1);
     let reading = read(LogCopier { written: [0; 2], seen: [0; 2], parts: sender });
     let writing = async {
@@ -71,7 +76,8 @@ mod tests {
             for (stream, part) in pass {
                 copier.push(stream, part.as_bytes()).await;
             }
-            let new: Vec<u8> = std::iter::from_fn(|| copied.try_recv().ok().flatten()).flatten().collect();
+            let new: Vec<u8> =
+                std::iter::from_fn(|| copied.try_recv().ok().flatten()).flatten().collect();
             assert_eq!(new, expected.as_bytes());
         }
     }

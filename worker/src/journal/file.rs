@@ -1,16 +1,19 @@
 //! Creates, reads, appends to and compacts the journal's file.
 
-use super::record::{BLOCK_BYTES, Block, FileHeader, estimate_record_bytes, extend_chain, read};
-use super::state::JournalState;
-use super::{JournalError, SyncFn};
-use sched_core::workers::session::JournalPosition;
-use sched_engine::{AwaitedRecord, JournalInfo, Record};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The journal file is compacted when it exceeds this size and has also doubled since it was opened or last compacted.
+use sched_core::workers::session::JournalPosition;
+use sched_engine::{AwaitedRecord, JournalInfo, Record};
+
+use super::record::{BLOCK_BYTES, Block, FileHeader, estimate_record_bytes, extend_chain, read};
+use super::state::JournalState;
+use super::{JournalError, SyncFn};
+
+/// The journal file is compacted when it exceeds this size and has also doubled since it was opened
+/// or last compacted.
 const REWRITE_THRESHOLD_BYTES: u64 = 8 * 1024 * 1024;
 const FILE_NAME: &str = "journal";
 const TEMP_FILE_NAME: &str = "journal.new";
@@ -29,13 +32,16 @@ pub(super) struct JournalFile {
 }
 
 impl JournalFile {
-    /// Opens the journal in `dir`. Creates a new journal if the file does not exist, or if it was copied from elsewhere.
+    /// Opens the journal in `dir`. Creates a new journal if the file does not exist, or if it was
+    /// copied from elsewhere.
     pub(super) fn open(dir: &Path, sync: SyncFn) -> Result<Self, JournalError> {
         let path = dir.join(FILE_NAME);
         let io = |source| JournalError::Io { path: path.clone(), source };
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Self::create(dir, sync).map_err(io),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                return Self::create(dir, sync).map_err(io);
+            }
             Err(e) => return Err(io(e)),
         };
         let contents = read(&path, &bytes)?;
@@ -51,10 +57,16 @@ impl JournalFile {
         }
         if contents.end < bytes.len() as u64 {
             let (end, torn) = (contents.end, bytes.len() as u64 - contents.end);
-            tracing::warn!(path = %path.display(), end, torn, "the journal's last block was not written to its end, and is cut off");
+            tracing::warn!(
+                path = %path.display(),
+                end,
+                torn,
+                "the journal's last block was not written to its end, and is cut off"
+            );
             file.set_len(end).and_then(|()| sync(&file)).map_err(io)?;
         }
-        let mut book = JournalState { forgotten: contents.head.forgotten, ..JournalState::default() };
+        let mut book =
+            JournalState { forgotten: contents.head.forgotten, ..JournalState::default() };
         contents.carried.iter().chain(&contents.records).for_each(|record| book.apply(record));
         Ok(Self {
             dir: dir.to_owned(),
@@ -85,26 +97,33 @@ impl JournalFile {
         })
     }
 
-    /// Returns the journal's id, position and session-opening nonces, which the worker sends to the leader.
+    /// Returns the journal's id, position and session-opening nonces, which the worker sends to the
+    /// leader.
     pub(super) fn state(&self) -> JournalInfo {
-        JournalInfo { id: self.journal, position: Some(self.position), openings: self.book.openings.clone() }
+        JournalInfo {
+            id: self.journal,
+            position: Some(self.position),
+            openings: self.book.openings.clone(),
+        }
     }
 
-    /// Archives this journal and starts an empty one with a new id, so that the worker joins as a new worker.
+    /// Archives this journal and starts an empty one with a new id, so that the worker joins as a
+    /// new worker.
     pub(super) fn replace_with_new_journal(&mut self) -> io::Result<()> {
         archive_refused_journal(&self.dir)?;
         *self = Self::create(&self.dir, self.sync.clone())?;
         Ok(())
     }
 
-    /// Appends records in blocks, and syncs the file after each block. Returns an `AwaitedRecord` for each of these records that the engine
-    /// is waiting for.
+    /// Appends records in blocks, and syncs the file after each block. Returns an `AwaitedRecord`
+    /// for each of these records that the engine is waiting for.
     pub(super) fn append(&mut self, records: Vec<Record>) -> io::Result<Vec<AwaitedRecord>> {
         let marks = records.iter().filter_map(Record::awaited_record).collect();
         for records in split_into_blocks(records.into_iter()) {
             let position = extend_chain(self.position, &records);
             records.iter().for_each(|record| self.book.apply(record));
-            let block = Block::Records { length: self.position.length, head: self.position.head, records };
+            let block =
+                Block::Records { length: self.position.length, head: self.position.head, records };
             let bytes = block.encode();
             self.file.write_all(&bytes)?;
             (self.sync)(&self.file)?;
@@ -117,10 +136,11 @@ impl JournalFile {
         Ok(marks)
     }
 
-    /// Compacts the file. Drops an attempt's records if the leader has already stored that attempt's result. The journal's position stays
-    /// the same.
+    /// Compacts the file. Drops an attempt's records if the leader has already stored that
+    /// attempt's result. The journal's position stays the same.
     pub(super) fn rewrite(&mut self) -> io::Result<()> {
-        let (file, bytes) = write_new(&self.dir, &self.sync, self.journal, self.position, &self.book)?;
+        let (file, bytes) =
+            write_new(&self.dir, &self.sync, self.journal, self.position, &self.book)?;
         self.file = file;
         self.bytes = bytes;
         self.rewrite_at = REWRITE_THRESHOLD_BYTES.max(2 * bytes);
@@ -142,15 +162,17 @@ fn write_new(
         _ => {}
     }
     let mut file = OpenOptions::new().append(true).create_new(true).open(&new)?;
-    let carried: Vec<Vec<u8>> =
-        split_into_blocks(book.records_to_carry_over()).map(|records| Block::Carried(records).encode()).collect();
+    let carried: Vec<Vec<u8>> = split_into_blocks(book.records_to_carry_over())
+        .map(|records| Block::Carried(records).encode())
+        .collect();
     let head = Block::Head(FileHeader {
         journal,
         inode: file.metadata()?.ino(),
         length: position.length,
         head: position.head,
         forgotten: book.forgotten,
-        // The number of blocks fits into a `u32`, because the number of attempts is bounded, and each block holds many attempts.
+        // The number of blocks fits into a `u32`, because the number of attempts is bounded, and
+        // each block holds many attempts.
         carried: u32::try_from(carried.len()).unwrap_or(u32::MAX),
     });
     let mut bytes = 0;
@@ -164,8 +186,8 @@ fn write_new(
     Ok((file, bytes))
 }
 
-/// Archives a journal that is no longer used, by renaming its file, so that an operator can inspect it. Any previously archived journal is
-/// overwritten.
+/// Archives a journal that is no longer used, by renaming its file, so that an operator can inspect
+/// it. Any previously archived journal is overwritten.
 fn archive_refused_journal(dir: &Path) -> io::Result<()> {
     fs::rename(dir.join(FILE_NAME), dir.join("journal.refused"))
 }

@@ -1,15 +1,17 @@
-//! The worker's journal: a file that records the attempts that the worker was given, and their outcomes. A record is on disk before the
-//! worker acts on it.
+//! The worker's journal: a file that records the attempts that the worker was given, and their
+//! outcomes. A record is on disk before the worker acts on it.
 //!
-//! The record `S token` is synced before a process starts. `X token result` is synced before the attempt's end is reported, and `R token`
-//! before a refusal is reported. The worker never starts an attempt that is already in the journal. A dedicated thread writes all queued
-//! records with one sync. So attempts that start or end together share a sync, and a slow disk does not block tasks that only wait for the
-//! network.
+//! The record `S token` is synced before a process starts. `X token result` is synced before the
+//! attempt's end is reported, and `R token` before a refusal is reported. The worker never starts
+//! an attempt that is already in the journal. A dedicated thread writes all queued records with one
+//! sync. So attempts that start or end together share a sync, and a slow disk does not block tasks
+//! that only wait for the network.
 //!
-//! The records form a hash chain. A *position* consists of the journal's length and a hash over all records so far. The leader remembers
-//! the highest position that the worker has reported, and rejects a journal that is behind it. Such a journal was restored or copied, and
-//! may lack attempts that have already run. A copy on the same machine is detected immediately, because the file stores its own inode
-//! number.
+//! The records form a hash chain. A *position* consists of the journal's length and a hash over all
+//! records so far. The leader remembers the highest position that the worker has reported, and
+//! rejects a journal that is behind it. Such a journal was restored or copied, and may lack
+//! attempts that have already run. A copy on the same machine is detected immediately, because the
+//! file stores its own inode number.
 //!
 //! After any write or sync error, nothing more is written, and the worker takes no more work.
 
@@ -18,24 +20,25 @@ mod record;
 mod state;
 mod writer;
 
-pub use record::extend_chain;
-pub use state::JournalState;
-
-use file::JournalFile;
-use sched_core::Timestamp;
-use sched_engine::{Event, JournalInfo, Record, RecoveredState};
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+
+use file::JournalFile;
+pub use record::extend_chain;
+use sched_core::Timestamp;
+use sched_engine::{Event, JournalInfo, Record, RecoveredState};
+pub use state::JournalState;
 use tokio::sync::mpsc;
 use writer::{Writer, WriterCommand};
 
 /// The function that syncs a file to disk. Tests replace it to inject failures.
 pub(crate) type SyncFn = Arc<dyn Fn(&File) -> io::Result<()> + Send + std::marker::Sync>;
 
-/// Maximum time that a journal record stays unsynced if nobody is waiting for it. The delay lets several records share one sync.
+/// Maximum time that a journal record stays unsynced if nobody is waiting for it. The delay lets
+/// several records share one sync.
 const SYNC_BATCH_DELAY: Duration = Duration::from_secs(1);
 const LOCK_FILE: &str = "journal.lock";
 /// How long to wait for the journal's lock, which a stopping worker may still hold.
@@ -45,7 +48,12 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
     /// The file or its folder cannot be used.
-    #[error("the worker's journal {path} cannot be used: {source}; check its owner and the disk", path = path.display())]
+    #[
+        error(
+            "the worker's journal {path} cannot be used: {source}; check its owner and the disk",
+            path = path.display()
+        )
+    ]
     Io {
         /// Path of the file or folder.
         path: PathBuf,
@@ -54,8 +62,8 @@ pub enum JournalError {
     },
     /// Another process holds the journal's lock.
     #[error(
-        "the worker's journal {path} is in use by another process: two workers cannot share a folder; stop the other one, or give \
-         this one a folder of its own",
+        "the worker's journal {path} is in use by another process: two workers cannot share a \
+         folder; stop the other one, or give this one a folder of its own",
         path = path.display()
     )]
     InUse {
@@ -64,9 +72,10 @@ pub enum JournalError {
     },
     /// The journal is corrupt in the middle of the file.
     #[error(
-        "the worker's journal {path} is damaged at byte {offset}: {problem}. What ran here can no longer be told: move the file away \
-         and start again, and the worker joins as a new one. Runs it had are started elsewhere; those that start at most once are LOST \
-         until `schedcli resolve` says how they ended",
+        "the worker's journal {path} is damaged at byte {offset}: {problem}. What ran here can \
+         no longer be told: move the file away and start again, and the worker joins as a new \
+         one. Runs it had are started elsewhere; those that start at most once are LOST until \
+         `schedcli resolve` says how they ended",
         path = path.display()
     )]
     Damaged {
@@ -82,8 +91,8 @@ pub enum JournalError {
 /// How the journal is opened.
 pub(crate) struct JournalOptions {
     pub(crate) sync: SyncFn,
-    /// Whether records are written immediately, on the caller's thread. This is for tests with a simulated clock, which does not advance
-    /// while another thread works.
+    /// Whether records are written immediately, on the caller's thread. This is for tests with a
+    /// simulated clock, which does not advance while another thread works.
     pub(crate) inline: bool,
 }
 
@@ -93,12 +102,13 @@ impl Default for JournalOptions {
     }
 }
 
-/// The handle through which the worker sends records to the journal's writer thread, and receives its events.
+/// The handle through which the worker sends records to the journal's writer thread, and receives
+/// its events.
 pub(crate) struct Journal {
     writer: Writer,
     events: mpsc::UnboundedReceiver<Event>,
-    /// The journal's state as last reported by the writer thread: its id, its position, and the nonces with which the worker has requested
-    /// sessions.
+    /// The journal's state as last reported by the writer thread: its id, its position, and the
+    /// nonces with which the worker has requested sessions.
     state: JournalInfo,
     failed: Option<String>,
     /// Keeps other processes from opening the journal.
@@ -106,7 +116,8 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Opens the journal in `dir`, or creates it. `at` becomes the end time of attempts that were lost when the worker restarted.
+    /// Opens the journal in `dir`, or creates it. `at` becomes the end time of attempts that were
+    /// lost when the worker restarted.
     ///
     /// # Errors
     /// Fails if the journal is in use by another process, is damaged, or cannot be written.
@@ -119,7 +130,8 @@ impl Journal {
         let mut file = JournalFile::open(dir, options.sync)?;
         let recovered = file.book.to_recovered_state(at);
         let io = |source| JournalError::Io { path: dir.to_owned(), source };
-        // Record the nonce that the worker sends when it opens its first session. This write also proves that the journal is writable.
+        // Record the nonce that the worker sends when it opens its first session. This write also
+        // proves that the journal is writable.
         let number = rand::random();
         file.append(vec![Record::Opening { number }]).map_err(io)?;
         let (tx, events) = mpsc::unbounded_channel();
@@ -129,7 +141,8 @@ impl Journal {
         Ok((journal, recovered))
     }
 
-    /// Returns the journal's id, position and session-opening nonces, which the worker sends to the leader.
+    /// Returns the journal's id, position and session-opening nonces, which the worker sends to the
+    /// leader.
     pub(crate) fn state(&self) -> &JournalInfo {
         &self.state
     }
@@ -141,17 +154,21 @@ impl Journal {
 
     /// Hands a record to the thread that writes.
     pub(crate) fn write(&self, record: Record) {
-        // Also sync an `Opening` record without delay, because the worker's next `Hello` to the leader must contain its nonce.
-        let is_awaited = record.awaited_record().is_some() || matches!(record, Record::Opening { .. });
+        // Also sync an `Opening` record without delay, because the worker's next `Hello` to the
+        // leader must contain its nonce.
+        let is_awaited =
+            record.awaited_record().is_some() || matches!(record, Record::Opening { .. });
         self.write_within(record, if is_awaited { Duration::ZERO } else { SYNC_BATCH_DELAY });
     }
 
-    /// Like [`write`](Self::write), but lets the record wait up to `max_delay` to share a sync with other records.
+    /// Like [`write`](Self::write), but lets the record wait up to `max_delay` to share a sync with
+    /// other records.
     pub(crate) fn write_within(&self, record: Record, max_delay: Duration) {
         self.writer.submit(WriterCommand::Write(record), max_delay);
     }
 
-    /// Records that the leader has opened a session with the newest nonce, and generates a new nonce for the next session.
+    /// Records that the leader has opened a session with the newest nonce, and generates a new
+    /// nonce for the next session.
     pub(crate) fn on_session_opened(&self) {
         let Some(number) = self.state.openings.last().copied() else {
             return;
@@ -160,7 +177,8 @@ impl Journal {
         self.write(Record::Opening { number: rand::random() });
     }
 
-    /// Replaces the journal with an empty journal that has a new id, so that this worker joins as a new worker.
+    /// Replaces the journal with an empty journal that has a new id, so that this worker joins as a
+    /// new worker.
     pub(crate) fn replace_with_new_journal(&self) {
         self.writer.submit(WriterCommand::Renew, Duration::ZERO);
     }
@@ -189,18 +207,20 @@ impl Journal {
     }
 }
 
-/// Locks the journal in `dir` against other processes. The lock lasts until the returned file and all its duplicates are closed.
+/// Locks the journal in `dir` against other processes. The lock lasts until the returned file and
+/// all its duplicates are closed.
 fn lock(dir: &Path) -> Result<File, JournalError> {
     let path = dir.join(LOCK_FILE);
     let io = |source| JournalError::Io { path: path.clone(), source };
-    let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(io)?;
+    let file =
+        OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(io)?;
     match file.try_lock() {
         Ok(()) => return Ok(file),
         Err(TryLockError::Error(e)) => return Err(io(e)),
         Err(TryLockError::WouldBlock) => {}
     }
-    // Wait for the lock on another thread, because `File::lock` has no timeout. If that thread gets the lock after the timeout, it releases
-    // the lock immediately.
+    // Wait for the lock on another thread, because `File::lock` has no timeout. If that thread gets
+    // the lock after the timeout, it releases the lock immediately.
     let (tx, rx) = std::sync::mpsc::channel();
     let waiting = file.try_clone().map_err(io)?;
     std::thread::Builder::new()

@@ -5,16 +5,19 @@
 //! block = "SJN2" | length u32 le | !length u32 le | envelope of `Block` (kind, version, body, crc)
 //! ```
 //!
-//! Each block is synced before the next block is written. So only the last block of a file can be torn (partly written).
+//! Each block is synced before the next block is written. So only the last block of a file can be
+//! torn (partly written).
 
-use crate::journal::JournalError;
+use std::path::Path;
+
 use sched_core::AttemptToken;
 use sched_core::tables::codec::{self, Kind};
 use sched_core::workers::session::JournalPosition;
 use sched_engine::Record;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use std::path::Path;
+
+use crate::journal::JournalError;
 
 const MAGIC: [u8; 4] = *b"SJN2";
 const HEADER_BYTES: usize = 12;
@@ -32,14 +35,17 @@ pub(super) fn estimate_record_bytes(record: &Record) -> usize {
     }
 }
 
-/// A block in a journal file. The journal appends one block at a time, and syncs the file after each block.
+/// A block in a journal file. The journal appends one block at a time, and syncs the file after
+/// each block.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) enum Block {
     /// The first block of a file.
     Head(FileHeader),
-    /// Records that compaction has copied from the previous file. They do not advance the journal's position.
+    /// Records that compaction has copied from the previous file. They do not advance the journal's
+    /// position.
     Carried(Vec<Record>),
-    /// New records. `length` and `head` are the length and hash of the journal's hash chain before these records were added.
+    /// New records. `length` and `head` are the length and hash of the journal's hash chain before
+    /// these records were added.
     Records { length: u64, head: [u8; 16], records: Vec<Record> },
 }
 
@@ -49,10 +55,12 @@ pub(super) struct FileHeader {
     pub(super) journal: u128,
     /// Inode number of the file when it was created. A mismatch shows that the file is a copy.
     pub(super) inode: u64,
-    /// Number of records in the journal's hash chain when this file was created. `head` is the chain's hash at that point.
+    /// Number of records in the journal's hash chain when this file was created. `head` is the
+    /// chain's hash at that point.
     pub(super) length: u64,
     pub(super) head: [u8; 16],
-    /// The highest attempt token that the journal has dropped. A token is dropped only after the leader has recorded the attempt's end.
+    /// The highest attempt token that the journal has dropped. A token is dropped only after the
+    /// leader has recorded the attempt's end.
     pub(super) forgotten: Option<AttemptToken>,
     /// Number of [`Block::Carried`] blocks that follow the header.
     pub(super) carried: u32,
@@ -62,7 +70,8 @@ impl Block {
     /// Returns the bytes of the block.
     pub(super) fn encode(&self) -> Vec<u8> {
         let envelope = codec::encode(Kind::JournalBlock, self);
-        // The length always fits into a `u32`, because a block exceeds its target size by at most one record.
+        // The length always fits into a `u32`, because a block exceeds its target size by at most
+        // one record.
         let length = u32::try_from(envelope.len()).unwrap_or(u32::MAX);
         [&MAGIC[..], &length.to_le_bytes(), &(!length).to_le_bytes(), &envelope].concat()
     }
@@ -70,13 +79,17 @@ impl Block {
     /// Decodes the block at the start of `bytes`. Returns the block and its encoded length.
     fn decode(bytes: &[u8]) -> Result<(Self, usize), String> {
         let header = bytes.get(..HEADER_BYTES).ok_or("is cut short")?;
-        let number = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+        let number = |at: usize| {
+            u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
+        };
         if header[..4] != MAGIC || number(4) != !number(8) {
             return Err("does not begin as one".to_owned());
         }
         let length = usize::try_from(number(4)).unwrap_or(usize::MAX);
         if length > BLOCK_BYTES_MAX {
-            return Err(format!("says that it has {length} bytes, and at most {BLOCK_BYTES_MAX} are written"));
+            return Err(format!(
+                "says that it has {length} bytes, and at most {BLOCK_BYTES_MAX} are written"
+            ));
         }
         let envelope = bytes.get(HEADER_BYTES..HEADER_BYTES + length).ok_or("is cut short")?;
         let block = codec::decode(Kind::JournalBlock, envelope).map_err(|e| e.to_string())?;
@@ -84,19 +97,24 @@ impl Block {
     }
 }
 
-/// Returns the new hash of the record chain after `record` is appended. `head` is the previous hash.
+/// Returns the new hash of the record chain after `record` is appended. `head` is the previous
+/// hash.
 fn chain_hash(head: [u8; 16], record: &Record) -> [u8; 16] {
-    let hash = Sha256::new().chain_update(head).chain_update(codec::encode(Kind::JournalBlock, record));
+    let hash =
+        Sha256::new().chain_update(head).chain_update(codec::encode(Kind::JournalBlock, record));
     let mut short = [0; 16];
     short.copy_from_slice(&hash.finalize()[..16]);
     short
 }
 
-/// Returns the journal's position (record count and hash) after `records` are appended at `position`.
+/// Returns the journal's position (record count and hash) after `records` are appended at
+/// `position`.
 pub fn extend_chain(mut position: JournalPosition, records: &[Record]) -> JournalPosition {
     for record in records {
-        position =
-            JournalPosition { length: position.length.saturating_add(1), head: chain_hash(position.head, record) };
+        position = JournalPosition {
+            length: position.length.saturating_add(1),
+            head: chain_hash(position.head, record),
+        };
     }
     position
 }
@@ -107,19 +125,21 @@ pub(super) struct Contents {
     pub(super) carried: Vec<Record>,
     pub(super) records: Vec<Record>,
     pub(super) position: JournalPosition,
-    /// Offset of the end of the last valid block. Any later bytes belong to a partly written block, which was never acknowledged.
+    /// Offset of the end of the last valid block. Any later bytes belong to a partly written block,
+    /// which was never acknowledged.
     pub(super) end: u64,
 }
 
-/// Parses a journal file. Ignores a last block that was only partly written. Any other damage is an error.
+/// Parses a journal file. Ignores a last block that was only partly written. Any other damage is an
+/// error.
 pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> {
     let damaged = |offset: usize, problem: &str| JournalError::Damaged {
         path: path.to_owned(),
         offset: offset as u64,
         problem: problem.to_owned(),
     };
-    // Treat any error in the header or the `Carried` blocks as damage. These blocks cannot be partly written, because they were synced
-    // before the file was renamed into place.
+    // Treat any error in the header or the `Carried` blocks as damage. These blocks cannot be
+    // partly written, because they were synced before the file was renamed into place.
     let (head, mut at) = match Block::decode(bytes) {
         Ok((Block::Head(head), size)) => (head, size),
         Ok(_) => return Err(damaged(0, "the first block is not the head of a file")),
@@ -133,7 +153,10 @@ pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> 
                 at += size;
             }
             Ok(_) => {
-                return Err(damaged(at, "a block of another kind where carried records are expected"));
+                return Err(damaged(
+                    at,
+                    "a block of another kind where carried records are expected",
+                ));
             }
             Err(problem) => return Err(damaged(at, &format!("a block {problem}"))),
         }
@@ -152,16 +175,19 @@ pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> 
                 at += size;
             }
             Ok(_) => return Err(damaged(at, "a block of another kind where records are expected")),
-            // Only the last block can be torn, because each block is synced before the next is written.
+            // Only the last block can be torn, because each block is synced before the next is
+            // written.
             Err(_) if is_torn(rest) => break,
-            Err(problem) => return Err(damaged(at, &format!("a block {problem}, and others follow it"))),
+            Err(problem) => {
+                return Err(damaged(at, &format!("a block {problem}, and others follow it")));
+            }
         }
     }
     Ok(Contents { head, carried, records: all, position, end: at as u64 })
 }
 
-/// Whether the undecodable bytes in `rest` could be a partly written last block. Returns true if `rest` is at most one block long and
-/// contains no valid block.
+/// Whether the undecodable bytes in `rest` could be a partly written last block. Returns true if
+/// `rest` is at most one block long and contains no valid block.
 fn is_torn(rest: &[u8]) -> bool {
     if rest.len() > HEADER_BYTES + BLOCK_BYTES_MAX {
         return false;
@@ -172,18 +198,31 @@ fn is_torn(rest: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use sched_core::run::{RunResult, Verdict};
-    use sched_core::{RunId, TaskId, Timestamp};
     use std::sync::Arc;
 
-    /// These bytes are in the journals of released workers. If they differ, add a new variant instead of changing one.
+    use sched_core::run::{RunResult, Verdict};
+    use sched_core::{RunId, TaskId, Timestamp};
+
+    use super::*;
+
+    /// These bytes are in the journals of released workers. If they differ, add a new variant
+    /// instead of changing one.
     #[test]
     fn encoding_is_stable() {
-        let hex = |block: Block| block.encode().iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let hex = |block: Block| {
+            block.encode().iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+        };
         let token = |index| AttemptToken { index, position: 0 };
-        let head = FileHeader { journal: 7, inode: 9, length: 5, head: [1; 16], forgotten: Some(token(3)), carried: 1 };
-        let golden = "534a4e321e000000e1ffffff30030007090501010101010101010101010101010101010300017c943493";
+        let head = FileHeader {
+            journal: 7,
+            inode: 9,
+            length: 5,
+            head: [1; 16],
+            forgotten: Some(token(3)),
+            carried: 1,
+        };
+        let golden =
+            "534a4e321e000000e1ffffff30030007090501010101010101010101010101010101010300017c943493";
         assert_eq!(hex(Block::Head(head)), golden);
         let (run, token) = (RunId::new(TaskId(42), 3), token(7));
         let at = Timestamp::from_millis;
@@ -202,8 +241,9 @@ mod tests {
             Record::Refused { run, token, reason },
             Record::Recorded { token },
         ];
-        let golden = "534a4e3243000000bcffffff30030205010101010101010101010101010101010604010501002a030700012a030700000100fbd007fba0\
-             0f036f757400010506022a030700026e6f0307005e0f8036";
+        let golden = "534a4e3243000000bcffffff300302050101010101010101010101010101010106040105010\
+                      02a030700012a030700000100fbd007fba00f036f757400010506022a030700026e6f030700\
+                      5e0f8036";
         let block = Block::Records { length: 5, head: [1; 16], records };
         assert_eq!(hex(block), golden);
     }

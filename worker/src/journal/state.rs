@@ -1,30 +1,33 @@
 //! The state that results from applying all records of a journal.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use sched_core::limits::SESSION_OPENINGS_MAX;
 use sched_core::{AttemptToken, TaskId, Timestamp};
 use sched_engine::{Record, RecoveredState};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of attempt tokens that are remembered after the leader has committed the attempts' ends. Beyond this number, the lowest
-/// tokens are dropped.
+/// Maximum number of attempt tokens that are remembered after the leader has committed the
+/// attempts' ends. Beyond this number, the lowest tokens are dropped.
 const COMPLETED_TOKENS_MAX: usize = 4096;
 
-/// Once the journal knows the occurrences of more tasks than this, it forgets those older than `OCCURRENCE_AGE_MS_MAX`. No stored due time
-/// is that old.
+/// Once the journal knows the occurrences of more tasks than this, it forgets those older than
+/// `OCCURRENCE_AGE_MS_MAX`. No stored due time is that old.
 const OCCURRENCES_KEPT_MIN: usize = 4096;
 const OCCURRENCE_AGE_MS_MAX: i64 = 8 * 24 * 3_600_000;
 
-/// The attempts that a journal knows. An attempt is *recorded* once the leader has committed its end.
+/// The attempts that a journal knows. An attempt is *recorded* once the leader has committed its
+/// end.
 #[derive(Debug, Default)]
 pub struct JournalState {
-    /// The latest journal record of each open attempt. An attempt is open until the leader has committed its end.
+    /// The latest journal record of each open attempt. An attempt is open until the leader has
+    /// committed its end.
     pub open: BTreeMap<AttemptToken, Record>,
     /// Attempts whose end the leader has committed.
     pub settled: BTreeSet<AttemptToken>,
     /// The highest token that was dropped from `settled`.
     pub forgotten: Option<AttemptToken>,
-    /// Each request to open a session carries a nonce. This list holds the nonce of the last request that a leader accepted, and the nonces
-    /// of all later requests.
+    /// Each request to open a session carries a nonce. This list holds the nonce of the last
+    /// request that a leader accepted, and the nonces of all later requests.
     pub openings: Vec<u64>,
     /// The latest occurrence of each local task that may have started.
     pub occurrences: BTreeMap<TaskId, Timestamp>,
@@ -34,7 +37,9 @@ impl JournalState {
     /// Updates the state with a record.
     pub fn apply(&mut self, record: &Record) {
         match record {
-            Record::Started { token, .. } | Record::Ended { token, .. } | Record::Refused { token, .. } => {
+            Record::Started { token, .. }
+            | Record::Ended { token, .. }
+            | Record::Refused { token, .. } => {
                 self.open.insert(*token, record.clone());
             }
             Record::Recorded { token } => {
@@ -48,7 +53,8 @@ impl JournalState {
                 let latest = self.occurrences.entry(task).or_insert(at);
                 *latest = at.max(*latest);
                 if self.occurrences.len() > OCCURRENCES_KEPT_MIN {
-                    self.occurrences.retain(|_, other| at.millis_since(*other) < OCCURRENCE_AGE_MS_MAX);
+                    self.occurrences
+                        .retain(|_, other| at.millis_since(*other) < OCCURRENCE_AGE_MS_MAX);
                 }
             }
             Record::Opening { number } => {
@@ -65,7 +71,8 @@ impl JournalState {
         }
     }
 
-    /// Returns the state from which the engine resumes after a restart. `at` is the time of the restart.
+    /// Returns the state from which the engine resumes after a restart. `at` is the time of the
+    /// restart.
     pub fn to_recovered_state(&self, at: Timestamp) -> RecoveredState {
         RecoveredState {
             open: self.open.values().cloned().collect(),
@@ -77,11 +84,13 @@ impl JournalState {
         }
     }
 
-    /// Returns the records to keep when the journal file is rewritten. Applying them restores this state.
+    /// Returns the records to keep when the journal file is rewritten. Applying them restores this
+    /// state.
     pub(super) fn records_to_carry_over(&self) -> impl Iterator<Item = Record> + '_ {
         let settled = self.settled.iter().map(|token| Record::Recorded { token: *token });
         let openings = self.openings.iter().map(|number| Record::Opening { number: *number });
-        let occurrences = self.occurrences.iter().map(|(&task, &at)| Record::Occurrence { task, at });
+        let occurrences =
+            self.occurrences.iter().map(|(&task, &at)| Record::Occurrence { task, at });
         self.open.values().cloned().chain(settled).chain(openings).chain(occurrences)
     }
 }

@@ -1,13 +1,16 @@
-//! The thread that writes the journal. It takes all queued records, syncs them together, and reports that they are durable.
+//! The thread that writes the journal. It takes all queued records, syncs them together, and
+//! reports that they are durable.
 
-use super::file::JournalFile;
-use parking_lot::{Condvar, Mutex};
-use sched_engine::{Event, Record};
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use sched_engine::{Event, Record};
 use tokio::sync::mpsc::UnboundedSender;
+
+use super::file::JournalFile;
 
 /// A command for the writer thread.
 pub(super) enum WriterCommand {
@@ -17,7 +20,8 @@ pub(super) enum WriterCommand {
 
 #[derive(Default)]
 struct State {
-    /// Queued commands. Their number is bounded, because each attempt on this worker produces only a few records.
+    /// Queued commands. Their number is bounded, because each attempt on this worker produces only
+    /// a few records.
     orders: Vec<WriterCommand>,
     /// Deadline for executing the queued commands. It is `None` if the queue is empty.
     due: Option<Instant>,
@@ -47,7 +51,11 @@ pub(super) struct FileWriter {
 }
 
 impl Writer {
-    pub(super) fn start(file: JournalFile, events: UnboundedSender<Event>, inline: bool) -> io::Result<Self> {
+    pub(super) fn start(
+        file: JournalFile,
+        events: UnboundedSender<Event>,
+        inline: bool,
+    ) -> io::Result<Self> {
         let mut scribe = FileWriter { file: Some(file), events };
         if inline {
             return Ok(Writer::Inline(Mutex::new(Box::new(scribe))));
@@ -102,7 +110,8 @@ impl Drop for Writer {
     }
 }
 
-/// Waits until the queued commands are due, and returns them. Returns `None` once the queue is closed and empty.
+/// Waits until the queued commands are due, and returns them. Returns `None` once the queue is
+/// closed and empty.
 fn wait_for_commands(queue: &Queue) -> Option<Vec<WriterCommand>> {
     let mut state = queue.state.lock();
     loop {
@@ -128,15 +137,23 @@ impl FileWriter {
         if let Some(file) = &mut self.file
             && let Err(error) = execute_on(file, orders, notify)
         {
-            // Nothing more may be appended, because the file's contents are unknown after a failed write or sync.
+            // Nothing more may be appended, because the file's contents are unknown after a failed
+            // write or sync.
             self.file = None;
-            tracing::error!(%error, "the worker's journal cannot be written: the worker takes no more work");
+            tracing::error!(
+                %error,
+                "the worker's journal cannot be written: the worker takes no more work"
+            );
             notify(Event::JournalFailed(error.to_string()));
         }
     }
 }
 
-fn execute_on(file: &mut JournalFile, orders: Vec<WriterCommand>, notify: impl Fn(Event)) -> io::Result<()> {
+fn execute_on(
+    file: &mut JournalFile,
+    orders: Vec<WriterCommand>,
+    notify: impl Fn(Event),
+) -> io::Result<()> {
     let append = |file: &mut JournalFile, records: Vec<Record>| -> io::Result<()> {
         if !records.is_empty() {
             notify(Event::Written(file.append(records)?, file.state()));

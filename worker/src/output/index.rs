@@ -1,12 +1,15 @@
-//! An index of the stored output of ended attempts. With it, reading and pruning need not search the disk.
+//! An index of the stored output of ended attempts. With it, reading and pruning need not search
+//! the disk.
 
-use super::{OutputId, OutputLimits};
-use sched_core::{RunId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{DirEntry, Metadata};
 use std::io;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
+
+use sched_core::{RunId, TaskId, Timestamp};
+
+use super::{OutputId, OutputLimits};
 
 /// Index of the stored output of ended attempts, ordered by id and by age.
 #[derive(Debug, Default)]
@@ -51,8 +54,8 @@ impl Index {
         self.by_id.range(range).next_back().map(|(id, _)| *id)
     }
 
-    /// Removes the oldest entries until all limits are met or `max` entries have been removed. Returns their ids, so that the caller can
-    /// delete the files.
+    /// Removes the oldest entries until all limits are met or `max` entries have been removed.
+    /// Returns their ids, so that the caller can delete the files.
     pub(super) fn remove_entries_over_limits(
         &mut self,
         limits: &OutputLimits,
@@ -62,7 +65,8 @@ impl Index {
         let mut excess = Vec::new();
         while let Some(&(ended, id)) = self.by_age.first() {
             let too_old = age(ended, now) > limits.age_max;
-            let too_many = self.bytes > limits.total_bytes_max || self.by_id.len() > limits.attempts_max;
+            let too_many =
+                self.bytes > limits.total_bytes_max || self.by_id.len() > limits.attempts_max;
             if excess.len() == max || !(too_old || too_many) {
                 break;
             }
@@ -73,7 +77,11 @@ impl Index {
     }
 
     /// Returns the time until the oldest output reaches the age limit.
-    pub(super) fn time_to_next_expiry(&self, limits: &OutputLimits, now: Timestamp) -> Option<Duration> {
+    pub(super) fn time_to_next_expiry(
+        &self,
+        limits: &OutputLimits,
+        now: Timestamp,
+    ) -> Option<Duration> {
         let (ended, _) = self.by_age.first()?;
         Some(limits.age_max.saturating_sub(age(*ended, now)))
     }
@@ -84,11 +92,14 @@ impl Index {
     }
 }
 
-/// Lists the output that was written before the worker's restart. Unknown and unreadable files are skipped.
+/// Lists the output that was written before the worker's restart. Unknown and unreadable files are
+/// skipped.
 pub(super) fn scan(root: &Path) -> io::Result<Vec<(OutputId, u64, Timestamp)>> {
     let mut found = Vec::new();
     for task_dir in entries(root)? {
-        let Some(task) = task_dir.file_name().to_str().and_then(|name| name.parse().ok()).map(TaskId) else {
+        let Some(task) =
+            task_dir.file_name().to_str().and_then(|name| name.parse().ok()).map(TaskId)
+        else {
             continue;
         };
         for entry in entries(&task_dir.path()).unwrap_or_default() {
@@ -115,9 +126,14 @@ fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
     Ok(std::fs::read_dir(dir)?.filter_map(Result::ok).collect())
 }
 
-/// Returns a file's modification time. If that time is unknown, returns the Unix epoch, so that the file is pruned first.
+/// Returns a file's modification time. If that time is unknown, returns the Unix epoch, so that the
+/// file is pruned first.
 pub(super) fn modified_at(meta: &Metadata) -> Timestamp {
-    let since = meta.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+    let since = meta
+        .modified()
+        .ok()
+        .and_then(|time| time.duration_since(UNIX_EPOCH).ok())
+        .unwrap_or_default();
     Timestamp::from_millis(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
 }
 
@@ -157,11 +173,23 @@ mod tests {
         }
         assert!(index.remove_entries_over_limits(&limits, at(10), 9).is_empty());
         index.insert(id(4, 1), 1, at(4));
-        assert_eq!(index.remove_entries_over_limits(&limits, at(10), 9), [id(1, 1)], "one too many");
+        assert_eq!(
+            index.remove_entries_over_limits(&limits, at(10), 9),
+            [id(1, 1)],
+            "one too many"
+        );
         index.insert(id(2, 1), 95, at(5));
-        assert_eq!(index.remove_entries_over_limits(&limits, at(10), 9), [id(3, 1)], "replaced, and too many bytes");
+        assert_eq!(
+            index.remove_entries_over_limits(&limits, at(10), 9),
+            [id(3, 1)],
+            "replaced, and too many bytes"
+        );
         assert_eq!(index.time_to_next_expiry(&limits, at(10)), Some(Duration::from_secs(994)));
-        assert_eq!(index.remove_entries_over_limits(&limits, at(2000), 1), [id(4, 1)], "too old, one at a time");
+        assert_eq!(
+            index.remove_entries_over_limits(&limits, at(2000), 1),
+            [id(4, 1)],
+            "too old, one at a time"
+        );
         assert_eq!(index.remove_entries_over_limits(&limits, at(2000), 1), [id(2, 1)]);
         assert_eq!((index.bytes(), index.time_to_next_expiry(&limits, at(0))), (0, None));
     }

@@ -1,26 +1,33 @@
-//! Stores line numbers and timestamps for an output file in a separate file of *marks*, so that a reader can start at any offset.
+//! Stores line numbers and timestamps for an output file in a separate file of *marks*, so that a
+//! reader can start at any offset.
 //!
-//! A mark says how many lines precede an offset, and when the bytes from there to the next mark were written. Most attempts write only a
-//! little output, all within one second. Such an output file needs no marks: it begins with line 1, and its modification time serves as the
-//! time of every line.
+//! A mark says how many lines precede an offset, and when the bytes from there to the next mark
+//! were written. Most attempts write only a little output, all within one second. Such an output
+//! file needs no marks: it begins with line 1, and its modification time serves as the time of
+//! every line.
 
-use super::create;
-use super::index::modified_at;
-use sched_proto::v1::OutputTime;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+
+use sched_proto::v1::OutputTime;
 use tokio::io::AsyncWriteExt;
 
-/// A new mark is written after this many bytes of output. To find a line number, a reader counts the lines since the preceding mark.
+use super::create;
+use super::index::modified_at;
+
+/// A new mark is written after this many bytes of output. To find a line number, a reader counts
+/// the lines since the preceding mark.
 pub(super) const MARK_DISTANCE_BYTES: u64 = 64 * 1024;
-/// Precision of the timestamps. Output gets a new mark if this much time has passed since the last mark.
+/// Precision of the timestamps. Output gets a new mark if this much time has passed since the last
+/// mark.
 const MARK_DISTANCE_MS: u64 = 1000;
-/// Maximum number of marks with a timestamp in one file. That many marks take 1.5 MiB, and cover 18 hours at one line per second. Later
-/// lines get no timestamp.
+/// Maximum number of marks with a timestamp in one file. That many marks take 1.5 MiB, and cover 18
+/// hours at one line per second. Later lines get no timestamp.
 const TIMED_MARKS_MAX: u32 = 65_536;
-/// Maximum number of timestamps in one output chunk, so that they add less than 100 KiB to a message.
+/// Maximum number of timestamps in one output chunk, so that they add less than 100 KiB to a
+/// message.
 const CHUNK_TIMES_MAX: usize = 4096;
 const MARK_BYTES: u64 = 24;
 
@@ -45,7 +52,8 @@ impl Mark {
     }
 }
 
-/// Writes the marks of one output file. A mark records the line count and the time at a byte offset.
+/// Writes the marks of one output file. A mark records the line count and the time at a byte
+/// offset.
 #[derive(Default)]
 pub(super) struct MarkWriter {
     path: PathBuf,
@@ -88,8 +96,8 @@ pub(super) fn count_line_ends(bytes: &[u8]) -> u64 {
     memchr::memchr_iter(b'\n', bytes).count() as u64
 }
 
-/// Returns the first line number and the timestamps for the byte range `from..to` of an attempt's output. The file `output` holds the part
-/// that begins at offset `start`.
+/// Returns the first line number and the timestamps for the byte range `from..to` of an attempt's
+/// output. The file `output` holds the part that begins at offset `start`.
 ///
 /// # Errors
 /// Fails if the marks are missing or damaged.
@@ -102,7 +110,11 @@ pub(super) fn locate(
 ) -> io::Result<(u64, Vec<OutputTime>)> {
     let marks = match File::open(marks) {
         Ok(file) if file.metadata()?.len() > 0 => read_range(&file, from, to)?,
-        _ => vec![Mark { offset: 0, lines_before: 0, unix_ms: Some(modified_at(&output.metadata()?).as_millis()) }],
+        _ => vec![Mark {
+            offset: 0,
+            lines_before: 0,
+            unix_ms: Some(modified_at(&output.metadata()?).as_millis()),
+        }],
     };
     let nearby = start.max(from.saturating_sub(2 * MARK_DISTANCE_BYTES))..=from;
     let first = marks.first().filter(|mark| nearby.contains(&mark.offset));
@@ -114,7 +126,8 @@ pub(super) fn locate(
     Ok((line, times.collect()))
 }
 
-/// Reads the marks that cover the offsets `from..to`, starting with the last mark at or before `from`.
+/// Reads the marks that cover the offsets `from..to`, starting with the last mark at or before
+/// `from`.
 fn read_range(file: &File, from: u64, to: u64) -> io::Result<Vec<Mark>> {
     let count = file.metadata()?.len() / MARK_BYTES;
     let (mut first, mut above) = (0, count);
@@ -153,7 +166,9 @@ mod tests {
             writer.write_if_due(mark).await.unwrap();
         }
         let output = File::open(output).unwrap();
-        let at = |from| locate(&marks, &output, 0, from, 8).ok().map(|(line, times)| (line, times[0].unix_ms));
+        let at = |from| {
+            locate(&marks, &output, 0, from, 8).ok().map(|(line, times)| (line, times[0].unix_ms))
+        };
         let expected = [(1, Some(5000)), (2, Some(5000)), (3, Some(9000)), (4, None)];
         assert_eq!([0, 3, 4, 7].map(at), expected.map(Some));
         std::fs::write(&marks, [0xff; 50]).unwrap();

@@ -1,5 +1,5 @@
-//! Stores the output of attempts in size-limited files on this worker. Output can be read while it is being written, and its last part is
-//! also sent with the attempt's result.
+//! Stores the output of attempts in size-limited files on this worker. Output can be read while it
+//! is being written, and its last part is also sent with the attempt's result.
 //!
 //! ```text
 //! output/<task>/<run>.<attempt>.log           the first half of what an attempt may keep
@@ -7,9 +7,10 @@
 //! output/<task>/<run>.<attempt>.marks/<start> line numbers and times of each of these files
 //! ```
 //!
-//! An attempt that writes nothing has no file. If an attempt writes too much, the middle of its output is dropped. The beginning still
-//! shows what the attempt set out to do, and the end shows the outcome. The stored output is also limited by total size, number of attempts
-//! and age. The oldest output is deleted first.
+//! An attempt that writes nothing has no file. If an attempt writes too much, the middle of its
+//! output is dropped. The beginning still shows what the attempt set out to do, and the end shows
+//! the outcome. The stored output is also limited by total size, number of attempts and age. The
+//! oldest output is deleted first.
 //!
 //! Values of secrets are replaced before anything is written or reported.
 
@@ -19,25 +20,26 @@ mod read;
 mod store;
 mod writer;
 
-pub use read::ReadError;
-pub(crate) use sched_supervisor::SecretRedactor;
-pub use store::OutputStore;
-pub use writer::OutputWriter;
-
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::fs::File;
 
+pub use read::ReadError;
 use sched_core::RunId;
+pub(crate) use sched_supervisor::SecretRedactor;
+pub use store::OutputStore;
+use tokio::fs::File;
+pub use writer::OutputWriter;
 
 /// How much output a worker keeps.
 #[derive(Clone, Debug)]
 pub struct OutputLimits {
-    /// Maximum size of one attempt's output, in bytes. If the output is longer, only its beginning and its end are kept.
+    /// Maximum size of one attempt's output, in bytes. If the output is longer, only its beginning
+    /// and its end are kept.
     pub attempt_bytes_max: u64,
     /// Maximum total size of the output of ended attempts, in bytes.
     pub total_bytes_max: u64,
-    /// Maximum number of ended attempts whose output is kept. This limits the size of the output index and of the output folders.
+    /// Maximum number of ended attempts whose output is kept. This limits the size of the output
+    /// index and of the output folders.
     pub attempts_max: usize,
     /// Age at which output is deleted.
     pub age_max: Duration,
@@ -60,13 +62,15 @@ impl OutputLimits {
         (self.attempt_bytes_max / 2).max(1)
     }
 
-    /// Returns the maximum size of each output file after the first. Only the newest two of these files are kept.
+    /// Returns the maximum size of each output file after the first. Only the newest two of these
+    /// files are kept.
     fn rotated_file_bytes(&self) -> u64 {
         (self.attempt_bytes_max / 4).max(1)
     }
 }
 
-/// Identifies the output of one attempt. Ids sort by run and then by attempt number, so a run's newest attempt comes last.
+/// Identifies the output of one attempt. Ids sort by run and then by attempt number, so a run's
+/// newest attempt comes last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct OutputId {
     pub(crate) run: RunId,
@@ -99,7 +103,8 @@ impl OutputId {
     }
 }
 
-/// Creates a file. If its folder is missing, for example because pruning has removed it, creates the folder and tries again.
+/// Creates a file. If its folder is missing, for example because pruning has removed it, creates
+/// the folder and tries again.
 async fn create(path: PathBuf) -> std::io::Result<File> {
     match File::create(&path).await {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}

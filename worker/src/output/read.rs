@@ -1,10 +1,12 @@
 //! Reads a chunk of an attempt's output, from the files.
 
-use super::{OutputId, marks};
-use sched_proto::worker::OutputChunk;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
+
+use sched_proto::worker::OutputChunk;
+
+use super::{OutputId, marks};
 
 /// Why output could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -36,8 +38,9 @@ fn list_output_files(root: &Path, id: OutputId) -> io::Result<Vec<(u64, PathBuf)
     Ok(files)
 }
 
-/// Reads up to `limit` bytes of output, starting at `offset`. A chunk never spans a gap where output was dropped. For a running attempt,
-/// `len` is the length written so far, and reading stops there. Returns `None` if there is no data at or after `offset`.
+/// Reads up to `limit` bytes of output, starting at `offset`. A chunk never spans a gap where
+/// output was dropped. For a running attempt, `len` is the length written so far, and reading stops
+/// there. Returns `None` if there is no data at or after `offset`.
 ///
 /// Skips any file that rotation deletes during the read.
 pub(super) fn read(
@@ -63,12 +66,15 @@ pub(super) fn read(
         file.seek(SeekFrom::Start(from - start))?;
         // The allocation is at most `limit`, which the caller keeps small.
         let mut data = Vec::with_capacity(usize::try_from(take).unwrap_or(0));
-        // The marks file supplies line numbers and timestamps. If it cannot be read, return the output without them.
+        // The marks file supplies line numbers and timestamps. If it cannot be read, return the
+        // output without them.
         let (line, times) =
-            marks::locate(&id.marks_path(root, start), &file, start, from, from + take).unwrap_or_default();
+            marks::locate(&id.marks_path(root, start), &file, start, from, from + take)
+                .unwrap_or_default();
         file.take(take).read_to_end(&mut data)?;
         let last = from + take == end && files.peek().is_none();
-        let newest_end = files.next_back().and_then(|(start, path)| Some(start + path.metadata().ok()?.len()));
+        let newest_end =
+            files.next_back().and_then(|(start, path)| Some(start + path.metadata().ok()?.len()));
         let size = len.or(newest_end).unwrap_or(end);
         return Ok(Some(OutputChunk {
             offset: from,
@@ -89,7 +95,8 @@ pub(super) fn delete(root: &Path, id: OutputId) -> io::Result<()> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
-    // Delete the attempt's first output file last, because a restarted worker needs that file to find the other files.
+    // Delete the attempt's first output file last, because a restarted worker needs that file to
+    // find the other files.
     absent_is_fine(std::fs::remove_dir_all(id.rotated_files_dir(root)))?;
     absent_is_fine(std::fs::remove_dir_all(id.marks_dir(root)))?;
     absent_is_fine(std::fs::remove_file(id.head_path(root)))?;

@@ -1,20 +1,22 @@
 //! The store of a worker's output: tracks running attempts, serves reads, and prunes old files.
 
-use super::index::{Index, scan};
-use super::read::{self, ReadError};
-use super::{OutputId, OutputLimits};
-use crate::WorkerClock;
-use parking_lot::Mutex;
-use sched_core::{RunId, Timestamp};
-use sched_proto::worker::OutputChunk;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+
+use parking_lot::Mutex;
+use sched_core::{RunId, Timestamp};
+use sched_proto::worker::OutputChunk;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+
+use super::index::{Index, scan};
+use super::read::{self, ReadError};
+use super::{OutputId, OutputLimits};
+use crate::WorkerClock;
 
 /// Maximum size of a chunk.
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
@@ -23,7 +25,8 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of attempts that are pruned at a time, so that the lock is held only briefly.
 const PRUNE_BATCH_FILES: usize = 256;
 /// Shortest and longest time between two checks for expired output.
-const PRUNE_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
+const PRUNE_INTERVAL_RANGE: (Duration, Duration) =
+    (Duration::from_secs(1), Duration::from_secs(3600));
 
 /// All output of a worker.
 #[derive(Debug)]
@@ -43,14 +46,16 @@ pub struct OutputStore {
 struct State {
     live: BTreeMap<OutputId, watch::Receiver<Progress>>,
     kept: Index,
-    /// Keeps the progress channel of each detached attempt open, by holding its sender. A detached attempt keeps running without this
-    /// process. If its channel closed, readers would think that the attempt had ended.
+    /// Keeps the progress channel of each detached attempt open, by holding its sender. A detached
+    /// attempt keeps running without this process. If its channel closed, readers would think that
+    /// the attempt had ended.
     detached: Vec<watch::Sender<Progress>>,
 }
 
 impl OutputStore {
-    /// Opens the output folder, and creates it if necessary. Must be called within a tokio runtime, because it spawns a background task.
-    /// That task indexes the existing files, and prunes old output until the store is dropped.
+    /// Opens the output folder, and creates it if necessary. Must be called within a tokio runtime,
+    /// because it spawns a background task. That task indexes the existing files, and prunes old
+    /// output until the store is dropped.
     ///
     /// # Errors
     /// Fails if the folder cannot be created.
@@ -89,8 +94,9 @@ impl OutputStore {
         }
     }
 
-    /// Reads up to `limit` bytes of an attempt's output, starting at `offset`. An `attempt` of 0 selects the newest attempt. If the attempt
-    /// is running and has no output at `offset` yet, waits up to `wait` for more.
+    /// Reads up to `limit` bytes of an attempt's output, starting at `offset`. An `attempt` of 0
+    /// selects the newest attempt. If the attempt is running and has no output at `offset` yet,
+    /// waits up to `wait` for more.
     ///
     /// # Errors
     /// Fails if there is no such output, or if the files cannot be read.
@@ -114,7 +120,8 @@ impl OutputStore {
         let root = self.root.clone();
         let read = spawn_blocking(move || read::read(&root, id, offset, limit, len)).await;
         let found = read.map_err(io::Error::other)??;
-        // The index lists only attempts that wrote output. So if a listed attempt has no data, another program has deleted its files.
+        // The index lists only attempts that wrote output. So if a listed attempt has no data,
+        // another program has deleted its files.
         if found.is_none() && is_kept && offset == 0 {
             return Err(ReadError::NotFound);
         }
@@ -128,20 +135,26 @@ impl OutputStore {
         })
     }
 
-    /// Returns the id of an attempt's output. If the attempt is still running, also returns its progress channel.
-    fn find(&self, run: RunId, attempt: u32) -> Option<(OutputId, Option<watch::Receiver<Progress>>)> {
+    /// Returns the id of an attempt's output. If the attempt is still running, also returns its
+    /// progress channel.
+    fn find(
+        &self,
+        run: RunId,
+        attempt: u32,
+    ) -> Option<(OutputId, Option<watch::Receiver<Progress>>)> {
         let state = self.state.lock();
         let mut id = OutputId { run, attempt };
         if attempt == 0 {
-            let newest_live = state.live.range(id..=OutputId { run, attempt: u32::MAX }).next_back();
+            let newest_live =
+                state.live.range(id..=OutputId { run, attempt: u32::MAX }).next_back();
             id = newest_live.map(|(id, _)| *id).max(state.kept.newest(run))?;
         }
         let live = state.live.get(&id).cloned();
         (live.is_some() || state.kept.contains(id)).then_some((id, live))
     }
 
-    /// Adds the output files from before the worker's restart to the index. Skips attempts that the store already knows, because their
-    /// entries are newer.
+    /// Adds the output files from before the worker's restart to the index. Skips attempts that the
+    /// store already knows, because their entries are newer.
     fn index_existing_output(&self, found: Vec<(OutputId, u64, Timestamp)>) {
         let mut state = self.state.lock();
         for (id, bytes, ended) in found {
@@ -166,7 +179,12 @@ impl OutputStore {
             let deleted = spawn_blocking(move || {
                 for id in excess {
                     if let Err(e) = read::delete(&root, id) {
-                        tracing::warn!(run = %id.run, attempt = id.attempt, error = %e, "old output cannot be deleted");
+                        tracing::warn!(
+                            run = %id.run,
+                            attempt = id.attempt,
+                            error = %e,
+                            "old output cannot be deleted"
+                        );
                     }
                 }
             });
@@ -178,7 +196,8 @@ impl OutputStore {
 
     fn time_to_next_prune(&self) -> Duration {
         let (least, most) = PRUNE_INTERVAL_RANGE;
-        let until = self.state.lock().kept.time_to_next_expiry(&self.limits, self.clock.wall_clock_time());
+        let until =
+            self.state.lock().kept.time_to_next_expiry(&self.limits, self.clock.wall_clock_time());
         until.unwrap_or(most).clamp(least, most)
     }
 
@@ -195,9 +214,14 @@ impl Drop for OutputStore {
 }
 
 /// Waits until output is available at `offset`, the attempt has ended, or `wait` has elapsed.
-async fn wait_for_output(mut live: watch::Receiver<Progress>, offset: u64, wait: Duration) -> Progress {
+async fn wait_for_output(
+    mut live: watch::Receiver<Progress>,
+    offset: u64,
+    wait: Duration,
+) -> Progress {
     let has_news = live.wait_for(|progress| progress.ended || progress.len > offset);
-    // Treat a closed channel as the end of the output too, in case a writer is dropped without setting `ended`.
+    // Treat a closed channel as the end of the output too, in case a writer is dropped without
+    // setting `ended`.
     let is_gone = matches!(timeout(wait, has_news).await, Ok(Err(_)));
     let progress = *live.borrow();
     Progress { ended: progress.ended || is_gone, ..progress }
@@ -208,7 +232,13 @@ async fn run_pruner(weak: Weak<OutputStore>) {
         let root = store.root.clone();
         match spawn_blocking(move || scan(&root)).await {
             Ok(Ok(found)) => store.index_existing_output(found),
-            Ok(Err(e)) => tracing::warn!(dir = %store.root.display(), error = %e, "old output cannot be listed"),
+            Ok(Err(e)) => {
+                tracing::warn!(
+                    dir = %store.root.display(),
+                    error = %e,
+                    "old output cannot be listed"
+                )
+            }
             // The runtime is shutting down.
             Err(_) => return,
         }
@@ -227,7 +257,8 @@ async fn run_pruner(weak: Weak<OutputStore>) {
 /// How much output a running attempt has written.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Progress {
-    /// Total number of bytes written to the files so far, including bytes that rotation has since deleted.
+    /// Total number of bytes written to the files so far, including bytes that rotation has since
+    /// deleted.
     pub(super) len: u64,
     /// Whether the output is complete.
     pub(super) ended: bool,

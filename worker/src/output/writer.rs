@@ -1,20 +1,22 @@
 //! Writes the output of one attempt.
 
-use super::marks::{MARK_DISTANCE_BYTES, Mark, MarkWriter, count_line_ends};
-use super::store::{OutputStore, Progress};
-use super::{OutputId, SecretRedactor, create};
-use sched_core::RunId;
-use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
 use std::collections::VecDeque;
 use std::sync::Arc;
+
+use sched_core::RunId;
+use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 
+use super::marks::{MARK_DISTANCE_BYTES, Mark, MarkWriter, count_line_ends};
+use super::store::{OutputStore, Progress};
+use super::{OutputId, SecretRedactor, create};
+
 /// Writes the output of one attempt. Readers see it as it grows.
 ///
-/// Writing never returns an error. If the disk fails, the writer logs one warning and stores no more output in files. The tail that is sent
-/// with the attempt's result is still correct.
+/// Writing never returns an error. If the disk fails, the writer logs one warning and stores no
+/// more output in files. The tail that is sent with the attempt's result is still correct.
 pub struct OutputWriter {
     id: OutputId,
     store: Arc<OutputStore>,
@@ -31,14 +33,15 @@ pub struct OutputWriter {
     marks: MarkWriter,
     /// Total number of newlines written.
     lines: u64,
-    /// Whether earlier output is being written again after a worker restart. Such output gets no timestamps, because the original times are
-    /// unknown.
+    /// Whether earlier output is being written again after a worker restart. Such output gets no
+    /// timestamps, because the original times are unknown.
     is_replaying: bool,
     tail: ReportedOutput,
     failed: bool,
     /// Masks secrets in the output.
     mask: Option<SecretRedactor>,
-    /// Whether the attempt keeps running without this process. If so, the next worker process will continue writing the attempt's output.
+    /// Whether the attempt keeps running without this process. If so, the next worker process will
+    /// continue writing the attempt's output.
     is_detached: bool,
 }
 
@@ -79,13 +82,20 @@ impl OutputWriter {
         }
     }
 
-    /// Deletes the output that was stored for this attempt before the worker restarted. The caller then writes the whole output again.
+    /// Deletes the output that was stored for this attempt before the worker restarted. The caller
+    /// then writes the whole output again.
     pub(crate) async fn delete_previous_output(&mut self) {
         self.is_replaying = true;
         let (store, id) = (self.store.clone(), self.id);
-        let deleted = tokio::task::spawn_blocking(move || super::read::delete(&store.root, id)).await;
+        let deleted =
+            tokio::task::spawn_blocking(move || super::read::delete(&store.root, id)).await;
         if let Ok(Err(e)) = deleted {
-            tracing::warn!(run = %id.run, attempt = id.attempt, error = %e, "the earlier output of an attempt cannot be deleted");
+            tracing::warn!(
+                run = %id.run,
+                attempt = id.attempt,
+                error = %e,
+                "the earlier output of an attempt cannot be deleted"
+            );
         }
     }
 
@@ -93,13 +103,14 @@ impl OutputWriter {
         self.is_replaying
     }
 
-    /// Call this when an attempt's earlier output has been copied again after a worker restart. The copied lines get no timestamps, but
-    /// lines written after this call do.
+    /// Call this when an attempt's earlier output has been copied again after a worker restart. The
+    /// copied lines get no timestamps, but lines written after this call do.
     pub(crate) fn end_replay(&mut self) {
         self.is_replaying = false;
     }
 
-    /// Advances the offset past output that was lost, so that later output keeps its original offsets.
+    /// Advances the offset past output that was lost, so that later output keeps its original
+    /// offsets.
     pub(crate) fn skip(&mut self, bytes: u64) {
         if bytes > 0 {
             self.len += bytes;
@@ -107,19 +118,20 @@ impl OutputWriter {
         }
     }
 
-    /// Returns whether nothing was written. Always returns `false` if the attempt has secrets, because the masking may still be buffering
-    /// bytes.
+    /// Returns whether nothing was written. Always returns `false` if the attempt has secrets,
+    /// because the masking may still be buffering bytes.
     pub(crate) fn is_empty(&self) -> bool {
         self.tail.bytes.is_empty() && self.mask.is_none()
     }
 
-    /// Drops the writer without marking the output as ended, because the next worker process will continue it.
+    /// Drops the writer without marking the output as ended, because the next worker process will
+    /// continue it.
     pub(crate) fn detach(mut self) {
         self.is_detached = true;
     }
 
-    /// Selects the start of the output, instead of its end, as the excerpt that is reported with the attempt's result. For an HTTP
-    /// response, the start is more useful.
+    /// Selects the start of the output, instead of its end, as the excerpt that is reported with
+    /// the attempt's result. For an HTTP response, the start is more useful.
     pub fn keep_head_for_report(&mut self) {
         self.tail.start = true;
     }
@@ -144,7 +156,12 @@ impl OutputWriter {
         if let Err(e) = self.append(bytes).await {
             self.failed = true;
             self.file = None;
-            tracing::warn!(run = %self.id.run, attempt = self.id.attempt, error = %e, "output cannot be written; the rest is dropped");
+            tracing::warn!(
+                run = %self.id.run,
+                attempt = self.id.attempt,
+                error = %e,
+                "output cannot be written; the rest is dropped"
+            );
         }
         self.progress.send_modify(|progress| progress.len = self.len);
     }
@@ -167,12 +184,14 @@ impl OutputWriter {
             let Some((file, end)) = &mut self.file else {
                 return Ok(());
             };
-            let room = usize::try_from((*end - self.len).min(MARK_DISTANCE_BYTES)).unwrap_or(usize::MAX);
+            let room =
+                usize::try_from((*end - self.len).min(MARK_DISTANCE_BYTES)).unwrap_or(usize::MAX);
             let (now, rest) = bytes.split_at(room.min(bytes.len()));
             let mark = Mark {
                 offset: self.len,
                 lines_before: self.lines,
-                unix_ms: (!self.is_replaying).then(|| self.store.clock.wall_clock_time().as_millis()),
+                unix_ms: (!self.is_replaying)
+                    .then(|| self.store.clock.wall_clock_time().as_millis()),
             };
             self.marks.write_if_due(mark).await?;
             self.lines += count_line_ends(now);

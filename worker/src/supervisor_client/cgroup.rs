@@ -1,12 +1,13 @@
-//! Manages the cgroups that contain runs, if this process may create cgroups. Supports cgroup v2 with `cgroup.kill`, and the cgroup v1
-//! freezer.
+//! Manages the cgroups that contain runs, if this process may create cgroups. Supports cgroup v2
+//! with `cgroup.kill`, and the cgroup v1 freezer.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
 
 use sched_core::hash;
 use sched_supervisor::{CgroupVersion, RunCgroup};
 use serde::{Deserialize, Serialize};
-use std::fs::{self, File};
-use std::io;
-use std::path::{Path, PathBuf};
 
 /// The mechanism that tracks all processes of a run, so that they can be killed together.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -18,8 +19,9 @@ pub enum ProcessContainment {
     Cgroup2,
     /// Cgroups of version 1, with the freezer controller.
     Cgroup1,
-    /// The supervisor alone tracks a run's processes, without cgroups. This is the default, because cgroup operations take system-wide
-    /// locks. When 200 runs started at once, some waited half a minute for these locks. Such a burst of starts can happen after a fault.
+    /// The supervisor alone tracks a run's processes, without cgroups. This is the default, because
+    /// cgroup operations take system-wide locks. When 200 runs started at once, some waited half a
+    /// minute for these locks. Such a burst of starts can happen after a fault.
     #[default]
     Subreaper,
 }
@@ -32,8 +34,8 @@ pub(super) struct Cgroups {
 }
 
 impl Cgroups {
-    /// Creates the worker's cgroup below this process's own cgroup. The new cgroup's name is derived from the worker's folder, so a
-    /// restarted worker finds the same cgroup again.
+    /// Creates the worker's cgroup below this process's own cgroup. The new cgroup's name is
+    /// derived from the worker's folder, so a restarted worker finds the same cgroup again.
     ///
     /// # Errors
     /// Fails if the requested kind of cgroup is not available.
@@ -71,13 +73,14 @@ impl Cgroups {
         &self.dir
     }
 
-    /// Returns a handle to a run's cgroup, without creating the cgroup. The run's supervisor creates it.
+    /// Returns a handle to a run's cgroup, without creating the cgroup. The run's supervisor
+    /// creates it.
     pub(super) fn run_cgroup(&self, name: &str) -> RunCgroup {
         RunCgroup::new(self.version, self.dir.join(name))
     }
 
-    /// Kills the processes in the run cgroups that an earlier worker process left behind, and removes these cgroups. Skips the cgroups
-    /// listed in `names`.
+    /// Kills the processes in the run cgroups that an earlier worker process left behind, and
+    /// removes these cgroups. Skips the cgroups listed in `names`.
     pub(super) fn clear_except(&self, names: &[String]) {
         let Ok(entries) = fs::read_dir(&self.dir) else { return };
         for entry in entries.flatten() {
@@ -85,7 +88,10 @@ impl Cgroups {
             if !is_kept && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 let leaf = RunCgroup::new(self.version, entry.path());
                 leaf.kill_all();
-                tracing::info!(cgroup = %leaf.dir().display(), "cgroup of an earlier worker cleared");
+                tracing::info!(
+                    cgroup = %leaf.dir().display(),
+                    "cgroup of an earlier worker cleared"
+                );
             }
         }
     }
@@ -104,7 +110,8 @@ fn folder_hash(dir: &Path) -> u64 {
     hash::stable_hash(dir.as_os_str().as_bytes())
 }
 
-/// Creates the cgroup, and checks that this process can write to the control files for adding and killing processes.
+/// Creates the cgroup, and checks that this process can write to the control files for adding and
+/// killing processes.
 fn create_and_check_cgroup(version: CgroupVersion, name: &str) -> Result<PathBuf, String> {
     let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("{path}: {e}"));
     let own = own_cgroup_dir(version, &read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?)?;
@@ -114,16 +121,24 @@ fn create_and_check_cgroup(version: CgroupVersion, name: &str) -> Result<PathBuf
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(failed(&dir, e)),
         _ => {}
     }
-    // Moving a process needs write access to the target cgroup, and with cgroup v2 also to the common ancestor of the source and target
-    // cgroups.
-    for file in [dir.join(version.join_file()), dir.join(version.kill_file()), own.join(version.join_file())] {
+    // Moving a process needs write access to the target cgroup, and with cgroup v2 also to the
+    // common ancestor of the source and target cgroups.
+    for file in [
+        dir.join(version.join_file()),
+        dir.join(version.kill_file()),
+        own.join(version.join_file()),
+    ] {
         File::options().write(true).open(&file).map_err(|e| failed(&file, e))?;
     }
     Ok(dir)
 }
 
 /// Returns the folder of the cgroup this process is in.
-fn own_cgroup_dir(version: CgroupVersion, mounts: &str, memberships: &str) -> Result<PathBuf, String> {
+fn own_cgroup_dir(
+    version: CgroupVersion,
+    mounts: &str,
+    memberships: &str,
+) -> Result<PathBuf, String> {
     let path = memberships
         .lines()
         .filter_map(|line| {
@@ -136,7 +151,8 @@ fn own_cgroup_dir(version: CgroupVersion, mounts: &str, memberships: &str) -> Re
         })
         .map(|(_, path)| path)
         .ok_or("this process is in none")?;
-    let (root, mounted) = mounts.lines().find_map(|line| parse_mount_line(version, line)).ok_or("none is mounted")?;
+    let (root, mounted) =
+        mounts.lines().find_map(|line| parse_mount_line(version, line)).ok_or("none is mounted")?;
     let outside = || format!("the cgroup {path} of this process is not below the mount {mounted}");
     let below = path.strip_prefix(root.trim_end_matches('/')).ok_or_else(outside)?;
     if below.split('/').any(|part| part == "..") {
@@ -145,18 +161,22 @@ fn own_cgroup_dir(version: CgroupVersion, mounts: &str, memberships: &str) -> Re
     Ok(Path::new(&mounted).join(below.trim_start_matches('/')))
 }
 
-/// Parses a line of `/proc/self/mountinfo`: `id parent device root mountpoint options … - type source options`. Returns the root and the
-/// mount point if the line describes a cgroup mount of the given `version`.
+/// Parses a line of `/proc/self/mountinfo`: `id parent device root mountpoint options … - type
+/// source options`. Returns the root and the mount point if the line describes a cgroup mount of
+/// the given `version`.
 fn parse_mount_line(version: CgroupVersion, line: &str) -> Option<(String, String)> {
     let (front, back) = line.split_once(" - ")?;
     let mut back = back.split(' ');
     let fits = match version {
-        CgroupVersion::V1 => back.next()? == "cgroup" && back.nth(1)?.split(',').any(|option| option == "freezer"),
+        CgroupVersion::V1 => {
+            back.next()? == "cgroup" && back.nth(1)?.split(',').any(|option| option == "freezer")
+        }
         CgroupVersion::V2 => back.next()? == "cgroup2",
     };
     let mut front = front.split(' ').skip(3);
     let (root, mounted) = (front.next()?, front.next()?);
-    // Skip mount points with escaped characters, such as spaces. Cgroups are not mounted at such paths.
+    // Skip mount points with escaped characters, such as spaces. Cgroups are not mounted at such
+    // paths.
     (fits && !mounted.contains('\\')).then(|| (root.to_owned(), mounted.to_owned()))
 }
 
@@ -175,12 +195,24 @@ mod tests {
     fn the_cgroup_of_this_process_is_found_below_its_mount() {
         let member = "9:name=systemd:/\n6:cpu,freezer:/a/b\n0::/box/c.service\n";
         let found = |version, memberships| own_cgroup_dir(version, MOUNTS, memberships);
-        assert_eq!(found(CgroupVersion::V1, member).unwrap(), Path::new("/sys/fs/cgroup/freezer/a/b"));
-        assert_eq!(found(CgroupVersion::V2, member).unwrap(), Path::new("/sys/fs/cgroup/unified/c.service"));
-        assert_eq!(found(CgroupVersion::V2, "0::/box\n").unwrap(), Path::new("/sys/fs/cgroup/unified"));
-        for memberships in ["0::/elsewhere\n", "0::/box/../x\n", "0::/../x\n", "6:freezer:/\n", ""] {
+        assert_eq!(
+            found(CgroupVersion::V1, member).unwrap(),
+            Path::new("/sys/fs/cgroup/freezer/a/b")
+        );
+        assert_eq!(
+            found(CgroupVersion::V2, member).unwrap(),
+            Path::new("/sys/fs/cgroup/unified/c.service")
+        );
+        assert_eq!(
+            found(CgroupVersion::V2, "0::/box\n").unwrap(),
+            Path::new("/sys/fs/cgroup/unified")
+        );
+        for memberships in ["0::/elsewhere\n", "0::/box/../x\n", "0::/../x\n", "6:freezer:/\n", ""]
+        {
             assert!(found(CgroupVersion::V2, memberships).is_err(), "{memberships:?}");
         }
-        assert!(own_cgroup_dir(CgroupVersion::V2, "", member).unwrap_err().contains("none is mounted"));
+        assert!(
+            own_cgroup_dir(CgroupVersion::V2, "", member).unwrap_err().contains("none is mounted")
+        );
     }
 }

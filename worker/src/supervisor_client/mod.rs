@@ -1,34 +1,17 @@
-//! The worker's client for supervisor processes. A supervisor serves one run at a time: see [`sched_supervisor`].
+//! The worker's client for supervisor processes. A supervisor serves one run at a time: see
+//! [`sched_supervisor`].
 //!
-//! This module starts supervisors, reuses idle supervisors, and forwards lease renewals and stop requests. It uses a socket to talk to the
-//! supervisors that this process started. It uses attempt files to reach the supervisors that were started before the worker restarted.
-//! Supervisors enforce leases and time limits themselves, so both stay in force even while no worker is running.
+//! This module starts supervisors, reuses idle supervisors, and forwards lease renewals and stop
+//! requests. It uses a socket to talk to the supervisors that this process started. It uses attempt
+//! files to reach the supervisors that were started before the worker restarted. Supervisors
+//! enforce leases and time limits themselves, so both stay in force even while no worker is
+//! running.
 
 mod adopted;
 mod cgroup;
 mod program;
 mod supervised;
 
-pub use cgroup::ProcessContainment;
-pub use program::supervisor_program_path;
-pub use sched_supervisor::Lease;
-pub(super) use supervised::{ProcessEnd, ProcessOutcome, SupervisedProcess};
-
-use crate::results::format_token;
-use crate::stop::{StopCause, StopSignal, StopUrgency};
-use crate::wire::Job;
-use cgroup::Cgroups;
-use parking_lot::Mutex;
-use rustix::io::Errno;
-use rustix::process::{Pid, Signal, kill_process};
-use sched_core::AttemptToken;
-use sched_core::task::DeliveryGuarantee;
-use sched_proto::action::Action;
-use sched_supervisor::container::ContainerSpec;
-use sched_supervisor::{
-    AttemptFile, Files, ForkServer, ProcessSpec, RunCgroup, StopReason, SupervisorCommand, send_request,
-    supervisor_program,
-};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, ErrorKind, PipeWriter};
@@ -36,20 +19,42 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+
+use cgroup::Cgroups;
+pub use cgroup::ProcessContainment;
+use parking_lot::Mutex;
+pub use program::supervisor_program_path;
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process};
+use sched_core::AttemptToken;
+use sched_core::task::DeliveryGuarantee;
+use sched_proto::action::Action;
+pub use sched_supervisor::Lease;
+use sched_supervisor::container::ContainerSpec;
+use sched_supervisor::{
+    AttemptFile, Files, ForkServer, ProcessSpec, RunCgroup, StopReason, SupervisorCommand,
+    send_request, supervisor_program,
+};
+pub(super) use supervised::{ProcessEnd, ProcessOutcome, SupervisedProcess};
 use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// How long a stopping worker waits for short runs to finish, before it leaves the remaining runs to their supervisors. The cluster then
-/// gets the short runs' results immediately, even if the worker is never restarted.
+use crate::results::format_token;
+use crate::stop::{StopCause, StopSignal, StopUrgency};
+use crate::wire::Job;
+
+/// How long a stopping worker waits for short runs to finish, before it leaves the remaining runs
+/// to their supervisors. The cluster then gets the short runs' results immediately, even if the
+/// worker is never restarted.
 const DETACH_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of concurrent process starts per core. The value 2 lets one start use the core while another waits for the disk or the
-/// kernel.
+/// Maximum number of concurrent process starts per core. The value 2 lets one start use the core
+/// while another waits for the disk or the kernel.
 const CONCURRENT_STARTS_PER_CORE: usize = 2;
-/// Maximum number of idle supervisors that are kept for reuse. Each idle supervisor costs a process and a file descriptor. A stream of
-/// short commands needs fewer supervisors than this.
+/// Maximum number of idle supervisors that are kept for reuse. Each idle supervisor costs a process
+/// and a file descriptor. A stream of short commands needs fewer supervisors than this.
 const IDLE_MAX: usize = 32;
 /// Timeout for sending a process description that does not fit into the socket's buffer.
 const SPEC_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -69,13 +74,16 @@ struct Inner {
     lease: watch::Sender<Option<Lease>>,
     departure: watch::Sender<ShutdownStage>,
     start_permits: Arc<Semaphore>,
-    /// The process that forks new supervisors. It is started for the first command, and restarted if it has died.
+    /// The process that forks new supervisors. It is started for the first command, and restarted
+    /// if it has died.
     server: Mutex<Option<ForkServer>>,
-    /// Supervisors that are waiting for another run. The one that has been idle longest comes first. Some may have exited.
+    /// Supervisors that are waiting for another run. The one that has been idle longest comes
+    /// first. Some may have exited.
     idle: Mutex<VecDeque<Supervisor>>,
 }
 
-/// The worker's connection to a supervisor. An idle supervisor exits when this value is dropped, or by itself after a few seconds.
+/// The worker's connection to a supervisor. An idle supervisor exits when this value is dropped, or
+/// by itself after a few seconds.
 #[derive(Clone, Debug)]
 struct Supervisor {
     socket: Arc<UnixStream>,
@@ -83,18 +91,20 @@ struct Supervisor {
     pid: Option<Pid>,
 }
 
-/// Permission to start one process, held until that process has started. The number of permits is limited, because hundreds of simultaneous
-/// starts would slow each other down until all had missed their start deadline.
+/// Permission to start one process, held until that process has started. The number of permits is
+/// limited, because hundreds of simultaneous starts would slow each other down until all had missed
+/// their start deadline.
 type StartPermit = Option<OwnedSemaphorePermit>;
 
 /// The stages of a worker shutdown that leaves commands and containers running.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum ShutdownStage {
     None,
-    /// The worker waits for the runs that cannot continue without it, such as HTTP requests. Meanwhile, it still renews the leases of
-    /// commands and containers.
+    /// The worker waits for the runs that cannot continue without it, such as HTTP requests.
+    /// Meanwhile, it still renews the leases of commands and containers.
     Announced,
-    /// The worker will detach from its commands and containers at the given time, and leave them running.
+    /// The worker will detach from its commands and containers at the given time, and leave them
+    /// running.
     At(Instant),
 }
 
@@ -106,15 +116,26 @@ pub(crate) enum NextAction {
 }
 
 impl SupervisorManager {
-    /// Creates a manager that runs `program` as the supervisor. `dir` is the worker's folder, which must exist and be an absolute path.
+    /// Creates a manager that runs `program` as the supervisor. `dir` is the worker's folder, which
+    /// must exist and be an absolute path.
     ///
     /// # Errors
     /// Fails if the requested kind of cgroup cannot be used.
-    pub fn new(program: PathBuf, dir: &Path, grace: Duration, containment: ProcessContainment) -> Result<Self, String> {
+    pub fn new(
+        program: PathBuf,
+        dir: &Path,
+        grace: Duration,
+        containment: ProcessContainment,
+    ) -> Result<Self, String> {
         let cgroups = Cgroups::create_for_worker(containment, dir)?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         match &cgroups {
-            Some(cgroups) => tracing::info!(cgroup = %cgroups.dir().display(), "processes of runs are held by cgroups"),
+            Some(cgroups) => {
+                tracing::info!(
+                    cgroup = %cgroups.dir().display(),
+                    "processes of runs are held by cgroups"
+                )
+            }
             None => tracing::info!("processes of runs are held by their supervisors alone"),
         }
         Ok(Self(Arc::new(Inner {
@@ -141,7 +162,8 @@ impl SupervisorManager {
         self.0.start_permits.available_permits() == 0
     }
 
-    /// Publishes a renewed lease to the supervisors of at-least-once runs. These runs are stopped if their lease expires.
+    /// Publishes a renewed lease to the supervisors of at-least-once runs. These runs are stopped
+    /// if their lease expires.
     pub fn extend_lease(&self, lease: Lease) {
         self.0.lease.send_if_modified(|known| known.replace(lease) != Some(lease));
     }
@@ -156,20 +178,23 @@ impl SupervisorManager {
         self.0.grace
     }
 
-    /// Returns the lease of an at-least-once attempt. Returns `None` for other attempts, and before the first contact with a leader.
+    /// Returns the lease of an at-least-once attempt. Returns `None` for other attempts, and before
+    /// the first contact with a leader.
     pub(super) fn attempt_lease(&self, job: &Job) -> Option<Lease> {
         let Lease { since, .. } = (*self.0.lease.borrow())?;
         let length = job.lease;
         (job.delivery == DeliveryGuarantee::AtLeastOnce).then_some(Lease { since, length })
     }
 
-    /// Records that the worker is shutting down, and that its commands and containers will keep running without it.
+    /// Records that the worker is shutting down, and that its commands and containers will keep
+    /// running without it.
     pub(super) fn announce_shutdown(&self) {
         self.0.departure.send_replace(ShutdownStage::Announced);
     }
 
-    /// If the worker is stopping, sets the time at which the worker will detach from its commands and containers, leaving them running.
-    /// Does nothing if `waits_for_others` reports that other kinds of runs are still in progress.
+    /// If the worker is stopping, sets the time at which the worker will detach from its commands
+    /// and containers, leaving them running. Does nothing if `waits_for_others` reports that other
+    /// kinds of runs are still in progress.
     pub(super) fn schedule_detach(&self, waits_for_others: impl FnOnce() -> bool) {
         let is_announced = *self.0.departure.borrow() == ShutdownStage::Announced;
         if is_announced && !waits_for_others() {
@@ -177,15 +202,21 @@ impl SupervisorManager {
         }
     }
 
-    /// Whether to leave an attempt running although `stop` asks it to end. Returns `true` if the stop request comes from a worker shutdown,
-    /// and commands and containers are meant to survive that shutdown.
+    /// Whether to leave an attempt running although `stop` asks it to end. Returns `true` if the
+    /// stop request comes from a worker shutdown, and commands and containers are meant to survive
+    /// that shutdown.
     pub(super) fn should_detach(&self, stop: &StopSignal) -> bool {
-        stop.cause() == Some(StopCause::Leaving) && *self.0.departure.borrow() != ShutdownStage::None
+        stop.cause() == Some(StopCause::Leaving)
+            && *self.0.departure.borrow() != ShutdownStage::None
     }
 
-    /// Waits until a running attempt has to be terminated, killed or detached. `told` is the urgency of the last stop request that was
-    /// forwarded. Cancel-safe.
-    pub(super) async fn next_action(&self, stop: &mut StopSignal, told: &mut StopUrgency) -> NextAction {
+    /// Waits until a running attempt has to be terminated, killed or detached. `told` is the
+    /// urgency of the last stop request that was forwarded. Cancel-safe.
+    pub(super) async fn next_action(
+        &self,
+        stop: &mut StopSignal,
+        told: &mut StopUrgency,
+    ) -> NextAction {
         let is_untold = *told == StopUrgency::None;
         let detached = async {
             let mut departure = self.0.departure.subscribe();
@@ -210,42 +241,50 @@ impl SupervisorManager {
     }
 
     /// Starts the supervisor of a container, and passes it the locked attempt file.
-    pub(super) fn start_container_supervisor(&self, spec: &ContainerSpec, file: File) -> io::Result<()> {
+    pub(super) fn start_container_supervisor(
+        &self,
+        spec: &ContainerSpec,
+        file: File,
+    ) -> io::Result<()> {
         let mut command = Command::from(supervisor_program(&self.0.program, &self.0.dir));
         // The child handle can be dropped, because the tokio runtime reaps the process.
         command.arg(serde_json::to_string(spec)?).stdin(file).spawn().map(drop)
     }
 
-    /// Kills the processes that an earlier worker process left in its cgroups. Spares the attempts in `adopted`. Must be called before any
-    /// command is started, and before the attempts that were not adopted are reported as ended.
+    /// Kills the processes that an earlier worker process left in its cgroups. Spares the attempts
+    /// in `adopted`. Must be called before any command is started, and before the attempts that
+    /// were not adopted are reported as ended.
     pub(super) async fn clear_cgroups(&self, adopted: impl Iterator<Item = AttemptToken>) {
-        let (inner, adopted): (_, Vec<String>) = (self.0.clone(), adopted.map(format_token).collect());
+        let (inner, adopted): (_, Vec<String>) =
+            (self.0.clone(), adopted.map(format_token).collect());
         let clear = move || inner.cgroups.iter().for_each(|cgroups| cgroups.clear_except(&adopted));
         // Ignore the error, because it occurs only while the tokio runtime shuts down.
         let _ = spawn_blocking(clear).await;
     }
 
-    /// Returns the cgroup for a command. A command with `keep_processes` gets no cgroup, because every process in a run's cgroup is killed
-    /// when the run ends.
+    /// Returns the cgroup for a command. A command with `keep_processes` gets no cgroup, because
+    /// every process in a run's cgroup is killed when the run ends.
     fn run_cgroup(&self, job: &Job) -> Option<RunCgroup> {
         let may_stay = matches!(&job.action, Action::Command(command) if command.keep_processes);
         let cgroups = self.0.cgroups.as_ref().filter(|_| !may_stay)?;
         Some(cgroups.run_cgroup(&format_token(job.token)))
     }
 
-    /// Kills the processes in a run's cgroup. This is used when the run's supervisor can no longer kill them. The kill completes even if
-    /// the caller drops this future.
+    /// Kills the processes in a run's cgroup. This is used when the run's supervisor can no longer
+    /// kill them. The kill completes even if the caller drops this future.
     async fn kill_cgroup(&self, leaf: Option<RunCgroup>) {
         if let Some(leaf) = leaf {
             let _ = spawn_blocking(move || leaf.kill_all()).await;
         }
     }
 
-    /// Starts a process under an idle supervisor, or under a newly forked supervisor. A retry of a lost request (`is_repeated`) always gets
-    /// a new supervisor, because whatever broke one idle supervisor has often broken them all.
+    /// Starts a process under an idle supervisor, or under a newly forked supervisor. A retry of a
+    /// lost request (`is_repeated`) always gets a new supervisor, because whatever broke one idle
+    /// supervisor has often broken them all.
     ///
     /// # Errors
-    /// Fails if the request cannot be sent. Later failures are [reported](SupervisedProcess::wait_for_exit) by the supervisor.
+    /// Fails if the request cannot be sent. Later failures are
+    /// [reported](SupervisedProcess::wait_for_exit) by the supervisor.
     pub(super) async fn start(
         &self,
         job: &Job,
@@ -257,7 +296,8 @@ impl SupervisorManager {
     ) -> io::Result<SupervisedProcess> {
         let inner = &*self.0;
         let mut renewals = inner.lease.subscribe();
-        // A supervisor starts nothing under a lease that was not renewed, and an offline attempt has no session.
+        // A supervisor starts nothing under a lease that was not renewed, and an offline attempt
+        // has no session.
         let session = renewals.borrow_and_update().filter(|_| !job.token.is_offline());
         let leaf = self.run_cgroup(job);
         let secrets = job.secrets.values().map(<[u8]>::to_vec);
@@ -289,18 +329,21 @@ impl SupervisorManager {
         if supervisor.pid.is_none() || taken < description.len() {
             self.resume_if_stopped(&supervisor);
         }
-        // A write error is ignored: it means that the supervisor has ended without starting anything, and the next read reports that.
-        let written = timeout(SPEC_WRITE_TIMEOUT, write_all(&supervisor.socket, &description[taken..])).await;
+        // A write error is ignored: it means that the supervisor has ended without starting
+        // anything, and the next read reports that.
+        let written =
+            timeout(SPEC_WRITE_TIMEOUT, write_all(&supervisor.socket, &description[taken..])).await;
         let _ = written.map_err(|_| Errno::AGAIN)?;
         let renewals = spec.lease.map(|_| renewals);
         Ok(SupervisedProcess::new(self.clone(), supervisor, renewals, leaf, permit))
     }
 
-    /// Sends SIGCONT to a supervisor and the fork server, in case a signal has suspended them. Otherwise the worker would accept runs but
-    /// never start them. Call this only while the supervisor's socket is open: afterwards its process id may be reused.
+    /// Sends SIGCONT to a supervisor and the fork server, in case a signal has suspended them.
+    /// Otherwise the worker would accept runs but never start them. Call this only while the
+    /// supervisor's socket is open: afterwards its process id may be reused.
     fn resume_if_stopped(&self, supervisor: &Supervisor) {
-        // Resume the fork server too, because it may not have forked the supervisor yet, or may still hold the supervisor's end of the
-        // socket.
+        // Resume the fork server too, because it may not have forked the supervisor yet, or may
+        // still hold the supervisor's end of the socket.
         let server = self.0.server.lock().as_ref().and_then(ForkServer::pid);
         for pid in supervisor.pid.into_iter().chain(server) {
             let _ = kill_process(pid, Signal::CONT);
@@ -317,8 +360,9 @@ impl Inner {
         idle.push_back(supervisor);
     }
 
-    /// Sends a start request with [`send_request`] to the most recently used idle supervisor. This choice lets surplus supervisors stay
-    /// idle until they exit. Discards supervisors that have already exited.
+    /// Sends a start request with [`send_request`] to the most recently used idle supervisor. This
+    /// choice lets surplus supervisors stay idle until they exit. Discards supervisors that have
+    /// already exited.
     fn send_to_idle_supervisor(
         &self,
         description: &[u8],
@@ -332,14 +376,20 @@ impl Inner {
         }
     }
 
-    /// Asks the fork server for a new supervisor: see [`ForkServer::supervise`]. If the server has died, starts a new server. Existing
-    /// supervisors keep working without the old server.
-    fn fork_supervisor(&self, description: &[u8], files: &Files<BorrowedFd<'_>>) -> io::Result<(UnixStream, usize)> {
+    /// Asks the fork server for a new supervisor: see [`ForkServer::supervise`]. If the server has
+    /// died, starts a new server. Existing supervisors keep working without the old server.
+    fn fork_supervisor(
+        &self,
+        description: &[u8],
+        files: &Files<BorrowedFd<'_>>,
+    ) -> io::Result<(UnixStream, usize)> {
         let mut server = self.server.lock();
         if let Some(running) = &*server {
             match running.supervise(description, files, UnixStream::from_std) {
                 Err(e) if is_connection_lost(&e) => {
-                    tracing::warn!("the process that starts commands was killed; starting another one");
+                    tracing::warn!(
+                        "the process that starts commands was killed; starting another one"
+                    );
                 }
                 done => return done,
             }
@@ -360,14 +410,16 @@ async fn write_all(socket: &UnixStream, mut bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the error means that the fork server or the supervisor has exited, either before or after the request was sent.
+/// Whether the error means that the fork server or the supervisor has exited, either before or
+/// after the request was sent.
 fn is_connection_lost(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
 }
 
 /// Everything that is needed to start a process.
 pub(super) struct ProcessLaunch {
-    /// Description of the process. [`SupervisorManager::start`] fills in the supervision fields, such as the lease and the time limit.
+    /// Description of the process. [`SupervisorManager::start`] fills in the supervision fields,
+    /// such as the lease and the time limit.
     pub(super) spec: ProcessSpec,
     /// Standard input. `None` means empty input.
     pub(super) stdin: Option<File>,
@@ -375,7 +427,8 @@ pub(super) struct ProcessLaunch {
     pub(super) output: PipeWriter,
 }
 
-/// Converts a stop request into a command for the supervisor, and stores the request's urgency in `told`.
+/// Converts a stop request into a command for the supervisor, and stores the request's urgency in
+/// `told`.
 fn order_from_stop_signal(stop: &StopSignal, told: &mut StopUrgency) -> SupervisorCommand {
     *told = stop.urgency();
     let why = match stop.cause() {
@@ -402,9 +455,10 @@ pub(crate) fn cause_from_stop_reason(why: StopReason, job: &Job) -> StopCause {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::workers::lease::stop_and_kill_timeouts;
     use sched_engine::{LeaderContact, LeaderContactPhase};
+
+    use super::*;
 
     #[test]
     fn supervisor_and_engine_compute_same_lease_deadlines() {

@@ -1,28 +1,32 @@
-//! The worker's handle to a running process. The handle controls the process through a socket to the process's supervisor.
+//! The worker's handle to a running process. The handle controls the process through a socket to
+//! the process's supervisor.
 
-use super::{Lease, StartPermit, Supervisor, SupervisorManager, is_connection_lost};
-use rustix::net::{SendFlags, send};
-use rustix::process::{Pid, Signal, kill_process_group};
-use sched_core::run::ResourceUsage;
-use sched_supervisor::{RunCgroup, StopReason, SupervisorCommand, kill_processes_of};
 use std::io::{self, ErrorKind};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::Duration;
+
+use rustix::net::{SendFlags, send};
+use rustix::process::{Pid, Signal, kill_process_group};
+use sched_core::run::ResourceUsage;
+use sched_supervisor::{RunCgroup, StopReason, SupervisorCommand, kill_processes_of};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::{Lease, StartPermit, Supervisor, SupervisorManager, is_connection_lost};
+
 /// Limit of unparsed bytes from a supervisor. No valid message is this long.
 const MESSAGE_BUFFER_BYTES_MAX: usize = 4096;
-/// How long the worker waits for a supervisor to carry out a kill request. The worker then kills the run's processes itself, and repeats
-/// the kill at this interval. This fallback is needed because a process can block its supervisor by holding the kernel's lock on their
-/// shared pipe.
+/// How long the worker waits for a supervisor to carry out a kill request. The worker then kills
+/// the run's processes itself, and repeats the kill at this interval. This fallback is needed
+/// because a process can block its supervisor by holding the kernel's lock on their shared pipe.
 const DIRECT_KILL_INTERVAL: Duration = Duration::from_secs(3);
-/// How long the worker waits for a supervisor's report after a kill request. The timeout is needed because a process outside the run can
-/// block the supervisor for ever. A supervisor that is not blocked reports sooner.
+/// How long the worker waits for a supervisor's report after a kill request. The timeout is needed
+/// because a process outside the run can block the supervisor for ever. A supervisor that is not
+/// blocked reports sooner.
 pub(super) const BLOCKED_TIMEOUT: Duration = Duration::from_secs(18);
-/// While a process has not started yet, the worker sends SIGCONT to the supervisor and the fork server at this interval, in case a signal
-/// has suspended them.
+/// While a process has not started yet, the worker sends SIGCONT to the supervisor and the fork
+/// server at this interval, in case a signal has suspended them.
 const SIGCONT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How a process ended.
@@ -36,7 +40,8 @@ pub(crate) enum ProcessEnd {
     Unknown,
     /// The process keeps running without this worker.
     Detached,
-    /// The worker asked the supervisor to kill the process, and got no report within [`BLOCKED_TIMEOUT`].
+    /// The worker asked the supervisor to kill the process, and got no report within
+    /// [`BLOCKED_TIMEOUT`].
     SupervisorBlocked,
 }
 
@@ -56,8 +61,8 @@ impl From<ProcessEnd> for ProcessOutcome {
 }
 
 impl ProcessOutcome {
-    /// Whether the start request was lost before a supervisor read it. In that case nothing was started, so the request can safely be
-    /// repeated.
+    /// Whether the start request was lost before a supervisor read it. In that case nothing was
+    /// started, so the request can safely be repeated.
     pub(crate) fn is_request_lost(&self) -> bool {
         matches!(&self.end, ProcessEnd::NotStarted(e) if is_connection_lost(e))
     }
@@ -69,30 +74,35 @@ pub(crate) struct SupervisedProcess {
     supervision: SupervisorManager,
     supervisor: Supervisor,
     inbox: Vec<u8>,
-    /// Lease renewals to forward to the supervisor. It is `None` if the process may keep running without contact with the leader.
+    /// Lease renewals to forward to the supervisor. It is `None` if the process may keep running
+    /// without contact with the leader.
     renewals: Option<watch::Receiver<Option<Lease>>>,
     leaf: Option<RunCgroup>,
     /// The start permit, held until the process has started or failed to start.
     permit: StartPermit,
     main: Option<Pid>,
-    /// Messages for the supervisor. The worker holds them back until the process has started, and sends only the process description before
-    /// that. So if the supervisor dies with unread bytes in its socket, the worker knows that the description was not fully read and the
-    /// process never started.
+    /// Messages for the supervisor. The worker holds them back until the process has started, and
+    /// sends only the process description before that. So if the supervisor dies with unread bytes
+    /// in its socket, the worker knows that the description was not fully read and the process
+    /// never started.
     orders: String,
     end: Option<ProcessEnd>,
     why: Option<StopReason>,
     usage: Option<ResourceUsage>,
-    /// The time at which the worker itself will kill the run's processes, and the stop reason. It is set once the worker has asked the
-    /// supervisor to kill the processes.
+    /// The time at which the worker itself will kill the run's processes, and the stop reason. It
+    /// is set once the worker has asked the supervisor to kill the processes.
     direct_kill: Option<(Instant, StopReason)>,
-    /// Number of times that the worker itself has sent a kill signal that reached all of the run's processes.
+    /// Number of times that the worker itself has sent a kill signal that reached all of the run's
+    /// processes.
     direct_kills: u32,
-    /// Whether the supervisor is done with this run. It has either exited, or become idle and may now serve another run.
+    /// Whether the supervisor is done with this run. It has either exited, or become idle and may
+    /// now serve another run.
     closed: bool,
 }
 
 impl SupervisedProcess {
-    /// Creates the handle, after the process description was sent to `supervisor`. The supervisor may not have read the description yet.
+    /// Creates the handle, after the process description was sent to `supervisor`. The supervisor
+    /// may not have read the description yet.
     pub(super) fn new(
         supervision: SupervisorManager,
         supervisor: Supervisor,
@@ -118,16 +128,16 @@ impl SupervisedProcess {
         }
     }
 
-    /// Waits until the process has ended, along with any descendants that must not outlive it. Also returns if the process could not be
-    /// started. Cancel-safe.
+    /// Waits until the process has ended, along with any descendants that must not outlive it. Also
+    /// returns if the process could not be started. Cancel-safe.
     pub(crate) async fn wait_for_exit(&mut self) {
         while self.end.is_none() && !self.closed {
             self.handle_next_event().await;
         }
     }
 
-    /// Waits until the process has started. From then on, the supervisor can look after the process without the worker. Returns `false` if
-    /// the process has already ended.
+    /// Waits until the process has started. From then on, the supervisor can look after the process
+    /// without the worker. Returns `false` if the process has already ended.
     pub(crate) async fn detach(&mut self) -> bool {
         while self.end.is_none() && !self.closed && self.main.is_none() {
             self.handle_next_event().await;
@@ -158,10 +168,14 @@ impl SupervisedProcess {
 
     fn kill_directly(&mut self) {
         let killed = self.supervisor.pid.map(|pid| kill_processes_of(pid, self.leaf.clone()));
-        tracing::warn!(process = ?self.main, ?killed, "processes of a run do not die; killing them again");
+        tracing::warn!(
+            process = ?self.main,
+            ?killed,
+            "processes of a run do not die; killing them again"
+        );
         if let Some((at, why)) = &mut self.direct_kill {
-            // Remember the stop reason here. A blocked supervisor has not read the kill request, so it would report the end without a
-            // reason.
+            // Remember the stop reason here. A blocked supervisor has not read the kill request, so
+            // it would report the end without a reason.
             *at = Instant::now() + DIRECT_KILL_INTERVAL;
             self.why = Some(*why);
         }
@@ -184,15 +198,17 @@ impl SupervisedProcess {
         }
     }
 
-    /// Releases the start permit early, so that the next command can start while this command is still starting.
+    /// Releases the start permit early, so that the next command can start while this command is
+    /// still starting.
     pub(crate) fn release_start_permit(&mut self) {
         self.permit = None;
     }
 
-    /// Sends a line to the supervisor. If the process has not started yet, queues the line, because the supervisor reads no messages before
-    /// the start.
+    /// Sends a line to the supervisor. If the process has not started yet, queues the line, because
+    /// the supervisor reads no messages before the start.
     fn send(&mut self, what: &str) {
-        // Send nothing after this run is over, because the supervisor may already be serving another run.
+        // Send nothing after this run is over, because the supervisor may already be serving
+        // another run.
         if self.closed {
             return;
         }
@@ -203,17 +219,18 @@ impl SupervisedProcess {
         }
     }
 
-    /// Sends the queued messages to the supervisor. Errors are ignored, because a supervisor that does not read its messages has either
-    /// exited or will kill the run's process on its own.
+    /// Sends the queued messages to the supervisor. Errors are ignored, because a supervisor that
+    /// does not read its messages has either exited or will kill the run's process on its own.
     fn send_orders(&mut self) {
-        // Use the system call directly. Tokio's `try_write` writes nothing until the runtime has polled the socket, and a new socket may
-        // not have been polled yet.
+        // Use the system call directly. Tokio's `try_write` writes nothing until the runtime has
+        // polled the socket, and a new socket may not have been polled yet.
         let _ = send(&*self.supervisor.socket, self.orders.as_bytes(), SendFlags::NOSIGNAL);
         self.orders.clear();
     }
 
     fn read_supervisor_messages(&mut self) {
-        // Read nothing once the supervisor is done with this run, because further messages may belong to another run.
+        // Read nothing once the supervisor is done with this run, because further messages may
+        // belong to another run.
         if self.closed {
             return;
         }
@@ -224,10 +241,14 @@ impl SupervisedProcess {
             Err(e) if e.kind() == ErrorKind::WouldBlock => {}
             Err(e) => {
                 self.closed = true;
-                // A connection reset means that the supervisor exited without reading everything that the worker sent. Until the process
-                // starts, the worker sends only the process description. So the supervisor has not read the whole description, and cannot
+                // A connection reset means that the supervisor exited without reading everything
+                // that the worker sent. Until the process starts, the worker sends only the process
+                // description. So the supervisor has not read the whole description, and cannot
                 // have started the process.
-                if e.kind() == ErrorKind::ConnectionReset && self.main.is_none() && self.end.is_none() {
+                if e.kind() == ErrorKind::ConnectionReset
+                    && self.main.is_none()
+                    && self.end.is_none()
+                {
                     self.end = Some(ProcessEnd::NotStarted(e));
                 }
             }
@@ -259,7 +280,8 @@ impl SupervisedProcess {
                 let (rest, usage) = rest.split_once(" used ").unwrap_or((rest, ""));
                 self.usage = parse_usage(usage);
                 let (status, why) = rest.split_once(' ').unwrap_or((rest, ""));
-                self.end = status.parse().ok().map(|raw| ProcessEnd::Exited(ExitStatus::from_raw(raw)));
+                self.end =
+                    status.parse().ok().map(|raw| ProcessEnd::Exited(ExitStatus::from_raw(raw)));
                 self.why = why.parse().ok().and_then(StopReason::from_code).or(self.why);
             }
             "idle" => {
@@ -267,7 +289,10 @@ impl SupervisedProcess {
                 self.supervision.0.add_idle_supervisor(self.supervisor.clone());
             }
             "failed" => {
-                let error = number().map_or_else(|| io::Error::other(rest.to_owned()), io::Error::from_raw_os_error);
+                let error = number().map_or_else(
+                    || io::Error::other(rest.to_owned()),
+                    io::Error::from_raw_os_error,
+                );
                 self.end = Some(ProcessEnd::NotStarted(error));
             }
             // Any other line is a warning from the supervisor.
@@ -278,28 +303,40 @@ impl SupervisedProcess {
     /// Returns the outcome of the process. Call this after [`wait_for_exit`](Self::wait_for_exit).
     pub(crate) async fn collect_outcome(mut self) -> ProcessOutcome {
         if self.end.is_none() {
-            // The supervisor died without a report. The main process died with it, but descendants may have survived, so kill them.
-            tracing::warn!(process = ?self.main, "the supervisor of a process was killed; killing what it held");
+            // The supervisor died without a report. The main process died with it, but descendants
+            // may have survived, so kill them.
+            tracing::warn!(
+                process = ?self.main,
+                "the supervisor of a process was killed; killing what it held"
+            );
             if let Some(main) = self.main {
                 let _ = kill_process_group(main, Signal::KILL);
             }
             self.supervision.kill_cgroup(self.leaf.take()).await;
         }
-        ProcessOutcome { end: self.end.unwrap_or(ProcessEnd::Unknown), why: self.why, usage: self.usage }
+        ProcessOutcome {
+            end: self.end.unwrap_or(ProcessEnd::Unknown),
+            why: self.why,
+            usage: self.usage,
+        }
     }
 }
 
 fn parse_usage(text: &str) -> Option<ResourceUsage> {
     let (cpu_ms, memory_peak_bytes) = text.split_once(' ')?;
-    Some(ResourceUsage { cpu_ms: cpu_ms.parse().ok()?, memory_peak_bytes: memory_peak_bytes.parse().ok()? })
+    Some(ResourceUsage {
+        cpu_ms: cpu_ms.parse().ok()?,
+        memory_peak_bytes: memory_peak_bytes.parse().ok()?,
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::supervisor_client::ProcessContainment;
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream as Socket;
+
+    use super::*;
+    use crate::supervisor_client::ProcessContainment;
 
     /// Returns a process, and the supervisor's end of its socket, in which there is a description.
     async fn supervised(dir: &tempfile::TempDir) -> (SupervisedProcess, Socket) {
@@ -307,14 +344,25 @@ mod tests {
         ours.write_all(b"description").unwrap();
         ours.set_nonblocking(true).unwrap();
         let program = "/no/such/program".into();
-        let supervision =
-            SupervisorManager::new(program, dir.path(), Duration::ZERO, ProcessContainment::Subreaper).unwrap();
+        let supervision = SupervisorManager::new(
+            program,
+            dir.path(),
+            Duration::ZERO,
+            ProcessContainment::Subreaper,
+        )
+        .unwrap();
         let permit = supervision.acquire_start_permit().await;
-        let supervisor = Supervisor { socket: tokio::net::UnixStream::from_std(ours).unwrap().into(), pid: None };
+        let supervisor = Supervisor {
+            socket: tokio::net::UnixStream::from_std(ours).unwrap().into(),
+            pid: None,
+        };
         (SupervisedProcess::new(supervision, supervisor, None, None, permit), theirs)
     }
 
-    async fn reap_after_hang_up(mut process: SupervisedProcess, supervisor: Socket) -> ProcessOutcome {
+    async fn reap_after_hang_up(
+        mut process: SupervisedProcess,
+        supervisor: Socket,
+    ) -> ProcessOutcome {
         drop(supervisor);
         process.wait_for_exit().await;
         process.collect_outcome().await
@@ -408,7 +456,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (process, mut supervisor) = supervised(&dir).await;
         supervisor.write_all(b"failed 11\n").unwrap();
-        let ProcessEnd::NotStarted(error) = reap_after_hang_up(process, supervisor).await.end else {
+        let ProcessEnd::NotStarted(error) = reap_after_hang_up(process, supervisor).await.end
+        else {
             panic!("it counts as started")
         };
         assert_eq!(error.raw_os_error(), Some(11));

@@ -1,6 +1,7 @@
+use sched_proto::action::{Action, SampleAction};
+
 use super::*;
 use crate::tests::{RunnerHarness, failure, job, sample};
-use sched_proto::action::{Action, SampleAction};
 
 const SECOND: Duration = Duration::from_secs(1);
 

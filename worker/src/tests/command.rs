@@ -1,19 +1,23 @@
-use super::{BaseEnvironment, CommandExecutor};
-use crate::output::{OutputLimits, OutputWriter};
-use crate::stop::{StopCause, StopRequester, StopUrgency};
-use crate::supervisor_client::{ProcessContainment, SupervisorManager};
-use crate::tests::{RunnerHarness, command, expect_failure, failure, job, secret, secrets, shell_job};
-use crate::users::CommandUsers;
-use crate::wire::Job;
+use std::ffi::OsStr;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use sched_core::access::AllowList;
 use sched_core::run::{RunResult, Verdict};
 use sched_proto::action::{Action, CommandAction, ProcessLimits};
 use sched_supervisor::SUPERVISOR_ARG;
-use std::ffi::OsStr;
-use std::os::fd::OwnedFd;
-use std::path::Path;
-use std::time::{Duration, Instant};
+
+use super::{BaseEnvironment, CommandExecutor};
+use crate::output::{OutputLimits, OutputWriter};
+use crate::stop::{StopCause, StopRequester, StopUrgency};
+use crate::supervisor_client::{ProcessContainment, SupervisorManager};
+use crate::tests::{
+    RunnerHarness, command, expect_failure, failure, job, secret, secrets, shell_job,
+};
+use crate::users::CommandUsers;
+use crate::wire::Job;
 
 fn command_job_with(argv: &[&str], edit: impl FnOnce(&mut CommandAction)) -> Job {
     let mut job = job(1, command(argv));
@@ -40,7 +44,10 @@ fn open_pidfd(pid: &str) -> OwnedFd {
 async fn wait_for_exit(pidfd: OwnedFd) {
     #[expect(deprecated, reason = "its successor is unsafe; an `OwnedFd` owns its descriptor")]
     let fd = tokio::io::unix::AsyncFd::with_interest(pidfd, tokio::io::Interest::READABLE).unwrap();
-    let _ = tokio::time::timeout(Duration::from_secs(30), fd.readable()).await.expect("alive after 30 s").unwrap();
+    let _ = tokio::time::timeout(Duration::from_secs(30), fd.readable())
+        .await
+        .expect("alive after 30 s")
+        .unwrap();
 }
 
 #[tokio::test]
@@ -72,12 +79,18 @@ async fn unstartable_command_fails_with_reason() {
     let nothing = bench.run(&job(1, command(&[]))).await.verdict;
     assert_eq!(nothing, failure("\"\" cannot be started: no program is named"));
     let zero = bench.run(&job(1, command(&["/bin/echo", "a\0b"]))).await;
-    assert!(matches!(zero.verdict, Verdict::Failure { reason } if reason.contains("cannot be started")));
-    let lost = command_job_with(&["/bin/true"], |action| action.dir = Some("/no/such/dir".to_owned()));
+    assert!(
+        matches!(zero.verdict, Verdict::Failure { reason } if reason.contains("cannot be started"))
+    );
+    let lost =
+        command_job_with(&["/bin/true"], |action| action.dir = Some("/no/such/dir".to_owned()));
     let lost = bench.run(&lost).await.verdict;
     assert_eq!(
         lost,
-        failure("the working directory /no/such/dir does not exist on this worker, or its user cannot reach it")
+        failure(
+            "the working directory /no/such/dir does not exist on this worker, or its user \
+             cannot reach it"
+        )
     );
 }
 
@@ -114,9 +127,16 @@ async fn stdin_is_passed_and_may_stay_unread() {
     for (script, expected) in [("wc -c", "200000\n"), ("true", "")] {
         let job = shell_job_with(script, |action| action.stdin = bytes.clone().into());
         let finished = bench.run(&job).await;
-        assert_eq!((finished.verdict.clone(), tail(&finished).trim()), (Verdict::Success, expected.trim()));
+        assert_eq!(
+            (finished.verdict.clone(), tail(&finished).trim()),
+            (Verdict::Success, expected.trim())
+        );
     }
-    assert_eq!(tail(&bench.shell("cat; echo end").await), "end\n", "without input it is empty, not the worker's");
+    assert_eq!(
+        tail(&bench.shell("cat; echo end").await),
+        "end\n",
+        "without input it is empty, not the worker's"
+    );
 }
 
 /// The time is paused, so that waits for a server that does nothing end at once.
@@ -136,7 +156,9 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
         // A shell takes the first argument of a fork server for a script.
         std::fs::write(dir.join(SUPERVISOR_ARG), format!("echo >> servers; {server}\n")).unwrap();
         let grace = Duration::from_secs(5);
-        let supervision = SupervisorManager::new("/bin/sh".into(), dir, grace, ProcessContainment::Subreaper).unwrap();
+        let supervision =
+            SupervisorManager::new("/bin/sh".into(), dir, grace, ProcessContainment::Subreaper)
+                .unwrap();
         let users = CommandUsers::in_folder(dir, "/nowhere/x", "me");
         let executor = CommandExecutor::new(
             BaseEnvironment::from_environment(None),
@@ -150,8 +172,11 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
         });
         let mut output = OutputWriter::new(&bench.runner.output, job.run, 1);
         let Action::Command(action) = &job.action else { panic!("not a command") };
-        let outcome = executor.run(&job, action, &mut StopRequester::new().signal(), &mut output).await;
-        let Some(Verdict::Snooze { reason, .. }) = &outcome.verdict else { panic!("{server}: {outcome:?}") };
+        let outcome =
+            executor.run(&job, action, &mut StopRequester::new().signal(), &mut output).await;
+        let Some(Verdict::Snooze { reason, .. }) = &outcome.verdict else {
+            panic!("{server}: {outcome:?}")
+        };
         assert!(reason.contains(expected), "{server}: {reason}");
         let servers = std::fs::read_to_string(dir.join("servers")).unwrap_or_default();
         assert_eq!(servers.lines().count() > 1, is_repeated, "{server}");
@@ -198,7 +223,8 @@ async fn environment_has_only_base_task_and_run_variables() {
 
 #[tokio::test]
 async fn command_reads_its_inputs_and_its_result_is_masked() {
-    let script = r#"cd "$SCHED_INPUTS"; { cat plain ..%2Fup %2E%2E; printf %s "$KEY"; } > "$SCHED_RESULT""#;
+    let script =
+        r#"cd "$SCHED_INPUTS"; { cat plain ..%2Fup %2E%2E; printf %s "$KEY"; } > "$SCHED_RESULT""#;
     let mut job = shell_job_with(script, |action| {
         action.secret_env.insert("KEY".to_owned(), secret("db", ""));
     });
@@ -225,7 +251,8 @@ async fn result_that_is_too_large_or_no_file_fails_the_attempt() {
 
 #[tokio::test]
 async fn secrets_reach_the_process_and_not_its_output() {
-    let script = "cat > input; echo \"$KEY\" > env; echo \"given: $KEY\"; printf %s \"$KEY\" | base64";
+    let script =
+        "cat > input; echo \"$KEY\" > env; echo \"given: $KEY\"; printf %s \"$KEY\" | base64";
     let mut job = shell_job_with(script, |action| {
         action.secret_env.insert("KEY".to_owned(), secret("db", ""));
         action.secret_input = Some(secret("file", "begin "));
@@ -234,7 +261,10 @@ async fn secrets_reach_the_process_and_not_its_output() {
     let bench = RunnerHarness::new();
     let finished = bench.run(&job).await;
     let read = |file: &str| std::fs::read_to_string(bench.dir.path().join(file)).unwrap();
-    assert_eq!((read("env").as_str(), read("input").as_str()), ("correct horse\n", "begin two\0batteries"));
+    assert_eq!(
+        (read("env").as_str(), read("input").as_str()),
+        ("correct horse\n", "begin two\0batteries")
+    );
     let said = tail(&finished);
     assert!(said.starts_with("given: ***\n***") && said.len() < 24, "{said}");
     assert_eq!(bench.output(1, 0).await, said.as_bytes());
@@ -407,7 +437,8 @@ async fn command_runs_as_user_without_home() {
         // Its home does not exist.
         ("nobody", "65534 65534 nobody /\n"),
         ("65534", "65534 65534 nobody /\n"),
-        // `any` includes no number without an account. The attacks on users have a worker that names one.
+        // `any` includes no number without an account. The attacks on users have a worker that
+        // names one.
         ("4711", ""),
     ] {
         let job = shell_job_with("echo $(id -u) $(id -G) $USER $(pwd)", |action| {
@@ -425,7 +456,8 @@ async fn inaccessible_working_directory_is_named_in_failure() {
     }
     // Only its owner may enter it.
     let hidden = tempfile::tempdir().unwrap();
-    std::fs::set_permissions(hidden.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
+    std::fs::set_permissions(hidden.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700))
+        .unwrap();
     let hidden = hidden.path().display().to_string();
     let job = shell_job_with("pwd", |action| {
         (action.user, action.dir) = (Some("nobody".to_owned()), Some(hidden.clone()));
@@ -455,8 +487,14 @@ async fn broken_program_fails_with_specific_hint() {
     };
     let table = [
         (script("windows", "#!/bin/sh\r\necho\r\n", 0o755), "ends as on Windows"),
-        (script("windows-env", "#!/usr/bin/env sh\r\necho\r\n", 0o755), "#!/usr/bin/env sh, ends as on Windows"),
-        (script("missing", "#!/no/such/shell -e\n", 0o755), "\"/no/such/shell\", named in its first line, is missing"),
+        (
+            script("windows-env", "#!/usr/bin/env sh\r\necho\r\n", 0o755),
+            "#!/usr/bin/env sh, ends as on Windows",
+        ),
+        (
+            script("missing", "#!/no/such/shell -e\n", 0o755),
+            "\"/no/such/shell\", named in its first line, is missing",
+        ),
         (script("closed", "#!/bin/sh\n", 0o644), "chmod +x"),
         (bench.dir.path().display().to_string(), "is a folder"),
         ("echo hello".to_owned(), "each argument as a word of its own"),
@@ -472,6 +510,7 @@ async fn broken_program_fails_with_specific_hint() {
 fn missing_program_is_reported_despite_inaccessible_path_entries() {
     use super::not_started::{StartPlace, explain_start_error};
     let (dir, path) = (Path::new("/"), OsStr::new("/usr/bin"));
-    let reason = explain_start_error("no-such-program", StartPlace { dir, path }, rustix::io::Errno::ACCESS);
+    let reason =
+        explain_start_error("no-such-program", StartPlace { dir, path }, rustix::io::Errno::ACCESS);
     assert_eq!(reason.unwrap(), "there is no program \"no-such-program\" on this worker");
 }

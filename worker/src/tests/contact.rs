@@ -1,10 +1,15 @@
-//! Loss of contact: nothing new after 4 s, SIGTERM after 6 s, SIGKILL after 8 s, everything given up after 10 s.
+//! Loss of contact: nothing new after 4 s, SIGTERM after 6 s, SIGKILL after 8 s, everything given
+//! up after 10 s.
 
-use super::support::{WorkerHarness, WorkerReport, abandoned, create_fifo, nack, sample, shell_job, succeeded};
+use std::time::Duration;
+
 use sched_core::task::DeliveryGuarantee;
 use sched_proto::worker as pb;
-use std::time::Duration;
 use tokio::time::{Instant, advance, sleep};
+
+use super::support::{
+    WorkerHarness, WorkerReport, abandoned, create_fifo, nack, sample, shell_job, succeeded,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -64,7 +69,8 @@ async fn process_ignoring_sigterm_is_killed_after_8_s_without_contact() {
     stream.confirm = false;
     let ready = play.dir.path().join("ready");
     create_fifo(&ready);
-    let stubborn = format!("trap '' TERM; echo ready > {}; while :; do sleep 1000; done", ready.display());
+    let stubborn =
+        format!("trap '' TERM; echo ready > {}; while :; do sleep 1000; done", ready.display());
     stream.send_run(&shell_job(1, &stubborn)).await;
     // Time stands still meanwhile.
     tokio::fs::read(ready).await.unwrap();

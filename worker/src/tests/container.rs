@@ -1,10 +1,11 @@
+use sched_core::run::Verdict;
+use sched_proto::action::{Action, ContainerLimits, SecretRef};
+
 use super::*;
 use crate::detached::StartTime;
 use crate::stop::{StopCause, StopRequester, StopUrgency};
 use crate::tests::engine::{EXIT_CODE, FakeEngine};
 use crate::tests::{RunnerHarness, failure, job, token};
-use sched_core::run::Verdict;
-use sched_proto::action::{Action, ContainerLimits, SecretRef};
 
 fn action() -> ContainerAction {
     ContainerAction {
@@ -23,9 +24,15 @@ fn create_request_has_labels_environment_and_limits_of_task() {
     let labels = found.labels.unwrap();
     assert_eq!((labels["sched.cluster"].as_str(), labels["sched.attempt"].as_str()), ("c1", "3-0"));
     let env = found.env.unwrap();
-    assert!(env.contains(&"A=b".to_owned()) && env.contains(&"SCHED_RUN=7:3".to_owned()), "{env:?}");
+    assert!(
+        env.contains(&"A=b".to_owned()) && env.contains(&"SCHED_RUN=7:3".to_owned()),
+        "{env:?}"
+    );
     let host = found.host_config.unwrap();
-    assert_eq!((host.memory, host.nano_cpus, host.auto_remove), (Some(1 << 30), Some(500_000_000), None));
+    assert_eq!(
+        (host.memory, host.nano_cpus, host.auto_remove),
+        (Some(1 << 30), Some(500_000_000), None)
+    );
     assert_eq!(host.security_opt.unwrap(), ["no-new-privileges"]);
     assert_eq!(container_name("c1", &attempt), "sched-c1-3-0");
 }
@@ -38,12 +45,16 @@ fn container_gets_its_result_file_and_reads_its_inputs() {
     mount_result_and_inputs(&mut body, &attempt, Path::new("/w/3-0"));
     let binds = ["/w/3-0/result:/run/sched/result:rw,z", "/w/3-0/inputs:/run/sched/inputs:ro,z"];
     assert_eq!(body.host_config.unwrap().binds.unwrap(), binds);
-    assert_eq!(body.env.unwrap(), ["SCHED_RESULT=/run/sched/result", "SCHED_INPUTS=/run/sched/inputs"]);
+    assert_eq!(
+        body.env.unwrap(),
+        ["SCHED_RESULT=/run/sched/result", "SCHED_INPUTS=/run/sched/inputs"]
+    );
 }
 
 #[test]
 fn named_volume_belongs_to_its_namespace() {
-    let volumes = vec![Volume { source: "key".to_owned(), target: "/x".to_owned(), read_only: false }];
+    let volumes =
+        vec![Volume { source: "key".to_owned(), target: "/x".to_owned(), read_only: false }];
     let action = ContainerAction { volumes, ..action() };
     let mut job = job(1, Action::Container(action.clone()));
     for (namespace, expected) in
@@ -62,13 +73,18 @@ fn missing_volume_path_or_secret_is_named_in_error() {
         volumes: vec![Volume { source, target: "/x".to_owned(), read_only: true }],
         ..action()
     };
-    let bound = |action: &ContainerAction| build_create_body(&job(1, Action::Container(action.clone())), action, "c");
+    let bound = |action: &ContainerAction| {
+        build_create_body(&job(1, Action::Container(action.clone())), action, "c")
+    };
     let there = dir.path().display().to_string();
     let binds = bound(&with(there.clone())).unwrap().host_config.unwrap().binds.unwrap();
     assert_eq!(binds, [format!("{there}:/x:ro")]);
-    assert!(bound(&with(format!("{there}/a"))).unwrap_err().contains("does not exist on this worker"));
+    assert!(
+        bound(&with(format!("{there}/a"))).unwrap_err().contains("does not exist on this worker")
+    );
     assert!(bound(&with("cache".to_owned())).is_ok(), "the engine creates its volumes");
-    let secret = ContainerAction { secret_env: [("B".to_owned(), SecretRef::default())].into(), ..action() };
+    let secret =
+        ContainerAction { secret_env: [("B".to_owned(), SecretRef::default())].into(), ..action() };
     assert!(bound(&secret).unwrap_err().contains("schedcli secret set"));
 }
 
@@ -94,7 +110,8 @@ fn attempt() -> Job {
 
 #[tokio::test]
 async fn container_starts_once_despite_lost_engine_responses() {
-    for lost in [None, Some("/create"), Some("/start"), Some("/wait"), Some("/logs"), Some("/json")] {
+    for lost in [None, Some("/create"), Some("/start"), Some("/wait"), Some("/logs"), Some("/json")]
+    {
         let folder = tempfile::tempdir().unwrap();
         let engine = FakeEngine::start(folder.path(), true);
         if let Some(call) = lost {
@@ -102,7 +119,11 @@ async fn container_starts_once_despite_lost_engine_responses() {
         }
         let bench = RunnerHarness::with_engine(&engine.socket);
         let result = bench.run(&attempt()).await;
-        assert_eq!((&result.verdict, result.exit_code), (&Verdict::Success, Some(EXIT_CODE)), "{lost:?}");
+        assert_eq!(
+            (&result.verdict, result.exit_code),
+            (&Verdict::Success, Some(EXIT_CODE)),
+            "{lost:?}"
+        );
         assert_eq!(engine.start_and_stop_counts(), (1, 0), "{lost:?}");
         assert_eq!(bench.output(1, 0).await, b"out\nerr\n", "{lost:?}");
 
@@ -142,7 +163,8 @@ async fn a_container_is_found_again_after_a_restart() {
     }
     engine.end_container();
     let record = bench.runner.outside.adoptable_record(token(1)).unwrap();
-    let result = bench.runner.run_with_start_time(record.started, &record.job, &stopper).await.unwrap();
+    let result =
+        bench.runner.run_with_start_time(record.started, &record.job, &stopper).await.unwrap();
     assert_eq!((result.verdict, engine.start_and_stop_counts()), (Verdict::Success, (1, 0)));
     assert_eq!(bench.output(1, 0).await, b"out\nerr\n");
 }
@@ -162,7 +184,8 @@ async fn new_output_of_adopted_container_has_timestamps() {
     adopted.await.unwrap();
     let chunk = bench.runner.output.read(attempt().run, 1, 0, 0, Duration::ZERO).await.unwrap();
     assert_eq!(&chunk.data[..], b"out\nerr\n");
-    let times = Vec::from_iter(chunk.times.iter().map(|time| (time.offset, time.unix_ms.is_some())));
+    let times =
+        Vec::from_iter(chunk.times.iter().map(|time| (time.offset, time.unix_ms.is_some())));
     assert_eq!(times, [(0, false), (4, true)], "only the time of the earlier line is unknown");
 }
 

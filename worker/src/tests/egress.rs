@@ -1,7 +1,9 @@
-use super::*;
 use std::io::ErrorKind;
 use std::net::{IpAddr, TcpListener};
+
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::*;
 
 fn client(rule: &str) -> Client {
     // The first of many tests installs it for all.
@@ -50,7 +52,8 @@ async fn redirect_is_returned_and_not_followed() {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut request = [0; 4096];
         let _ = stream.read(&mut request).await.unwrap();
-        let answer = "HTTP/1.1 302 Found\r\nLocation: http://169.254.169.254/\r\nContent-Length: 0\r\n\r\n";
+        let answer =
+            "HTTP/1.1 302 Found\r\nLocation: http://169.254.169.254/\r\nContent-Length: 0\r\n\r\n";
         stream.write_all(answer.as_bytes()).await.unwrap();
     });
     for name in [format!("http://{address}"), format!("http://localhost:{}", address.port())] {
@@ -91,8 +94,17 @@ fn proxy_gets_no_request_that_could_escape_the_rule() {
         (Some("10.0.0.0/8"), "https://example.org", "10.0.0.1", false),
         (Some("10.0.0.0/8"), "http://10.0.0.1", "10.0.0.1", true),
     ] {
-        let rules = NamespaceRules { http: rule.map(|rule| rule.parse().unwrap()), ..NamespaceRules::default() };
-        let found = Vec::from_iter(found.split_whitespace().map(|ip| SocketAddr::new(ip.parse().unwrap(), 0)));
-        assert_eq!(may_use_proxy(&rules, &Url::parse(url).unwrap(), &found), expected, "{rule:?} {url} {found:?}");
+        let rules = NamespaceRules {
+            http: rule.map(|rule| rule.parse().unwrap()),
+            ..NamespaceRules::default()
+        };
+        let found = Vec::from_iter(
+            found.split_whitespace().map(|ip| SocketAddr::new(ip.parse().unwrap(), 0)),
+        );
+        assert_eq!(
+            may_use_proxy(&rules, &Url::parse(url).unwrap(), &found),
+            expected,
+            "{rule:?} {url} {found:?}"
+        );
     }
 }

@@ -1,13 +1,15 @@
 //! A container engine with room for one container.
 
-use super::support::read_http_request;
-use parking_lot::Mutex;
-use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, watch};
+
+use super::support::read_http_request;
 
 /// Exit code of the container.
 pub(crate) const EXIT_CODE: i32 = 3;
@@ -102,7 +104,8 @@ async fn serve(mut stream: UnixStream, shared: Arc<Shared>) {
     let is_lost = shared.state.lock().lost.take_if(|call| line.contains(*call)).is_some();
     if !is_lost {
         let length = answer.len();
-        let head = format!("HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
+        let head =
+            format!("HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
         // The client may have gone.
         let _ = stream.write_all(&[head.as_bytes(), &answer].concat()).await;
     }
@@ -115,7 +118,9 @@ fn answer(line: &str, body: &[u8], shared: &Shared) -> (u16, Vec<u8>) {
     let (method, path) = line.split_once(' ').unwrap();
     match (method, state.container.clone()) {
         _ if path.contains("/images/") => text(200, json!({})),
-        ("POST", Some(_)) if path.contains("/create") => text(409, json!({ "message": "the name is in use" })),
+        ("POST", Some(_)) if path.contains("/create") => {
+            text(409, json!({ "message": "the name is in use" }))
+        }
         ("POST", None) if path.contains("/create") => {
             state.container = Some(serde_json::from_slice(body).unwrap());
             text(201, json!({ "Id": "c1", "Warnings": [] }))
@@ -137,8 +142,12 @@ fn answer(line: &str, body: &[u8], shared: &Shared) -> (u16, Vec<u8>) {
         }
         ("POST", _) => text(200, json!({ "StatusCode": EXIT_CODE })),
         // One frame of the standard output, and at the end one of the errors.
-        _ if path.contains("/logs") && !*shared.ended.borrow() => (200, b"\x01\0\0\0\0\0\0\x04out\n".to_vec()),
-        _ if path.contains("/logs") => (200, b"\x01\0\0\0\0\0\0\x04out\n\x02\0\0\0\0\0\0\x04err\n".to_vec()),
+        _ if path.contains("/logs") && !*shared.ended.borrow() => {
+            (200, b"\x01\0\0\0\0\0\0\x04out\n".to_vec())
+        }
+        _ if path.contains("/logs") => {
+            (200, b"\x01\0\0\0\0\0\0\x04out\n\x02\0\0\0\0\0\0\x04err\n".to_vec())
+        }
         (_, Some(container)) => {
             let (status, at) = match (state.starts, *shared.ended.borrow()) {
                 (0, _) => ("created", "0001-01-01T00:00:00Z"),

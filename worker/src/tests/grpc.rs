@@ -1,12 +1,10 @@
 //! The worker over a real connection: a small leader behind a real port.
 
-use super::support::{command, create_fifo, job, message_with, sample, shell_job, worker_options};
-use crate::wire::job_to_wire;
-use crate::{Worker, WorkerHandle};
+use std::time::Duration;
+
 use sched_fake::{accept_tls_connections, credentials};
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_server::{WorkerGateway, WorkerGatewayServer};
-use std::time::Duration;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -14,6 +12,10 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
+
+use super::support::{command, create_fifo, job, message_with, sample, shell_job, worker_options};
+use crate::wire::job_to_wire;
+use crate::{Worker, WorkerHandle};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -76,9 +78,11 @@ impl Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (tx, taken) = mpsc::channel(4);
-        let server = tonic::transport::Server::builder().add_service(WorkerGatewayServer::new(Gateway(tx)));
-        let task =
-            tokio::spawn(async move { server.serve_with_incoming(accept_tls_connections(listener)).await.unwrap() });
+        let server =
+            tonic::transport::Server::builder().add_service(WorkerGatewayServer::new(Gateway(tx)));
+        let task = tokio::spawn(async move {
+            server.serve_with_incoming(accept_tls_connections(listener)).await.unwrap()
+        });
         Self { address, taken, task }
     }
 
@@ -87,8 +91,13 @@ impl Server {
         let mut taken = timeout(TIMEOUT, self.taken.recv()).await.unwrap().unwrap();
         let hello = taken.rx.message().await.unwrap().unwrap().hello.unwrap();
         let session = Some(pb::Token { index: 1, position: 0 });
-        let welcome =
-            Some(pb::Welcome { session, term: 1, lease_ms: 10_000, heartbeat_ms: 2_000, cluster: "c1".to_owned() });
+        let welcome = Some(pb::Welcome {
+            session,
+            term: 1,
+            lease_ms: 10_000,
+            heartbeat_ms: 2_000,
+            cluster: "c1".to_owned(),
+        });
         taken.send(message_with(|m| m.welcome = welcome)).await;
         (taken, hello)
     }
@@ -168,7 +177,8 @@ async fn thousands_of_runs_pass_through_one_stream() {
     let mut free = 100;
     let mut done = 0;
     while done < 20_000 {
-        let jobs: Vec<_> = (next..next + free).map(|n| job_to_wire(&sample(n, Duration::ZERO))).collect();
+        let jobs: Vec<_> =
+            (next..next + free).map(|n| job_to_wire(&sample(n, Duration::ZERO))).collect();
         next += free;
         taken.send_runs(jobs).await;
         let ended = read_completions(&mut taken, 1).await;

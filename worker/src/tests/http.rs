@@ -1,15 +1,19 @@
-use super::*;
-use crate::stop::{StopCause, StopRequester, StopUrgency};
-use crate::tests::{RunnerHarness, expect_failure, failure, job, read_http_request, secret, secrets};
-use crate::wire;
+use std::time::Instant;
+
 use futures::FutureExt;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::task::trace::TraceContext;
 use sched_proto::action::Action;
-use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
+
+use super::*;
+use crate::stop::{StopCause, StopRequester, StopUrgency};
+use crate::tests::{
+    RunnerHarness, expect_failure, failure, job, read_http_request, secret, secrets,
+};
+use crate::wire;
 
 const EMPTY_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 
@@ -34,7 +38,12 @@ async fn read_request(stream: &mut TcpStream) -> String {
 }
 
 fn get(url: &str) -> HttpAction {
-    HttpAction { method: "GET".into(), url: url.into(), timeout_ms: Some(20_000), ..HttpAction::default() }
+    HttpAction {
+        method: "GET".into(),
+        url: url.into(),
+        timeout_ms: Some(20_000),
+        ..HttpAction::default()
+    }
 }
 
 fn http_job(n: u64, action: HttpAction) -> Job {
@@ -53,7 +62,8 @@ async fn run(action: HttpAction) -> RunResult {
 async fn expression_that_waits_for_its_thread_ends_with_the_timeout() {
     let (release, released) = std::sync::mpsc::channel::<()>();
     let (url, _served) = server(EMPTY_RESPONSE).await;
-    let mut job = http_job(3, HttpAction { expect: Some("ok".into()), timeout_ms: Some(200), ..get(&url) });
+    let mut job =
+        http_job(3, HttpAction { expect: Some("ok".into()), timeout_ms: Some(200), ..get(&url) });
     job.namespace = "busy".into();
     assert!(RESPONSE_THREADS.offload("busy", move || released.recv()).now_or_never().is_none());
     let finished = RunnerHarness::new().run(&job).await;
@@ -63,8 +73,10 @@ async fn expression_that_waits_for_its_thread_ends_with_the_timeout() {
 
 #[tokio::test]
 async fn statuses_map_to_verdicts_and_body_is_reported() {
-    let delayed =
-        |delay_ms, status: &str| Verdict::Snooze { delay_ms, reason: format!("answered {status} with Retry-After") };
+    let delayed = |delay_ms, status: &str| Verdict::Snooze {
+        delay_ms,
+        reason: format!("answered {status} with Retry-After"),
+    };
     let table: [(&str, &[u32], Verdict); 14] = [
         ("200 OK\r\n", &[], Verdict::Success),
         ("204 No Content\r\n", &[], Verdict::Success),
@@ -72,24 +84,42 @@ async fn statuses_map_to_verdicts_and_body_is_reported() {
         ("404 Not Found\r\n", &[200, 404], Verdict::Success),
         ("200 OK\r\n", &[404], failure("answered 200 OK")),
         ("503 Service Unavailable\r\n", &[], failure("answered 503 Service Unavailable")),
-        ("503 Service Unavailable\r\nRetry-After: 7\r\n", &[], delayed(7_000, "503 Service Unavailable")),
+        (
+            "503 Service Unavailable\r\nRetry-After: 7\r\n",
+            &[],
+            delayed(7_000, "503 Service Unavailable"),
+        ),
         (
             "429 Too Many Requests\r\nRetry-After: 99999999999999999999\r\n",
             &[],
             failure("answered 429 Too Many Requests"),
         ),
-        ("429 Too Many Requests\r\nRetry-After: 9999999\r\n", &[], delayed(86_400_000, "429 Too Many Requests")),
-        ("500 Internal Server Error\r\nRetry-After: 7\r\n", &[], failure("answered 500 Internal Server Error")),
+        (
+            "429 Too Many Requests\r\nRetry-After: 9999999\r\n",
+            &[],
+            delayed(86_400_000, "429 Too Many Requests"),
+        ),
+        (
+            "500 Internal Server Error\r\nRetry-After: 7\r\n",
+            &[],
+            failure("answered 500 Internal Server Error"),
+        ),
         (
             "302 Found\r\nLocation: http://127.0.0.1:1/new\r\n",
             &[],
             failure(
-                "answered 302 Found, to http://127.0.0.1:1; redirects are not followed: `curl -I` shows the address to use instead",
+                "answered 302 Found, to http://127.0.0.1:1; redirects are not followed: `curl \
+                 -I` shows the address to use instead",
             ),
         ),
         ("302 Found\r\nLocation: http://127.0.0.1:1/new\r\n", &[302], Verdict::Success),
-        // A date that is past, by the clock of the test, and no delay at all: the server is overloaded all the same.
-        ("429 Too Many Requests\r\nRetry-After: 0\r\n", &[], delayed(RETRY_AFTER_MS_DEFAULT, "429 Too Many Requests")),
+        // A date that is past, by the clock of the test, and no delay at all: the server is
+        // overloaded all the same.
+        (
+            "429 Too Many Requests\r\nRetry-After: 0\r\n",
+            &[],
+            delayed(RETRY_AFTER_MS_DEFAULT, "429 Too Many Requests"),
+        ),
         (
             "503 Service Unavailable\r\nRetry-After: Fri, 06 Nov 2020 08:49:37 GMT\r\n",
             &[],
@@ -133,7 +163,8 @@ async fn body_is_the_result_only_if_it_is_kept_and_fits() {
     for (keep_result, bytes, expected) in
         [(false, 3, ("success", 0)), (true, 3, ("success", 3)), (true, 20_000, ("failure", 0))]
     {
-        let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {bytes}\r\n\r\n{}", "x".repeat(bytes));
+        let answer =
+            format!("HTTP/1.1 200 OK\r\nContent-Length: {bytes}\r\n\r\n{}", "x".repeat(bytes));
         let (url, _served) = server(answer).await;
         let ended = run(HttpAction { keep_result, ..get(&url) }).await;
         assert_eq!((ended.verdict.as_str(), ended.result.len()), expected);
@@ -163,9 +194,13 @@ async fn request_matches_action_and_has_idempotency_key() {
     assert_eq!(run(action).await.verdict, Verdict::Success);
     let request = served.await.unwrap();
     assert!(request.starts_with("POST /path?x=1 HTTP/1.1\r\n"), "{request}");
-    for line in
-        ["idempotency-key: 7:3-c1\r\n", "x-a: 1\r\n", "x-a: 2\r\n", "content-type: text/plain\r\n", "\r\n\r\nsome body"]
-    {
+    for line in [
+        "idempotency-key: 7:3-c1\r\n",
+        "x-a: 1\r\n",
+        "x-a: 2\r\n",
+        "content-type: text/plain\r\n",
+        "\r\n\r\nsome body",
+    ] {
         assert!(request.contains(line), "{line:?} in {request}");
     }
 }
@@ -173,7 +208,9 @@ async fn request_matches_action_and_has_idempotency_key() {
 #[tokio::test]
 async fn a_request_belongs_to_the_trace_of_its_run_unless_the_task_names_another() {
     let [of_run, of_task] = [b"run", b"own"].map(|seed| TraceContext::new(seed, true).to_string());
-    for (headers, expected) in [(Vec::new(), &of_run), (vec![header("Traceparent", &of_task)], &of_task)] {
+    for (headers, expected) in
+        [(Vec::new(), &of_run), (vec![header("Traceparent", &of_task)], &of_task)]
+    {
         let (url, served) = server(EMPTY_RESPONSE).await;
         let mut action = get(&url);
         action.headers = headers;
@@ -227,7 +264,10 @@ async fn failed_request_reports_reason_without_url_path() {
     ] {
         let reason = expect_failure(run(get(url)).await.verdict, url);
         assert!(reason.contains(expected), "{url}: {reason}");
-        assert!(!reason.contains("path") && !reason.contains("secret"), "an address may hold secrets: {reason}");
+        assert!(
+            !reason.contains("path") && !reason.contains("secret"),
+            "an address may hold secrets: {reason}"
+        );
     }
 }
 
@@ -274,21 +314,31 @@ async fn success_requires_body_to_match_expected_pattern() {
 async fn success_requires_headers_to_match_expected_patterns() {
     let json = header("Content-Type", "^application/json");
     for (head, expect, verdict) in [
-        ("200 OK\r\ncontent-type: application/json; charset=utf-8", vec![json.clone()], Verdict::Success),
+        (
+            "200 OK\r\ncontent-type: application/json; charset=utf-8",
+            vec![json.clone()],
+            Verdict::Success,
+        ),
         // One of several values is enough.
         ("200 OK\r\nX-A: 1\r\nX-A: 2", vec![header("x-a", "^2$")], Verdict::Success),
         (
             "200 OK\r\nContent-Type: text/html",
             vec![json.clone()],
             failure(
-                "answered 200 OK, but header Content-Type is \"text/html\" and does not match \"^application/json\"",
+                "answered 200 OK, but header Content-Type is \"text/html\" and does not match \
+                 \"^application/json\"",
             ),
         ),
-        ("200 OK", vec![header("X-A", ""), json.clone()], failure("answered 200 OK, but without header X-A")),
+        (
+            "200 OK",
+            vec![header("X-A", ""), json.clone()],
+            failure("answered 200 OK, but without header X-A"),
+        ),
         // A failure stays what it is.
         ("404 Not Found", vec![json], failure("answered 404 Not Found")),
     ] {
-        let (url, _served) = server(format!("HTTP/1.1 {head}\r\nContent-Length: 2\r\n\r\nok")).await;
+        let (url, _served) =
+            server(format!("HTTP/1.1 {head}\r\nContent-Length: 2\r\n\r\nok")).await;
         let mut action = get(&url);
         action.expect_headers = expect;
         let finished = run(action).await;
@@ -300,9 +350,14 @@ async fn success_requires_headers_to_match_expected_patterns() {
 #[tokio::test]
 async fn retry_after_date_snoozes_the_run() {
     // The clock of the test begins a minute before this instant.
-    for date in ["Tue, 14 Nov 2023 22:14:20 GMT", "Tuesday, 14-Nov-23 22:14:20 GMT", "Tue Nov 14 22:14:20 2023"] {
+    for date in [
+        "Tue, 14 Nov 2023 22:14:20 GMT",
+        "Tuesday, 14-Nov-23 22:14:20 GMT",
+        "Tue Nov 14 22:14:20 2023",
+    ] {
         for status in ["429 Too Many Requests", "503 Service Unavailable"] {
-            let answer = format!("HTTP/1.1 {status}\r\nRetry-After: {date}\r\nContent-Length: 0\r\n\r\n");
+            let answer =
+                format!("HTTP/1.1 {status}\r\nRetry-After: {date}\r\nContent-Length: 0\r\n\r\n");
             let (url, _served) = server(answer).await;
             let verdict = run(get(&url)).await.verdict;
             let Verdict::Snooze { delay_ms, reason } = &verdict else {
@@ -326,7 +381,8 @@ async fn url_credentials_are_sent_as_basic_auth() {
         action.headers.extend(own.map(|own| header("Authorization", own)));
         run(action).await;
         let request = served.await.unwrap();
-        let sent: Vec<_> = request.lines().filter_map(|line| line.strip_prefix("authorization: ")).collect();
+        let sent: Vec<_> =
+            request.lines().filter_map(|line| line.strip_prefix("authorization: ")).collect();
         assert_eq!(sent, expected.as_slice(), "{user} {own:?}");
     }
 }
@@ -353,7 +409,9 @@ async fn each_request_opens_a_new_connection() {
 
 fn encoded_response(encoding: &str, body: &[u8]) -> Vec<u8> {
     let length = body.len();
-    let head = format!("HTTP/1.1 200 OK\r\nContent-Encoding: {encoding}\r\nContent-Length: {length}\r\n\r\n");
+    let head = format!(
+        "HTTP/1.1 200 OK\r\nContent-Encoding: {encoding}\r\nContent-Length: {length}\r\n\r\n"
+    );
     [head.as_bytes(), body].concat()
 }
 
@@ -377,7 +435,10 @@ async fn a_compressed_answer_is_read_as_text() {
         let finished = run(action).await;
         assert_eq!(finished.verdict, Verdict::Success, "{encoding}");
         assert_eq!(finished.output_tail, b"{\"status\": \"ok\"}", "{encoding}");
-        assert!(served.await.unwrap().contains("accept-encoding: gzip\r\n"), "no other is asked for");
+        assert!(
+            served.await.unwrap().contains("accept-encoding: gzip\r\n"),
+            "no other is asked for"
+        );
     }
 }
 
@@ -393,13 +454,24 @@ async fn a_damaged_compressed_answer_fails_and_an_empty_one_does_not() {
 
 #[tokio::test]
 async fn expression_cannot_test_a_guess_of_a_secret() {
-    let answer = "HTTP/1.1 200 OK\r\nEcho: correct horse\r\nContent-Length: 13\r\n\r\ncorrect horse";
-    for (expect, expect_headers) in [(Some("^cor".into()), vec![]), (None, vec![header("Echo", "^cor")])] {
+    let answer =
+        "HTTP/1.1 200 OK\r\nEcho: correct horse\r\nContent-Length: 13\r\n\r\ncorrect horse";
+    for (expect, expect_headers) in
+        [(Some("^cor".into()), vec![]), (None, vec![header("Echo", "^cor")])]
+    {
         let (url, _served) = server(answer).await;
-        let mut job =
-            http_job(3, HttpAction { expect, expect_headers, secret_input: Some(secret("api", "")), ..get(&url) });
+        let mut job = http_job(
+            3,
+            HttpAction {
+                expect,
+                expect_headers,
+                secret_input: Some(secret("api", "")),
+                ..get(&url)
+            },
+        );
         job.secrets = secrets(&[("api", "correct horse")]);
-        let reason = expect_failure(RunnerHarness::new().run(&job).await.verdict, "the guess has matched");
+        let reason =
+            expect_failure(RunnerHarness::new().run(&job).await.verdict, "the guess has matched");
         assert!(reason.contains("does not match"), "{reason}");
     }
 }
@@ -440,19 +512,24 @@ async fn secrets_are_sent_and_masked_in_response() {
     assert!(request.ends_with("\r\n\r\ntwo batteries"), "{request}");
 
     job.secrets = wire::Secrets::default();
-    let reason = expect_failure(RunnerHarness::new().run(&job).await.verdict, "sent without its secret");
+    let reason =
+        expect_failure(RunnerHarness::new().run(&job).await.verdict, "sent without its secret");
     assert!(reason.contains("secret \"api\" does not exist"), "{reason}");
 }
 
 #[tokio::test]
 async fn addresses_forbidden_by_namespace_rules_are_not_dialled() {
-    for (url, expected) in
-        [("http://127.1:9/secret", "127.0.0.1, which is loopback"), ("http://localhost:9/secret", "which is loopback")]
-    {
+    for (url, expected) in [
+        ("http://127.1:9/secret", "127.0.0.1, which is loopback"),
+        ("http://localhost:9/secret", "which is loopback"),
+    ] {
         let mut job = http_job(3, get(url));
         job.rules.http = Some("public".parse().unwrap());
         let reason = expect_failure(RunnerHarness::new().run(&job).await.verdict, url);
-        assert!(reason.contains(expected) && reason.ends_with("its rule is http public"), "{reason}");
+        assert!(
+            reason.contains(expected) && reason.ends_with("its rule is http public"),
+            "{reason}"
+        );
         assert!(!reason.contains("secret"), "{reason}");
     }
 }

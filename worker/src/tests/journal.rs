@@ -1,15 +1,21 @@
-//! The file: what survives a crash, what is cut off, what is refused; and a worker that is killed at each step.
+//! The file: what survives a crash, what is cut off, what is refused; and a worker that is killed
+//! at each step.
 
-use super::*;
-use crate::tests::{WorkerHarness, WorkerReport, inline_journal_options, message_with, nack, sample, succeeded, token};
+use std::fs;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
 use sched_core::run::{RunResult, Verdict};
 use sched_core::task::DeliveryGuarantee;
 use sched_core::workers::session::JournalPosition;
 use sched_core::{RunId, TaskId};
 use sched_proto::worker as pb;
-use std::fs;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tempfile::TempDir;
+
+use super::*;
+use crate::tests::{
+    WorkerHarness, WorkerReport, inline_journal_options, message_with, nack, sample, succeeded,
+    token,
+};
 
 fn run(number: u64) -> RunId {
     RunId::new(TaskId(7), number)
@@ -57,7 +63,8 @@ fn write(journal: &mut Journal, records: impl IntoIterator<Item = Record>) {
 #[tokio::test]
 async fn delayed_record_is_synced_with_next_write_or_at_its_deadline() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut journal, _) = Journal::open(dir.path(), JournalOptions::default(), Timestamp::EPOCH).unwrap();
+    let (mut journal, _) =
+        Journal::open(dir.path(), JournalOptions::default(), Timestamp::EPOCH).unwrap();
     journal.write_within(started_record(1), Duration::from_secs(3600));
     journal.write(started_record(2));
     assert!(matches!(journal.next_event().await, Event::Written(marks, _) if marks.len() == 2));
@@ -75,7 +82,13 @@ fn records_survive_restart_and_hash_chain_continues() {
     assert_eq!(first.len(), 1);
     write(
         &mut journal,
-        [started_record(1), started_record(2), ended_record(1, 10), started_record(3), recorded_record(3)],
+        [
+            started_record(1),
+            started_record(2),
+            ended_record(1, 10),
+            started_record(3),
+            recorded_record(3),
+        ],
     );
     let position = end_position(&journal);
     assert_eq!(position.length, 6);
@@ -105,7 +118,11 @@ fn torn_tail_is_truncated_and_earlier_corruption_is_an_error() {
     let position = read(&whole).unwrap().position.length;
     for end in before..whole.len() {
         let torn = read(&whole[..end]).unwrap();
-        assert_eq!((torn.end as usize, torn.position.length), (before, position - 1), "cut at {end}");
+        assert_eq!(
+            (torn.end as usize, torn.position.length),
+            (before, position - 1),
+            "cut at {end}"
+        );
         // A file system may have made room that it did not fill.
         let zeros = [&whole[..end], &vec![0; whole.len() - end][..]].concat();
         assert!(read(&zeros).is_ok_and(|read| read.end as usize == before), "zeros from {end}");
@@ -121,7 +138,10 @@ fn torn_tail_is_truncated_and_earlier_corruption_is_an_error() {
     for at in before..whole.len() {
         let mut bad = whole.clone();
         bad[at] ^= 0x40;
-        assert!(read(&bad).is_ok_and(|read| read.end as usize == before), "the last block, byte {at}");
+        assert!(
+            read(&bad).is_ok_and(|read| read.end as usize == before),
+            "the last block, byte {at}"
+        );
     }
     // A block that is gone from the middle breaks the chain.
     let mut block_starts = (1..whole.len()).filter(|&at| whole[at..].starts_with(b"SJN2"));
@@ -202,7 +222,10 @@ fn two_workers_cannot_have_one_journal() {
     second.join().unwrap().unwrap();
     let _held = open(&dir);
     let error = try_open(dir.path()).err().unwrap();
-    assert!(matches!(error, JournalError::InUse { .. }) && error.to_string().contains("in use by another process"));
+    assert!(
+        matches!(error, JournalError::InUse { .. })
+            && error.to_string().contains("in use by another process")
+    );
 }
 
 #[test]
@@ -257,7 +280,10 @@ async fn runs_that_start_together_share_a_sync() {
             other => panic!("{other:?}"),
         }
     }
-    assert!(syncs.load(Ordering::Relaxed) <= before + 2, "one for what was there first, one for all others");
+    assert!(
+        syncs.load(Ordering::Relaxed) <= before + 2,
+        "one for what was there first, one for all others"
+    );
     drop(journal);
     assert_eq!(open(&dir).1.open.len(), 1000);
 }
@@ -267,7 +293,11 @@ fn options_with_failing_sync() -> (JournalOptions, Arc<AtomicBool>) {
     let broken = Arc::new(AtomicBool::new(false));
     let fails = broken.clone();
     let sync = move |file: &File| {
-        if fails.load(Ordering::Relaxed) { Err(io::Error::other("input/output error")) } else { file.sync_data() }
+        if fails.load(Ordering::Relaxed) {
+            Err(io::Error::other("input/output error"))
+        } else {
+            file.sync_data()
+        }
     };
     let options = JournalOptions { sync: Arc::new(sync), inline: true };
     (options, broken)
@@ -281,19 +311,28 @@ async fn worker_refuses_new_runs_after_journal_failure() {
     play.start_run(&stream, &sample(1, Duration::from_secs(2))).await;
     broken.store(true, Ordering::Relaxed);
     stream.send_run(&sample(2, Duration::from_secs(1))).await;
-    assert_eq!(stream.next_report().await, nack(2, "the worker cannot write its journal"), "its start is not on disk");
+    assert_eq!(
+        stream.next_report().await,
+        nack(2, "the worker cannot write its journal"),
+        "its start is not on disk"
+    );
     let status = play.wait_for_status(|s| s.journal_failure.is_some()).await;
     assert_eq!((status.started, status.engine.running), (1, 1));
     broken.store(false, Ordering::Relaxed);
     stream.send_run(&sample(3, Duration::from_secs(1))).await;
-    assert_eq!(stream.next_report().await, nack(3, "the worker cannot write its journal"), "for good");
+    assert_eq!(
+        stream.next_report().await,
+        nack(3, "the worker cannot write its journal"),
+        "for good"
+    );
     assert_eq!(stream.next_report().await, succeeded(1), "what ran is still told");
     drop(stream);
     assert!(play.next_stream().await.hello.draining);
 }
 
-/// The process is killed between `S` and the start, while it runs, after its end and before `X`, after `X` and before the report:
-/// the worker that follows never starts the attempt again, and says as much as the journal does.
+/// The process is killed between `S` and the start, while it runs, after its end and before `X`,
+/// after `X` and before the report: the worker that follows never starts the attempt again, and
+/// says as much as the journal does.
 #[tokio::test(start_paused = true)]
 async fn a_worker_killed_at_any_step_starts_nothing_twice() {
     let ends = |n, verdict| vec![WorkerReport::Completed(n, verdict)];
@@ -327,7 +366,11 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
         let dir = play.crash().await;
         let mut play = WorkerHarness::in_folder(4, dir, inline_journal_options());
         let mut stream = play.next_stream().await;
-        assert_eq!((stream.hello.journal_high, stream.hello.journal_low), journal, "the same worker");
+        assert_eq!(
+            (stream.hello.journal_high, stream.hello.journal_low),
+            journal,
+            "the same worker"
+        );
         stream.welcome(pb::ToWorker::default()).await;
         stream.send_run(&job).await;
         assert_eq!(stream.next_reports().await.unwrap(), ends(1, pb::Verdict::Lost));
@@ -378,8 +421,11 @@ async fn worker_with_refused_journal_kills_attempts_and_rejoins_as_new() {
     play.start_run(&stream, &sample(1, Duration::from_secs(1000))).await;
     drop(stream);
     let stream = play.next_stream().await;
-    let refused =
-        Some(pb::Refused { reason: "the journal went backwards".to_owned(), retry_after_ms: 1, new_journal: true });
+    let refused = Some(pb::Refused {
+        reason: "the journal went backwards".to_owned(),
+        retry_after_ms: 1,
+        new_journal: true,
+    });
     stream.send(message_with(|m| m.refused = refused)).await;
     let mut stream = play.next_stream().await;
     assert_ne!((stream.hello.journal_high, stream.hello.journal_low), old);
@@ -392,8 +438,8 @@ async fn worker_with_refused_journal_kills_attempts_and_rejoins_as_new() {
 
 /// Whatever stands in the file is read, cut off as torn, or refused.
 ///
-/// An input is pieces of a length of two bytes and a body, each put into a block whose checksum is right, which chance would hardly ever
-/// hit; what is left of it follows as it is.
+/// An input is pieces of a length of two bytes and a body, each put into a block whose checksum is
+/// right, which chance would hardly ever hit; what is left of it follows as it is.
 // Tier: ci.
 #[test]
 fn fuzz_journal() {
@@ -407,7 +453,14 @@ fn fuzz_journal() {
         [&length.to_le_bytes()[..], body].concat()
     };
     let head = |length, carried| {
-        Block::Head(FileHeader { journal: 7, inode: 8, length, head: [0; 16], forgotten: Some(token(1)), carried })
+        Block::Head(FileHeader {
+            journal: 7,
+            inode: 8,
+            length,
+            head: [0; 16],
+            forgotten: Some(token(1)),
+            carried,
+        })
     };
     let records = |length| Block::Records {
         length,
@@ -454,7 +507,11 @@ fn fuzz_journal() {
                 let known = contents.carried.iter().chain(&contents.records);
                 known.for_each(|record| book.apply(record));
                 assert!(contents.end <= file.len() as u64);
-                format!("{} records, torn: {}", contents.records.len(), contents.end < file.len() as u64)
+                format!(
+                    "{} records, torn: {}",
+                    contents.records.len(),
+                    contents.end < file.len() as u64
+                )
             }
             Err(error) => error.to_string(),
         }

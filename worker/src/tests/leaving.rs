@@ -1,9 +1,11 @@
 //! How a worker leaves.
 
-use super::support::{WorkerHarness, WorkerReport, nack, sample, succeeded};
-use sched_proto::worker as pb;
 use std::time::Duration;
+
+use sched_proto::worker as pb;
 use tokio::time::Instant;
+
+use super::support::{WorkerHarness, WorkerReport, nack, sample, succeeded};
 
 const SECOND: Duration = Duration::from_secs(1);
 

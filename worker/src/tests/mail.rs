@@ -1,6 +1,3 @@
-use super::*;
-use crate::stop::{StopCause, StopRequester, StopUrgency};
-use crate::tests::{RunnerHarness, job};
 use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -8,6 +5,10 @@ use sched_core::run::{RunResult, Verdict};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
+
+use super::*;
+use crate::stop::{StopCause, StopRequester, StopUrgency};
+use crate::tests::{RunnerHarness, job};
 
 /// What the server does when it has the message.
 #[derive(Clone, Copy)]
@@ -59,7 +60,8 @@ async fn relay(manner: RelayBehavior) -> (Relay, JoinHandle<Vec<String>>) {
     (relay, served)
 }
 
-/// Like [`relay`], with TLS from the first byte or after STARTTLS, under a certificate of the authority in `tests/tls`.
+/// Like [`relay`], with TLS from the first byte or after STARTTLS, under a certificate of the
+/// authority in `tests/tls`.
 async fn tls_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let (listener, relay) = bind_relay().await;
@@ -76,7 +78,9 @@ async fn tls_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
             let mut plain = BufReader::new(&mut stream);
             plain.write_all(b"220 relay.test ESMTP\r\n").await.unwrap();
             let mut line = String::new();
-            for (begins, answer) in [("EHLO", "250-relay.test\r\n250 STARTTLS\r\n"), ("STARTTLS", "220 go on\r\n")] {
+            for (begins, answer) in
+                [("EHLO", "250-relay.test\r\n250 STARTTLS\r\n"), ("STARTTLS", "220 go on\r\n")]
+            {
                 line.clear();
                 plain.read_line(&mut line).await.unwrap();
                 assert!(line.starts_with(begins), "{line:?} is told in the clear");
@@ -93,7 +97,11 @@ async fn tls_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
     (Relay { tls, ca, ..relay }, served)
 }
 
-async fn serve_smtp(stream: impl AsyncRead + AsyncWrite + Unpin, manner: RelayBehavior, greets: bool) -> Vec<String> {
+async fn serve_smtp(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    manner: RelayBehavior,
+    greets: bool,
+) -> Vec<String> {
     let mut stream = BufReader::new(stream);
     let (mut told, mut in_data) = (Vec::new(), false);
     if greets {
@@ -143,7 +151,11 @@ fn mail_from(sender: Option<&str>) -> Action {
 }
 
 fn options(relay: Relay) -> MailOptions {
-    MailOptions { relay: Some(relay), cluster: Arc::new(|| "c0ffee".to_owned()), ..MailOptions::default() }
+    MailOptions {
+        relay: Some(relay),
+        cluster: Arc::new(|| "c0ffee".to_owned()),
+        ..MailOptions::default()
+    }
 }
 
 async fn run(options: MailOptions, action: Action) -> RunResult {
@@ -164,7 +176,10 @@ async fn mail_is_delivered_with_envelope_headers_and_body() {
     assert_eq!(finished.verdict, Verdict::Success);
     assert_eq!(finished.exit_code, Some(250));
     let output = String::from_utf8_lossy(&finished.output_tail).into_owned();
-    assert!(output.contains("<run-7-3@c0ffee.sched.invalid> taken by 127.0.0.1: 250 queued as 4711"), "{output}");
+    assert!(
+        output.contains("<run-7-3@c0ffee.sched.invalid> taken by 127.0.0.1: 250 queued as 4711"),
+        "{output}"
+    );
     let told = served.await.unwrap();
     for line in [
         "MAIL FROM:<ops@example.org>",
@@ -227,7 +242,8 @@ async fn relay_refusing_recipients(
     (relay, taken)
 }
 
-/// Returns who got a mail, once there are as many as expected: the relay counts a mail when its connection has ended.
+/// Returns who got a mail, once there are as many as expected: the relay counts a mail when its
+/// connection has ended.
 async fn wait_for_recipients(taken: &Mutex<Vec<String>>, expected: usize) -> Vec<String> {
     let all = tokio::time::timeout(Duration::from_secs(20), async {
         loop {
@@ -246,7 +262,13 @@ async fn refused_recipient_does_not_block_other_recipients() {
     for (refused, code, delayed, others, named) in [
         (&[("ann@", "550 no such user")][..], 550, false, 2, &["ann@example.org"][..]),
         (&[("cy@", "450 greylisted")], 450, true, 2, &["cy@example.org"]),
-        (&[("ann@", "450 full"), ("bob@", "550 gone")], 550, true, 1, &["ann@example.org", "bob@example.org"]),
+        (
+            &[("ann@", "450 full"), ("bob@", "550 gone")],
+            550,
+            true,
+            1,
+            &["ann@example.org", "bob@example.org"],
+        ),
     ] {
         let (relay, taken) = relay_refusing_recipients(refused).await;
         let finished = run(options(relay), mail()).await;
@@ -258,7 +280,10 @@ async fn refused_recipient_does_not_block_other_recipients() {
         let taken = wait_for_recipients(&taken, others).await;
         assert_eq!(taken.len(), others, "{taken:?}");
         for name in named {
-            assert!(reason.contains(name) && !taken.iter().any(|to| to.contains(name)), "{reason} {taken:?}");
+            assert!(
+                reason.contains(name) && !taken.iter().any(|to| to.contains(name)),
+                "{reason} {taken:?}"
+            );
         }
     }
 }
@@ -295,11 +320,15 @@ async fn smtp_421_snoozes_mail_for_all_recipients() {
 
 #[test]
 fn delivered_recipient_list_is_bounded() {
-    let delivered: Vec<String> = (0..100).map(|n| format!("{n}{}@example.org", "x".repeat(200))).collect();
+    let delivered: Vec<String> =
+        (0..100).map(|n| format!("{n}{}@example.org", "x".repeat(200))).collect();
     let result = DeliveredRecipients { delivered: delivered.clone() }.encode();
     let read = DeliveredRecipients::decode(&result);
     assert!(result.len() <= RESULT_BYTES_MAX && read.len() > 50 && delivered.starts_with(&read));
-    assert!(DeliveredRecipients::decode(b"").is_empty() && DeliveredRecipients::decode(b"no JSON").is_empty());
+    assert!(
+        DeliveredRecipients::decode(b"").is_empty()
+            && DeliveredRecipients::decode(b"no JSON").is_empty()
+    );
 }
 
 #[tokio::test]
@@ -341,7 +370,11 @@ async fn missing_mail_setting_is_named_in_failure() {
     assert!(matches!(verdict, Verdict::Failure { .. }), "{verdict:?}");
     let locked = Relay { login: Some(("u".into(), "/no/such/file".into())), ..relay };
     let finished = run(options(locked), mail()).await;
-    assert!(reason(&finished).contains("smtp_password_file /no/such/file"), "{:?}", finished.verdict);
+    assert!(
+        reason(&finished).contains("smtp_password_file /no/such/file"),
+        "{:?}",
+        finished.verdict
+    );
 }
 
 #[tokio::test]

@@ -10,6 +10,6 @@ mod support;
 
 pub(super) use support::{
     RunnerHarness, WorkerHarness, WorkerReport, attempt, clock, command, expect_failure, failure,
-    inline_journal_options, job, message_with, nack, read_http_request, sample, secret, secrets, shell_job, succeeded,
-    token,
+    inline_journal_options, job, message_with, nack, read_http_request, sample, secret, secrets,
+    shell_job, succeeded, token,
 };

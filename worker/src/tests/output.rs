@@ -1,12 +1,15 @@
-//! Output files: bounded, readable while they grow, found again after a restart, pruned oldest first.
+//! Output files: bounded, readable while they grow, found again after a restart, pruned oldest
+//! first.
 
-use super::support::{clock, store};
-use crate::output::{OutputLimits, OutputStore, OutputWriter, ReadError};
-use sched_core::{RunId, TaskId};
-use sched_proto::worker::OutputChunk;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+
+use sched_core::{RunId, TaskId};
+use sched_proto::worker::OutputChunk;
+
+use super::support::{clock, store};
+use crate::output::{OutputLimits, OutputStore, OutputWriter, ReadError};
 
 fn run(task: u64, number: u64) -> RunId {
     RunId::new(TaskId(task), number)
@@ -87,7 +90,11 @@ async fn oversized_output_keeps_its_beginning_and_its_end() {
     }
     assert_eq!(parts[0].1.len(), 4000);
     let gap = read(&store, run(1, 1), 1, 50_000).await;
-    assert_eq!((gap.offset, gap.next_offset, gap.end), (98_000, 100_000, false), "reading goes on after the gap");
+    assert_eq!(
+        (gap.offset, gap.next_offset, gap.end),
+        (98_000, 100_000, false),
+        "reading goes on after the gap"
+    );
     assert_eq!(store.bytes_kept(), 4000 + 2500);
     assert_eq!(files(dir.path()).len(), 3);
 }
@@ -130,12 +137,17 @@ async fn output_is_followed_while_it_is_written() {
     let mut writer = OutputWriter::new(&store, run(1, 1), 2);
     let follow = |offset| {
         let store = store.clone();
-        tokio::spawn(async move { store.read(run(1, 1), 0, offset, 0, Duration::from_secs(30)).await.unwrap() })
+        tokio::spawn(async move {
+            store.read(run(1, 1), 0, offset, 0, Duration::from_secs(30)).await.unwrap()
+        })
     };
     let first = follow(0);
     writer.write(b"one ").await;
     let first = first.await.unwrap();
-    assert_eq!((first.attempt_number, &first.data[..], first.next_offset, first.end), (2, &b"one "[..], 4, false));
+    assert_eq!(
+        (first.attempt_number, &first.data[..], first.next_offset, first.end),
+        (2, &b"one "[..], 4, false)
+    );
     let second = follow(4);
     writer.write(b"two").await;
     assert_eq!(&second.await.unwrap().data[..], b"two");
@@ -152,7 +164,10 @@ async fn read_returns_empty_piece_when_wait_times_out() {
     writer.write(b"one").await;
     let begin = tokio::time::Instant::now();
     let piece = store.read(run(1, 1), 1, 3, 0, Duration::from_secs(5)).await.unwrap();
-    assert_eq!((begin.elapsed().as_secs(), piece.data.len(), piece.next_offset, piece.end), (5, 0, 3, false));
+    assert_eq!(
+        (begin.elapsed().as_secs(), piece.data.len(), piece.next_offset, piece.end),
+        (5, 0, 3, false)
+    );
     drop(writer);
     assert!(read(&store, run(1, 1), 1, 3).await.end, "a writer that was dropped has ended too");
 }

@@ -1,13 +1,17 @@
-//! Streams, leaders and attempts: what is started once, reported until recorded, and survives a reconnect.
+//! Streams, leaders and attempts: what is started once, reported until recorded, and survives a
+//! reconnect.
 
-use super::support::{
-    WorkerHarness, WorkerReport, cancelled, hold_time, message_with, nack, sample, shell_job, succeeded,
-};
-use crate::wire::job_to_wire;
+use std::time::Duration;
+
 use sched_core::task::DeliveryGuarantee;
 use sched_proto::worker as pb;
-use std::time::Duration;
 use tokio::time::Instant;
+
+use super::support::{
+    WorkerHarness, WorkerReport, cancelled, hold_time, message_with, nack, sample, shell_job,
+    succeeded,
+};
+use crate::wire::job_to_wire;
 
 const SHORT_DURATION: Duration = Duration::from_millis(10);
 const SECOND: Duration = Duration::from_secs(1);
@@ -88,11 +92,19 @@ async fn worker_follows_redirect_and_backs_off_after_refusal() {
     stream.send(message_with(|m| m.redirect = redirect)).await;
     let stream = play.next_stream().await;
     assert_eq!(stream.address, "c:1");
-    let refused = Some(pb::Refused { reason: "not now".to_owned(), retry_after_ms: 7_000, new_journal: false });
+    let refused = Some(pb::Refused {
+        reason: "not now".to_owned(),
+        retry_after_ms: 7_000,
+        new_journal: false,
+    });
     stream.send(message_with(|m| m.refused = refused)).await;
     let begin = Instant::now();
     let stream = play.accept_and_welcome().await;
-    assert_eq!((stream.address.as_str(), begin.elapsed().as_secs()), ("a:1", 7), "back to what the node believes");
+    assert_eq!(
+        (stream.address.as_str(), begin.elapsed().as_secs()),
+        ("a:1", 7),
+        "back to what the node believes"
+    );
     let status = play.wait_for_status(|s| s.engine.session.is_some()).await;
     assert_eq!(status.engine.leader.as_deref(), Some("a:1"));
 }
@@ -121,7 +133,11 @@ async fn kill_cancels_running_attempt_and_blocks_late_run_message() {
     stream.kill(9).await;
     assert_eq!(stream.next_report().await, nack(9, "killed before it arrived"));
     stream.send_run(&sample(9, SHORT_DURATION)).await;
-    assert_eq!(stream.next_report().await, nack(9, "killed before it arrived"), "late, and not started");
+    assert_eq!(
+        stream.next_report().await,
+        nack(9, "killed before it arrived"),
+        "late, and not started"
+    );
     drop(stream);
     let mut stream = play.accept_and_welcome().await;
     let again = stream.next_reports().await.unwrap();
@@ -269,7 +285,13 @@ async fn output_is_read_through_the_stream() {
     while chunks.len() < 3 {
         for said in stream.next_reports().await.unwrap() {
             let WorkerReport::Output(chunk) = said else { continue };
-            chunks.push((chunk.request, chunk.status(), chunk.data.to_vec(), chunk.next_offset, chunk.end));
+            chunks.push((
+                chunk.request,
+                chunk.status(),
+                chunk.data.to_vec(),
+                chunk.next_offset,
+                chunk.end,
+            ));
         }
     }
     chunks.sort_by_key(|chunk| chunk.0);

@@ -1,20 +1,9 @@
 //! What the worker's tests share: jobs, a place to run one, and a leader played by the test.
 
-use crate::attempt::AttemptRunner;
-use crate::config::{EngineChoice, OwnerRules};
-use crate::detached::DetachedAttempts;
-use crate::executors::{
-    BaseEnvironment, CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor,
-    MailOptions,
-};
-use crate::journal::JournalOptions;
-use crate::output::{OutputLimits, OutputStore};
-use crate::stop::StopRequester;
-use crate::supervisor_client::{ProcessContainment, SupervisorManager};
-use crate::traces::Tracer;
-use crate::users::CommandUsers;
-use crate::wire::{Job, Secrets, attempt_to_wire, job_to_wire};
-use crate::{TaskOptions, WorkerClock, WorkerHandle, WorkerOptions, WorkerStatus, start};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use sched_client::worker::link::{Connection, Dialer, OpenLeaderStream};
@@ -24,9 +13,6 @@ use sched_core::task::DeliveryGuarantee;
 use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
 use sched_proto::action::{Action, CommandAction, SampleAction, SecretRef};
 use sched_proto::worker as pb;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{mpsc, watch};
@@ -34,18 +20,43 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
+use crate::attempt::AttemptRunner;
+use crate::config::{EngineChoice, OwnerRules};
+use crate::detached::DetachedAttempts;
+use crate::executors::{
+    BaseEnvironment, CommandExecutor, ContainerExecutor, Executors, HttpExecutor,
+    KubernetesExecutor, MailExecutor, MailOptions,
+};
+use crate::journal::JournalOptions;
+use crate::output::{OutputLimits, OutputStore};
+use crate::stop::StopRequester;
+use crate::supervisor_client::{ProcessContainment, SupervisorManager};
+use crate::traces::Tracer;
+use crate::users::CommandUsers;
+use crate::wire::{Job, Secrets, attempt_to_wire, job_to_wire};
+use crate::{TaskOptions, WorkerClock, WorkerHandle, WorkerOptions, WorkerStatus, start};
+
 const GRACE: Duration = Duration::from_secs(5);
 
 /// Returns the supervisor program in cargo's folder.
 fn supervisor_program() -> PathBuf {
-    let program = std::env::current_exe().unwrap().parent().unwrap().with_file_name(sched_supervisor::PROGRAM);
-    assert!(program.exists(), "{} is missing; run `cargo build -p sched-supervisor`", program.display());
+    let program = std::env::current_exe()
+        .unwrap()
+        .parent()
+        .unwrap()
+        .with_file_name(sched_supervisor::PROGRAM);
+    assert!(
+        program.exists(),
+        "{} is missing; run `cargo build -p sched-supervisor`",
+        program.display()
+    );
     program
 }
 
 /// Creates a named pipe that the user of any namespace can open.
 pub(crate) fn create_fifo(path: &Path) {
-    rustix::fs::mknodat(rustix::fs::CWD, path, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
+    rustix::fs::mknodat(rustix::fs::CWD, path, rustix::fs::FileType::Fifo, 0o600.into(), 0)
+        .unwrap();
     rustix::fs::chmod(path, 0o666.into()).unwrap();
 }
 
@@ -56,12 +67,14 @@ pub(crate) fn hold_time() -> std::sync::mpsc::Sender<()> {
     hold
 }
 
-/// Clocks that follow tokio's, paused or not. They are ahead of the machine's, so that no lease expires in a supervisor.
+/// Clocks that follow tokio's, paused or not. They are ahead of the machine's, so that no lease
+/// expires in a supervisor.
 pub(crate) fn clock() -> WorkerClock {
     let start = Instant::now();
     let ahead = sched_supervisor::time_since_boot() + Duration::from_secs(1000);
     let boot = move || ahead + start.elapsed();
-    let wall = move || Timestamp::from_millis(1_700_000_000_000 + start.elapsed().as_millis() as i64);
+    let wall =
+        move || Timestamp::from_millis(1_700_000_000_000 + start.elapsed().as_millis() as i64);
     WorkerClock::new(boot, wall)
 }
 
@@ -145,7 +158,9 @@ pub(crate) fn expect_failure(verdict: Verdict, context: &str) -> String {
 }
 
 /// Reads one HTTP request. Returns its head and its body, or `None` if the stream ends first.
-pub(crate) async fn read_http_request(stream: &mut (impl AsyncRead + Unpin)) -> Option<(String, Vec<u8>)> {
+pub(crate) async fn read_http_request(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> Option<(String, Vec<u8>)> {
     let mut bytes = Vec::new();
     loop {
         if let Some(end) = bytes.windows(4).position(|part| part == b"\r\n\r\n") {
@@ -192,7 +207,12 @@ impl RunnerHarness {
         Self::set_up(OutputLimits::default(), GRACE, MailOptions::default(), engine)
     }
 
-    fn set_up(limits: OutputLimits, grace: Duration, mail: MailOptions, engine: EngineChoice) -> Self {
+    fn set_up(
+        limits: OutputLimits,
+        grace: Duration,
+        mail: MailOptions,
+        engine: EngineChoice,
+    ) -> Self {
         // The first of many tests installs it for all.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let dir = tempfile::tempdir().unwrap();
@@ -201,7 +221,8 @@ impl RunnerHarness {
         let outside = Arc::new(DetachedAttempts::open(dir.path(), dir.path()).unwrap());
         let (_, cluster) = watch::channel("c1".to_owned());
         let supervision = |program: PathBuf| {
-            SupervisorManager::new(program, dir.path(), grace, ProcessContainment::default()).unwrap()
+            SupervisorManager::new(program, dir.path(), grace, ProcessContainment::default())
+                .unwrap()
         };
         let executors = Executors {
             command: CommandExecutor::new(
@@ -289,7 +310,10 @@ impl Dialer for Network {
 }
 
 impl Connection for FakeConnection {
-    fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<OpenLeaderStream, String>> {
+    fn open(
+        self: Box<Self>,
+        hello: pb::FromWorker,
+    ) -> BoxFuture<'static, Result<OpenLeaderStream, String>> {
         async move {
             let (to_leader, from_worker) = mpsc::channel(2);
             let (to_worker, from_leader) = mpsc::channel(64);
@@ -308,7 +332,11 @@ impl Connection for FakeConnection {
     }
 }
 
-pub(crate) fn worker_options(slots: u32, dir: &Path, nodes: watch::Receiver<Vec<String>>) -> WorkerOptions {
+pub(crate) fn worker_options(
+    slots: u32,
+    dir: &Path,
+    nodes: watch::Receiver<Vec<String>>,
+) -> WorkerOptions {
     WorkerOptions {
         name: "w".into(),
         slots,
@@ -397,7 +425,10 @@ impl WorkerHarness {
     }
 
     /// Waits for a status.
-    pub(crate) async fn wait_for_status(&self, what: impl FnMut(&WorkerStatus) -> bool) -> WorkerStatus {
+    pub(crate) async fn wait_for_status(
+        &self,
+        what: impl FnMut(&WorkerStatus) -> bool,
+    ) -> WorkerStatus {
         self.worker.status().wait_for(what).await.unwrap().clone()
     }
 }
@@ -485,7 +516,8 @@ impl Stream {
         let _ = self.tx.send(Ok(message)).await;
     }
 
-    /// Waits for a batch that says more than a heartbeat; `None` when the worker has ended the stream.
+    /// Waits for a batch that says more than a heartbeat; `None` when the worker has ended the
+    /// stream.
     pub(crate) async fn next_reports(&mut self) -> Option<Vec<WorkerReport>> {
         loop {
             let batch = self.rx.recv().await?;
@@ -531,7 +563,10 @@ fn reports_from_batch(batch: pb::FromWorker) -> Vec<WorkerReport> {
         said.push(WorkerReport::WantsGrant(index(Some(request))));
     }
     for completed in batch.completed {
-        said.push(WorkerReport::Completed(index(completed.attempt), completed.result.unwrap().verdict()));
+        said.push(WorkerReport::Completed(
+            index(completed.attempt),
+            completed.result.unwrap().verdict(),
+        ));
     }
     for nack in batch.nacks {
         said.push(WorkerReport::Nack(index(nack.attempt), nack.reason));

@@ -1,7 +1,8 @@
-use super::*;
-use crate::tests::read_http_request;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
+
+use super::*;
+use crate::tests::read_http_request;
 
 fn span(trace: u128, sampled: bool) -> Span {
     let context = TraceContext { trace, span: 0x0102_0304_0506_0708, sampled };

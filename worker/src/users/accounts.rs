@@ -1,30 +1,38 @@
-//! Looks up the accounts that commands run as. The data comes from local files or a directory service, depending on the system's
-//! configuration.
+//! Looks up the accounts that commands run as. The data comes from local files or a directory
+//! service, depending on the system's configuration.
 
-use nix::unistd::{self, Gid, Uid, getgrouplist};
-use parking_lot::Mutex;
-use sched_supervisor::Credentials;
-use sched_supervisor::time_since_boot;
 use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nix::unistd::{self, Gid, Uid, getgrouplist};
+use parking_lot::Mutex;
+use sched_supervisor::Credentials;
+use sched_supervisor::time_since_boot;
+
 /// Home folder of users without an account.
 const HOME_DEFAULT: &str = "/";
 
-/// How long a user stays in the cache. Changes to the user's groups take effect only after the entry expires.
+/// How long a user stays in the cache. Changes to the user's groups take effect only after the
+/// entry expires.
 const USER_CACHE_TTL: Duration = Duration::from_secs(10);
 /// Maximum number of cached users. The limit is needed because tasks can name any number of users.
 const CACHED_USERS_MAX: usize = 64;
 
-/// Cache of recently looked-up users. Without it, each lookup would read several files or query a directory service.
+/// Cache of recently looked-up users. Without it, each lookup would read several files or query a
+/// directory service.
 #[derive(Debug, Default)]
 pub(crate) struct UserCache(Mutex<BTreeMap<String, (Duration, User)>>);
 
 impl UserCache {
-    /// Returns the cached user for `name`. If there is no valid entry, calls `look_up` and caches the result.
-    pub(crate) fn find(&self, name: &str, look_up: impl FnOnce(&str) -> Result<User, String>) -> Result<User, String> {
+    /// Returns the cached user for `name`. If there is no valid entry, calls `look_up` and caches
+    /// the result.
+    pub(crate) fn find(
+        &self,
+        name: &str,
+        look_up: impl FnOnce(&str) -> Result<User, String>,
+    ) -> Result<User, String> {
         self.find_with(name, time_since_boot(), look_up)
     }
 
@@ -76,7 +84,8 @@ impl User {
     }
 }
 
-/// Looks up a user by name or numeric id. A numeric id does not need an account. May block while it queries a directory service.
+/// Looks up a user by name or numeric id. A numeric id does not need an account. May block while it
+/// queries a directory service.
 ///
 /// # Errors
 /// Fails if the user does not exist, or if the lookup fails.
@@ -91,7 +100,10 @@ pub(crate) fn find(name: &str) -> Result<User, String> {
     match unistd::User::from_uid(Uid::from_raw(uid)).map_err(|e| lookup_error(name, e))? {
         Some(user) => look_up_user_groups(user),
         None if is_id_unused(uid) => Ok(User::without_account(name.to_owned(), uid)),
-        None => Err(format!("there is no user {name} on this worker, and it would get the rights of the group {name}")),
+        None => Err(format!(
+            "there is no user {name} on this worker, and it would get the rights of the group \
+             {name}"
+        )),
     }
 }
 
@@ -111,7 +123,8 @@ fn lookup_error(name: &str, error: nix::Error) -> String {
     format!("user {name:?} cannot be looked up on this worker: {error}")
 }
 
-/// Returns the name of the user that this process runs as. If the user has no account, returns the numeric id.
+/// Returns the name of the user that this process runs as. If the user has no account, returns the
+/// numeric id.
 pub(crate) fn current_user_name() -> String {
     let uid = Uid::effective();
     let known = unistd::User::from_uid(uid).ok().flatten();
@@ -119,7 +132,9 @@ pub(crate) fn current_user_name() -> String {
 }
 
 fn look_up_user_groups(user: unistd::User) -> Result<User, String> {
-    let failed = |e: &dyn std::fmt::Display| format!("the groups of user {:?} cannot be looked up: {e}", user.name);
+    let failed = |e: &dyn std::fmt::Display| {
+        format!("the groups of user {:?} cannot be looked up: {e}", user.name)
+    };
     let name = CString::new(user.name.as_bytes()).map_err(|e| failed(&e))?;
     let groups = getgrouplist(&name, user.gid).map_err(|e| failed(&e))?;
     Ok(User {

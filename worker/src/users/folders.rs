@@ -1,11 +1,5 @@
 //! The folders in which commands start: one for each namespace.
 
-use parking_lot::Mutex;
-use rustix::mount::{UnmountFlags, unmount};
-use sched_core::ids::DEFAULT_NAMESPACE;
-use sched_core::text::hex;
-use sched_supervisor::Credentials;
-use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -13,15 +7,26 @@ use std::ops::RangeInclusive;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
-/// User ids for namespaces that have no account. Neither Debian's policy nor systemd ("Users, Groups, UIDs and GIDs on systemd Systems")
-/// allocates this range, and it is also available in containers with a user namespace.
+use parking_lot::Mutex;
+use rustix::mount::{UnmountFlags, unmount};
+use sched_core::ids::DEFAULT_NAMESPACE;
+use sched_core::text::hex;
+use sched_supervisor::Credentials;
+use sha2::{Digest, Sha256};
+
+/// User ids for namespaces that have no account. Neither Debian's policy nor systemd ("Users,
+/// Groups, UIDs and GIDs on systemd Systems") allocates this range, and it is also available in
+/// containers with a user namespace.
 pub(super) const RESERVED_IDS: RangeInclusive<u32> = 60_706..=61_183;
-/// More user ids for namespaces, used when `RESERVED_IDS` is exhausted. systemd's documentation lists this range as unused too. An id is
-/// never reused, because files owned by that id may still exist anywhere on the machine.
+/// More user ids for namespaces, used when `RESERVED_IDS` is exhausted. systemd's documentation
+/// lists this range as unused too. An id is never reused, because files owned by that id may still
+/// exist anywhere on the machine.
 pub(super) const FURTHER_IDS: RangeInclusive<u32> = 0x7000_0000..=0x7ffd_ffff;
-/// Maximum length of a namespace name that is used directly as a folder name. Longer names are hashed.
+/// Maximum length of a namespace name that is used directly as a folder name. Longer names are
+/// hashed.
 const PLAIN_NAME_BYTES_MAX: usize = 100;
-/// Maximum number of stacked mounts to detach from one folder in one call. It equals the default `mount_max` in fuse.conf.
+/// Maximum number of stacked mounts to detach from one folder in one call. It equals the default
+/// `mount_max` in fuse.conf.
 const STACKED_MOUNTS_MAX: usize = 1000;
 
 /// The working directories for a worker's commands, one per namespace.
@@ -29,8 +34,9 @@ const STACKED_MOUNTS_MAX: usize = 1000;
 pub(crate) struct WorkFolders {
     /// Folder of the default namespace.
     default: PathBuf,
-    /// The folder that contains the work folders of all other namespaces. It is not inside the default namespace's folder, because the user
-    /// who owns that folder could then move the other namespaces' folders.
+    /// The folder that contains the work folders of all other namespaces. It is not inside the
+    /// default namespace's folder, because the user who owns that folder could then move the other
+    /// namespaces' folders.
     others: PathBuf,
     /// Lock that is held while a user id is chosen for a namespace.
     reserving: Mutex<()>,
@@ -42,8 +48,8 @@ impl WorkFolders {
         let default = dir.join("work");
         let others = dir.join("namespaces");
         create_private_dir(&others)?;
-        // Ignore `AlreadyExists`, which occurs if a leftover mount hides the folder. The worker detaches that mount when it starts the next
-        // command.
+        // Ignore `AlreadyExists`, which occurs if a leftover mount hides the folder. The worker
+        // detaches that mount when it starts the next command.
         if let Err(e) = create_private_dir(&default)
             && e.kind() != io::ErrorKind::AlreadyExists
         {
@@ -57,10 +63,14 @@ impl WorkFolders {
         super::reach::allow_passage(&self.others)
     }
 
-    /// Returns the user id that is reserved for a namespace, and reserves an id if necessary. The id is stored as the owner of the
-    /// namespace's folder, so it survives restarts. A new id is derived from a hash of the name if possible, so that all workers choose the
-    /// same id.
-    pub(super) fn reserve_id(&self, namespace: &str, is_unused: impl Fn(u32) -> bool) -> io::Result<u32> {
+    /// Returns the user id that is reserved for a namespace, and reserves an id if necessary. The
+    /// id is stored as the owner of the namespace's folder, so it survives restarts. A new id is
+    /// derived from a hash of the name if possible, so that all workers choose the same id.
+    pub(super) fn reserve_id(
+        &self,
+        namespace: &str,
+        is_unused: impl Fn(u32) -> bool,
+    ) -> io::Result<u32> {
         let _reserving = self.reserving.lock();
         let path = self.get_or_create(namespace, None)?;
         let owner = fs::metadata(&path)?.uid();
@@ -84,7 +94,11 @@ impl WorkFolders {
     /// Creates an instance for tests that use only the default namespace's folder.
     #[cfg(test)]
     pub(crate) fn with_default_dir(default: &Path) -> Self {
-        Self { default: default.to_owned(), others: default.join("namespaces"), reserving: Mutex::default() }
+        Self {
+            default: default.to_owned(),
+            others: default.join("namespaces"),
+            reserving: Mutex::default(),
+        }
     }
 
     /// Returns the folder of the default namespace.
@@ -94,12 +108,20 @@ impl WorkFolders {
 
     /// Returns the path of a namespace's folder. The folder may not exist.
     pub(crate) fn path(&self, namespace: &str) -> PathBuf {
-        if namespace == DEFAULT_NAMESPACE { self.default.clone() } else { self.others.join(folder_name(namespace)) }
+        if namespace == DEFAULT_NAMESPACE {
+            self.default.clone()
+        } else {
+            self.others.join(folder_name(namespace))
+        }
     }
 
-    /// Returns a namespace's folder, and creates it if necessary. The folder belongs to `owner`, or to the worker's user if `owner` is
-    /// `None`.
-    pub(crate) fn get_or_create(&self, namespace: &str, owner: Option<&Credentials>) -> io::Result<PathBuf> {
+    /// Returns a namespace's folder, and creates it if necessary. The folder belongs to `owner`, or
+    /// to the worker's user if `owner` is `None`.
+    pub(crate) fn get_or_create(
+        &self,
+        namespace: &str,
+        owner: Option<&Credentials>,
+    ) -> io::Result<PathBuf> {
         let path = self.path(namespace);
         let meta = match uncover(&path) {
             Ok(meta) if meta.is_dir() => meta,
@@ -108,11 +130,13 @@ impl WorkFolders {
         if let Some(owner) = owner
             && meta.uid() != owner.uid
         {
-            // The namespace now has its own account, and no longer uses the user id that was reserved for it. Create an empty folder owned
-            // by the old id, so that no other namespace gets that id.
+            // The namespace now has its own account, and no longer uses the user id that was
+            // reserved for it. Create an empty folder owned by the old id, so that no other
+            // namespace gets that id.
             if is_reserved_id(meta.uid()) {
                 let record = self.others.join(format!("~former-{}", meta.uid()));
-                create_private_dir(&record).and_then(|()| chown(&record, Some(meta.uid()), None))?;
+                create_private_dir(&record)
+                    .and_then(|()| chown(&record, Some(meta.uid()), None))?;
             }
             chown(&path, Some(owner.uid), Some(owner.gid))?;
         }
@@ -120,20 +144,30 @@ impl WorkFolders {
     }
 }
 
-/// Whether the user id `id` is in a range reserved for namespaces that have no user account on this machine.
+/// Whether the user id `id` is in a range reserved for namespaces that have no user account on this
+/// machine.
 pub(super) fn is_reserved_id(id: u32) -> bool {
     RESERVED_IDS.contains(&id) || FURTHER_IDS.contains(&id)
 }
 
-/// Returns a work folder's metadata, after detaching any mounts that hide the folder from root. A namespace's user can leave such a mount
-/// with FUSE. The mount would hide the folder's owner. The worker could then not tell which user ids are taken, and could not give an id to
-/// any other namespace.
+/// Returns a work folder's metadata, after detaching any mounts that hide the folder from root. A
+/// namespace's user can leave such a mount with FUSE. The mount would hide the folder's owner. The
+/// worker could then not tell which user ids are taken, and could not give an id to any other
+/// namespace.
 fn uncover(folder: &Path) -> io::Result<fs::Metadata> {
-    let is_hidden = |e: &io::Error| matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotConnected);
+    let is_hidden = |e: &io::Error| {
+        matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotConnected)
+    };
     for _ in 0..STACKED_MOUNTS_MAX {
         match fs::metadata(folder) {
-            Err(e) if is_hidden(&e) && unmount(folder, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() => {
-                tracing::warn!(folder = %folder.display(), "detached a mount that hid a work folder");
+            Err(e)
+                if is_hidden(&e)
+                    && unmount(folder, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() =>
+            {
+                tracing::warn!(
+                    folder = %folder.display(),
+                    "detached a mount that hid a work folder"
+                );
             }
             found => return found,
         }
@@ -145,11 +179,14 @@ fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Returns the name of a namespace's folder. If the namespace's name is not safe in a path, for example because it contains a slash,
-/// returns a hash of the name.
+/// Returns the name of a namespace's folder. If the namespace's name is not safe in a path, for
+/// example because it contains a slash, returns a hash of the name.
 fn folder_name(namespace: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    if namespace.len() <= PLAIN_NAME_BYTES_MAX && !namespace.starts_with('.') && namespace.bytes().all(is_plain) {
+    if namespace.len() <= PLAIN_NAME_BYTES_MAX
+        && !namespace.starts_with('.')
+        && namespace.bytes().all(is_plain)
+    {
         return namespace.to_owned();
     }
     let hash = Sha256::digest(namespace.as_bytes());
@@ -178,12 +215,18 @@ mod tests {
         let folders = WorkFolders::create(dir.path()).unwrap();
         let worker = dir.path();
         assert_eq!(folders.get_or_create("default", None).unwrap(), worker.join("work"));
-        assert_eq!(folders.get_or_create("shop-1", None).unwrap(), worker.join("namespaces/shop-1"));
+        assert_eq!(
+            folders.get_or_create("shop-1", None).unwrap(),
+            worker.join("namespaces/shop-1")
+        );
         let long = "x".repeat(200);
         let mut found = std::collections::BTreeSet::new();
         for strange in ["..", "../work", "a/b", "~1", "ä", ".hidden", &long] {
             let folder = folders.get_or_create(strange, None).unwrap();
-            assert!(folder.is_dir() && folder.parent() == Some(worker.join("namespaces").as_path()), "{strange}");
+            assert!(
+                folder.is_dir() && folder.parent() == Some(worker.join("namespaces").as_path()),
+                "{strange}"
+            );
             assert!(found.insert(folder), "{strange}");
         }
     }

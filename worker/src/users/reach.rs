@@ -8,14 +8,15 @@
 //! A relay folder is named by a hash of the worker's path and of a random seed in the worker's
 //! folder. So a copy of the data folder, or a new data folder at the same path, gets another one.
 
-use data_encoding::HEXLOWER;
-use sha2::{Digest as _, Sha256};
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+
+use data_encoding::HEXLOWER;
+use sha2::{Digest as _, Sha256};
 
 /// The parent of all relay folders. Only root can create files on the way to it.
 const RELAY_ROOT: &str = "/var/lib/sched-commands";
@@ -94,7 +95,11 @@ impl CommandPaths {
             // A full disk must not take their files away from the commands that still run.
             let folder = relay.join(PROGRAMS_FOLDER);
             if let Err(error) = install_client(programs, &folder) {
-                tracing::warn!(%error, folder = %folder.display(), "schedcli not installed; commands may lack steps");
+                tracing::warn!(
+                    %error,
+                    folder = %folder.display(),
+                    "schedcli not installed; commands may lack steps"
+                );
             }
             paths.programs = Some(folder);
         }
@@ -102,7 +107,8 @@ impl CommandPaths {
     }
 }
 
-/// Lets all users traverse a folder. They still cannot list it, and its other contents stay private.
+/// Lets all users traverse a folder. They still cannot list it, and its other contents stay
+/// private.
 pub(super) fn allow_passage(folder: &Path) -> io::Result<()> {
     let mode = fs::metadata(folder)?.mode();
     if mode & PASS_BITS == PASS_BITS {
@@ -134,7 +140,8 @@ fn create_passable_folder(folder: &Path) -> io::Result<()> {
 
 /// Returns the path of a worker's relay folder, or `None` if the worker has never needed one.
 fn find_relay(relay_root: &Path, worker_dir: &Path) -> io::Result<Option<PathBuf>> {
-    // Any user may have put a pipe or a link at the path of a deleted data folder. This call refuses both.
+    // Any user may have put a pipe or a link at the path of a deleted data folder. This call
+    // refuses both.
     match sched_supervisor::read_result(&worker_dir.join(SEED_FILE), false, SEED_BYTES_MAX) {
         Ok((_, seed)) => Ok(Some(relay_path(relay_root, worker_dir, &seed))),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -143,18 +150,21 @@ fn find_relay(relay_root: &Path, worker_dir: &Path) -> io::Result<Option<PathBuf
 }
 
 fn relay_path(relay_root: &Path, worker_dir: &Path, seed: &[u8]) -> PathBuf {
-    let hash = Sha256::new().chain_update(seed).chain_update(worker_dir.as_os_str().as_bytes()).finalize();
+    let hash =
+        Sha256::new().chain_update(seed).chain_update(worker_dir.as_os_str().as_bytes()).finalize();
     relay_root.join(HEXLOWER.encode(&hash[..8]))
 }
 
 /// Returns a worker's relay folder, and creates it if necessary.
 fn create_relay(relay_root: &Path, worker_dir: &Path) -> io::Result<PathBuf> {
-    // The seed comes first and the owner last, so that no other worker takes the folder for abandoned.
+    // The seed comes first and the owner last, so that no other worker takes the folder for
+    // abandoned.
     let relay = match find_relay(relay_root, worker_dir)? {
         Some(relay) => relay,
         None => {
             let seed = HEXLOWER.encode(&rand::random::<[u8; 16]>());
-            sched_trust::replace_private_file(&worker_dir.join(SEED_FILE), &seed, None).map_err(io::Error::other)?;
+            sched_trust::replace_private_file(&worker_dir.join(SEED_FILE), &seed, None)
+                .map_err(io::Error::other)?;
             relay_path(relay_root, worker_dir, seed.as_bytes())
         }
     };
@@ -180,7 +190,8 @@ fn install_client(from: &Path, to: &Path) -> io::Result<()> {
     let draft = target.with_extension("new");
     let _ = fs::remove_file(&draft);
 
-    // A link costs no space, but shares its mode with the source, which only its folder may protect.
+    // A link costs no space, but shares its mode with the source, which only its folder may
+    // protect.
     let has_right_mode = fs::metadata(&source)?.mode() & 0o7777 == PROGRAM_MODE;
     let is_linked = has_right_mode && fs::hard_link(&source, &draft).is_ok();
     if !is_linked {
@@ -202,7 +213,8 @@ fn remove_abandoned_relays(relay_root: &Path) {
     for relay in entries.flatten().map(|entry| entry.path()) {
         let Ok(owner) = fs::read(relay.join(OWNER_FILE)) else { continue };
         let worker_dir = PathBuf::from(OsString::from_vec(owner));
-        let is_abandoned = find_relay(relay_root, &worker_dir).is_ok_and(|current| current.as_ref() != Some(&relay));
+        let is_abandoned = find_relay(relay_root, &worker_dir)
+            .is_ok_and(|current| current.as_ref() != Some(&relay));
         if is_abandoned {
             remove_relay(&relay);
         }
@@ -229,7 +241,8 @@ fn remove_relay(relay: &Path) {
 /// gives the same id again.
 fn remove_empty_folders(folder: &Path, levels: u32) {
     let own_user = rustix::process::geteuid().as_raw();
-    let is_own = fs::symlink_metadata(folder).is_ok_and(|meta| meta.is_dir() && meta.uid() == own_user);
+    let is_own =
+        fs::symlink_metadata(folder).is_ok_and(|meta| meta.is_dir() && meta.uid() == own_user);
     if is_own && levels > 0 {
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
             remove_empty_folders(&entry.path(), levels - 1);
@@ -240,8 +253,9 @@ fn remove_empty_folders(folder: &Path, levels: u32) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tempfile::TempDir;
+
+    use super::*;
 
     /// A machine with an open and a closed folder, for data folders and programs.
     struct Machine {
@@ -268,7 +282,8 @@ mod tests {
             self.root.path().join(name)
         }
 
-        /// Returns the paths that a worker with this data folder and these programs gives to commands.
+        /// Returns the paths that a worker with this data folder and these programs gives to
+        /// commands.
         fn start_worker(&self, data_dir: &str, programs: &str) -> CommandPaths {
             let data_dir = self.path(data_dir);
             let worker_dir = data_dir.join("worker");

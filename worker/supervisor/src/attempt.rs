@@ -1,5 +1,5 @@
-//! The attempt file holds everything that a restarted worker needs to continue an attempt. It is also the worker's only way to communicate
-//! with a supervisor that was started before the restart.
+//! The attempt file holds everything that a restarted worker needs to continue an attempt. It is
+//! also the worker's only way to communicate with a supervisor that was started before the restart.
 //!
 //! ```text
 //! 0        "sched-attempt-1\n"
@@ -8,40 +8,47 @@
 //! 16 MiB   the beginning of the output, then a ring with its end
 //! ```
 //!
-//! The supervisor holds a lock on the file for as long as it serves the attempt. So a worker can detect a live supervisor without knowing
-//! its process id, and a restart of the machine needs no special case. Each cell (header field) also stores the complement of its value, so
-//! that a reader can detect a concurrent write.
+//! The supervisor holds a lock on the file for as long as it serves the attempt. So a worker can
+//! detect a live supervisor without knowing its process id, and a restart of the machine needs no
+//! special case. Each cell (header field) also stores the complement of its value, so that a reader
+//! can detect a concurrent write.
 //!
-//! **This layout is a released format.** After an upgrade, the worker adopts supervisors from the previous release. A new cell needs no new
-//! version, because an unset cell reads as absent.
+//! **This layout is a released format.** After an upgrade, the worker adopts supervisors from the
+//! previous release. A new cell needs no new version, because an unset cell reads as absent.
 
-use crate::order::{StopReason, SupervisorCommand};
-use rustix::process::Pid;
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::Duration;
 
+use rustix::process::Pid;
+
+use crate::order::{StopReason, SupervisorCommand};
+
 const MAGIC: &[u8; HEADER_FIELD_BYTES] = b"sched-attempt-1\n";
 const HEADER_FIELD_BYTES: usize = 16;
-/// Offset of the attempt's record. The header fields before it all fit into the first disk sector, so a power failure cannot leave them
-/// partly written.
+/// Offset of the attempt's record. The header fields before it all fit into the first disk sector,
+/// so a power failure cannot leave them partly written.
 const RECORD_OFFSET: usize = 256;
-/// Offset at which the output begins. It leaves room for the largest record. The gap takes no disk space, because the file is sparse.
+/// Offset at which the output begins. It leaves room for the largest record. The gap takes no disk
+/// space, because the file is sparse.
 const OUTPUT_OFFSET: u64 = 16 * 1024 * 1024;
-/// Number of bytes that are kept from the start of the output. The worker's output store keeps the same amount.
+/// Number of bytes that are kept from the start of the output. The worker's output store keeps the
+/// same amount.
 const OUTPUT_HEAD_BYTES: u64 = 8 * 1024 * 1024;
 /// Largest single write or read of output.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
-/// Size of the ring buffer that holds the last part of the output. The buffer keeps as much as the worker's output store does, plus one
-/// spare chunk. The spare chunk is needed because the oldest chunk may be partly overwritten.
+/// Size of the ring buffer that holds the last part of the output. The buffer keeps as much as the
+/// worker's output store does, plus one spare chunk. The spare chunk is needed because the oldest
+/// chunk may be partly overwritten.
 const OUTPUT_RING_BUFFER_BYTES: u64 = 8 * 1024 * 1024 + CHUNK_BYTES as u64;
-/// Maximum number of tries to read a header field while concurrent writes make it inconsistent. If all tries fail, the field counts as
-/// absent.
+/// Maximum number of tries to read a header field while concurrent writes make it inconsistent. If
+/// all tries fail, the field counts as absent.
 const HEADER_FIELD_READ_TRIES_MAX: usize = 8;
 
-/// Positions of the header fields. The worker writes `Contact` and `Order`. The supervisor writes `Output` and all fields after it.
+/// Positions of the header fields. The worker writes `Contact` and `Order`. The supervisor writes
+/// `Output` and all fields after it.
 #[derive(Clone, Copy)]
 enum HeaderField {
     /// Length and checksum of the record.
@@ -70,7 +77,8 @@ pub enum ProcessEnd {
     NotStarted(i32),
 }
 
-/// The file through which a restarted worker continues an attempt that began before the restart. All methods do blocking I/O.
+/// The file through which a restarted worker continues an attempt that began before the restart.
+/// All methods do blocking I/O.
 #[derive(Debug)]
 pub struct AttemptFile(File);
 
@@ -108,7 +116,8 @@ impl AttemptFile {
         self.0.write_all_at(&bytes, 0)
     }
 
-    /// Returns the record that identifies the attempt, or `None` if the file is incomplete or has a different format version.
+    /// Returns the record that identifies the attempt, or `None` if the file is incomplete or has a
+    /// different format version.
     ///
     /// # Errors
     /// Fails if the file cannot be read.
@@ -117,14 +126,17 @@ impl AttemptFile {
         if self.0.read_at(&mut magic, 0)? < HEADER_FIELD_BYTES || magic != *MAGIC {
             return Ok(None);
         }
-        let Some(description) = self.read_header_field(HeaderField::Record).filter(|cell| cell >> 32 < OUTPUT_OFFSET)
+        let Some(description) =
+            self.read_header_field(HeaderField::Record).filter(|cell| cell >> 32 < OUTPUT_OFFSET)
         else {
             return Ok(None);
         };
         let mut record = vec![0; (description >> 32) as usize];
         match self.0.read_exact_at(&mut record, RECORD_OFFSET as u64) {
             Err(e) if e.kind() == ErrorKind::UnexpectedEof => Ok(None),
-            read => read.map(|()| (crc32c::crc32c(&record) == description as u32).then_some(record)),
+            read => {
+                read.map(|()| (crc32c::crc32c(&record) == description as u32).then_some(record))
+            }
         }
     }
 
@@ -136,8 +148,9 @@ impl AttemptFile {
         self.0.sync_data()
     }
 
-    /// Whether a supervisor holds the lock on this file. A lock that is held through this same file handle is not detected. Returns `true`
-    /// on an error, because the attempt may still be running.
+    /// Whether a supervisor holds the lock on this file. A lock that is held through this same file
+    /// handle is not detected. Returns `true` on an error, because the attempt may still be
+    /// running.
     pub fn is_supervised(&self) -> bool {
         match self.0.try_lock() {
             Ok(()) => self.0.unlock().is_err(),
@@ -174,8 +187,8 @@ impl AttemptFile {
         SupervisorCommand::from_code(self.read_header_field(HeaderField::Order)?)
     }
 
-    /// Records why the attempt is about to be stopped. Usually the supervisor calls this. The worker calls it only when it stops a
-    /// container itself.
+    /// Records why the attempt is about to be stopped. Usually the supervisor calls this. The
+    /// worker calls it only when it stops a container itself.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
@@ -192,8 +205,9 @@ impl AttemptFile {
         self.write_header_field(HeaderField::Process, process.as_raw_pid().cast_unsigned().into())
     }
 
-    /// Returns the command's process id, which is also its process group id. Use it only while a supervisor holds the file's lock or
-    /// immediately afterwards, because the system may later reuse the id.
+    /// Returns the command's process id, which is also its process group id. Use it only while a
+    /// supervisor holds the file's lock or immediately afterwards, because the system may later
+    /// reuse the id.
     pub fn process_id(&self) -> Option<Pid> {
         Pid::from_raw(self.read_header_field(HeaderField::Process)?.try_into().ok()?)
     }
@@ -203,9 +217,11 @@ impl AttemptFile {
         self.0.write_all_at(cells.as_flattened(), header_field_offset(HeaderField::CpuMs))
     }
 
-    /// Returns the processor time in milliseconds and the peak memory in bytes, once the process has ended.
+    /// Returns the processor time in milliseconds and the peak memory in bytes, once the process
+    /// has ended.
     pub fn usage(&self) -> Option<(u64, u64)> {
-        self.read_header_field(HeaderField::CpuMs).zip(self.read_header_field(HeaderField::MemoryPeakBytes))
+        self.read_header_field(HeaderField::CpuMs)
+            .zip(self.read_header_field(HeaderField::MemoryPeakBytes))
     }
 
     /// Records how and when the process ended. `at` is the time since boot.
@@ -229,8 +245,9 @@ impl AttemptFile {
         Some((end, Duration::from_millis(self.read_header_field(HeaderField::EndedAt)?)))
     }
 
-    /// Returns the output chunk at `from` with its offset, or `None` if there is no more output yet. If the ring buffer has already
-    /// overwritten the bytes at `from`, the chunk starts at a later offset.
+    /// Returns the output chunk at `from` with its offset, or `None` if there is no more output
+    /// yet. If the ring buffer has already overwritten the bytes at `from`, the chunk starts at a
+    /// later offset.
     ///
     /// # Errors
     /// Fails if the file cannot be read.
@@ -251,11 +268,14 @@ impl AttemptFile {
             let (at, room) = locate_output(from);
             let mut part = vec![0; (length - from).min(room) as usize];
             self.0.read_exact_at(&mut part, at)?;
-            if self.read_header_field(HeaderField::Output).is_some_and(|length| first_kept(from, length) == from) {
+            if self
+                .read_header_field(HeaderField::Output)
+                .is_some_and(|length| first_kept(from, length) == from)
+            {
                 return Ok(Some((from, part)));
             }
-            // The supervisor overwrote this part of the ring buffer during the read. Skip ahead by one chunk, so that the next read stays
-            // clear of the writes.
+            // The supervisor overwrote this part of the ring buffer during the read. Skip ahead by
+            // one chunk, so that the next read stays clear of the writes.
             from += u64::from(from >= OUTPUT_HEAD_BYTES) * CHUNK_BYTES as u64;
         }
     }
@@ -297,8 +317,8 @@ impl Appender {
             let (at, room) = locate_output(self.length);
             let (part, rest) = bytes.split_at(bytes.len().min(room as usize));
             bytes = rest;
-            // The header fields `Output` and `Dropped` lie in a disk block that is already allocated, so they can be written even if the
-            // disk is full.
+            // The header fields `Output` and `Dropped` lie in a disk block that is already
+            // allocated, so they can be written even if the disk is full.
             let _ = if file.0.write_all_at(part, at).is_ok() {
                 self.length += part.len() as u64;
                 file.write_header_field(HeaderField::Output, self.length)
@@ -310,14 +330,15 @@ impl Appender {
     }
 }
 
-/// Maps an offset in the output to a position in the attempt file. Returns that position, and the maximum number of bytes to read or write
-/// there in one call.
+/// Maps an offset in the output to a position in the attempt file. Returns that position, and the
+/// maximum number of bytes to read or write there in one call.
 fn locate_output(offset: u64) -> (u64, u64) {
     let (at, end) = match offset.checked_sub(OUTPUT_HEAD_BYTES) {
         None => (offset, OUTPUT_HEAD_BYTES),
-        Some(later) => {
-            (OUTPUT_HEAD_BYTES + later % OUTPUT_RING_BUFFER_BYTES, OUTPUT_HEAD_BYTES + OUTPUT_RING_BUFFER_BYTES)
-        }
+        Some(later) => (
+            OUTPUT_HEAD_BYTES + later % OUTPUT_RING_BUFFER_BYTES,
+            OUTPUT_HEAD_BYTES + OUTPUT_RING_BUFFER_BYTES,
+        ),
     };
     (OUTPUT_OFFSET + at, (end - at).min(CHUNK_BYTES as u64))
 }
@@ -357,7 +378,8 @@ mod tests {
         runs
     }
 
-    /// Supervisors of this release outlive its worker. If this test fails, the next release cannot adopt them.
+    /// Supervisors of this release outlive its worker. If this test fails, the next release cannot
+    /// adopt them.
     #[test]
     fn attempt_file_layout_matches_version_1() {
         let file = file();
@@ -415,14 +437,21 @@ mod tests {
         assert!(all_output(&file) == [(0, early.to_vec())]);
         late.chunks(100_003).for_each(|part| appender.append(&file, part));
         let end = text.len() - 8 * MIB;
-        assert!(all_output(&file) == [(0, text[..8 * MIB].to_vec()), (end as u64, text[end..].to_vec())]);
-        assert_eq!(file.0.metadata().unwrap().len(), OUTPUT_OFFSET + OUTPUT_HEAD_BYTES + OUTPUT_RING_BUFFER_BYTES);
+        assert!(
+            all_output(&file)
+                == [(0, text[..8 * MIB].to_vec()), (end as u64, text[end..].to_vec())]
+        );
+        assert_eq!(
+            file.0.metadata().unwrap().len(),
+            OUTPUT_OFFSET + OUTPUT_HEAD_BYTES + OUTPUT_RING_BUFFER_BYTES
+        );
     }
 
     #[test]
     fn attempt_file_locked_by_other_handle_counts_as_supervised() {
         let named = tempfile::NamedTempFile::new().unwrap();
-        let (worker, supervisor) = (AttemptFile::from(named.reopen().unwrap()), named.reopen().unwrap());
+        let (worker, supervisor) =
+            (AttemptFile::from(named.reopen().unwrap()), named.reopen().unwrap());
         assert!(!worker.is_supervised() && !worker.is_deleted());
         supervisor.try_lock().unwrap();
         assert!(worker.is_supervised());

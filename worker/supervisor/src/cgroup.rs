@@ -1,22 +1,24 @@
 //! The cgroup of a run: version 2 with `cgroup.kill`, or version 1 with the freezer.
 //!
-//! A cgroup lets the kernel kill all processes of a run, however fast they fork. The cgroup is optional, and sets no resource limits.
+//! A cgroup lets the kernel kill all processes of a run, however fast they fork. The cgroup is
+//! optional, and sets no resource limits.
 
-use rustix::process::{Pid, Signal, kill_process};
-use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::Duration;
 
-/// Maximum number of times to check whether a cgroup has frozen. If it has not frozen by then, the kill may miss some processes, and the
-/// next round of kills catches them.
+use rustix::process::{Pid, Signal, kill_process};
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of times to check whether a cgroup has frozen. If it has not frozen by then, the
+/// kill may miss some processes, and the next round of kills catches them.
 const FREEZE_CHECKS_MAX: u32 = 100;
 /// Delay between tries while waiting for a cgroup to freeze, become empty or be removed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
-/// Maximum number of tries to empty or remove a cgroup. Retries are needed because a cgroup stays busy for a moment after its last process
-/// has ended.
+/// Maximum number of tries to empty or remove a cgroup. Retries are needed because a cgroup stays
+/// busy for a moment after its last process has ended.
 const REMOVE_ATTEMPTS_MAX: u32 = 100;
 
 /// Version of cgroups.
@@ -37,8 +39,9 @@ impl CgroupVersion {
         }
     }
 
-    /// Returns the name of the control file that a process writes to in order to join the cgroup. With cgroup version 1, the write moves
-    /// only the calling thread into the cgroup, which avoids waiting for other threads.
+    /// Returns the name of the control file that a process writes to in order to join the cgroup.
+    /// With cgroup version 1, the write moves only the calling thread into the cgroup, which avoids
+    /// waiting for other threads.
     pub fn join_file(self) -> &'static str {
         match self {
             CgroupVersion::V1 => "tasks",
@@ -73,10 +76,11 @@ impl RunCgroup {
         &self.dir
     }
 
-    /// Creates the cgroup, and opens the control file for joining it. A process joins the cgroup by writing `0` to that file.
+    /// Creates the cgroup, and opens the control file for joining it. A process joins the cgroup by
+    /// writing `0` to that file.
     pub fn create(&self) -> io::Result<File> {
-        // Also create the parent cgroup, which belongs to the worker. The parent can be missing, because an earlier worker on the same data
-        // folder may just have removed it.
+        // Also create the parent cgroup, which belongs to the worker. The parent can be missing,
+        // because an earlier worker on the same data folder may just have removed it.
         fs::create_dir_all(&self.dir)?;
         File::options().write(true).open(self.dir.join(self.version.join_file()))
     }
@@ -88,7 +92,8 @@ impl RunCgroup {
         !any
     }
 
-    /// Kills the processes that are currently in the cgroup, in a single pass. A missing cgroup is not an error.
+    /// Kills the processes that are currently in the cgroup, in a single pass. A missing cgroup is
+    /// not an error.
     pub fn kill(&self) -> io::Result<()> {
         let done = match self.version {
             CgroupVersion::V2 => fs::write(self.dir.join("cgroup.kill"), "1"),
@@ -100,7 +105,8 @@ impl RunCgroup {
         }
     }
 
-    /// Kills the processes in a version 1 cgroup. Freezes the cgroup first, so that no process can fork while the processes are listed.
+    /// Kills the processes in a version 1 cgroup. Freezes the cgroup first, so that no process can
+    /// fork while the processes are listed.
     fn kill_frozen(&self) -> io::Result<()> {
         let state = self.dir.join("freezer.state");
         fs::write(&state, "FROZEN")?;
@@ -123,19 +129,26 @@ impl RunCgroup {
         let mut dirs = vec![self.dir.clone()];
         while let Some(dir) = dirs.pop() {
             let list = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-            list.lines().filter_map(|line| Pid::from_raw(line.trim().parse().ok()?)).for_each(&mut *action);
+            list.lines()
+                .filter_map(|line| Pid::from_raw(line.trim().parse().ok()?))
+                .for_each(&mut *action);
             dirs.extend(subfolders(&dir));
         }
     }
 
-    /// Kills the cgroup's processes repeatedly, until it is empty or the retry limit is reached. Then removes the cgroup.
+    /// Kills the cgroup's processes repeatedly, until it is empty or the retry limit is reached.
+    /// Then removes the cgroup.
     pub fn kill_all(&self) {
         for _ in 0..REMOVE_ATTEMPTS_MAX {
             if self.is_empty() {
                 break;
             }
             if let Err(e) = self.kill() {
-                tracing::warn!(cgroup = %self.dir.display(), error = %e, "could not kill processes");
+                tracing::warn!(
+                    cgroup = %self.dir.display(),
+                    error = %e,
+                    "could not kill processes"
+                );
             }
             sleep(CHECK_INTERVAL);
         }

@@ -1,10 +1,11 @@
 //! The time since boot.
 //!
-//! All processes of a machine share this clock, and nobody can set it. So a worker and its supervisors can use this clock for the deadlines
-//! that they send each other.
+//! All processes of a machine share this clock, and nobody can set it. So a worker and its
+//! supervisors can use this clock for the deadlines that they send each other.
+
+use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
-use std::time::Duration;
 
 /// Returns the time since boot, including time suspended. Used for leases and deadlines.
 pub fn time_since_boot() -> Duration {

@@ -1,11 +1,11 @@
-//! The supervisor of a container: it ends the container when the worker's lease or the time limit expires.
+//! The supervisor of a container: it ends the container when the worker's lease or the time limit
+//! expires.
 //!
-//! A container is not a child of the worker. It belongs to its engine, and continues when the worker dies. The supervisor therefore
-//! outlives the worker too. The supervisor reads lease renewals from the [`AttemptFile`], so a restarted worker can renew the lease by
-//! writing to that file. Before the supervisor stops the container, it records the reason in that file.
+//! A container is not a child of the worker. It belongs to its engine, and continues when the
+//! worker dies. The supervisor therefore outlives the worker too. The supervisor reads lease
+//! renewals from the [`AttemptFile`], so a restarted worker can renew the lease by writing to that
+//! file. Before the supervisor stops the container, it records the reason in that file.
 
-use crate::{ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Lease, StopReason, SupervisorCommand, clock};
-use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
@@ -15,15 +15,20 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
+use crate::{ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Lease, StopReason, SupervisorCommand, clock};
+
 /// Delay between tries to stop a container through its engine.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout for a response from the container engine. For a stop request, the container's grace period is added to it.
+/// Timeout for a response from the container engine. For a stop request, the container's grace
+/// period is added to it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response: far more than the description of one container.
 const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Tells a supervisor which container to watch, and when to stop it. The supervisor gets it as an argument in JSON, and the locked attempt
-/// file as its standard input.
+/// Tells a supervisor which container to watch, and when to stop it. The supervisor gets it as an
+/// argument in JSON, and the locked attempt file as its standard input.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ContainerSpec {
     /// Socket of the engine.
@@ -39,7 +44,8 @@ pub struct ContainerSpec {
 }
 
 impl ContainerSpec {
-    /// If the lease or the time limit requires stopping the container now, returns the reason and the grace period before the kill.
+    /// If the lease or the time limit requires stopping the container now, returns the reason and
+    /// the grace period before the kill.
     fn due_stop_reason_and_grace(&self, now: Duration) -> Option<(StopReason, Duration)> {
         let lease = self.lease.filter(|lease| lease.terminate_at() <= now);
         let lease = lease.map(|lease| (StopReason::Contact, lease.kill_at().saturating_sub(now)));
@@ -57,8 +63,8 @@ pub(crate) fn main(spec: &OsStr) -> io::Result<()> {
         if let (Some(lease), Some(since)) = (&mut spec.lease, file.last_contact()) {
             lease.renew(since);
         }
-        // Stop the container if the attempt file is deleted. A worker always removes the container before the file, so a deleted file means
-        // that someone deleted the worker's folder.
+        // Stop the container if the attempt file is deleted. A worker always removes the container
+        // before the file, so a deleted file means that someone deleted the worker's folder.
         let abandoned = file.is_deleted().then_some((StopReason::Cancelled, spec.grace));
         if let Some((why, left)) = spec.due_stop_reason_and_grace(now).or(abandoned) {
             stop_container(&spec, &file, why, left);
@@ -78,28 +84,32 @@ enum State {
     Over,
 }
 
-/// Stops the container, and returns once it has exited. Keeps retrying if the engine does not respond, because only the engine can stop the
-/// container.
+/// Stops the container, and returns once it has exited. Keeps retrying if the engine does not
+/// respond, because only the engine can stop the container.
 fn stop_container(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut left: Duration) {
     let path = format!("/containers/{}", spec.container);
     loop {
         match fetch_container_state(&spec.engine, &path) {
             Ok(State::Over) => return,
             Ok(State::Running) => {
-                // Store the reason before stopping the container. Otherwise the worker could see the exit code and think that the container
-                // had exited by itself.
+                // Store the reason before stopping the container. Otherwise the worker could see
+                // the exit code and think that the container had exited by itself.
                 let _ = file.set_stop_reason(why);
                 let stop = format!("{path}/stop?t={}", left.as_secs());
                 // Errors are ignored: the next poll shows whether the container has stopped.
                 let _ = call_engine(&spec.engine, "POST", &stop, left + RESPONSE_TIMEOUT);
                 left = Duration::ZERO;
             }
-            // The container has not started yet. Remove it, so that any start request still in progress will fail.
-            Ok(State::Created) => {
-                drop(call_engine(&spec.engine, "DELETE", &format!("{path}?force=1"), RESPONSE_TIMEOUT))
-            }
-            // Give up, because the container engine does not respond and the worker is gone too. The deletion of the attempt file shows
-            // that the worker is gone.
+            // The container has not started yet. Remove it, so that any start request still in
+            // progress will fail.
+            Ok(State::Created) => drop(call_engine(
+                &spec.engine,
+                "DELETE",
+                &format!("{path}?force=1"),
+                RESPONSE_TIMEOUT,
+            )),
+            // Give up, because the container engine does not respond and the worker is gone too.
+            // The deletion of the attempt file shows that the worker is gone.
             Err(_) if file.is_deleted() => return,
             Err(_) => {}
         }
@@ -116,8 +126,8 @@ fn fetch_container_state(engine: &Path, path: &str) -> io::Result<State> {
     }
 }
 
-/// Extracts the state from a container's JSON description by a text search. User-supplied strings in the JSON cannot cause a false match,
-/// because their quotes are escaped.
+/// Extracts the state from a container's JSON description by a text search. User-supplied strings
+/// in the JSON cannot cause a false match, because their quotes are escaped.
 fn parse_state(description: &str) -> State {
     let state = description.split_once("\"State\":{").map_or("", |(_, state)| state);
     let status = state.split_once("\"Status\":\"").map_or("", |(_, status)| status);
@@ -128,9 +138,14 @@ fn parse_state(description: &str) -> State {
     }
 }
 
-/// Sends a request to the container engine, and returns the status code and the raw response. Uses HTTP/1.0 to avoid chunked encoding and
-/// keep-alive.
-fn call_engine(engine: &Path, method: &str, path: &str, timeout: Duration) -> io::Result<(u16, String)> {
+/// Sends a request to the container engine, and returns the status code and the raw response. Uses
+/// HTTP/1.0 to avoid chunked encoding and keep-alive.
+fn call_engine(
+    engine: &Path,
+    method: &str,
+    path: &str,
+    timeout: Duration,
+) -> io::Result<(u16, String)> {
     let mut stream = UnixStream::connect(engine)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
@@ -145,9 +160,10 @@ fn call_engine(engine: &Path, method: &str, path: &str, timeout: Duration) -> io
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::net::UnixListener;
     use std::sync::mpsc;
+
+    use super::*;
 
     fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
@@ -171,14 +187,21 @@ mod tests {
         for since in [196, 100] {
             spec.lease.as_mut().unwrap().renew(secs(since));
         }
-        assert_eq!(spec.due_stop_reason_and_grace(secs(199)), None, "an earlier contact changes nothing");
+        assert_eq!(
+            spec.due_stop_reason_and_grace(secs(199)),
+            None,
+            "an earlier contact changes nothing"
+        );
         assert_eq!(spec.due_stop_reason_and_grace(secs(200)), Some((StopReason::Limit, secs(5))));
     }
 
     #[test]
     fn container_state_is_parsed_from_docker_and_podman() {
         for (description, state) in [
-            (r#"{"Args":["\"State\":{\"Status\":\"exited\""],"State":{"Status":"running","Pid":1}}"#, State::Running),
+            (
+                r#"{"Args":["\"State\":{\"Status\":\"exited\""],"State":{"Status":"running","Pid":1}}"#,
+                State::Running,
+            ),
             (r#"{"State":{"OciVersion":"1.0.2-dev","Status":"created"}}"#, State::Created),
             (r#"{"State":{"Status":"exited","Health":{"Status":"starting"}}}"#, State::Over),
             ("", State::Running),
@@ -187,7 +210,8 @@ mod tests {
         }
     }
 
-    /// An engine that answers each request with the next of these states, and tells what it was asked.
+    /// An engine that answers each request with the next of these states, and tells what it was
+    /// asked.
     fn engine(path: &Path, states: Vec<&'static str>) -> mpsc::Receiver<String> {
         let listener = UnixListener::bind(path).unwrap();
         let (tx, asked) = mpsc::channel();
@@ -197,9 +221,16 @@ mod tests {
                 let mut stream = stream.unwrap();
                 let mut request = [0; 1024];
                 let length = stream.read(&mut request).unwrap();
-                let line = String::from_utf8_lossy(&request[..length]).lines().next().unwrap_or_default().to_owned();
+                let line = String::from_utf8_lossy(&request[..length])
+                    .lines()
+                    .next()
+                    .unwrap_or_default()
+                    .to_owned();
                 let answer = if line.starts_with("GET") {
-                    format!("HTTP/1.0 200 OK\r\n\r\n{{\"State\":{{\"Status\":\"{}\"", states.next().unwrap_or("exited"))
+                    format!(
+                        "HTTP/1.0 200 OK\r\n\r\n{{\"State\":{{\"Status\":\"{}\"",
+                        states.next().unwrap_or("exited")
+                    )
                 } else {
                     "HTTP/1.0 204 No Content\r\n\r\n".to_owned()
                 };

@@ -1,28 +1,32 @@
 //! System calls that the fork server needs, for forking, signal handling and process priorities.
 //!
-//! Most of these calls have no safe wrapper, so they are collected here. They rely on the fork server having a single thread.
+//! Most of these calls have no safe wrapper, so they are collected here. They rely on the fork
+//! server having a single thread.
 #![allow(
     unsafe_code,
-    reason = "forking, signals and standard input have no safe wrapper: see each block for what makes it safe"
+    reason = "forking, signals and standard input have no safe wrapper: see each block for what \
+              makes it safe"
 )]
 
-use rustix::process::{getpriority_process, setpriority_process};
 use std::ffi::c_int;
 use std::fs::{self, File};
 use std::io;
 use std::mem::{ManuallyDrop, MaybeUninit};
 use std::os::fd::{FromRawFd, OwnedFd};
 
+use rustix::process::{getpriority_process, setpriority_process};
+
 const OOM_SCORE_ADJ_PATH: &str = "/proc/self/oom_score_adj";
 /// Constants from `ioprio_set(2)`. A larger number means a lower I/O priority.
 const IOPRIO_WHO_PROCESS: c_int = 1;
 const IOPRIO_LOWEST_BEST_EFFORT: c_int = 2 << 13 | 7;
 
-/// Forks this process, which must have only one thread. Returns `true` in the child. The parent ignores SIGCHLD, so that its ended children
-/// do not become zombies. The child restores the default handling of SIGCHLD, so that it can wait for its own children.
+/// Forks this process, which must have only one thread. Returns `true` in the child. The parent
+/// ignores SIGCHLD, so that its ended children do not become zombies. The child restores the
+/// default handling of SIGCHLD, so that it can wait for its own children.
 pub(crate) fn fork() -> io::Result<bool> {
-    // SAFETY: the process has no other thread that could hold a lock, so the child may safely do anything that the parent may. `SIG_IGN`
-    // and `SIG_DFL` install no handler code.
+    // SAFETY: the process has no other thread that could hold a lock, so the child may safely do
+    // anything that the parent may. `SIG_IGN` and `SIG_DFL` install no handler code.
     unsafe {
         libc::signal(libc::SIGCHLD, libc::SIG_IGN);
         match libc::fork() {
@@ -36,35 +40,49 @@ pub(crate) fn fork() -> io::Result<bool> {
     }
 }
 
-/// Blocks SIGCHLD and the signals that normally stop a daemon. A supervisor receives such a signal when someone signals the whole systemd
-/// service, or all processes with a given name. The supervisor must survive the signal, because its death would kill its command without
-/// warning.
+/// Blocks SIGCHLD and the signals that normally stop a daemon. A supervisor receives such a signal
+/// when someone signals the whole systemd service, or all processes with a given name. The
+/// supervisor must survive the signal, because its death would kill its command without warning.
 pub(crate) fn block_signals() -> io::Result<()> {
     set_blocked_signals(&[libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT])
 }
 
-/// Resets all signals except SIGPIPE to their default action, because commands would otherwise inherit ignored signals. For example,
-/// `nohup` ignores SIGHUP. In glibc 2.36, `posix_spawn` also leaves glibc's internal signals 32 and 33 ignored, and only the raw system
-/// call can reset these two.
+/// Resets all signals except SIGPIPE to their default action, because commands would otherwise
+/// inherit ignored signals. For example, `nohup` ignores SIGHUP. In glibc 2.36, `posix_spawn` also
+/// leaves glibc's internal signals 32 and 33 ignored, and only the raw system call can reset these
+/// two.
 pub(crate) fn reset_signal_actions() {
     // This array stands for the kernel's `struct sigaction`. All zeros select the default action.
     let action = [0_u64; 4];
     for signal in (1..=libc::SIGRTMAX()).filter(|signal| *signal != libc::SIGPIPE) {
-        // SAFETY: the call only reads `action`, and the default action runs no handler code. For signals that cannot be changed, the call
-        // just fails.
-        unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, action.as_ptr(), 0_usize, size_of::<u64>()) };
+        // SAFETY: the call only reads `action`, and the default action runs no handler code. For
+        // signals that cannot be changed, the call just fails.
+        unsafe {
+            libc::syscall(
+                libc::SYS_rt_sigaction,
+                signal,
+                action.as_ptr(),
+                0_usize,
+                size_of::<u64>(),
+            )
+        };
     }
 }
 
-/// Undoes [`block_signals`], because a new program would inherit the blocked signals. Allocates nothing and takes no lock.
+/// Undoes [`block_signals`], because a new program would inherit the blocked signals. Allocates
+/// nothing and takes no lock.
 pub(crate) fn unblock_signals() -> io::Result<()> {
     set_blocked_signals(&[])
 }
 
 /// Blocks only the signals that cause a core dump.
 pub(crate) fn block_core_signals() -> io::Result<()> {
-    use libc::{SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGQUIT, SIGSEGV, SIGSYS, SIGTRAP, SIGXCPU, SIGXFSZ};
-    set_blocked_signals(&[SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGQUIT, SIGSEGV, SIGSYS, SIGTRAP, SIGXCPU, SIGXFSZ])
+    use libc::{
+        SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGQUIT, SIGSEGV, SIGSYS, SIGTRAP, SIGXCPU, SIGXFSZ,
+    };
+    set_blocked_signals(&[
+        SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGQUIT, SIGSEGV, SIGSYS, SIGTRAP, SIGXCPU, SIGXFSZ,
+    ])
 }
 
 fn set_blocked_signals(signals: &[c_int]) -> io::Result<()> {
@@ -76,7 +94,8 @@ fn set_blocked_signals(signals: &[c_int]) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns a signalfd that is readable while SIGCHLD is pending. A forked process can use the inherited signalfd to watch its own children.
+/// Returns a signalfd that is readable while SIGCHLD is pending. A forked process can use the
+/// inherited signalfd to watch its own children.
 pub(crate) fn watch_children() -> io::Result<OwnedFd> {
     let signal = signal_set(&[libc::SIGCHLD]);
     // SAFETY: `signalfd` only reads the signal set.
@@ -100,9 +119,10 @@ fn signal_set(signals: &[c_int]) -> libc::sigset_t {
     }
 }
 
-/// Drops any raised priorities that this process has from the daemon, so that commands do not inherit them. The nice value and the OOM
-/// score become 0, as under cron. The I/O priority becomes the lowest best-effort level. A priority that is already lower is not changed.
-/// Failures are harmless.
+/// Drops any raised priorities that this process has from the daemon, so that commands do not
+/// inherit them. The nice value and the OOM score become 0, as under cron. The I/O priority becomes
+/// the lowest best-effort level. A priority that is already lower is not changed. Failures are
+/// harmless.
 pub(crate) fn lower_priorities() {
     if getpriority_process(None).is_ok_and(|nice| nice < 0) {
         let _ = setpriority_process(None, 0);
@@ -112,26 +132,32 @@ pub(crate) fn lower_priorities() {
     }
     // SAFETY: both calls take only numbers.
     unsafe {
-        if libc::syscall(libc::SYS_ioprio_get, IOPRIO_WHO_PROCESS, 0) < IOPRIO_LOWEST_BEST_EFFORT.into() {
+        if libc::syscall(libc::SYS_ioprio_get, IOPRIO_WHO_PROCESS, 0)
+            < IOPRIO_LOWEST_BEST_EFFORT.into()
+        {
             libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, IOPRIO_LOWEST_BEST_EFFORT);
         }
     }
 }
 
-/// Closes all file descriptors except stdin, stdout and stderr. The program that started the worker may have leaked descriptors, and
-/// commands must not inherit them. Must be called before this process opens any file.
+/// Closes all file descriptors except stdin, stdout and stderr. The program that started the worker
+/// may have leaked descriptors, and commands must not inherit them. Must be called before this
+/// process opens any file.
 pub(crate) fn close_inherited_files() {
-    // SAFETY: no value in this process owns a file descriptor above 2 yet. Before Linux 5.9, the call has no effect.
+    // SAFETY: no value in this process owns a file descriptor above 2 yet. Before Linux 5.9, the
+    // call has no effect.
     unsafe {
         libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, 0_u32);
     }
 }
 
-/// Redirects this process's standard input to `/dev/null`, so that forked processes do not inherit the original input.
+/// Redirects this process's standard input to `/dev/null`, so that forked processes do not inherit
+/// the original input.
 pub(crate) fn redirect_stdin_to_null() -> io::Result<()> {
     let nothing = File::open("/dev/null")?;
-    // SAFETY: the standard library ensures that standard input is open before `main`. No other value owns descriptor 0, and `ManuallyDrop`
-    // keeps this `OwnedFd` from closing it. `dup2` replaces the descriptor atomically.
+    // SAFETY: the standard library ensures that standard input is open before `main`. No other
+    // value owns descriptor 0, and `ManuallyDrop` keeps this `OwnedFd` from closing it. `dup2`
+    // replaces the descriptor atomically.
     let mut input = ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(0) });
     Ok(rustix::io::dup2(&nothing, &mut input)?)
 }

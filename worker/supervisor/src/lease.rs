@@ -1,12 +1,14 @@
 //! Leases, which ensure that an attempt is stopped before its run starts again on another worker.
 //!
-//! When a lease expires, the leader may give the run to another worker. So the supervisor sends SIGTERM and then SIGKILL some time before
-//! the expiry.
+//! When a lease expires, the leader may give the run to another worker. So the supervisor sends
+//! SIGTERM and then SIGKILL some time before the expiry.
 
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Upper limit for the time from SIGTERM to SIGKILL. The same limit applies to the time from SIGKILL to the end of the lease.
+use serde::{Deserialize, Serialize};
+
+/// Upper limit for the time from SIGTERM to SIGKILL. The same limit applies to the time from
+/// SIGKILL to the end of the lease.
 const STOP_MARGIN_MAX: Duration = Duration::from_secs(10);
 
 /// A lease, counted from the time when the worker sent the last acknowledged heartbeat.
@@ -19,8 +21,8 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Returns the time after which the worker must start no new runs. This is meaningful only for the lease of the worker's session, not
-    /// for the lease of an attempt.
+    /// Returns the time after which the worker must start no new runs. This is meaningful only for
+    /// the lease of the worker's session, not for the lease of an attempt.
     pub fn start_deadline(self) -> Duration {
         self.since + self.length * 4 / 10
     }
@@ -35,7 +37,8 @@ impl Lease {
         self.since + self.length - self.stop_margin()
     }
 
-    /// Restarts the lease at `since`, the time of a contact with the leader. Has no effect if the lease already starts later.
+    /// Restarts the lease at `since`, the time of a contact with the leader. Has no effect if the
+    /// lease already starts later.
     pub(crate) fn renew(&mut self, since: Duration) {
         self.since = self.since.max(since);
     }

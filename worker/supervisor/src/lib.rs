@@ -6,23 +6,28 @@
 //!                               attempt file  <-->  a later worker
 //! ```
 //!
-//! Supervisors are forked by a [`ForkServer`], which is cheaper than executing a new program for each supervisor. If a run leaves no
-//! processes behind, its supervisor can get another run through [`send_request`], which also avoids the fork.
+//! Supervisors are forked by a [`ForkServer`], which is cheaper than executing a new program for
+//! each supervisor. If a run leaves no processes behind, its supervisor can get another run through
+//! [`send_request`], which also avoids the fork.
 //!
-//! The supervisor starts the run's process and gets a lease renewal whenever the leader acknowledges a heartbeat. It ends the process tree
-//! on its own when the lease or the time limit expires, even if the worker is stopped, starved or dead. The run continues if the worker
-//! exits: output and exit status go to an [`AttemptFile`], through which the next worker continues the attempt.
+//! The supervisor starts the run's process and gets a lease renewal whenever the leader
+//! acknowledges a heartbeat. It ends the process tree on its own when the lease or the time limit
+//! expires, even if the worker is stopped, starved or dead. The run continues if the worker exits:
+//! output and exit status go to an [`AttemptFile`], through which the next worker continues the
+//! attempt.
 //!
-//! No process can leave the tree. The supervisor is a *subreaper*: processes that lose their parent become its children, and a run is over
-//! only when the kernel reports that the supervisor has no children left. If the worker is configured to use cgroups, the tree also has its
-//! own cgroup. Then even processes that fork faster than the supervisor finds them are killed at once, and processes that outlive a killed
-//! supervisor are still found.
+//! No process can leave the tree. The supervisor is a *subreaper*: processes that lose their parent
+//! become its children, and a run is over only when the kernel reports that the supervisor has no
+//! children left. If the worker is configured to use cgroups, the tree also has its own cgroup.
+//! Then even processes that fork faster than the supervisor finds them are killed at once, and
+//! processes that outlive a killed supervisor are still found.
 //!
 //! If a task names a user, its process runs in a PAM session ([`Login`]), as under cron.
 //!
 //! A container has a supervisor of another kind ([`container`]).
 //!
-//! The supervisor is a separate package to get a small program, because the cost of a fork grows with the memory of the process.
+//! The supervisor is a separate package to get a small program, because the cost of a fork grows
+//! with the memory of the process.
 #![deny(unsafe_code)]
 
 mod attempt;
@@ -61,10 +66,12 @@ pub use server::{ForkServer, main, supervisor_program};
 pub use spec::{Credentials, Limits, ProcessSpec};
 pub use tree::kill_processes_of;
 
-/// Interval for polling an attempt file. After a worker restart, both the supervisor and the new worker poll the file, because they have no
-/// socket between them.
+/// Interval for polling an attempt file. After a worker restart, both the supervisor and the new
+/// worker poll the file, because they have no socket between them.
 pub const ATTEMPT_FILE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
-/// If this is the first command-line argument, the daemon's executable runs as a fork server or as a container's supervisor.
+/// If this is the first command-line argument, the daemon's executable runs as a fork server or as
+/// a container's supervisor.
 pub const SUPERVISOR_ARG: &str = "supervise-process";
-/// File name of the supervisor program. The number is the protocol version, so that the daemon never starts an incompatible supervisor.
+/// File name of the supervisor program. The number is the protocol version, so that the daemon
+/// never starts an incompatible supervisor.
 pub const PROGRAM: &str = "sched-supervise-8";

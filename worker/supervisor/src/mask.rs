@@ -1,21 +1,25 @@
-//! Replaces secrets in output. This prevents accidents, not attacks: a command can print a secret in any other form.
+//! Replaces secrets in output. This prevents accidents, not attacks: a command can print a secret
+//! in any other form.
 //!
-//! Programs differ in which characters they escape, and where they break lines. So this module decodes the output once for each encoding
-//! ([`Spelling`]), and searches the decoded text.
+//! Programs differ in which characters they escape, and where they break lines. So this module
+//! decodes the output once for each encoding ([`Spelling`]), and searches the decoded text.
 
-use data_encoding::{BASE64_NOPAD, HEXLOWER, HEXLOWER_PERMISSIVE};
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Secrets shorter than this are not masked. A short secret can occur in ordinary output by chance, and a reader could then guess the
-/// secret from the text around the mask.
+use data_encoding::{BASE64_NOPAD, HEXLOWER, HEXLOWER_PERMISSIVE};
+
+/// Secrets shorter than this are not masked. A short secret can occur in ordinary output by chance,
+/// and a reader could then guess the secret from the text around the mask.
 const SECRET_BYTES_MIN: usize = 8;
-/// If a line ends with at least this many Base64 or hexadecimal digits, an encoded secret may continue on the next line. The end of the
-/// line may then be held back until the next line arrives. The minimum keeps ordinary words from being held back.
+/// If a line ends with at least this many Base64 or hexadecimal digits, an encoded secret may
+/// continue on the next line. The end of the line may then be held back until the next line
+/// arrives. The minimum keeps ordinary words from being held back.
 const WRAPPED_LINE_DIGITS_MIN: usize = 16;
-/// Maximum amount of white space (a line break and indentation) that is skipped within an encoded secret. This limit bounds how much output
-/// the redactor holds back while it waits for the rest of a possible secret.
+/// Maximum amount of white space (a line break and indentation) that is skipped within an encoded
+/// secret. This limit bounds how much output the redactor holds back while it waits for the rest of
+/// a possible secret.
 const GAP_BYTES_MAX: usize = 64;
 /// The text that replaces a secret.
 const PLACEHOLDER: &[u8] = b"***";
@@ -35,25 +39,29 @@ pub struct SecretRedactor {
 }
 
 impl SecretRedactor {
-    /// Creates a redactor for these secret values. It finds them in plain, percent-encoded, JSON-escaped, Base64 and hexadecimal form. Each
-    /// line of a multi-line value is also masked separately, because programs may indent lines or add prefixes.
+    /// Creates a redactor for these secret values. It finds them in plain, percent-encoded,
+    /// JSON-escaped, Base64 and hexadecimal form. Each line of a multi-line value is also masked
+    /// separately, because programs may indent lines or add prefixes.
     pub fn new<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Self {
         use Spelling::{Base64, Hex, Json, Percent, Plain};
-        // Trim trailing white space, because programs often print a value without its final line break.
+        // Trim trailing white space, because programs often print a value without its final line
+        // break.
         let values: BTreeSet<&[u8]> = values.into_iter().map(<[u8]>::trim_ascii_end).collect();
-        let scanners = [Plain, Percent, Json, Base64, Hex].map(|spelling| Scanner::new(spelling, &values));
+        let scanners =
+            [Plain, Percent, Json, Base64, Hex].map(|spelling| Scanner::new(spelling, &values));
         let scanners = scanners.into_iter().filter(|scanner| !scanner.patterns.is_empty());
         Self { scanners: scanners.collect(), ..Self::default() }
     }
 
-    /// Processes the next chunk, and returns the masked text that is safe to show so far. Holds back bytes that could be the beginning of a
-    /// secret.
+    /// Processes the next chunk, and returns the masked text that is safe to show so far. Holds
+    /// back bytes that could be the beginning of a secret.
     pub fn redact_chunk(&mut self, part: &[u8]) -> Vec<u8> {
         self.held.extend_from_slice(part);
         self.is_secret.resize(self.held.len(), false);
         let mut settled = self.held.len();
         for scanner in &mut self.scanners {
-            settled = settled.min(scanner.mark_secrets(self.offset, &self.held, &mut self.is_secret));
+            settled =
+                settled.min(scanner.mark_secrets(self.offset, &self.held, &mut self.is_secret));
         }
         self.drain_redacted(settled)
     }
@@ -64,15 +72,18 @@ impl SecretRedactor {
         self.drain_redacted(self.held.len())
     }
 
-    /// Masks the secrets in `bytes` as an independent input. The call does not affect the stream of chunks that this redactor is
-    /// processing.
+    /// Masks the secrets in `bytes` as an independent input. The call does not affect the stream of
+    /// chunks that this redactor is processing.
     pub fn redact_other(&self, bytes: &[u8]) -> Vec<u8> {
-        let restart = |scanner: &Scanner| Scanner::for_patterns(scanner.spelling, scanner.patterns.clone());
-        let mut fresh = Self { scanners: self.scanners.iter().map(restart).collect(), ..Self::default() };
+        let restart =
+            |scanner: &Scanner| Scanner::for_patterns(scanner.spelling, scanner.patterns.clone());
+        let mut fresh =
+            Self { scanners: self.scanners.iter().map(restart).collect(), ..Self::default() };
         [fresh.redact_chunk(bytes), fresh.finish()].concat()
     }
 
-    /// Removes the first `count` bytes from `held`, and returns them with each secret replaced by the placeholder.
+    /// Removes the first `count` bytes from `held`, and returns them with each secret replaced by
+    /// the placeholder.
     fn drain_redacted(&mut self, count: usize) -> Vec<u8> {
         self.offset += count;
         let mut shown = Vec::with_capacity(count);
@@ -106,10 +117,11 @@ enum Spelling {
 struct Scanner {
     spelling: Spelling,
     patterns: Arc<Patterns>,
-    /// Current node of the trie. It represents the longest match between the end of the decoded text and the start of a pattern.
+    /// Current node of the trie. It represents the longest match between the end of the decoded
+    /// text and the start of a pattern.
     node: u32,
-    /// The range of the input that was most recently marked as secret. The scanner remembers this range to avoid marking the same bytes
-    /// repeatedly when matches overlap.
+    /// The range of the input that was most recently marked as secret. The scanner remembers this
+    /// range to avoid marking the same bytes repeatedly when matches overlap.
     marked: Range<usize>,
     /// Number of input bytes that have been decoded so far.
     position: usize,
@@ -138,11 +150,21 @@ impl Scanner {
     }
 
     fn for_patterns(spelling: Spelling, patterns: Arc<Patterns>) -> Self {
-        Self { spelling, patterns, node: ROOT, marked: 0..0, position: 0, starts: Vec::new(), digits: 0, gap: 0 }
+        Self {
+            spelling,
+            patterns,
+            node: ROOT,
+            marked: 0..0,
+            position: 0,
+            starts: Vec::new(),
+            digits: 0,
+            gap: 0,
+        }
     }
 
-    /// Scans the new bytes in `held`, and flags each match in `is_secret`. `offset` is the position of `held` in the whole input. Returns
-    /// how many leading bytes of `held` can be released, because no future match can include them.
+    /// Scans the new bytes in `held`, and flags each match in `is_secret`. `offset` is the position
+    /// of `held` in the whole input. Returns how many leading bytes of `held` can be released,
+    /// because no future match can include them.
     fn mark_secrets(&mut self, offset: usize, held: &[u8], is_secret: &mut [bool]) -> usize {
         let mut decoded = Vec::new();
         while let Some(length) = self.decode_next(&held[self.position - offset..], &mut decoded) {
@@ -151,7 +173,8 @@ impl Scanner {
                 self.node = self.patterns.next_node(self.node, byte);
                 let found = self.patterns.node(self.node).found as usize;
                 if found > 0 {
-                    let (start, end) = (self.starts[self.starts.len() - found], self.position + length);
+                    let (start, end) =
+                        (self.starts[self.starts.len() - found], self.position + length);
                     if !self.marked.contains(&start) {
                         self.marked = start..start;
                     }
@@ -167,8 +190,8 @@ impl Scanner {
         self.starts.first().unwrap_or(&self.position) - offset
     }
 
-    /// Decodes the first byte or escape sequence in `text`, and returns how many input bytes it used. Returns `None` if `text` is empty or
-    /// ends within the escape sequence.
+    /// Decodes the first byte or escape sequence in `text`, and returns how many input bytes it
+    /// used. Returns `None` if `text` is empty or ends within the escape sequence.
     fn decode_next(&mut self, text: &[u8], decoded: &mut Vec<u8>) -> Option<usize> {
         let byte = *text.first()?;
         match self.spelling {
@@ -184,8 +207,9 @@ impl Scanner {
         Some(1)
     }
 
-    /// Converts a digit to the form that the patterns use: lower-case hexadecimal, or standard Base64. Returns `None` for white space that
-    /// should be skipped, such as the line break in wrapped Base64.
+    /// Converts a digit to the form that the patterns use: lower-case hexadecimal, or standard
+    /// Base64. Returns `None` for white space that should be skipped, such as the line break in
+    /// wrapped Base64.
     fn normalize_digit(&mut self, byte: u8) -> Option<u8> {
         let is_hex = self.spelling == Spelling::Hex;
         let is_continued = self.digits >= WRAPPED_LINE_DIGITS_MIN || (is_hex && byte == b' ');
@@ -213,8 +237,8 @@ fn decode_hex(digits: &[u8]) -> Vec<u8> {
     HEXLOWER_PERMISSIVE.decode(digits).unwrap_or_default()
 }
 
-/// Whether `text` starts with the pattern `form`, in which `X` matches any hexadecimal digit. Returns `None` if `text` is too short to
-/// decide.
+/// Whether `text` starts with the pattern `form`, in which `X` matches any hexadecimal digit.
+/// Returns `None` if `text` is too short to decide.
 fn fits_escape(text: &[u8], form: &[u8]) -> Option<bool> {
     let fits = |(byte, wanted): (&u8, &u8)| match wanted {
         b'X' => byte.is_ascii_hexdigit(),
@@ -249,8 +273,8 @@ fn decode_json_escape(text: &[u8], decoded: &mut Vec<u8>) -> Option<usize> {
     Some(length)
 }
 
-/// Base64-encodes `value` as if `before` other bytes preceded it, like the password in `user:password`. Returns only the characters that do
-/// not depend on the surrounding bytes.
+/// Base64-encodes `value` as if `before` other bytes preceded it, like the password in
+/// `user:password`. Returns only the characters that do not depend on the surrounding bytes.
 fn base64_fragment(value: &[u8], before: usize) -> Vec<u8> {
     let text = BASE64_NOPAD.encode(&[&vec![0; before], value].concat());
     // Each Base64 character encodes six bits.
@@ -258,25 +282,30 @@ fn base64_fragment(value: &[u8], before: usize) -> Vec<u8> {
     text.as_bytes()[first.min(last)..last].to_vec()
 }
 
-/// Index of the trie's root. The root is never a child or sibling, so this value means "none" in `first_child` and `next_sibling`.
+/// Index of the trie's root. The root is never a child or sibling, so this value means "none" in
+/// `first_child` and `next_sibling`.
 const ROOT: u32 = 0;
 
-/// A trie of the strings to find, for the Aho-Corasick algorithm (1975). The algorithm reads each input byte once, so the input can arrive
-/// in chunks of any size. Its running time does not grow with the number of strings.
+/// A trie of the strings to find, for the Aho-Corasick algorithm (1975). The algorithm reads each
+/// input byte once, so the input can arrive in chunks of any size. Its running time does not grow
+/// with the number of strings.
 struct Patterns(Vec<Node>);
 
 /// A node of the trie: a prefix of one or more patterns.
 #[derive(Default)]
 struct Node {
-    /// `byte` is the last byte of the prefix that this trie node represents, and `depth` is the length of that prefix.
+    /// `byte` is the last byte of the prefix that this trie node represents, and `depth` is the
+    /// length of that prefix.
     byte: u8,
     depth: u32,
     first_child: u32,
     next_sibling: u32,
-    /// The failure link. To find its target, drop bytes from the front of this node's text until the rest is also in the trie. For example,
-    /// the node for `abc` links to the node for `bc`, if that exists.
+    /// The failure link. To find its target, drop bytes from the front of this node's text until
+    /// the rest is also in the trie. For example, the node for `abc` links to the node for `bc`, if
+    /// that exists.
     shorter: u32,
-    /// Length of the longest pattern that is a suffix of this trie node's text, or 0 if there is no such pattern.
+    /// Length of the longest pattern that is a suffix of this trie node's text, or 0 if there is no
+    /// such pattern.
     found: u32,
 }
 
@@ -324,7 +353,8 @@ impl Patterns {
 
     fn children(&self, parent: u32) -> impl Iterator<Item = u32> {
         let first = Some(self.node(parent).first_child);
-        std::iter::successors(first, |child| Some(self.node(*child).next_sibling)).take_while(|child| *child != ROOT)
+        std::iter::successors(first, |child| Some(self.node(*child).next_sibling))
+            .take_while(|child| *child != ROOT)
     }
 
     fn child(&self, parent: u32, byte: u8) -> Option<u32> {
@@ -341,8 +371,8 @@ impl Patterns {
         }
     }
 
-    /// Finds the longest suffix of `node`'s text that could still grow into a pattern with more input. Returns the trie node for that
-    /// suffix.
+    /// Finds the longest suffix of `node`'s text that could still grow into a pattern with more
+    /// input. Returns the trie node for that suffix.
     fn open_node(&self, mut node: u32) -> u32 {
         while node != ROOT && self.node(node).first_child == ROOT {
             node = self.node(node).shorter;
@@ -353,12 +383,14 @@ impl Patterns {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use data_encoding::{BASE64, BASE64URL};
+
+    use super::*;
 
     fn redact_in_chunks(secrets: &[&str], text: &[u8], step: usize) -> String {
         let mut mask = SecretRedactor::new(secrets.iter().map(|secret| secret.as_bytes()));
-        let mut shown: Vec<u8> = text.chunks(step).flat_map(|part| mask.redact_chunk(part)).collect();
+        let mut shown: Vec<u8> =
+            text.chunks(step).flat_map(|part| mask.redact_chunk(part)).collect();
         shown.extend(mask.finish());
         String::from_utf8(shown).unwrap()
     }
@@ -380,11 +412,19 @@ mod tests {
             (&["-0123456789-", "12345678"], ".-0123456789-.", ".***."),
             (&["-0123456789-", "12345678"], ".-0123456789.", ".-0***9."),
             (&["short"], "short", "short"),
-            (&["first line\r\n  second line\n}"], "> first line\n> second line\n> }", "> ***\n> ***\n> }"),
+            (
+                &["first line\r\n  second line\n}"],
+                "> first line\n> second line\n> }",
+                "> ***\n> ***\n> }",
+            ),
         ];
         for (secrets, text, expected) in table {
             for step in 1..=text.len() {
-                assert_eq!(redact_in_chunks(secrets, text.as_bytes(), step), expected, "{secrets:?} by {step}");
+                assert_eq!(
+                    redact_in_chunks(secrets, text.as_bytes(), step),
+                    expected,
+                    "{secrets:?} by {step}"
+                );
             }
         }
     }
@@ -397,7 +437,10 @@ mod tests {
                 let text = format!("{before}{secret}{after}");
                 for encoded in [BASE64.encode(text.as_bytes()), BASE64URL.encode(text.as_bytes())] {
                     let shown = redact_in_chunks(&[secret], encoded.as_bytes(), 5);
-                    assert!(shown.contains("***") && shown.len() <= encoded.len() - 12, "{text}: {shown}");
+                    assert!(
+                        shown.contains("***") && shown.len() <= encoded.len() - 12,
+                        "{text}: {shown}"
+                    );
                 }
             }
         }

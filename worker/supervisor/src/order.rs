@@ -1,5 +1,5 @@
-//! Commands from a worker to a supervisor, and the reasons for stopping an attempt. Their numeric codes are stored in [attempt
-//! files](crate::AttemptFile).
+//! Commands from a worker to a supervisor, and the reasons for stopping an attempt. Their numeric
+//! codes are stored in [attempt files](crate::AttemptFile).
 
 /// Why an attempt is ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -17,7 +17,9 @@ pub enum StopReason {
 impl StopReason {
     /// Returns the reason with this number.
     pub fn from_code(code: u64) -> Option<Self> {
-        [Self::Cancelled, Self::Leaving, Self::Contact, Self::Limit].into_iter().find(|why| *why as u64 == code)
+        [Self::Cancelled, Self::Leaving, Self::Contact, Self::Limit]
+            .into_iter()
+            .find(|why| *why as u64 == code)
     }
 }
 
@@ -42,7 +44,8 @@ impl SupervisorCommand {
         }
     }
 
-    /// Decodes a command from its numeric code. Returns `None` for an unknown code, which a newer worker may send.
+    /// Decodes a command from its numeric code. Returns `None` for an unknown code, which a newer
+    /// worker may send.
     pub(crate) fn from_code(code: u64) -> Option<Self> {
         match code >> 8 {
             1 => StopReason::from_code(code & 0xff).map(SupervisorCommand::Terminate),

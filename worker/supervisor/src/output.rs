@@ -5,19 +5,23 @@
 //!                                   -- pipe ------------->  the worker, while it lives
 //! ```
 //!
-//! If the worker reads slowly, the processes have to wait, as with any pipe. If the worker has died, they do not wait for it.
+//! If the worker reads slowly, the processes have to wait, as with any pipe. If the worker has
+//! died, they do not wait for it.
 
-use crate::attempt::{Appender, AttemptFile, CHUNK_BYTES};
-use crate::mask::SecretRedactor;
-use rustix::buffer::spare_capacity;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::{Errno, ioctl_fionbio, read, write};
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Write};
 use std::os::fd::OwnedFd;
 
-/// Maximum number of reads from the output pipe after a run has ended. This is enough to empty the largest pipe that an unprivileged
-/// process can create. The limit is needed because leftover processes may keep writing.
+use rustix::buffer::spare_capacity;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, ioctl_fionbio, read, write};
+
+use crate::attempt::{Appender, AttemptFile, CHUNK_BYTES};
+use crate::mask::SecretRedactor;
+
+/// Maximum number of reads from the output pipe after a run has ended. This is enough to empty the
+/// largest pipe that an unprivileged process can create. The limit is needed because leftover
+/// processes may keep writing.
 const FINAL_READS_MAX: usize = 32;
 
 /// Copies the output of a run to the attempt file and to the worker.
@@ -35,16 +39,22 @@ pub(crate) struct Output<'a> {
 
 impl<'a> Output<'a> {
     /// Creates the output copier. Also returns the pipe end to which the run's process writes.
-    pub(crate) fn new(file: &'a AttemptFile, worker: OwnedFd, secrets: &[Vec<u8>]) -> io::Result<(Self, PipeWriter)> {
+    pub(crate) fn new(
+        file: &'a AttemptFile,
+        worker: OwnedFd,
+        secrets: &[Vec<u8>],
+    ) -> io::Result<(Self, PipeWriter)> {
         let (source, sink) = io::pipe()?;
-        // Make the pipe non-blocking. A run's process could also open the pipe for reading, and empty it just after `poll` has reported
-        // data. A blocking read in the supervisor would then hang.
+        // Make the pipe non-blocking. A run's process could also open the pipe for reading, and
+        // empty it just after `poll` has reported data. A blocking read in the supervisor would
+        // then hang.
         ioctl_fionbio(&source, true)?;
         ioctl_fionbio(&worker, true)?;
         let output = Self {
             file,
             appender: Appender::default(),
-            mask: (!secrets.is_empty()).then(|| SecretRedactor::new(secrets.iter().map(Vec::as_slice))),
+            mask: (!secrets.is_empty())
+                .then(|| SecretRedactor::new(secrets.iter().map(Vec::as_slice))),
             source: Some(source),
             worker: Some(worker),
             pending: Vec::new(),
@@ -57,7 +67,8 @@ impl<'a> Output<'a> {
         self.source.is_none()
     }
 
-    /// Returns the file descriptor and event to poll for before calling [`transfer_next_chunk`](Self::transfer_next_chunk).
+    /// Returns the file descriptor and event to poll for before calling
+    /// [`transfer_next_chunk`](Self::transfer_next_chunk).
     pub(crate) fn poll_fd(&self) -> Option<PollFd<'_>> {
         match &self.worker {
             Some(worker) if !self.pending.is_empty() => Some(PollFd::new(worker, PollFlags::OUT)),
@@ -100,10 +111,13 @@ impl<'a> Output<'a> {
         self.pending.extend_from_slice(bytes);
     }
 
-    /// Copies the output that is left in the pipe to the attempt file, and then appends the supervisor's `note`.
+    /// Copies the output that is left in the pipe to the attempt file, and then appends the
+    /// supervisor's `note`.
     pub(crate) fn copy_remaining(&mut self, note: &str) {
         for _ in 0..FINAL_READS_MAX {
-            let is_ready = |source| poll(&mut [PollFd::new(source, PollFlags::IN)], Some(&Timespec::default()));
+            let is_ready = |source| {
+                poll(&mut [PollFd::new(source, PollFlags::IN)], Some(&Timespec::default()))
+            };
             if self.source.as_ref().is_none_or(|source| is_ready(source) != Ok(1)) {
                 break;
             }
@@ -115,10 +129,12 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Writes the pending output to the worker, and closes the pipe. Blocks until the write completes or the worker has died.
+    /// Writes the pending output to the worker, and closes the pipe. Blocks until the write
+    /// completes or the worker has died.
     pub(crate) fn close(self) {
         if let Some(worker) = self.worker.filter(|_| !self.pending.is_empty()) {
-            let _ = ioctl_fionbio(&worker, false).map(|()| File::from(worker).write_all(&self.pending));
+            let _ =
+                ioctl_fionbio(&worker, false).map(|()| File::from(worker).write_all(&self.pending));
         }
     }
 }

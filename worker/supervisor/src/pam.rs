@@ -1,19 +1,18 @@
 //! Opens a PAM session for a run, as cron does for its jobs.
 //!
-//! The PAM modules check the account, and give this process the user's limits, nice value and login id, which the command inherits. They
-//! also provide environment variables, for example from `/etc/environment`. Not all of this can be undone, so the supervisor serves no
-//! other run afterwards.
+//! The PAM modules check the account, and give this process the user's limits, nice value and login
+//! id, which the command inherits. They also provide environment variables, for example from
+//! `/etc/environment`. Not all of this can be undone, so the supervisor serves no other run
+//! afterwards.
 //!
-//! The PAM library is loaded at run time, and only when a session is needed. So other supervisors stay small, and the program also works on
-//! machines without PAM.
+//! The PAM library is loaded at run time, and only when a session is needed. So other supervisors
+//! stay small, and the program also works on machines without PAM.
 #![allow(
     unsafe_code,
-    reason = "a library that is loaded at run time has no safe wrapper: see each block for what makes it safe"
+    reason = "a library that is loaded at run time has no safe wrapper: see each block for what \
+              makes it safe"
 )]
 
-use rustix::io::Errno;
-use rustix::process::{Resource, Rlimit, getpriority_process, getrlimit, setpriority_process, setrlimit};
-use serde::{Deserialize, Serialize};
 use std::ffi::{CStr, CString, OsString, c_char, c_int, c_void};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStringExt;
@@ -21,18 +20,32 @@ use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::{io, ptr};
 
-/// The `errno` for a command that was not started because its account has expired or is not allowed to run jobs.
+use rustix::io::Errno;
+use rustix::process::{
+    Resource, Rlimit, getpriority_process, getrlimit, setpriority_process, setrlimit,
+};
+use serde::{Deserialize, Serialize};
+
+/// The `errno` for a command that was not started because its account has expired or is not allowed
+/// to run jobs.
 pub const ACCOUNT_REFUSED_ERRNO: Errno = Errno::KEYEXPIRED;
-/// The `errno` for a command that could not start because the PAM library or a PAM module failed or timed out.
+/// The `errno` for a command that could not start because the PAM library or a PAM module failed or
+/// timed out.
 pub const SESSION_FAILED_ERRNO: Errno = Errno::KEYREJECTED;
 
-/// Timeout for the PAM modules, in seconds. The modules need enough time to query a directory service, but other commands may be waiting to
-/// start meanwhile.
+/// Timeout for the PAM modules, in seconds. The modules need enough time to query a directory
+/// service, but other commands may be waiting to start meanwhile.
 const TIMEOUT_S: u32 = 20;
-/// The resource limits that the supervisor restores for itself after PAM has applied the user's limits. If these limits stayed low, they
-/// could kill or block the supervisor.
-const RESTORED_LIMITS: [Resource; 6] =
-    [Resource::As, Resource::Cpu, Resource::Data, Resource::Fsize, Resource::Nofile, Resource::Stack];
+/// The resource limits that the supervisor restores for itself after PAM has applied the user's
+/// limits. If these limits stayed low, they could kill or block the supervisor.
+const RESTORED_LIMITS: [Resource; 6] = [
+    Resource::As,
+    Resource::Cpu,
+    Resource::Data,
+    Resource::Fsize,
+    Resource::Nofile,
+    Resource::Stack,
+];
 
 // From `security/_pam_types.h`.
 const PAM_SUCCESS: c_int = 0;
@@ -73,30 +86,42 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Checks the user's account, and opens a PAM session for this process. The process must have only one thread. If PAM takes too long,
-    /// the process reports the failure to the worker and exits.
+    /// Checks the user's account, and opens a PAM session for this process. The process must have
+    /// only one thread. If PAM takes too long, the process reports the failure to the worker and
+    /// exits.
     pub(crate) fn open(login: &Login, worker: &UnixStream) -> io::Result<Self> {
         let (service, user) = (CString::new(&*login.service)?, CString::new(&*login.user)?);
         let _timeout = Timeout::start(worker.as_raw_fd());
         let mut this = Self {
             // SAFETY: the name ends with a zero byte. The library is never unloaded.
-            library: unsafe { libc::dlopen(c"libpam.so.0".as_ptr(), libc::RTLD_NOW | libc::RTLD_GLOBAL) },
+            library: unsafe {
+                libc::dlopen(c"libpam.so.0".as_ptr(), libc::RTLD_NOW | libc::RTLD_GLOBAL)
+            },
             handle: ptr::null_mut(),
             is_open: false,
             limits: RESTORED_LIMITS.map(|resource| (resource, getrlimit(resource))),
             nice: getpriority_process(None)?,
         };
         let conversation = Conversation { answer: refuse_questions, data: ptr::null_mut() };
-        // SAFETY: the function types match `security/pam_appl.h`. The library copies the strings and the conversation struct.
+        // SAFETY: the function types match `security/pam_appl.h`. The library copies the strings
+        // and the conversation struct.
         unsafe {
-            type Start = unsafe extern "C" fn(*const c_char, *const c_char, &Conversation, &mut Handle) -> c_int;
+            type Start = unsafe extern "C" fn(
+                *const c_char,
+                *const c_char,
+                &Conversation,
+                &mut Handle,
+            ) -> c_int;
             type SetItem = unsafe extern "C" fn(Handle, c_int, *const c_char) -> c_int;
             let start: Start = this.function(c"pam_start")?;
-            if start(service.as_ptr(), user.as_ptr(), &conversation, &mut this.handle) != PAM_SUCCESS {
+            if start(service.as_ptr(), user.as_ptr(), &conversation, &mut this.handle)
+                != PAM_SUCCESS
+            {
                 this.handle = ptr::null_mut();
                 return Err(SESSION_FAILED_ERRNO.into());
             }
-            // Set the terminal name to `cron`, so that `pam_access` rules for cron jobs apply to this run too.
+            // Set the terminal name to `cron`, so that `pam_access` rules for cron jobs apply to
+            // this run too.
             this.function::<SetItem>(c"pam_set_item")?(this.handle, PAM_TTY, c"cron".as_ptr());
         }
         this.call(c"pam_acct_mgmt", PAM_SILENT).map_err(|_| ACCOUNT_REFUSED_ERRNO)?;
@@ -110,8 +135,9 @@ impl Session {
     /// Returns the environment variables that the PAM modules have set.
     pub(crate) fn environment(&self) -> io::Result<Vec<(OsString, OsString)>> {
         let mut variables = Vec::new();
-        // SAFETY: the function type matches `security/pam_appl.h`. The result is null, or a null-terminated array of C strings. The array
-        // is not freed, because this process ends with the run.
+        // SAFETY: the function type matches `security/pam_appl.h`. The result is null, or a
+        // null-terminated array of C strings. The array is not freed, because this process ends
+        // with the run.
         unsafe {
             type List = unsafe extern "C" fn(Handle) -> *const *const c_char;
             let mut list = self.function::<List>(c"pam_getenvlist")?(self.handle);
@@ -125,8 +151,9 @@ impl Session {
         Ok(variables)
     }
 
-    /// Restores the supervisor's own limits and nice value, after the command has inherited the user's values. If this fails, the
-    /// supervisor keeps the user's values, as cron's own process does.
+    /// Restores the supervisor's own limits and nice value, after the command has inherited the
+    /// user's values. If this fails, the supervisor keeps the user's values, as cron's own process
+    /// does.
     pub(crate) fn restore_own_limits(&self) {
         for (resource, limit) in self.limits {
             let _ = setrlimit(resource, limit);
@@ -136,10 +163,11 @@ impl Session {
 
     /// Calls the PAM function `name` with the session's handle and `flags`.
     fn call(&self, name: &CStr, flags: c_int) -> Result<(), Errno> {
-        // SAFETY: every PAM function that is called through this method has this signature. The handle is valid until `pam_end`, which is
-        // called last.
-        let status =
-            unsafe { self.function::<unsafe extern "C" fn(Handle, c_int) -> c_int>(name)?(self.handle, flags) };
+        // SAFETY: every PAM function that is called through this method has this signature. The
+        // handle is valid until `pam_end`, which is called last.
+        let status = unsafe {
+            self.function::<unsafe extern "C" fn(Handle, c_int) -> c_int>(name)?(self.handle, flags)
+        };
         (status == PAM_SUCCESS).then_some(()).ok_or(SESSION_FAILED_ERRNO)
     }
 
@@ -149,7 +177,8 @@ impl Session {
     /// `F` must be a function pointer type that matches the signature of that PAM function.
     unsafe fn function<F>(&self, name: &CStr) -> Result<F, Errno> {
         // SAFETY: the library is loaded and the name ends with a zero byte.
-        let address = (!self.library.is_null()).then(|| unsafe { libc::dlsym(self.library, name.as_ptr()) });
+        let address =
+            (!self.library.is_null()).then(|| unsafe { libc::dlsym(self.library, name.as_ptr()) });
         let address = address.filter(|address| !address.is_null());
         // SAFETY: the caller guarantees that `F` is the correct function pointer type.
         Ok(unsafe { std::mem::transmute_copy(&address.ok_or(SESSION_FAILED_ERRNO)?) })
@@ -169,8 +198,14 @@ impl Drop for Session {
     }
 }
 
-/// The PAM conversation callback. It rejects every prompt, because a job has no terminal on which a user could answer.
-extern "C" fn refuse_questions(_: c_int, _: *const c_void, _: *mut c_void, _: *mut c_void) -> c_int {
+/// The PAM conversation callback. It rejects every prompt, because a job has no terminal on which a
+/// user could answer.
+extern "C" fn refuse_questions(
+    _: c_int,
+    _: *const c_void,
+    _: *mut c_void,
+    _: *mut c_void,
+) -> c_int {
     PAM_CONV_ERR
 }
 
@@ -180,10 +215,13 @@ struct Timeout;
 impl Timeout {
     fn start(worker: c_int) -> Self {
         WORKER_SOCKET.store(worker, Ordering::Relaxed);
-        // SAFETY: the handler calls only functions that are safe in a signal handler. Commands do not inherit the handler, because `exec`
-        // resets it.
+        // SAFETY: the handler calls only functions that are safe in a signal handler. Commands do
+        // not inherit the handler, because `exec` resets it.
         unsafe {
-            libc::signal(libc::SIGALRM, report_timeout as extern "C" fn(c_int) as libc::sighandler_t);
+            libc::signal(
+                libc::SIGALRM,
+                report_timeout as extern "C" fn(c_int) as libc::sighandler_t,
+            );
             libc::alarm(TIMEOUT_S);
         }
         Self

@@ -1,31 +1,39 @@
 //! Sets up a process before its program starts.
 //!
-//! The steps run between fork and exec, where a process must not allocate or lock. So `PreExec` prepares all values in advance.
-#![allow(unsafe_code, reason = "`keyctl` has no safe wrapper: see the block for what makes it safe")]
+//! The steps run between fork and exec, where a process must not allocate or lock. So `PreExec`
+//! prepares all values in advance.
+#![allow(
+    unsafe_code,
+    reason = "`keyctl` has no safe wrapper: see the block for what makes it safe"
+)]
 
-use crate::{Limits, ProcessSpec, fork};
-use rustix::fs::Mode;
-use rustix::process::{
-    DumpableBehavior, Pid, Resource, Rlimit, Signal, chdir, getpid, getppid, getrlimit, set_dumpable_behavior,
-    set_parent_process_death_signal, setrlimit, setsid, umask,
-};
-use rustix::thread::{
-    Gid, Uid, capabilities, clear_ambient_capability_set, set_capabilities, set_thread_gid, set_thread_groups,
-    set_thread_res_uid,
-};
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-/// Seconds between the soft limit on processor time, which triggers SIGXCPU, and the hard limit, which triggers SIGKILL.
+use rustix::fs::Mode;
+use rustix::process::{
+    DumpableBehavior, Pid, Resource, Rlimit, Signal, chdir, getpid, getppid, getrlimit,
+    set_dumpable_behavior, set_parent_process_death_signal, setrlimit, setsid, umask,
+};
+use rustix::thread::{
+    Gid, Uid, capabilities, clear_ambient_capability_set, set_capabilities, set_thread_gid,
+    set_thread_groups, set_thread_res_uid,
+};
+
+use crate::{Limits, ProcessSpec, fork};
+
+/// Seconds between the soft limit on processor time, which triggers SIGXCPU, and the hard limit,
+/// which triggers SIGKILL.
 const CPU_GRACE_S: u64 = 2;
 
-/// Settings that are applied to a new process before its program starts. The process's children inherit the resource limits, but usage is
-/// counted separately for each process.
+/// Settings that are applied to a new process before its program starts. The process's children
+/// inherit the resource limits, but usage is counted separately for each process.
 pub(crate) struct PreExec {
-    /// Candidates for the working directory. The process starts in the last candidate that it may enter.
+    /// Candidates for the working directory. The process starts in the last candidate that it may
+    /// enter.
     dirs: Vec<CString>,
     /// User and groups, if they differ from this process's.
     credentials: Option<(Uid, Gid, Vec<Gid>)>,
@@ -41,12 +49,17 @@ pub(crate) struct PreExec {
 }
 
 impl PreExec {
-    /// Returns the settings for starting a process in its own Unix session. The process must be started from the main thread, because the
-    /// kernel kills it as soon as the starting thread ends.
+    /// Returns the settings for starting a process in its own Unix session. The process must be
+    /// started from the main thread, because the kernel kills it as soon as the starting thread
+    /// ends.
     ///
     /// # Errors
     /// Fails if a folder's name contains a zero byte.
-    pub(crate) fn new(spec: &ProcessSpec, umask: Option<u32>, cgroup: Option<File>) -> io::Result<Self> {
+    pub(crate) fn new(
+        spec: &ProcessSpec,
+        umask: Option<u32>,
+        cgroup: Option<File>,
+    ) -> io::Result<Self> {
         let to_c_string = |dir: &PathBuf| CString::new(dir.as_os_str().as_bytes());
         let credentials = spec.user.as_ref().map(|user| {
             let groups = user.groups.iter().copied().map(Gid::from_raw).collect();
@@ -63,10 +76,11 @@ impl PreExec {
         })
     }
 
-    /// Applies the settings to this process, which must call `exec` next. This function allocates nothing and takes no lock.
+    /// Applies the settings to this process, which must call `exec` next. This function allocates
+    /// nothing and takes no lock.
     pub(crate) fn apply(&self) -> io::Result<()> {
-        // Start a new session, which has no terminal. A program that prompts for a password on the terminal then fails at once instead of
-        // waiting.
+        // Start a new session, which has no terminal. A program that prompts for a password on the
+        // terminal then fails at once instead of waiting.
         setsid()?;
         if let Some(mask) = self.umask {
             umask(mask);
@@ -83,18 +97,21 @@ impl PreExec {
             leave_session_keyring();
             set_thread_groups(groups)?;
             set_thread_gid(*gid)?;
-            // Keep root as the saved user id until `exec` replaces that id. The command's user then cannot trace this process, regardless
-            // of `fs.suid_dumpable`. Tracing must be prevented, because this process may share the supervisor's memory until `exec`.
+            // Keep root as the saved user id until `exec` replaces that id. The command's user then
+            // cannot trace this process, regardless of `fs.suid_dumpable`. Tracing must be
+            // prevented, because this process may share the supervisor's memory until `exec`.
             set_thread_res_uid(*uid, *uid, None)?;
-            // Clear the ambient capabilities explicitly. The kernel would clear them only if the saved user id had changed, but that id is
-            // still root.
+            // Clear the ambient capabilities explicitly. The kernel would clear them only if the
+            // saved user id had changed, but that id is still root.
             clear_ambient_capability_set()?;
-            // Drop the permitted capabilities too. Otherwise a program would get its file capabilities even under `NoNewPrivileges`.
+            // Drop the permitted capabilities too. Otherwise a program would get its file
+            // capabilities even under `NoNewPrivileges`.
             let mut sets = capabilities(None)?;
             sets.permitted = sets.effective;
             set_capabilities(None, sets)?;
-            // Disable core dumps and tracing again, because switching user has reset the dumpable flag. This process's memory is shared
-            // with the supervisor, and can hold secrets from earlier runs.
+            // Disable core dumps and tracing again, because switching user has reset the dumpable
+            // flag. This process's memory is shared with the supervisor, and can hold secrets from
+            // earlier runs.
             set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
         }
         fork::unblock_signals()?;
@@ -110,11 +127,14 @@ impl PreExec {
     }
 }
 
-/// Gives this process a session keyring of its own. Otherwise all commands would share the keyring of the worker's service.
+/// Gives this process a session keyring of its own. Otherwise all commands would share the keyring
+/// of the worker's service.
 fn leave_session_keyring() {
-    // SAFETY: the keyring name is a null pointer, so the call reads no memory. If keyrings are disabled, for example in a container, the
-    // call fails harmlessly.
-    unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, std::ptr::null::<u8>()) };
+    // SAFETY: the keyring name is a null pointer, so the call reads no memory. If keyrings are
+    // disabled, for example in a container, the call fails harmlessly.
+    unsafe {
+        libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, std::ptr::null::<u8>())
+    };
 }
 
 /// Tries `dirs` from last to first, and changes to the first folder that this process may enter.
@@ -142,8 +162,8 @@ fn apply_limits(limits: Limits) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets a resource limit, capped at this process's own hard limit. The cap also applies to root, although the kernel would let root raise
-/// the limit.
+/// Sets a resource limit, capped at this process's own hard limit. The cap also applies to root,
+/// although the kernel would let root raise the limit.
 fn set_capped_rlimit(resource: Resource, soft: u64, hard: u64) -> io::Result<()> {
     let max = getrlimit(resource).maximum.unwrap_or(u64::MAX);
     let limit = Rlimit { current: Some(soft.min(max)), maximum: Some(hard.min(max)) };

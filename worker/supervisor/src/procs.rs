@@ -1,11 +1,13 @@
 //! Reads the system's process table, to find the descendants of a process.
 //!
-//! The table changes while it is read, and process ids are reused. So a process is identified by its id together with its start time.
+//! The table changes while it is read, and process ids are reused. So a process is identified by
+//! its id together with its start time.
 
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::fs;
 use std::io;
 use std::path::Path;
+
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// An entry of the process table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -16,12 +18,14 @@ pub struct ProcessStat {
     pub parent: i32,
     /// Whether the process is a zombie: it has ended, but its status has not been collected.
     pub ended: bool,
-    /// Start time in ticks since boot. Together with the process id it identifies a process uniquely.
+    /// Start time in ticks since boot. Together with the process id it identifies a process
+    /// uniquely.
     started: u64,
 }
 
 impl ProcessStat {
-    /// Parses `pid (name) state parent …`. The name may contain any character, so it ends at the last parenthesis.
+    /// Parses `pid (name) state parent …`. The name may contain any character, so it ends at the
+    /// last parenthesis.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = String::from_utf8_lossy(text);
         let (front, rest) = text.rsplit_once(')')?;
@@ -33,12 +37,14 @@ impl ProcessStat {
             pid: pid.parse().ok()?,
             parent,
             ended: state == "Z" || state == "X",
-            // The start time is field 22 of the line. The code above has already consumed four fields.
+            // The start time is field 22 of the line. The code above has already consumed four
+            // fields.
             started: fields.nth(17).and_then(|field| field.parse().ok()).unwrap_or(0),
         })
     }
 
-    /// Returns the process's name. Keeps only letters, digits and a few other characters, because a process can set its own name.
+    /// Returns the process's name. Keeps only letters, digits and a few other characters, because a
+    /// process can set its own name.
     pub fn name(&self) -> String {
         let name = fs::read_to_string(format!("/proc/{}/comm", self.pid)).unwrap_or_default();
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || "-_.:/+".contains(*c);
@@ -46,8 +52,8 @@ impl ProcessStat {
         if name.is_empty() { "?".to_owned() } else { name }
     }
 
-    /// Sends a signal to the process that `self` describes. If that process has ended, this method does nothing and succeeds, even if
-    /// another process now has the same id.
+    /// Sends a signal to the process that `self` describes. If that process has ended, this method
+    /// does nothing and succeeds, even if another process now has the same id.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         let Some(pid) = Pid::from_raw(self.pid).filter(|pid| !pid.is_init()) else {
             return Ok(());
@@ -58,18 +64,22 @@ impl ProcessStat {
         };
         match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(process) => match read_process_stat(Path::new("/proc"), self.pid) {
-                Some(now) if now.started == self.started => ignore_missing(pidfd_send_signal(&process, signal)),
+                Some(now) if now.started == self.started => {
+                    ignore_missing(pidfd_send_signal(&process, signal))
+                }
                 _ => Ok(()),
             },
             Err(rustix::io::Errno::SRCH) => Ok(()),
-            // Fall back to `kill` if the kernel has no pidfds. The process id was read a moment ago, so it is unlikely to have been reused.
+            // Fall back to `kill` if the kernel has no pidfds. The process id was read a moment
+            // ago, so it is unlikely to have been reused.
             Err(_) => ignore_missing(rustix::process::kill_process(pid, signal)),
         }
     }
 }
 
-/// Returns the processes listed in the folder `proc`. The highest ids come first, because they usually belong to the newest processes,
-/// which are the most likely to change. Each process's status is read only when the iterator reaches it.
+/// Returns the processes listed in the folder `proc`. The highest ids come first, because they
+/// usually belong to the newest processes, which are the most likely to change. Each process's
+/// status is read only when the iterator reaches it.
 pub fn processes(proc: &Path) -> io::Result<impl Iterator<Item = ProcessStat> + '_> {
     let mut pids: Vec<i32> = Vec::new();
     for entry in fs::read_dir(proc)? {
@@ -91,10 +101,16 @@ mod tests {
 
     #[test]
     fn lines_are_parsed_with_any_process_name() {
-        let line = |name: &str| format!("12 ({name}) S 7 1 1 0 -1 4194304 1 0 0 0 0 0 0 0 20 0 1 0 4711 1 1");
+        let line = |name: &str| {
+            format!("12 ({name}) S 7 1 1 0 -1 4194304 1 0 0 0 0 0 0 0 20 0 1 0 4711 1 1")
+        };
         for name in ["sh", "a) b", "x) Z 1 (y", ""] {
             let stat = ProcessStat::parse(line(name).as_bytes()).unwrap();
-            assert_eq!((stat.pid, stat.parent, stat.ended, stat.started), (12, 7, false, 4711), "{name}");
+            assert_eq!(
+                (stat.pid, stat.parent, stat.ended, stat.started),
+                (12, 7, false, 4711),
+                "{name}"
+            );
         }
         assert!(ProcessStat::parse(b"13 (x) Z 7 0").is_some_and(|stat| stat.ended));
         for invalid in [&b"14"[..], b"", b"x (y) S 1", b"15 (a) S", b"16 (a) S x"] {

@@ -1,25 +1,33 @@
-//! The file to which a command writes its result. The supervisor masks the secrets in this file. Masking cannot be left to the worker,
-//! because a restarted worker that adopts the command no longer knows the secrets.
+//! The file to which a command writes its result. The supervisor masks the secrets in this file.
+//! Masking cannot be left to the worker, because a restarted worker that adopts the command no
+//! longer knows the secrets.
 
-use crate::{ProcessSpec, SecretRedactor};
-use rustix::fs::{Mode, OFlags};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use rustix::fs::{Mode, OFlags};
+
+use crate::{ProcessSpec, SecretRedactor};
+
 /// Environment variable that tells a command the path of its result file.
 pub const RESULT_VARIABLE: &str = "SCHED_RESULT";
-/// Maximum size of a result file in which secrets are masked. A larger file needs no masking, because it exceeds the size limit for results
-/// and the worker rejects it.
+/// Maximum size of a result file in which secrets are masked. A larger file needs no masking,
+/// because it exceeds the size limit for results and the worker rejects it.
 const MASKED_BYTES_MAX: usize = 64 * 1024;
 
 /// Opens a result file, and reads at most `bytes_max + 1` bytes.
 ///
 /// # Errors
-/// Fails if the file cannot be opened, or is not a regular file. The file type is checked because the run's command could have replaced the
-/// file with a link to another user's file, or with a pipe that would block.
-pub fn read_result(path: &Path, is_writable: bool, bytes_max: usize) -> io::Result<(File, Vec<u8>)> {
+/// Fails if the file cannot be opened, or is not a regular file. The file type is checked because
+/// the run's command could have replaced the file with a link to another user's file, or with a
+/// pipe that would block.
+pub fn read_result(
+    path: &Path,
+    is_writable: bool,
+    bytes_max: usize,
+) -> io::Result<(File, Vec<u8>)> {
     let access = if is_writable { OFlags::RDWR } else { OFlags::RDONLY };
     let flags = access | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);

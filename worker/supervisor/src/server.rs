@@ -5,14 +5,13 @@
 //!        -- requests, orders, lease ----------->
 //! ```
 //!
-//! Forking avoids executing a new program for each supervisor. Loading and linking even a small program takes six times as long as a fork.
+//! Forking avoids executing a new program for each supervisor. Loading and linking even a small
+//! program takes six times as long as a fork.
 //!
-//! The server knows nothing about runs. Each supervisor reads its [requests](crate::send_request) from its own socket, so that a fault
-//! concerns one run only. Once a supervisor is forked, it no longer needs the server. If the server dies, the worker starts a new server.
+//! The server knows nothing about runs. Each supervisor reads its [requests](crate::send_request)
+//! from its own socket, so that a fault concerns one run only. Once a supervisor is forked, it no
+//! longer needs the server. If the server dies, the worker starts a new server.
 
-use crate::request::{Files, receive, send, send_request};
-use crate::{PROGRAM, SUPERVISOR_ARG, container, fork, supervisor};
-use rustix::process::Pid;
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -21,7 +20,13 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitCode, Stdio};
 
-/// The worker's handle to a fork server. Dropping it kills the server, but existing supervisors keep running.
+use rustix::process::Pid;
+
+use crate::request::{Files, receive, send, send_request};
+use crate::{PROGRAM, SUPERVISOR_ARG, container, fork, supervisor};
+
+/// The worker's handle to a fork server. Dropping it kills the server, but existing supervisors
+/// keep running.
 #[derive(Debug)]
 pub struct ForkServer {
     requests: UnixStream,
@@ -39,14 +44,16 @@ impl ForkServer {
         Ok(Self { requests, process })
     }
 
-    /// Asks the server to fork a supervisor, and sends that supervisor its first request with [`send_request()`]. Returns the supervisor's
-    /// non-blocking socket, and how many bytes of `description` were sent. The caller must write the rest. `prepare` converts the socket to
-    /// the type that the caller needs, such as a tokio socket. It runs before the fork is requested, so that nothing can fail after the
-    /// supervisor has been created.
+    /// Asks the server to fork a supervisor, and sends that supervisor its first request with
+    /// [`send_request()`]. Returns the supervisor's non-blocking socket, and how many bytes of
+    /// `description` were sent. The caller must write the rest. `prepare` converts the socket to
+    /// the type that the caller needs, such as a tokio socket. It runs before the fork is
+    /// requested, so that nothing can fail after the supervisor has been created.
     ///
     /// # Errors
-    /// Fails with [`BrokenPipe`](io::ErrorKind::BrokenPipe) if the server has died, and with [`WouldBlock`](io::ErrorKind::WouldBlock) if
-    /// too many requests are queued. After any error, no process is started.
+    /// Fails with [`BrokenPipe`](io::ErrorKind::BrokenPipe) if the server has died, and with
+    /// [`WouldBlock`](io::ErrorKind::WouldBlock) if too many requests are queued. After any error,
+    /// no process is started.
     pub fn supervise<S>(
         &self,
         description: &[u8],
@@ -55,7 +62,8 @@ impl ForkServer {
     ) -> io::Result<(S, usize)> {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;
-        // Write the request before the supervisor is forked, so that the supervisor can read it without waiting.
+        // Write the request before the supervisor is forked, so that the supervisor can read it
+        // without waiting.
         let taken = send_request(&ours, description, files)?;
         let ours = prepare(ours)?;
         send(&self.requests, 0, &[theirs.as_fd()], &[])?;
@@ -70,7 +78,8 @@ impl ForkServer {
 
 impl Drop for ForkServer {
     fn drop(&mut self) {
-        // Kill the server only if it is still running. If other code has reaped it, its process id may now belong to another process.
+        // Kill the server only if it is still running. If other code has reaped it, its process id
+        // may now belong to another process.
         if let Ok(None) = self.process.try_wait() {
             let _ = self.process.kill();
             let _ = self.process.wait();
@@ -78,10 +87,12 @@ impl Drop for ForkServer {
     }
 }
 
-/// Returns the command that starts a fork server or the supervisor of a container, in the folder `dir`.
+/// Returns the command that starts a fork server or the supervisor of a container, in the folder
+/// `dir`.
 pub fn supervisor_program(program: &Path, dir: &Path) -> Command {
     let mut command = Command::new(program);
-    // Give the new process its own process group, so that it does not get the signals that a terminal sends to the worker.
+    // Give the new process its own process group, so that it does not get the signals that a
+    // terminal sends to the worker.
     command
         .arg0(PROGRAM)
         .arg(SUPERVISOR_ARG)
@@ -93,7 +104,8 @@ pub fn supervisor_program(program: &Path, dir: &Path) -> Command {
     command
 }
 
-/// Entry point for a process that was started with [`SUPERVISOR_ARG`]. It runs as a worker's fork server, or as a container's supervisor.
+/// Entry point for a process that was started with [`SUPERVISOR_ARG`]. It runs as a worker's fork
+/// server, or as a container's supervisor.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let served = fork::block_signals().and_then(|()| match args.into_iter().next() {
         Some(spec) => container::main(&spec),
@@ -102,8 +114,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-/// Forks a supervisor for each socket that the worker sends. Returns in the server once the worker has ended, and in a supervisor once it
-/// is no longer needed.
+/// Forks a supervisor for each socket that the worker sends. Returns in the server once the worker
+/// has ended, and in a supervisor once it is no longer needed.
 fn serve() -> io::Result<()> {
     fork::close_inherited_files();
     fork::reset_signal_actions();
@@ -112,14 +124,15 @@ fn serve() -> io::Result<()> {
     fork::redirect_stdin_to_null()?;
     let ends = fork::watch_children()?;
     while let Some((_, mut files)) = receive(&requests)? {
-        // Drop a message that does not carry exactly one socket. The worker then gets a connection reset, which tells it that nothing was
-        // started.
+        // Drop a message that does not carry exactly one socket. The worker then gets a connection
+        // reset, which tells it that nothing was started.
         let Some(worker) = files.pop().filter(|_| files.is_empty()).map(UnixStream::from) else {
             continue;
         };
         match fork::fork() {
             Ok(true) => {
-                // The worker notices the death of the server only if no supervisor holds this socket.
+                // The worker notices the death of the server only if no supervisor holds this
+                // socket.
                 drop(requests);
                 supervisor::main(&worker, &ends);
                 break;

@@ -1,17 +1,21 @@
-//! Describes a process and how to supervise it. The worker writes this description to the supervisor's socket.
+//! Describes a process and how to supervise it. The worker writes this description to the
+//! supervisor's socket.
 
-use crate::Lease;
-use crate::cgroup::RunCgroup;
-use crate::pam::Login;
-use rustix::io::Errno;
-use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Maximum size of an encoded process description. This is ample, because a task and its secrets are limited to about 1 MiB.
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use crate::Lease;
+use crate::cgroup::RunCgroup;
+use crate::pam::Login;
+
+/// Maximum size of an encoded process description. This is ample, because a task and its secrets
+/// are limited to about 1 MiB.
 const BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// User and group ids of a process.
@@ -25,7 +29,8 @@ pub struct Credentials {
     pub groups: Vec<u32>,
 }
 
-/// Resource limits of a process, enforced by the system. If a field is `None`, the process inherits the worker's limit.
+/// Resource limits of a process, enforced by the system. If a field is `None`, the process inherits
+/// the worker's limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Limits {
     /// Processor time in seconds, after which the process is ended.
@@ -43,15 +48,18 @@ pub struct ProcessSpec {
     pub argv: Vec<String>,
     /// The whole environment of the process.
     pub env: Vec<(OsString, OsString)>,
-    /// Candidates for the working directory. If the process can enter several of them, it starts in the one that is listed last.
+    /// Candidates for the working directory. If the process can enter several of them, it starts in
+    /// the one that is listed last.
     pub dirs: Vec<PathBuf>,
     /// User, if it differs from the supervisor's.
     pub user: Option<Credentials>,
     /// File mode creation mask, if it differs from the supervisor's.
     pub umask: Option<u32>,
-    /// A folder that the process enters before it switches user, because the new user may lack access to the parent folders.
+    /// A folder that the process enters before it switches user, because the new user may lack
+    /// access to the parent folders.
     pub entry: Option<PathBuf>,
-    /// The PAM session to open for the user. Variables in [`env`](Self::env) override the variables that the session sets.
+    /// The PAM session to open for the user. Variables in [`env`](Self::env) override the variables
+    /// that the session sets.
     pub login: Option<Login>,
     /// Resource limits.
     pub limits: Limits,
@@ -67,7 +75,8 @@ pub struct ProcessSpec {
     pub lease: Option<Lease>,
     /// Cgroup of the run.
     pub leaf: Option<RunCgroup>,
-    /// The worker's description of the attempt, which the supervisor writes to the attempt file unchanged.
+    /// The worker's description of the attempt, which the supervisor writes to the attempt file
+    /// unchanged.
     pub record: Vec<u8>,
     /// Secret values to mask before output is written to the attempt file.
     pub secrets: Vec<Vec<u8>>,
@@ -77,11 +86,16 @@ impl ProcessSpec {
     /// Encodes this `ProcessSpec` as a length prefix followed by JSON.
     ///
     /// # Errors
-    /// Fails if a string contains a zero byte, if a path is not UTF-8, or if the encoded result is too long.
+    /// Fails if a string contains a zero byte, if a path is not UTF-8, or if the encoded result is
+    /// too long.
     pub fn encode(&self) -> io::Result<Vec<u8>> {
-        let variables = self.env.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
+        let variables =
+            self.env.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
         if variables.chain(self.argv.iter().map(String::as_bytes)).any(|text| text.contains(&0)) {
-            return Err(io::Error::new(ErrorKind::InvalidInput, "an argument or a variable contains a zero byte"));
+            return Err(io::Error::new(
+                ErrorKind::InvalidInput,
+                "an argument or a variable contains a zero byte",
+            ));
         }
         let json = serde_json::to_vec(self)?;
         if json.len() > BYTES_MAX {

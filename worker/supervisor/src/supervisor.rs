@@ -1,26 +1,33 @@
-//! A supervisor is a process that handles one [run] at a time, and talks to the worker over one socket.
+//! A supervisor is a process that handles one [run] at a time, and talks to the worker over one
+//! socket.
 //!
-//! When the kernel reports that no process of a run is left, the supervisor says `idle` and waits for the next request. It exits instead if
-//! the start failed, the run had a PAM session, or the run left processes behind. It also exits if no request arrives in time, or if the
-//! worker closes the socket.
+//! When the kernel reports that no process of a run is left, the supervisor says `idle` and waits
+//! for the next request. It exits instead if the start failed, the run had a PAM session, or the
+//! run left processes behind. It also exits if no request arrives in time, or if the worker closes
+//! the socket.
 //!
-//! Like the worker, a supervisor can still have secrets from earlier runs in memory. Only root can read that memory, and the supervisor
-//! writes no core dump.
+//! Like the worker, a supervisor can still have secrets from earlier runs in memory. Only root can
+//! read that memory, and the supervisor writes no core dump.
 
-use crate::request::{Files, is_order, receive};
-use crate::run::{self, send};
-use crate::spec::ProcessSpec;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::{Errno, retry_on_intr};
-use rustix::process::{DumpableBehavior, getpid, set_child_subreaper, set_dumpable_behavior, setpgid};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
-/// How long an idle supervisor waits for another run before it exits. If runs are rarer than this, the cost of forking a new supervisor
-/// does not matter.
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, retry_on_intr};
+use rustix::process::{
+    DumpableBehavior, getpid, set_child_subreaper, set_dumpable_behavior, setpgid,
+};
+
+use crate::request::{Files, is_order, receive};
+use crate::run::{self, send};
+use crate::spec::ProcessSpec;
+
+/// How long an idle supervisor waits for another run before it exits. If runs are rarer than this,
+/// the cost of forking a new supervisor does not matter.
 const IDLE_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
-/// Entry point of a supervisor: handles start requests from `worker`. `ends` becomes readable when a child process has ended.
+/// Entry point of a supervisor: handles start requests from `worker`. `ends` becomes readable when
+/// a child process has ended.
 pub(crate) fn main(worker: &UnixStream, ends: &OwnedFd) {
     if let Err(e) = serve(worker, ends) {
         report_start_failure(worker, &e);
@@ -33,11 +40,13 @@ pub(crate) fn report_start_failure(worker: &UnixStream, error: &io::Error) {
     send(worker, &format!("failed {error}"));
 }
 
-/// Handles start requests one after the other. An error always means that the most recently requested process was not started.
+/// Handles start requests one after the other. An error always means that the most recently
+/// requested process was not started.
 fn serve(worker: &UnixStream, ends: &OwnedFd) -> io::Result<()> {
     set_child_subreaper(Some(getpid()))?;
-    // Give this supervisor its own process group. When the worker dies, the kernel sends SIGHUP to each orphaned group that contains a
-    // stopped process. In a shared group, that signal would reach the other supervisors too.
+    // Give this supervisor its own process group. When the worker dies, the kernel sends SIGHUP to
+    // each orphaned group that contains a stopped process. In a shared group, that signal would
+    // reach the other supervisors too.
     setpgid(None, None)?;
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     while let Some(files) = next_request(worker) {
@@ -48,9 +57,9 @@ fn serve(worker: &UnixStream, ends: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits for a start request, and returns its file descriptors. Returns `None` if the supervisor is no longer needed, or if the request is
-/// invalid. The supervisor then exits. A worker that has already sent a request sees a connection reset, which tells it that nothing was
-/// started.
+/// Waits for a start request, and returns its file descriptors. Returns `None` if the supervisor is
+/// no longer needed, or if the request is invalid. The supervisor then exits. A worker that has
+/// already sent a request sees a connection reset, which tells it that nothing was started.
 fn next_request(worker: &UnixStream) -> Option<Files<OwnedFd>> {
     loop {
         let mut socket = [PollFd::new(worker, PollFlags::IN)];

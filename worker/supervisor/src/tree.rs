@@ -1,13 +1,16 @@
 //! The process tree of a run: all descendants of its supervisor, and all processes in its cgroup.
 //!
-//! The tree is not stored. The process table is read again whenever a signal is sent, because processes can fork at any time.
+//! The tree is not stored. The process table is read again whenever a signal is sent, because
+//! processes can fork at any time.
 
-use crate::cgroup::RunCgroup;
-use crate::procs::{ProcessStat, processes};
-use rustix::process::{Pid, Signal, getpid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
+
+use rustix::process::{Pid, Signal, getpid};
+
+use crate::cgroup::RunCgroup;
+use crate::procs::{ProcessStat, processes};
 
 /// Maximum number of leftover processes whose names are reported.
 pub(crate) const NAMES_MAX: usize = 8;
@@ -28,7 +31,8 @@ pub(crate) struct ProcessTree {
 }
 
 impl ProcessTree {
-    /// Returns the tree of this process's descendants. This process must be a subreaper, so that it adopts orphaned descendants.
+    /// Returns the tree of this process's descendants. This process must be a subreaper, so that it
+    /// adopts orphaned descendants.
     pub(crate) fn new(leaf: Option<RunCgroup>) -> Self {
         Self { supervisor: getpid(), leaf }
     }
@@ -42,14 +46,15 @@ impl ProcessTree {
         self.signal(Signal::TERM).map(drop)
     }
 
-    /// Kills all current processes, and returns their ids. The caller must repeat this call until the supervisor has no children, because
-    /// processes may be forking.
+    /// Kills all current processes, and returns their ids. The caller must repeat this call until
+    /// the supervisor has no children, because processes may be forking.
     pub(crate) fn kill(&self) -> io::Result<BTreeSet<i32>> {
         let held = self.leaf.as_ref().map_or(Ok(()), RunCgroup::kill);
         held.and(self.signal(Signal::KILL))
     }
 
-    /// Returns the names of up to [`NAMES_MAX`] orphaned processes. A process becomes a child of the supervisor when its own parent ends.
+    /// Returns the names of up to [`NAMES_MAX`] orphaned processes. A process becomes a child of
+    /// the supervisor when its own parent ends.
     pub(crate) fn leftover_process_names(&self) -> Vec<String> {
         let root = self.supervisor.as_raw_pid();
         let all = processes(Path::new("/proc")).into_iter().flatten();
@@ -57,8 +62,9 @@ impl ProcessTree {
         children.take(NAMES_MAX).map(|stat| stat.name()).collect()
     }
 
-    /// Signals each descendant once. A direct child of the supervisor is signalled as soon as it is found in `/proc`, because the child may
-    /// belong to a chain of processes that fork and exit faster than `/proc` can be scanned.
+    /// Signals each descendant once. A direct child of the supervisor is signalled as soon as it is
+    /// found in `/proc`, because the child may belong to a chain of processes that fork and exit
+    /// faster than `/proc` can be scanned.
     fn signal(&self, signal: Signal) -> io::Result<BTreeSet<i32>> {
         let root = self.supervisor.as_raw_pid();
         let mut others: BTreeMap<i32, Vec<ProcessStat>> = BTreeMap::new();
@@ -74,8 +80,8 @@ impl ProcessTree {
         }
         let mut seen = BTreeSet::from([root]);
         while let Some(parent) = reached.pop() {
-            // Skip a process that was already visited. If process ids were reused while the table was read, the parent links could form a
-            // cycle.
+            // Skip a process that was already visited. If process ids were reused while the table
+            // was read, the parent links could form a cycle.
             if !seen.insert(parent) {
                 continue;
             }

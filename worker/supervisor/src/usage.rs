@@ -3,12 +3,13 @@
 //! The kernel's totals for all children cannot be used, because a supervisor serves several runs.
 #![allow(unsafe_code, reason = "rustix has no `wait4`")]
 
-use rustix::process::Pid;
 use std::io;
 use std::mem::MaybeUninit;
 
-/// Reaps a run's child processes, and tracks their CPU time and peak memory. A child's usage includes the descendants that this child has
-/// reaped.
+use rustix::process::Pid;
+
+/// Reaps a run's child processes, and tracks their CPU time and peak memory. A child's usage
+/// includes the descendants that this child has reaped.
 #[derive(Default)]
 pub(crate) struct Reaper {
     cpu_us: u64,
@@ -16,14 +17,16 @@ pub(crate) struct Reaper {
 }
 
 impl Reaper {
-    /// Reaps one child that has exited, and returns its id and wait status. Returns `None` if all children are still running.
+    /// Reaps one child that has exited, and returns its id and wait status. Returns `None` if all
+    /// children are still running.
     ///
     /// # Errors
-    /// Fails only if no child is left. A signal cannot interrupt the call, because it does not block.
+    /// Fails only if no child is left. A signal cannot interrupt the call, because it does not
+    /// block.
     pub(crate) fn reap_child(&mut self) -> io::Result<Option<(Pid, i32)>> {
         let (mut status, mut usage) = (0, MaybeUninit::<libc::rusage>::zeroed());
-        // SAFETY: both pointers are valid for the call. `rusage` consists of integers, so the zeroed value is valid even if the call does
-        // not fill it in.
+        // SAFETY: both pointers are valid for the call. `rusage` consists of integers, so the
+        // zeroed value is valid even if the call does not fill it in.
         let (pid, usage) = unsafe {
             let pid = libc::wait4(-1, &raw mut status, libc::WNOHANG, usage.as_mut_ptr());
             (pid, usage.assume_init())
@@ -32,14 +35,16 @@ impl Reaper {
             return Err(io::Error::last_os_error());
         }
         for time in [usage.ru_utime, usage.ru_stime] {
-            self.cpu_us +=
-                u64::try_from(time.tv_sec).unwrap_or(0) * 1_000_000 + u64::try_from(time.tv_usec).unwrap_or(0);
+            self.cpu_us += u64::try_from(time.tv_sec).unwrap_or(0) * 1_000_000
+                + u64::try_from(time.tv_usec).unwrap_or(0);
         }
-        self.memory_peak_kib = self.memory_peak_kib.max(u64::try_from(usage.ru_maxrss).unwrap_or(0));
+        self.memory_peak_kib =
+            self.memory_peak_kib.max(u64::try_from(usage.ru_maxrss).unwrap_or(0));
         Ok(Pid::from_raw(pid).map(|pid| (pid, status)))
     }
 
-    /// Returns the processor time of all reaped processes in milliseconds, and the peak memory of the largest one in bytes.
+    /// Returns the processor time of all reaped processes in milliseconds, and the peak memory of
+    /// the largest one in bytes.
     pub(crate) fn usage(&self) -> (u64, u64) {
         (self.cpu_us / 1000, self.memory_peak_kib * 1024)
     }

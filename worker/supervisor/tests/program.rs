@@ -1,14 +1,6 @@
 //! Tests of the supervisor program, started as the daemon starts it.
 #![allow(clippy::unwrap_used, reason = "a test that fails should say where")]
 
-use rustix::event::{PollFd, PollFlags, poll};
-use rustix::io::{FdFlags, fcntl_setfd};
-use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
-use sched_supervisor::Credentials;
-use sched_supervisor::{
-    ACCOUNT_REFUSED_ERRNO, ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Files, ForkServer, Lease, Login, ProcessEnd,
-    ProcessSpec, SESSION_FAILED_ERRNO, SUPERVISOR_ARG, StopReason, SupervisorCommand, send_request, time_since_boot,
-};
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -17,6 +9,16 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
+use sched_supervisor::Credentials;
+use sched_supervisor::{
+    ACCOUNT_REFUSED_ERRNO, ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Files, ForkServer, Lease,
+    Login, ProcessEnd, ProcessSpec, SESSION_FAILED_ERRNO, SUPERVISOR_ARG, StopReason,
+    SupervisorCommand, send_request, time_since_boot,
+};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_sched-supervise-8");
 
@@ -46,7 +48,11 @@ fn supervise(server: &ForkServer, description: &[u8]) -> UnixStream {
     supervise_with(server, description, (&nothing, nothing.as_fd()))
 }
 
-fn supervise_with(server: &ForkServer, description: &[u8], (attempt, output): (&File, BorrowedFd<'_>)) -> UnixStream {
+fn supervise_with(
+    server: &ForkServer,
+    description: &[u8],
+    (attempt, output): (&File, BorrowedFd<'_>),
+) -> UnixStream {
     let files = Files { attempt: attempt.as_fd(), output, input: None };
     let (mut socket, taken) = server.supervise(description, &files, Ok).unwrap();
     socket.set_nonblocking(false).unwrap();
@@ -90,7 +96,8 @@ fn script(text: &str, dir: &Path) -> ProcessSpec {
 fn supervisor_reports_start_and_end_and_idles_after_last_process() {
     let dir = tempfile::tempdir().unwrap();
     let marker = dir.path().join("late");
-    // The background process outlives its parent. The run ends with the last process, not the first.
+    // The background process outlives its parent. The run ends with the last process, not the
+    // first.
     let lines = run_and_read_messages(&script("(sleep 0.3; : > late) & exit 3", dir.path()));
     assert!(lines[0].starts_with("started "), "{lines:?}");
     assert_eq!(lines[1], format!("ended {}", 3 << 8), "{lines:?}");
@@ -108,7 +115,8 @@ fn usage_includes_orphaned_processes_and_excludes_earlier_runs() {
         (cpu_ms.parse().unwrap(), memory_bytes.parse().unwrap())
     };
     // The loop loses its parent, and ends after a second of processor time. `cat` waits for that.
-    let text = "dd if=/dev/zero of=/dev/null bs=64M count=1; ( (ulimit -t 1; while :; do :; done) & ) | cat";
+    let text = "dd if=/dev/zero of=/dev/null bs=64M count=1; ( (ulimit -t 1; while :; do :; \
+                done) & ) | cat";
     let (server, dir) = (server(), Path::new("/"));
     let supervisor = supervise(&server, &script(text, dir).encode().unwrap());
     supervisor.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
@@ -129,7 +137,11 @@ fn invalid_specs_are_refused_and_start_nothing() {
     for text in ["--\0", "what=1\0--\0/bin/true\0", ""] {
         let length = u32::try_from(text.len()).unwrap().to_le_bytes();
         let lines = read_messages(&supervise(&server(), &[&length[..], text.as_bytes()].concat()));
-        assert_eq!(lines, [format!("failed {}", rustix::io::Errno::INVAL.raw_os_error())], "{text:?}");
+        assert_eq!(
+            lines,
+            [format!("failed {}", rustix::io::Errno::INVAL.raw_os_error())],
+            "{text:?}"
+        );
     }
 }
 
@@ -227,7 +239,8 @@ fn dead_fork_server_starts_nothing_and_is_distinguished_from_dead_supervisor() {
 fn orders_are_obeyed_and_the_first_reason_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let server = server();
-    let spec = ProcessSpec { grace: Duration::from_secs(60), ..script("exec sleep 60", dir.path()) };
+    let spec =
+        ProcessSpec { grace: Duration::from_secs(60), ..script("exec sleep 60", dir.path()) };
     // In pieces, and several at once with invalid ones.
     let table = [
         (&["ord", "er 257\n"][..], "ended 15 1"),
@@ -251,14 +264,18 @@ struct Orphan {
 }
 
 impl Orphan {
-    /// Starts a script. Its worker reads no output, and dies when the script has created the file `ready`.
+    /// Starts a script. Its worker reads no output, and dies when the script has created the file
+    /// `ready`.
     fn new(text: &str, edit: impl FnOnce(&mut ProcessSpec)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("attempt");
         let locked = File::create_new(&path).unwrap();
         locked.lock().unwrap();
-        let mut spec =
-            ProcessSpec { record: b"record".to_vec(), grace: Duration::from_secs(1), ..script(text, dir.path()) };
+        let mut spec = ProcessSpec {
+            record: b"record".to_vec(),
+            grace: Duration::from_secs(1),
+            ..script(text, dir.path())
+        };
         edit(&mut spec);
         let (server, (_unread, output)) = (server(), std::io::pipe().unwrap());
         let socket = supervise_with(&server, &spec.encode().unwrap(), (&locked, output.as_fd()));
@@ -275,7 +292,8 @@ impl Orphan {
         std::fs::write(self.dir.path().join("go"), "").unwrap();
     }
 
-    /// Waits for the end of the supervisor. Returns the end of the process, the reason, and the output.
+    /// Waits for the end of the supervisor. Returns the end of the process, the reason, and the
+    /// output.
     fn result(&self) -> (Option<ProcessEnd>, Option<StopReason>, String) {
         wait_until("the end of the supervisor", || !self.file.is_supervised());
         let mut output = Vec::new();
@@ -300,8 +318,10 @@ const WAIT_FOR_RELEASE_SCRIPT: &str = ": > ready; until [ -e go ]; do sleep 0.05
 #[test]
 fn a_process_outlives_its_worker_and_leaves_output_and_status_without_secrets() {
     // More than two pipes hold, so that the dead worker must not hold it up.
-    let text =
-        format!("echo before; {WAIT_FOR_RELEASE_SCRIPT}; seq 100000; echo correct horse >&2; printf correct; exit 4");
+    let text = format!(
+        "echo before; {WAIT_FOR_RELEASE_SCRIPT}; seq 100000; echo correct horse >&2; printf \
+         correct; exit 4"
+    );
     let orphan = Orphan::new(&text, |spec| spec.secrets = vec![b"correct horse".to_vec()]);
     for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
         kill_process(orphan.supervisor, signal).unwrap();
@@ -320,21 +340,26 @@ fn orphaned_supervisor_follows_attempt_file_orders_and_deadlines() {
     let stubborn = "trap '' TERM; : > ready; exec sleep 100";
     let orphan = Orphan::new(stubborn, |_| {});
     orphan.file.set_order(SupervisorCommand::Terminate(StopReason::Leaving)).unwrap();
-    assert_eq!(orphan.result(), (Some(ProcessEnd::Exited(9)), Some(StopReason::Leaving), String::new()));
+    assert_eq!(
+        orphan.result(),
+        (Some(ProcessEnd::Exited(9)), Some(StopReason::Leaving), String::new())
+    );
 
     let orphan = Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |_| {});
     std::fs::remove_file(orphan.dir.path().join("attempt")).unwrap();
     assert_eq!(orphan.result().1, Some(StopReason::Cancelled));
 
-    let orphan = Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |spec| spec.time_limit = Some(Duration::from_secs(5)));
+    let orphan =
+        Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |spec| spec.time_limit = Some(Duration::from_secs(5)));
     assert_eq!(orphan.result().1, Some(StopReason::Limit));
 }
 
 #[test]
 fn orphaned_run_ends_at_lease_expiry_unless_next_worker_renews() {
     let (since, length) = (time_since_boot(), Duration::from_secs(10));
-    let [renewed, expired] =
-        [(); 2].map(|()| Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |spec| spec.lease = Some(Lease { since, length })));
+    let [renewed, expired] = [(); 2].map(|()| {
+        Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |spec| spec.lease = Some(Lease { since, length }))
+    });
     renewed.file.set_last_leader_contact(since + Duration::from_secs(3600)).unwrap();
     assert_eq!(expired.result().1, Some(StopReason::Contact));
     renewed.release_script();
@@ -395,7 +420,8 @@ fn await_end(process: &OwnedFd) {
 fn run(text: &str, edit: impl FnOnce(&mut ProcessSpec)) -> (Vec<String>, String) {
     let dir = tempfile::tempdir().unwrap();
     // Another user writes there too.
-    std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
+    std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777))
+        .unwrap();
     let mut spec = script(text, dir.path());
     edit(&mut spec);
     let lines = run_and_read_messages(&spec);
@@ -417,7 +443,8 @@ fn a_process_gets_all_groups_of_its_user_and_the_configured_umask() {
 #[test]
 fn working_directory_is_last_accessible_candidate() {
     let hidden = tempfile::tempdir().unwrap();
-    std::fs::set_permissions(hidden.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
+    std::fs::set_permissions(hidden.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700))
+        .unwrap();
     let home = hidden.path().join("home");
     std::fs::create_dir(&home).unwrap();
     let is_root = rustix::process::geteuid().is_root();
@@ -483,7 +510,8 @@ fn process_starts_in_work_folder_below_inaccessible_parent() {
     assert_eq!(std::fs::read_to_string(work.join("out")).unwrap(), "65534\n", "{lines:?}");
 }
 
-/// Runs a script as `nobody` under the system's PAM library, with this configuration. Returns the messages and the file `out`.
+/// Runs a script as `nobody` under the system's PAM library, with this configuration. Returns the
+/// messages and the file `out`.
 fn run_in_session(configuration: &str, text: &str) -> (Vec<String>, String) {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().display();
@@ -496,7 +524,10 @@ fn run_in_session(configuration: &str, text: &str) -> (Vec<String>, String) {
         std::fs::write(dir.path().join(name), content).unwrap();
     }
     let program = dir.path().join("program");
-    write_wrapper(&program, &format!("unshare --mount sh -c 'mount --bind {folder} /etc/pam.d && exec $0 $1'"));
+    write_wrapper(
+        &program,
+        &format!("unshare --mount sh -c 'mount --bind {folder} /etc/pam.d && exec $0 $1'"),
+    );
     let spec = ProcessSpec {
         user: Some(nobody()),
         umask: Some(0o22),
@@ -527,7 +558,8 @@ fn pam_session_gives_variables_and_limits_and_can_refuse_the_start() {
     for (account, session, errno) in
         [("deny", "permit", ACCOUNT_REFUSED_ERRNO), ("permit", "deny", SESSION_FAILED_ERRNO)]
     {
-        let configuration = format!("account required pam_{account}.so\nsession required pam_{session}.so");
+        let configuration =
+            format!("account required pam_{account}.so\nsession required pam_{session}.so");
         let expected = (vec![format!("failed {}", errno.raw_os_error())], String::new());
         assert_eq!(run_in_session(&configuration, "echo started > out"), expected);
     }
@@ -557,7 +589,8 @@ fn supervisor_after_one_run(server: &ForkServer, spec: &ProcessSpec) -> (UnixStr
 #[test]
 fn reused_supervisor_leaks_no_state_between_runs() {
     let dir = tempfile::tempdir().unwrap();
-    let state = "exec > state; echo $PPID; env; umask; ulimit -a; id; ls /proc/self/fd; grep -E '^(Sig[BI]|Cap|NoNew)' /proc/self/status";
+    let state = "exec > state; echo $PPID; env; umask; ulimit -a; id; ls /proc/self/fd; grep -E \
+                 '^(Sig[BI]|Cap|NoNew)' /proc/self/status";
     let state = script(state, dir.path());
     let read = || std::fs::read_to_string(dir.path().join("state")).unwrap();
     let (mut supervisor, _) = supervisor_after_one_run(&server(), &state);
@@ -578,7 +611,8 @@ fn reused_supervisor_leaks_no_state_between_runs() {
     assert_eq!(read(), first);
 }
 
-/// Writes a script. Another process does it, because a file that a child of this one has inherited for writing cannot be started.
+/// Writes a script. Another process does it, because a file that a child of this one has inherited
+/// for writing cannot be started.
 fn write_program(path: &Path, text: &str) {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", "echo \"$1\" > $0; chmod +x $0"]).arg(path).arg(text);
@@ -600,7 +634,10 @@ fn a_program_is_found_and_started_as_by_a_shell() {
         // Without `#!`, and with more arguments than the fixed part of the stack holds.
         let program = spec.dirs[0].join("program");
         write_program(&program, "echo $# $A > out; kill -PIPE $$; echo ignored >> out");
-        spec.argv = std::iter::once("program").chain(std::iter::repeat_n("x", 50_000)).map(str::to_owned).collect();
+        spec.argv = std::iter::once("program")
+            .chain(std::iter::repeat_n("x", 50_000))
+            .map(str::to_owned)
+            .collect();
         let path = ("PATH".into(), format!("/nowhere:{}", spec.dirs[0].display()).into());
         spec.env = vec![("A".into(), "first".into()), path, ("A".into(), "last".into())];
     });
@@ -644,7 +681,10 @@ fn supervisor_with_leftover_processes_is_not_reused() {
     let dir = tempfile::tempdir().unwrap();
     let keeping = |text| ProcessSpec { keep_processes: true, ..script(text, dir.path()) };
     let (supervisor, _) = supervisor_after_one_run(&server(), &keeping("true"));
-    assert_eq!(send_next_request(&supervisor, &keeping("sleep 60 & echo $! > out")).unwrap()[1..], ["ended 0"]);
+    assert_eq!(
+        send_next_request(&supervisor, &keeping("sleep 60 & echo $! > out")).unwrap()[1..],
+        ["ended 0"]
+    );
     let refused = send_next_request(&supervisor, &keeping("true"));
     let pid = std::fs::read_to_string(dir.path().join("out")).unwrap();
     kill_process(Pid::from_raw(pid.trim().parse().unwrap()).unwrap(), Signal::KILL).unwrap();

@@ -1,15 +1,20 @@
 //! `context`: manages the user's saved cluster logins, without contacting a cluster.
 
+use std::path::{Path, PathBuf};
+
+use sched_trust::{ClusterLogin, Fingerprint, SavedClusterLogins, paths};
+
 use crate::args::GlobalOptions;
 use crate::args::access::ContextVerb;
 use crate::error::CliError;
 use crate::output;
 use crate::verbs::env_var;
 use crate::view::access::{self as view, ContextView};
-use sched_trust::{ClusterLogin, Fingerprint, SavedClusterLogins, paths};
-use std::path::{Path, PathBuf};
 
-pub(in crate::verbs) fn run_context_command(global: &GlobalOptions, verb: &ContextVerb) -> Result<(), CliError> {
+pub(in crate::verbs) fn run_context_command(
+    global: &GlobalOptions,
+    verb: &ContextVerb,
+) -> Result<(), CliError> {
     let file = contexts_path()?;
     match verb {
         ContextVerb::List => {}
@@ -48,24 +53,34 @@ pub(super) fn print_contexts(global: &GlobalOptions, file: &Path) -> Result<(), 
 /// Returns the file with the user's contexts.
 pub(super) fn contexts_path() -> Result<PathBuf, CliError> {
     let file = paths::contexts_file_path(&env_var);
-    file.ok_or_else(|| CliError::usage("there is no home folder for the contexts; set HOME or XDG_CONFIG_HOME"))
+    file.ok_or_else(|| {
+        CliError::usage("there is no home folder for the contexts; set HOME or XDG_CONFIG_HOME")
+    })
 }
 
 fn find_context(file: &Path, name: &str) -> Result<ClusterLogin, CliError> {
     let mut contexts = read(file)?.contexts;
     contexts.remove(name).ok_or_else(|| {
         let known: Vec<String> = contexts.into_keys().collect();
-        CliError::Usage(format!("there is no context {name:?}; known contexts: {}", known.join(", ")))
+        CliError::Usage(format!(
+            "there is no context {name:?}; known contexts: {}",
+            known.join(", ")
+        ))
     })
 }
 
-/// Checks that a login can be stored under this name. This check runs before logging in, so that a one-time token is not used up for a
-/// login that cannot be stored.
-pub(super) fn check_can_store_login(file: &Path, name: &str, cluster: Fingerprint) -> Result<(), CliError> {
+/// Checks that a login can be stored under this name. This check runs before logging in, so that a
+/// one-time token is not used up for a login that cannot be stored.
+pub(super) fn check_can_store_login(
+    file: &Path,
+    name: &str,
+    cluster: Fingerprint,
+) -> Result<(), CliError> {
     update(file, |_| {})?;
     match read(file)?.contexts.get(name) {
         Some(known) if known.token.cluster != cluster => Err(CliError::Usage(format!(
-            "context {name:?} is another cluster; give this one another name with --context, or remove the old one: schedcli context remove {name}"
+            "context {name:?} is another cluster; give this one another name with --context, or \
+             remove the old one: schedcli context remove {name}"
         ))),
         _ => Ok(()),
     }
@@ -76,6 +91,9 @@ fn read(file: &Path) -> Result<SavedClusterLogins, CliError> {
 }
 
 /// Applies `change` to the logins that are saved in `file`.
-pub(super) fn update(file: &Path, change: impl FnOnce(&mut SavedClusterLogins)) -> Result<(), CliError> {
+pub(super) fn update(
+    file: &Path,
+    change: impl FnOnce(&mut SavedClusterLogins),
+) -> Result<(), CliError> {
     SavedClusterLogins::update(file, change).map_err(CliError::usage)
 }

@@ -1,5 +1,13 @@
 //! `login`: gets a personal token, and stores it with the addresses of the cluster.
 
+use std::path::Path;
+
+use sched_client::{Client, ClientError, v1};
+use sched_core::ids::DEFAULT_NAMESPACE;
+use sched_core::task::validate;
+use sched_proto::show::shell_quote;
+use sched_trust::{ClusterLogin, Credentials, CredentialsError, Token};
+
 use super::contexts;
 use super::tokens::PERSONAL_TOKEN_LIFETIME_MS;
 use crate::args::GlobalOptions;
@@ -7,12 +15,6 @@ use crate::args::access::Login;
 use crate::error::CliError;
 use crate::verbs::{client_options, env_var};
 use crate::{input, output};
-use sched_client::{Client, ClientError, v1};
-use sched_core::ids::DEFAULT_NAMESPACE;
-use sched_core::task::validate;
-use sched_proto::show::shell_quote;
-use sched_trust::{ClusterLogin, Credentials, CredentialsError, Token};
-use std::path::Path;
 
 /// Limit for reading a token; no valid token is this long.
 const TOKEN_BYTES_MAX: usize = 1024;
@@ -55,11 +57,13 @@ fn login_addresses(global: &GlobalOptions, args: &Login) -> Vec<String> {
     hosts
 }
 
-/// Returns the host part of `endpoint`. It becomes the name of the context, unless the user gives a name with `--context`.
+/// Returns the host part of `endpoint`. It becomes the name of the context, unless the user gives a
+/// name with `--context`.
 fn default_context_name(endpoint: &str) -> String {
     let host = endpoint.trim_start_matches("https://").trim_end_matches('/');
     let host = match host.rsplit_once(':') {
-        // Strip only a real port. If `]` follows the last colon, that colon is part of an IPv6 address.
+        // Strip only a real port. If `]` follows the last colon, that colon is part of an IPv6
+        // address.
         Some((host, port)) if !port.contains(']') => host,
         _ => host,
     };
@@ -99,10 +103,12 @@ fn admin_name(args: &Login) -> Result<String, CliError> {
     Ok(name)
 }
 
-/// Returns the first name that is not empty. Fails if there is no such name, which can happen in a container.
+/// Returns the first name that is not empty. Fails if there is no such name, which can happen in a
+/// container.
 fn first_nonempty_name(mut names: impl Iterator<Item = String>) -> Result<String, CliError> {
     names.find(|name| !name.is_empty()).ok_or_else(|| {
-        let problem = "--name: is needed, because neither USER nor LOGNAME is set; expected your name, for example ann";
+        let problem = "--name: is needed, because neither USER nor LOGNAME is set; expected your \
+                       name, for example ann";
         CliError::usage(problem)
     })
 }
@@ -128,15 +134,18 @@ async fn exchange_token(client: &Client, given: Token) -> Result<Token, ClientEr
     }
 }
 
-/// Returns a message with the user's name and role. If the user has no access to the namespace `default`, the message also explains how to
-/// select another namespace.
+/// Returns a message with the user's name and role. If the user has no access to the namespace
+/// `default`, the message also explains how to select another namespace.
 fn welcome_message(record: &v1::AccessToken) -> String {
     let who = format!("logged in as {}, with the role {}", record.name, record.role);
     let names = record.namespaces.as_ref().map(|list| &list.names[..]).unwrap_or_default();
     match names {
         [first, ..] if !names.iter().any(|name| name == DEFAULT_NAMESPACE) => {
             let first = shell_quote(first);
-            format!("{who}; your commands need --namespace {first}, or for all of them: export SCHED_NAMESPACE={first}")
+            format!(
+                "{who}; your commands need --namespace {first}, or for all of them: export \
+                 SCHED_NAMESPACE={first}"
+            )
         }
         _ => who,
     }
@@ -156,7 +165,10 @@ mod tests {
             ..v1::AccessToken::default()
         };
         for names in [&[][..], &["default", "shop"]] {
-            assert_eq!(welcome_message(&record(names)), "logged in as ann, with the role submitter");
+            assert_eq!(
+                welcome_message(&record(names)),
+                "logged in as ann, with the role submitter"
+            );
         }
         let limited = welcome_message(&record(&["my shop", "web"]));
         assert!(limited.ends_with("export SCHED_NAMESPACE='my shop'"), "{limited}");
@@ -166,7 +178,10 @@ mod tests {
     fn an_admin_without_a_user_name_is_asked_for_one() {
         let first = |names: &[&str]| first_nonempty_name(names.iter().map(ToString::to_string));
         assert_eq!(first(&["", "ann"]).ok().as_deref(), Some("ann"));
-        assert!(matches!(first(&[""]), Err(CliError::Usage(problem)) if problem.contains("--name: is needed")));
+        assert!(matches!(
+            first(&[""]),
+            Err(CliError::Usage(problem)) if problem.contains("--name: is needed")
+        ));
     }
 
     #[test]

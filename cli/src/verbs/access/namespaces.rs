@@ -1,16 +1,17 @@
 //! Verbs that manage the rules of namespaces.
 
+use sched_client::{ClientError, v1};
+use sched_core::access::NamespaceRules;
+use sched_core::access::egress::EgressRule;
+use sched_core::ids::DEFAULT_NAMESPACE;
+use sched_proto::convert::access::{explicit_allow_list, rules_from_wire, rules_to_wire};
+
 use crate::args::access::{NamespaceVerb, SetNamespace};
 use crate::error::CliError;
 use crate::flags::parse_integer;
 use crate::verbs::update::is_conflict;
 use crate::verbs::{CommandContext, validate_names};
 use crate::view::access as view;
-use sched_client::{ClientError, v1};
-use sched_core::access::NamespaceRules;
-use sched_core::access::egress::EgressRule;
-use sched_core::ids::DEFAULT_NAMESPACE;
-use sched_proto::convert::access::{explicit_allow_list, rules_from_wire, rules_to_wire};
 
 /// Maximum number of attempts when someone else changes the rules at the same time.
 const CONFLICT_RETRIES_MAX: usize = 5;
@@ -26,8 +27,9 @@ pub(in crate::verbs) async fn run_namespace_command(
             cluster.print(&namespaces[..], view::format_namespace_table)
         }
         NamespaceVerb::Delete { names } => {
-            let requests =
-                names.iter().map(|name| (name, v1::DeleteNamespaceRequest { request: None, name: name.clone() }));
+            let requests = names.iter().map(|name| {
+                (name, v1::DeleteNamespaceRequest { request: None, name: name.clone() })
+            });
             cluster.call_for_each(requests).await.1
         }
     }
@@ -43,7 +45,8 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
         let named = |name: &str| known.iter().find(|namespace| namespace.name == name);
         let own = named(&args.name);
         let generation = own.map_or(0, |own| own.generation);
-        // If the namespace has no rules yet, apply the flags to the rules that it inherits from `default`.
+        // If the namespace has no rules yet, apply the flags to the rules that it inherits from
+        // `default`.
         let rules_of = |namespace: &v1::Namespace| namespace.rules.clone().unwrap_or_default();
         let old = match (own, named(DEFAULT_NAMESPACE)) {
             (Some(own), _) => rules_of(own),
@@ -73,37 +76,49 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
     Ok(())
 }
 
-/// Prints a warning for each other namespace whose commands may run as the same user as this namespace's commands.
+/// Prints a warning for each other namespace whose commands may run as the same user as this
+/// namespace's commands.
 fn warn_of_shared_users(name: &str, rules: &v1::NamespaceRules, known: &[v1::Namespace]) {
     let users = |rules: &v1::NamespaceRules| Some(rules_from_wire(rules.clone()).ok()?.users);
     for other in known.iter().filter(|other| other.name != name) {
         let both = users(rules).zip(other.rules.as_ref().and_then(users));
         if let Some(shared) = both.and_then(|(own, others)| own.overlap(&others)) {
             crate::output::print_warning(&format!(
-                "namespace {:?} also allows the users {shared}; commands of one user can read each other's files and secrets",
+                "namespace {:?} also allows the users {shared}; commands of one user can read \
+                 each other's files and secrets",
                 other.name
             ));
         }
     }
 }
 
-/// Applies the given flags to the `old` rules, and returns the result. A rule keeps its old value if its flag was not given.
-fn apply_flags(args: &SetNamespace, old: v1::NamespaceRules) -> Result<v1::NamespaceRules, CliError> {
+/// Applies the given flags to the `old` rules, and returns the result. A rule keeps its old value
+/// if its flag was not given.
+fn apply_flags(
+    args: &SetNamespace,
+    old: v1::NamespaceRules,
+) -> Result<v1::NamespaceRules, CliError> {
     Ok(v1::NamespaceRules {
         actions: parse_allow_list("--actions", &args.actions)?.unwrap_or(old.actions),
         users: parse_allow_list("--users", &args.users)?.map_or(old.users, explicit_allow_list),
         http: match args.http.as_deref() {
             None => old.http,
             Some("default") => None,
-            Some(text) => Some(text.parse::<EgressRule>().map_err(CliError::usage_of("--http"))?.to_string()),
+            Some(text) => {
+                Some(text.parse::<EgressRule>().map_err(CliError::usage_of("--http"))?.to_string())
+            }
         },
-        mail_domains: parse_allow_list("--mail-domains", &args.mail_domains)?.unwrap_or(old.mail_domains),
+        mail_domains: parse_allow_list("--mail-domains", &args.mail_domains)?
+            .unwrap_or(old.mail_domains),
         tasks_max: parse_limit("--tasks-max", args.tasks_max.as_deref())?.unwrap_or(old.tasks_max),
-        running_max: parse_limit("--running-max", args.running_max.as_deref())?.unwrap_or(old.running_max),
+        running_max: parse_limit("--running-max", args.running_max.as_deref())?
+            .unwrap_or(old.running_max),
         backlog_bytes_max: match args.backlog_max.as_deref() {
             None => old.backlog_bytes_max,
             Some("default") => None,
-            Some(text) => Some(sched_document::parse_size(text).map_err(CliError::usage_of("--backlog-max"))?),
+            Some(text) => Some(
+                sched_document::parse_size(text).map_err(CliError::usage_of("--backlog-max"))?,
+            ),
         },
         notify: match &args.notify[..] {
             [] => old.notify,
@@ -121,7 +136,10 @@ fn parse_limit(flag: &str, given: Option<&str>) -> Result<Option<Option<u64>>, C
 }
 
 /// Reads a list of names, or one of the words `any` and `none`.
-fn parse_allow_list(flag: &str, given: &[String]) -> Result<Option<Option<v1::AllowList>>, CliError> {
+fn parse_allow_list(
+    flag: &str,
+    given: &[String],
+) -> Result<Option<Option<v1::AllowList>>, CliError> {
     validate_names(flag, given)?;
     let is_word = |name: &String| name == "any" || name == "none";
     Ok(match given {
@@ -129,7 +147,8 @@ fn parse_allow_list(flag: &str, given: &[String]) -> Result<Option<Option<v1::Al
         [word] if word == "any" => Some(None),
         [word] if word == "none" => Some(Some(v1::AllowList::default())),
         given if given.iter().any(is_word) => {
-            let problem = format!("{flag}: any and none stand alone, and not in a list with others");
+            let problem =
+                format!("{flag}: any and none stand alone, and not in a list with others");
             return Err(CliError::Usage(problem));
         }
         given => Some(Some(v1::AllowList { names: given.to_vec() })),
@@ -146,7 +165,9 @@ mod tests {
             let names: Vec<String> = names.iter().map(ToString::to_string).collect();
             parse_allow_list("--users", &names)
         };
-        let names = |names: &[&str]| v1::AllowList { names: names.iter().map(ToString::to_string).collect() };
+        let names = |names: &[&str]| v1::AllowList {
+            names: names.iter().map(ToString::to_string).collect(),
+        };
         assert!(matches!(list(&[]), Ok(None)));
         assert!(matches!(list(&["any"]), Ok(Some(None))));
         assert_eq!(list(&["none"]).ok(), Some(Some(Some(names(&[])))));

@@ -1,15 +1,19 @@
 //! Verbs that manage secrets.
 
+use sched_client::v1;
+use sched_core::limits::SECRET_BYTES_MAX;
+use sched_document::view::ChangedSecretView;
+
 use crate::args::access::{SecretVerb, SetSecret};
 use crate::error::CliError;
 use crate::verbs::{CommandContext, validate_names};
 use crate::view::access as view;
 use crate::{input, output};
-use sched_client::v1;
-use sched_core::limits::SECRET_BYTES_MAX;
-use sched_document::view::ChangedSecretView;
 
-pub(in crate::verbs) async fn run_secret_command(cluster: &CommandContext, verb: &SecretVerb) -> Result<(), CliError> {
+pub(in crate::verbs) async fn run_secret_command(
+    cluster: &CommandContext,
+    verb: &SecretVerb,
+) -> Result<(), CliError> {
     match verb {
         SecretVerb::Set(args) => set(cluster, args).await,
         SecretVerb::List => {
@@ -34,7 +38,9 @@ async fn set(cluster: &CommandContext, args: &SetSecret) -> Result<(), CliError>
     let question = format!("Value of {}: ", output::escape_controls(&args.name));
     let value = input::read_secret(&question, SECRET_BYTES_MAX)?;
     if value.is_empty() {
-        return Err(CliError::usage("the value is empty; to delete the secret: schedcli secret delete"));
+        return Err(CliError::usage(
+            "the value is empty; to delete the secret: schedcli secret delete",
+        ));
     }
     let (name, namespace) = (&args.name, cluster.global.namespace());
     let hosts = (!args.hosts.is_empty()).then(|| v1::AllowList { names: args.hosts.clone() });
@@ -46,6 +52,7 @@ async fn set(cluster: &CommandContext, args: &SetSecret) -> Result<(), CliError>
         hosts,
     };
     let version = cluster.client.call(request).await?.version;
-    let changed = ChangedSecretView { name: name.clone(), namespace: namespace.to_owned(), version };
+    let changed =
+        ChangedSecretView { name: name.clone(), namespace: namespace.to_owned(), version };
     cluster.print(&changed, |changed| format!("{} has version {}\n", changed.name, changed.version))
 }

@@ -1,5 +1,11 @@
-//! Verbs that manage identity providers. To change a provider, a verb reads it and writes it back. The write succeeds only if the
-//! provider's generation (its change counter) is still the same.
+//! Verbs that manage identity providers. To change a provider, a verb reads it and writes it back.
+//! The write succeeds only if the provider's generation (its change counter) is still the same.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use sched_client::v1;
+use sched_core::limits::TEXT_BYTES_MAX;
 
 use super::tokens::read_grant;
 use crate::args::sso::{AllowPeople, People, SetProvider, SsoVerb};
@@ -8,22 +14,26 @@ use crate::error::CliError;
 use crate::verbs::{CommandContext, validate_names};
 use crate::view::access::format_provider;
 use crate::{input, output};
-use sched_client::v1;
-use sched_core::limits::TEXT_BYTES_MAX;
-use std::collections::BTreeMap;
-use std::path::Path;
 
-pub(in crate::verbs) async fn run_sso_command(cluster: &CommandContext, verb: &SsoVerb) -> Result<(), CliError> {
+pub(in crate::verbs) async fn run_sso_command(
+    cluster: &CommandContext,
+    verb: &SsoVerb,
+) -> Result<(), CliError> {
     match verb {
         SsoVerb::Set(args) => set(cluster, args).await,
         SsoVerb::Allow(args) => allow(cluster, args).await,
         SsoVerb::Disallow(people) => disallow(cluster, people).await,
         SsoVerb::List => {
             let providers = cluster.client.call(v1::ListProvidersRequest {}).await?.providers;
-            cluster.print(&providers, |all| all.iter().map(format_provider).collect::<Vec<_>>().join("\n"))
+            cluster.print(&providers, |all| {
+                all.iter().map(format_provider).collect::<Vec<_>>().join("\n")
+            })
         }
         SsoVerb::Delete { name } => {
-            cluster.client.call(v1::DeleteProviderRequest { request: None, name: name.clone() }).await?;
+            cluster
+                .client
+                .call(v1::DeleteProviderRequest { request: None, name: name.clone() })
+                .await?;
             Ok(())
         }
     }
@@ -44,21 +54,31 @@ async fn set(cluster: &CommandContext, args: &SetProvider) -> Result<(), CliErro
     };
     store(cluster, provider, secret.unwrap_or_default()).await?;
     if cluster.is_human_readable() {
-        output::print_hint("register the redirect address at the provider; the nodes' --web-url changes it");
+        output::print_hint(
+            "register the redirect address at the provider; the nodes' --web-url changes it",
+        );
     }
     Ok(())
 }
 
 fn read_secret(file: &Path) -> Result<String, CliError> {
-    let invalid = |problem: String| CliError::Usage(format!("--client-secret-file: {}: {problem}", file.display()));
+    let invalid = |problem: String| {
+        CliError::Usage(format!("--client-secret-file: {}: {problem}", file.display()))
+    };
     let bytes = input::read_file(file, TEXT_BYTES_MAX).map_err(invalid)?;
     let text = String::from_utf8(input::strip_trailing_newline(bytes)).ok();
-    text.filter(|text| !text.is_empty()).ok_or_else(|| invalid("is empty, or not UTF-8 text".to_owned()))
+    text.filter(|text| !text.is_empty())
+        .ok_or_else(|| invalid("is empty, or not UTF-8 text".to_owned()))
 }
 
 async fn allow(cluster: &CommandContext, args: &AllowPeople) -> Result<(), CliError> {
     let [namespaces, tasks] = read_grant(cluster, &args.grant)?;
-    let rule = v1::SignOnRule { claims: claims(&args.people)?, role: value_name(args.grant.role), namespaces, tasks };
+    let rule = v1::SignOnRule {
+        claims: claims(&args.people)?,
+        role: value_name(args.grant.role),
+        namespaces,
+        tasks,
+    };
     let mut provider = require(cluster, &args.people.provider).await?;
     provider.rules.push(rule);
     store(cluster, provider, String::new()).await
@@ -68,7 +88,9 @@ async fn disallow(cluster: &CommandContext, people: &People) -> Result<(), CliEr
     let claims = claims(people)?;
     let mut provider = require(cluster, &people.provider).await?;
     if provider.rules.extract_if(.., |rule| rule.claims == claims).count() == 0 {
-        return Err(CliError::usage("no rule has exactly these claims; `schedcli sso list` shows the rules"));
+        return Err(CliError::usage(
+            "no rule has exactly these claims; `schedcli sso list` shows the rules",
+        ));
     }
     store(cluster, provider, String::new()).await
 }
@@ -87,11 +109,17 @@ async fn find(cluster: &CommandContext, name: &str) -> Result<Option<v1::Provide
 }
 
 async fn require(cluster: &CommandContext, name: &str) -> Result<v1::Provider, CliError> {
-    let missing = || CliError::Usage(format!("there is no provider {name:?}; add it with `schedcli sso set`"));
+    let missing = || {
+        CliError::Usage(format!("there is no provider {name:?}; add it with `schedcli sso set`"))
+    };
     find(cluster, name).await?.ok_or_else(missing)
 }
 
-async fn store(cluster: &CommandContext, provider: v1::Provider, client_secret: String) -> Result<(), CliError> {
+async fn store(
+    cluster: &CommandContext,
+    provider: v1::Provider,
+    client_secret: String,
+) -> Result<(), CliError> {
     let request = v1::SetProviderRequest {
         request: None,
         generation: Some(provider.generation),

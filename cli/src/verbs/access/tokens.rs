@@ -1,16 +1,18 @@
 //! Verbs that manage access tokens.
 
-use crate::args::access::{CreateToken, Grant, RevokeToken, RoleArg, TokenVerb};
-use crate::args::value_name;
-use crate::error::CliError;
-use crate::verbs::{CommandContext, parse_duration_flag, validate_names};
-use crate::{output, view};
+use std::num::NonZeroU32;
+
 use sched_client::v1;
 use sched_core::limits::DURATION_MS_MAX;
 use sched_document::view::NewToken;
 use sched_proto::show::shell_quote;
 use sched_trust::is_loopback;
-use std::num::NonZeroU32;
+
+use crate::args::access::{CreateToken, Grant, RevokeToken, RoleArg, TokenVerb};
+use crate::args::value_name;
+use crate::error::CliError;
+use crate::verbs::{CommandContext, parse_duration_flag, validate_names};
+use crate::{output, view};
 
 const DAY_MS: u64 = 86_400_000;
 /// Lifetime of a token for a person or a program.
@@ -18,7 +20,10 @@ pub(super) const PERSONAL_TOKEN_LIFETIME_MS: u64 = 90 * DAY_MS;
 /// Lifetime of a single-use token.
 const ONE_TIME_TOKEN_LIFETIME_MS: u64 = 3_600_000;
 
-pub(in crate::verbs) async fn run_token_command(cluster: &CommandContext, verb: &TokenVerb) -> Result<(), CliError> {
+pub(in crate::verbs) async fn run_token_command(
+    cluster: &CommandContext,
+    verb: &TokenVerb,
+) -> Result<(), CliError> {
     match verb {
         TokenVerb::Create(args) => create(cluster, args).await,
         TokenVerb::List => {
@@ -32,11 +37,13 @@ pub(in crate::verbs) async fn run_token_command(cluster: &CommandContext, verb: 
 async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliError> {
     let request = build_create_request(cluster, args)?;
     let client = &cluster.client;
-    // Make these calls first: if they failed after the token was created, the user would never see the token.
-    let (trust, nodes) = (client.call(v1::GetTrustRequest {}).await?, client.confirmed_status().await?.nodes);
+    // Make these calls first: if they failed after the token was created, the user would never see
+    // the token.
+    let (trust, nodes) =
+        (client.call(v1::GetTrustRequest {}).await?, client.confirmed_status().await?.nodes);
     let mut token = client.create_token(request).await?;
-    // Put the newest key's fingerprint into the token only if all nodes have that key. Until then, only the fingerprint that this client
-    // already uses works with every node.
+    // Put the newest key's fingerprint into the token only if all nodes have that key. Until then,
+    // only the fingerprint that this client already uses works with every node.
     if trust.waiting_for.is_empty()
         && let Some(newest) = trust.keys.last().and_then(|key| key.fingerprint.parse().ok())
     {
@@ -50,32 +57,46 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
         command: setup_command(cluster, args, &nodes, &text),
         token: text,
     };
-    cluster.print(&created, |created| format!("{}\n", created.command.as_ref().unwrap_or(&created.token)))?;
+    cluster.print(&created, |created| {
+        format!("{}\n", created.command.as_ref().unwrap_or(&created.token))
+    })?;
     if cluster.is_human_readable() {
         output::print_message(match (args.grant.role, args.program) {
-            (RoleArg::Worker, _) => "the token is not shown again; it works for all replicas of the worker",
+            (RoleArg::Worker, _) => {
+                "the token is not shown again; it works for all replicas of the worker"
+            }
             (RoleArg::App, _) | (_, true) => {
-                "the token is not shown again; the program finds it in SCHED_TOKEN, or in the file SCHED_TOKEN_FILE"
+                "the token is not shown again; the program finds it in SCHED_TOKEN, or in the \
+                 file SCHED_TOKEN_FILE"
             }
             (RoleArg::Node, _) => "the token in this command works once",
             _ => "the token works once: in this command, or on the login page of the dashboard",
         });
         if !nodes.is_empty() && nodes.iter().all(|node| is_loopback(&node.client_address)) {
             output::print_hint(
-                "only this machine reaches the nodes; for others, start them with --listen 0.0.0.0:7400 --advertise HOST:7400",
+                "only this machine reaches the nodes; for others, start them with --listen \
+                 0.0.0.0:7400 --advertise HOST:7400",
             );
         }
         if args.grant.role == RoleArg::Worker && !args.queues.is_empty() {
-            output::print_hint("./your-worker is your own program: see docs/reference/remote-workers.md");
+            output::print_hint(
+                "./your-worker is your own program: see docs/reference/remote-workers.md",
+            );
         }
     }
     Ok(())
 }
 
-/// Builds the request from the flags. It validates all flags, so that mistakes are reported before anything is sent.
-fn build_create_request(cluster: &CommandContext, args: &CreateToken) -> Result<v1::CreateTokenRequest, CliError> {
+/// Builds the request from the flags. It validates all flags, so that mistakes are reported before
+/// anything is sent.
+fn build_create_request(
+    cluster: &CommandContext,
+    args: &CreateToken,
+) -> Result<v1::CreateTokenRequest, CliError> {
     validate_names("name", [&args.name])?;
-    for (flag, list) in [("--queues", &args.queues), ("--labels", &args.labels), ("--workers", &args.workers)] {
+    for (flag, list) in
+        [("--queues", &args.queues), ("--labels", &args.labels), ("--workers", &args.workers)]
+    {
         validate_names(flag, list)?;
     }
     let default = match args.grant.role {
@@ -108,7 +129,10 @@ fn build_create_request(cluster: &CommandContext, args: &CreateToken) -> Result<
 }
 
 /// Returns the namespaces and the tasks to which a role is limited.
-pub(super) fn read_grant(cluster: &CommandContext, grant: &Grant) -> Result<[Option<v1::AllowList>; 2], CliError> {
+pub(super) fn read_grant(
+    cluster: &CommandContext,
+    grant: &Grant,
+) -> Result<[Option<v1::AllowList>; 2], CliError> {
     let namespaces = cluster.global.namespace.iter().flat_map(|list| list.split(','));
     let namespaces: Vec<String> = namespaces.map(str::to_owned).collect();
     validate_names("--namespace", &namespaces)?;
@@ -135,7 +159,12 @@ fn to_allow_list(names: &[String]) -> Option<v1::AllowList> {
 }
 
 /// Returns the shell command that the recipient of a new token must run to start using it.
-fn setup_command(cluster: &CommandContext, args: &CreateToken, nodes: &[v1::Node], token: &str) -> Option<String> {
+fn setup_command(
+    cluster: &CommandContext,
+    args: &CreateToken,
+    nodes: &[v1::Node],
+    token: &str,
+) -> Option<String> {
     let list = |address: fn(&v1::Node) -> &String| {
         let addresses = nodes.iter().map(address).filter(|address| !address.is_empty());
         addresses.cloned().collect::<Vec<_>>().join(",")
@@ -146,7 +175,8 @@ fn setup_command(cluster: &CommandContext, args: &CreateToken, nodes: &[v1::Node
     }
     let name = shell_quote(&args.name);
     let file = shell_quote(&format!("{}.token", args.name.replace('/', "-")));
-    // The commands pass the token in a variable or through the shell's built-in `echo`, so that no process list shows it.
+    // The commands pass the token in a variable or through the shell's built-in `echo`, so that no
+    // process list shows it.
     let stored = format!("(umask 077 && echo {token} > {file})");
     match args.grant.role {
         RoleArg::Node => {
@@ -154,15 +184,22 @@ fn setup_command(cluster: &CommandContext, args: &CreateToken, nodes: &[v1::Node
             Some(format!("SCHED_TOKEN={token} schednode run --data-dir {name} --join {peers}"))
         }
         RoleArg::App => None,
-        RoleArg::Worker if !args.queues.is_empty() => {
-            Some(format!("{stored} && SCHED_TOKEN_FILE={file} SCHED_ENDPOINT={clients} ./your-worker"))
-        }
+        RoleArg::Worker if !args.queues.is_empty() => Some(format!(
+            "{stored} && SCHED_TOKEN_FILE={file} SCHED_ENDPOINT={clients} ./your-worker"
+        )),
         RoleArg::Worker => {
-            let own_name = args.workers.first().map(|prefix| format!(" --name {}$(hostname)", shell_quote(prefix)));
-            let labels: Vec<String> = args.labels.iter().filter(|label| label.contains('=')).cloned().collect();
-            let labels = (!labels.is_empty()).then(|| format!(" --labels {}", shell_quote(&labels.join(","))));
+            let own_name = args
+                .workers
+                .first()
+                .map(|prefix| format!(" --name {}$(hostname)", shell_quote(prefix)));
+            let labels: Vec<String> =
+                args.labels.iter().filter(|label| label.contains('=')).cloned().collect();
+            let labels = (!labels.is_empty())
+                .then(|| format!(" --labels {}", shell_quote(&labels.join(","))));
             let more = own_name.unwrap_or_default() + &labels.unwrap_or_default();
-            Some(format!("echo {token} | sudo schedworker setup --read-token --join {clients}{more}"))
+            Some(format!(
+                "echo {token} | sudo schedworker setup --read-token --join {clients}{more}"
+            ))
         }
         _ if args.program => None,
         _ => Some(format!("echo {token} | schedcli login {clients}")),
@@ -174,20 +211,26 @@ async fn revoke(cluster: &CommandContext, args: &RevokeToken) -> Result<(), CliE
     if let Some(name) = &args.name {
         validate_names("--name", [name])?;
         let tokens = cluster.client.list_all(v1::ListTokensRequest::default()).await?;
-        // Also revoke all other tokens of the same person. A person's tokens can have different names if the person's mail address has
-        // changed.
+        // Also revoke all other tokens of the same person. A person's tokens can have different
+        // names if the person's mail address has changed.
         // An address matches in any case, but subjects that differ in case are different people.
-        let named = tokens
-            .iter()
-            .filter(|token| token.name == *name || name.contains('@') && token.name.eq_ignore_ascii_case(name));
+        let named = tokens.iter().filter(|token| {
+            token.name == *name || name.contains('@') && token.name.eq_ignore_ascii_case(name)
+        });
         let people: Vec<&String> = named.flat_map(|token| &token.person).chain([name]).collect();
         let is_meant = |token: &&v1::AccessToken| {
-            token.name == *name || token.person.as_ref().is_some_and(|person| people.contains(&person))
+            token.name == *name
+                || token.person.as_ref().is_some_and(|person| people.contains(&person))
         };
         ids.extend(tokens.iter().filter(is_meant).map(|token| token.id));
         if ids.is_empty() {
-            return Err(CliError::Usage(format!("--name: no token has the name {name:?}; see `schedcli token list`")));
+            return Err(CliError::Usage(format!(
+                "--name: no token has the name {name:?}; see `schedcli token list`"
+            )));
         }
     }
-    cluster.call_for_each(ids.into_iter().map(|id| (id, v1::RevokeTokenRequest { request: None, id }))).await.1
+    cluster
+        .call_for_each(ids.into_iter().map(|id| (id, v1::RevokeTokenRequest { request: None, id })))
+        .await
+        .1
 }

@@ -1,25 +1,29 @@
 //! The calls about calendars.
 
-use super::Client;
-use crate::error::ClientError;
+use std::time::Duration;
+
 use sched_core::calendar::CalendarSpec;
 use sched_core::call::Call;
 use sched_core::task::validate;
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
-use std::time::Duration;
 
-/// Timeout for a call that makes the leader fetch a calendar from its source. It is longer than the leader's own timeout for fetching.
+use super::Client;
+use crate::error::ClientError;
+
+/// Timeout for a call that makes the leader fetch a calendar from its source. It is longer than the
+/// leader's own timeout for fetching.
 const CALENDAR_FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {
-    /// Creates or replaces a calendar. If `generation` is given, it must match the calendar's current generation; 0 means that the calendar
-    /// must not exist yet. If the calendar has a source, the leader fetches the source first.
+    /// Creates or replaces a calendar. If `generation` is given, it must match the calendar's
+    /// current generation; 0 means that the calendar must not exist yet. If the calendar has a
+    /// source, the leader fetches the source first.
     ///
     /// # Errors
     ///
-    /// Fails if the calendar is invalid, its source cannot be read, the generation does not match, there are too many calendars, or no node
-    /// responds.
+    /// Fails if the calendar is invalid, its source cannot be read, the generation does not match,
+    /// there are too many calendars, or no node responds.
     pub async fn set_calendar(
         &self,
         namespace: &str,
@@ -45,7 +49,11 @@ impl Client {
     }
 
     /// Reads one calendar.
-    pub async fn calendar(&self, namespace: &str, name: &str) -> Result<v1::GetCalendarReply, ClientError> {
+    pub async fn calendar(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<v1::GetCalendarReply, ClientError> {
         let (namespace, name) = (namespace.to_owned(), name.to_owned());
         self.call(v1::GetCalendarRequest { namespace, name }).await
     }

@@ -1,9 +1,5 @@
 //! Backups.
 
-use super::Client;
-use crate::call::describe_status;
-use crate::endpoint::Connection;
-use crate::error::{ClientError, NodeError};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use sched_core::call::Call;
 use sched_proto::convert::failure_from_status;
@@ -11,9 +7,14 @@ use sched_proto::v1;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::Client;
+use crate::call::describe_status;
+use crate::endpoint::Connection;
+use crate::error::{ClientError, NodeError};
+
 impl Client {
-    /// Makes a backup, and streams the backup file in chunks. The last chunk states the length of the file. If that chunk does not arrive,
-    /// the file is incomplete.
+    /// Makes a backup, and streams the backup file in chunks. The last chunk states the length of
+    /// the file. If that chunk does not arrive, the file is incomplete.
     ///
     /// # Errors
     ///
@@ -34,8 +35,14 @@ impl Client {
             return ClientError::Refused(failure);
         }
         let asked = self.caller.targets.in_preferred_order();
-        let said =
-            asked.first().map(|target| NodeError { endpoint: target.address.clone(), what: describe_status(status) });
-        ClientError::Unreachable { waited: began.elapsed(), said: said.into_iter().collect(), outcome_unknown: false }
+        let said = asked.first().map(|target| NodeError {
+            endpoint: target.address.clone(),
+            what: describe_status(status),
+        });
+        ClientError::Unreachable {
+            waited: began.elapsed(),
+            said: said.into_iter().collect(),
+            outcome_unknown: false,
+        }
     }
 }

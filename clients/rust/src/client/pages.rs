@@ -1,25 +1,28 @@
 //! Forwards browser requests to a node, on behalf of a proxy that runs on this machine.
 
-use super::Client;
-use crate::error::{ClientError, NodeError};
+use std::error::Error as _;
+use std::time::Duration;
+
 use bytes::Bytes;
 use http::{Method, Request, Response, Uri, Version};
 use http_body_util::Full;
-use std::error::Error as _;
-use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
-/// Timeout for dashboard actions. It leaves enough time to act on a thousand runs, even if a leader election interrupts the action.
+use super::Client;
+use crate::error::{ClientError, NodeError};
+
+/// Timeout for dashboard actions. It leaves enough time to act on a thousand runs, even if a leader
+/// election interrupts the action.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Client {
-    /// Sends an HTTP request to a node, with the caller's token, and returns the response unchanged. Only the path and query of the
-    /// request's URL are used.
+    /// Sends an HTTP request to a node, with the caller's token, and returns the response
+    /// unchanged. Only the path and query of the request's URL are used.
     ///
-    /// If a node does not respond, the request goes to the next node, so the cluster may receive it twice. The request must therefore be
-    /// idempotent, as the dashboard's forms are.
+    /// If a node does not respond, the request goes to the next node, so the cluster may receive it
+    /// twice. The request must therefore be idempotent, as the dashboard's forms are.
     ///
     /// # Errors
     ///
@@ -38,8 +41,11 @@ impl Client {
                 let sent = service.oneshot(to_node_request(request));
                 let what = match timeout(attempt_timeout, sent).await {
                     Ok(Ok(response)) => return Ok(response.map(Body::new)),
-                    // Prefer the error's source, because the error itself only says that the connection failed.
-                    Ok(Err(error)) => error.source().map_or_else(|| error.to_string(), ToString::to_string),
+                    // Prefer the error's source, because the error itself only says that the
+                    // connection failed.
+                    Ok(Err(error)) => {
+                        error.source().map_or_else(|| error.to_string(), ToString::to_string)
+                    }
                     Err(_) => "no answer".to_owned(),
                 };
                 target.mark_unreachable();

@@ -1,21 +1,24 @@
 //! Runs one attempt: calls the handler, enforces its limits, and returns its result.
 
-use super::job::{AttemptOutput, HandlerResult, Job};
-use super::stop::{StopCause, StopRequester, StopUrgency};
-use crate::clock;
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
 use futures::future::BoxFuture;
 use sched_core::limits::{OUTPUT_TAIL_BYTES_MAX, RESULT_BYTES_MAX};
 use sched_core::run::queue::storable_result;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::{AttemptToken, RunId};
-use std::any::Any;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 
-/// Time to wait for a handler to end after it was aborted. A handler that still blocks its thread after this time is abandoned.
+use super::job::{AttemptOutput, HandlerResult, Job};
+use super::stop::{StopCause, StopRequester, StopUrgency};
+use crate::clock;
+
+/// Time to wait for a handler to end after it was aborted. A handler that still blocks its thread
+/// after this time is abandoned.
 const HANDLER_ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The function that executes a run.
@@ -33,11 +36,17 @@ pub(super) struct HandlerTimeLimits {
 }
 
 /// Runs an attempt to its end. Dropping this future also drops the handler.
-pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limits: HandlerTimeLimits) -> RunResult {
+pub(super) async fn run(
+    handler: Handler,
+    job: Job,
+    stopper: StopRequester,
+    limits: HandlerTimeLimits,
+) -> RunResult {
     let started_at = clock::wall_time();
     let output = job.output.clone();
     let (run, token) = (job.run_id(), job.token());
-    // Spawn the handler as a separate task, so that its time limit is noticed even if it blocks its thread.
+    // Spawn the handler as a separate task, so that its time limit is noticed even if it blocks its
+    // thread.
     let mut work = JoinSet::new();
     work.spawn(async move { handler(job).await });
     let mut ended = tokio::select! {
@@ -53,7 +62,11 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limi
             // The handler may have finished just before the abort.
             Ok(late) => ended = late,
             Err(_) => {
-                tracing::warn!(%run, attempt = %token, "a handler blocks its thread: its attempt is over, it is not");
+                tracing::warn!(
+                    %run,
+                    attempt = %token,
+                    "a handler blocks its thread: its attempt is over, it is not"
+                );
                 left_behind = true;
                 work.detach_all();
             }
@@ -66,7 +79,8 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limi
     RunResult { output_tail, result, ..RunResult::new(verdict, started_at, clock::wall_time()) }
 }
 
-/// Converts the outcome of a handler's tokio task to a handler result. Returns `None` if the task was aborted.
+/// Converts the outcome of a handler's tokio task to a handler result. Returns `None` if the task
+/// was aborted.
 fn join_result_to_handler_result(
     ended: Result<HandlerResult, JoinError>,
     run: RunId,
@@ -83,9 +97,13 @@ fn join_result_to_handler_result(
     }
 }
 
-/// Waits until the handler must be aborted. It first waits for a stop request, which comes from a user or from an exceeded limit, and then
-/// for the end of the grace period.
-async fn wait_until_overdue(stopper: &StopRequester, output: &watch::Sender<AttemptOutput>, limits: HandlerTimeLimits) {
+/// Waits until the handler must be aborted. It first waits for a stop request, which comes from a
+/// user or from an exceeded limit, and then for the end of the grace period.
+async fn wait_until_overdue(
+    stopper: &StopRequester,
+    output: &watch::Sender<AttemptOutput>,
+    limits: HandlerTimeLimits,
+) {
     let mut signal = stopper.signal();
     tokio::select! {
         () = signal.requested() => {}
@@ -96,7 +114,10 @@ async fn wait_until_overdue(stopper: &StopRequester, output: &watch::Sender<Atte
 }
 
 /// Waits until the time limit or the progress timeout is reached.
-async fn wait_for_limit(output: &watch::Sender<AttemptOutput>, limits: HandlerTimeLimits) -> StopCause {
+async fn wait_for_limit(
+    output: &watch::Sender<AttemptOutput>,
+    limits: HandlerTimeLimits,
+) -> StopCause {
     let over = async {
         let limit = limits.time?;
         sleep(limit).await;
@@ -119,16 +140,24 @@ async fn wait_for_limit(output: &watch::Sender<AttemptOutput>, limits: HandlerTi
     }
 }
 
-/// Returns the attempt's verdict and result bytes. The verdict comes from the handler's return value. If the handler did not return, the
-/// verdict depends on why the attempt was stopped (`cause`).
-fn decide_verdict(returned: Option<HandlerResult>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
+/// Returns the attempt's verdict and result bytes. The verdict comes from the handler's return
+/// value. If the handler did not return, the verdict depends on why the attempt was stopped
+/// (`cause`).
+fn decide_verdict(
+    returned: Option<HandlerResult>,
+    cause: Option<StopCause>,
+    left_behind: bool,
+) -> (Verdict, Vec<u8>) {
     let verdict = match returned {
-        Some(HandlerResult::Done(result)) => return (Verdict::Success, storable_result(result, RESULT_BYTES_MAX)),
+        Some(HandlerResult::Done(result)) => {
+            return (Verdict::Success, storable_result(result, RESULT_BYTES_MAX));
+        }
         Some(HandlerResult::Failed(reason)) => Verdict::Failure { reason },
         Some(HandlerResult::GiveUp(reason)) => Verdict::GiveUp { reason },
-        Some(HandlerResult::Snooze { delay, reason }) => {
-            Verdict::Snooze { delay_ms: u64::try_from(delay.as_millis()).unwrap_or(u64::MAX), reason }
-        }
+        Some(HandlerResult::Snooze { delay, reason }) => Verdict::Snooze {
+            delay_ms: u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
+            reason,
+        },
         None => {
             let mut verdict = cause.unwrap_or(StopCause::Cancelled).verdict();
             if let Verdict::Failure { reason } | Verdict::Abandoned { reason, .. } = &mut verdict
@@ -144,7 +173,8 @@ fn decide_verdict(returned: Option<HandlerResult>, cause: Option<StopCause>, lef
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("without a message")
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str))
+        .unwrap_or("without a message")
 }
 
 #[cfg(test)]
@@ -169,7 +199,8 @@ mod tests {
             let shown = format!("{returned:?} {cause:?}");
             assert_eq!(decide_verdict(returned, cause, false).0, verdict, "{shown}");
         }
-        let (verdict, result) = decide_verdict(Some(HandlerResult::Done(vec![0; 16_385])), None, false);
+        let (verdict, result) =
+            decide_verdict(Some(HandlerResult::Done(vec![0; 16_385])), None, false);
         assert_eq!(verdict, Verdict::Success);
         assert!(result.starts_with(br#"{"$unstored":"result: has 16385 bytes"#));
     }

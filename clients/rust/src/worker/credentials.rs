@@ -1,8 +1,9 @@
 //! Credentials of workers.
 
-use sched_trust::{Credentials, NodeCertificate, Token, TrustError};
 use std::fmt;
 use std::sync::Arc;
+
+use sched_trust::{Credentials, NodeCertificate, Token, TrustError};
 
 /// Returns the admin token and the certificate of a node.
 type NodeCredentialsProvider = Arc<dyn Fn() -> (Token, Arc<NodeCertificate>) + Send + Sync>;

@@ -1,22 +1,25 @@
-//! The event loop that every worker runs. It connects the engine (the protocol's state machine) to the leader, to the clock, and to a host
-//! that executes the engine's commands.
+//! The event loop that every worker runs. It connects the engine (the protocol's state machine) to
+//! the leader, to the clock, and to a host that executes the engine's commands.
 
-use super::link::{Connection, Dialer, OpenLeaderStream};
-use crate::clock::WorkerClock;
+use std::collections::VecDeque;
+use std::future::Future;
+use std::time::Duration;
+
 use futures::future::{BoxFuture, FutureExt as _, pending};
 use futures::stream::StreamExt as _;
 use sched_engine::{Engine, EngineCommand, Event};
 use sched_proto::worker as pb;
-use std::collections::VecDeque;
-use std::future::Future;
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::link::{Connection, Dialer, OpenLeaderStream};
+use crate::clock::WorkerClock;
+
 /// Maximum number of host events to handle before the next message is sent.
 const BATCHED_EVENTS_MAX: usize = 1024;
-/// Longest sleep between two ticks. Timers stop while the machine is suspended, so a long sleep could miss a deadline of the engine.
+/// Longest sleep between two ticks. Timers stop while the machine is suspended, so a long sleep
+/// could miss a deadline of the engine.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
 /// How long the worker waits, after its last message, for the leader to close the stream.
 const STREAM_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,8 +30,8 @@ const OUTPUT_BYTES_PER_MESSAGE: usize = 1024 * 1024;
 
 /// The local side of a worker. It stores the journal and executes runs on behalf of the engine.
 pub trait WorkerHost: Send {
-    /// Executes a command from the engine. Commands that dial, open or close the leader's stream do not arrive here, because the driver
-    /// handles them.
+    /// Executes a command from the engine. Commands that dial, open or close the leader's stream do
+    /// not arrive here, because the driver handles them.
     fn execute_command(&mut self, order: EngineCommand);
 
     /// Waits for the next event. Must be cancel-safe.
@@ -47,7 +50,8 @@ pub trait WorkerHost: Send {
         String::new()
     }
 
-    /// Returns the status that goes with each heartbeat. The leader sends local tasks only to a worker that has one.
+    /// Returns the status that goes with each heartbeat. The leader sends local tasks only to a
+    /// worker that has one.
     fn machine_status(&self) -> Option<pb::MachineStatus> {
         None
     }
@@ -56,8 +60,14 @@ pub trait WorkerHost: Send {
     fn observe_engine(&mut self, _engine: &Engine) {}
 }
 
-/// Runs a worker until it has shut down. Dropping the future stops the worker abruptly, as a crash would.
-pub async fn run_worker_loop(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dialer, host: &mut impl WorkerHost) {
+/// Runs a worker until it has shut down. Dropping the future stops the worker abruptly, as a crash
+/// would.
+pub async fn run_worker_loop(
+    mut engine: Engine,
+    clock: &WorkerClock,
+    dial: &dyn Dialer,
+    host: &mut impl WorkerHost,
+) {
     let mut stream = Stream::Idle;
     let mut output = PendingOutput::default();
     let mut event = Event::Tick;
@@ -101,7 +111,8 @@ pub async fn run_worker_loop(mut engine: Engine, clock: &WorkerClock, dial: &dyn
         };
     }
     if let (Some(farewell), Stream::Open(link)) = (engine.final_shutdown_message(), stream) {
-        // Ignore a timeout. If the leader misses the final message, the session still ends when its lease expires.
+        // Ignore a timeout. If the leader misses the final message, the session still ends when its
+        // lease expires.
         let _ = timeout(STREAM_CLOSE_TIMEOUT, send_final_message(farewell, link)).await;
     }
 }
@@ -122,7 +133,8 @@ fn execute_commands(
             }
             EngineCommand::HangUp => {
                 *stream = Stream::Idle;
-                // Discard pending output, because its request ids are valid only within the stream that has just closed.
+                // Discard pending output, because its request ids are valid only within the stream
+                // that has just closed.
                 *output = PendingOutput::default();
             }
             order => host.execute_command(order),
@@ -142,7 +154,8 @@ fn send_pending_messages(
     while engine.is_stream_open() {
         let permit = match tx.try_reserve() {
             Ok(permit) => permit,
-            // A closed queue needs no handling here: the receiving half reports the end of the stream.
+            // A closed queue needs no handling here: the receiving half reports the end of the
+            // stream.
             Err(e) => return matches!(e, mpsc::error::TrySendError::Full(())),
         };
         let mut message = engine.next_message(clock.time_since_boot()).unwrap_or_default();
@@ -157,7 +170,8 @@ fn send_pending_messages(
     false
 }
 
-/// Sends the last message, and waits for the leader to close the stream. Dropping the stream at once could lose that message.
+/// Sends the last message, and waits for the leader to close the stream. Dropping the stream at
+/// once could lose that message.
 async fn send_final_message(farewell: pb::FromWorker, link: OpenLeaderStream) {
     let OpenLeaderStream { tx, mut rx } = link;
     if tx.send(farewell).await.is_ok() {
@@ -197,7 +211,11 @@ impl PendingOutput {
 }
 
 /// Builds the error reply for an output request that cannot be served.
-pub fn output_error_chunk(request: &pb::OutputRequest, status: pb::OutputStatus, reason: String) -> pb::OutputChunk {
+pub fn output_error_chunk(
+    request: &pb::OutputRequest,
+    status: pb::OutputStatus,
+    reason: String,
+) -> pb::OutputChunk {
     pb::OutputChunk {
         request: request.request,
         status: status.into(),
@@ -220,7 +238,8 @@ impl Stream {
     fn open(&mut self, hello: pb::Hello) {
         if let Stream::Connected(connection) = std::mem::replace(self, Stream::Idle) {
             let hello = Some(hello);
-            *self = Stream::Opening(connection.open(pb::FromWorker { hello, ..Default::default() }));
+            *self =
+                Stream::Opening(connection.open(pb::FromWorker { hello, ..Default::default() }));
         }
     }
 

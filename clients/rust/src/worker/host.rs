@@ -1,24 +1,28 @@
 //! The host of a remote worker. It runs the handlers, and keeps all its state in memory.
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, Fuse, FutureExt as _, ready};
+use sched_core::run::{RunResult, Verdict};
+use sched_core::{AttemptToken, RunId};
+use sched_engine::{EngineCommand, Event, JournalInfo};
+use sched_proto::action::Action;
+use sched_proto::convert::worker::{
+    self as wire, attempt_to_wire, job_from_wire, run_id_from_wire,
+};
+use sched_proto::worker as pb;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
 use super::attempt::{self, Handler, HandlerTimeLimits};
 use super::driver::{WorkerHost, output_error_chunk};
 use super::job::{AttemptOutput, Job, JobInfo, read_chunk};
 use super::memory::MemoryJournal;
 use super::stop::StopRequester;
 use crate::clock;
-use futures::future::{BoxFuture, Fuse, FutureExt as _, ready};
-use sched_core::run::{RunResult, Verdict};
-use sched_core::{AttemptToken, RunId};
-use sched_engine::{EngineCommand, Event, JournalInfo};
-use sched_proto::action::Action;
-use sched_proto::convert::worker::{self as wire, attempt_to_wire, job_from_wire, run_id_from_wire};
-use sched_proto::worker as pb;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
 
 /// Minimum interval between reports of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -35,7 +39,8 @@ struct StartedAttempt {
     reported: Option<Instant>,
 }
 
-/// Runs the handlers of a remote worker. It keeps the worker's journal and the handlers' output in memory.
+/// Runs the handlers of a remote worker. It keeps the worker's journal and the handlers' output in
+/// memory.
 pub(super) struct HandlerHost {
     handler: Handler,
     queues: BTreeSet<String>,
@@ -78,14 +83,16 @@ impl HandlerHost {
         self.journal.journal()
     }
 
-    /// Starts the handler for a run. If this worker cannot execute the run, it reports a failure, so that the user sees the problem and the
-    /// run is not passed from worker to worker.
+    /// Starts the handler for a run. If this worker cannot execute the run, it reports a failure,
+    /// so that the user sees the problem and the run is not passed from worker to worker.
     fn start(&mut self, token: AttemptToken, run: pb::Run) {
-        let job = job_from_wire(run).map_err(|e| format!("this worker's version does not understand the run: {e}"));
+        let job = job_from_wire(run)
+            .map_err(|e| format!("this worker's version does not understand the run: {e}"));
         let job = job.and_then(|job| match &job.action {
-            Action::Worker(action) if !self.queues.contains(&action.queue) => {
-                Err(format!("its task was moved to queue {}, which this worker does not serve", action.queue))
-            }
+            Action::Worker(action) if !self.queues.contains(&action.queue) => Err(format!(
+                "its task was moved to queue {}, which this worker does not serve",
+                action.queue
+            )),
             Action::Worker(_) => Ok(job),
             other => Err(format!("a remote worker cannot run an action of kind {}", other.name())),
         });
@@ -147,7 +154,9 @@ impl WorkerHost for HandlerHost {
                 }
             }
             // The new stream may lead to a new leader, so send the progress of all attempts again.
-            EngineCommand::Opened => self.running.values_mut().for_each(|running| running.reported = None),
+            EngineCommand::Opened => {
+                self.running.values_mut().for_each(|running| running.reported = None)
+            }
             EngineCommand::Dial(_) | EngineCommand::Hello(_) | EngineCommand::HangUp => {}
         }
     }
@@ -157,7 +166,8 @@ impl WorkerHost for HandlerHost {
             return event;
         }
         tokio::select! {
-            // Join errors need no handling, because these tokio tasks are aborted only when the worker itself ends.
+            // Join errors need no handling, because these tokio tasks are aborted only when the
+            // worker itself ends.
             Some(Ok((token, result))) = self.tasks.join_next() => self.finish_attempt(token, result),
             () = sleep_until(self.progress_at), if !self.running.is_empty() => {
                 self.progress_at = Instant::now() + PROGRESS_INTERVAL;
@@ -171,14 +181,29 @@ impl WorkerHost for HandlerHost {
     fn read_output(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk> {
         let run = match run_id_from_wire(request.run) {
             Ok(run) => run,
-            Err(e) => return ready(output_error_chunk(&request, pb::OutputStatus::Failed, e.to_string())).boxed(),
+            Err(e) => {
+                return ready(output_error_chunk(
+                    &request,
+                    pb::OutputStatus::Failed,
+                    e.to_string(),
+                ))
+                .boxed();
+            }
         };
         // Attempt number 0 asks for the newest attempt.
-        let is_wanted =
-            |known: &&StartedAttempt| known.run == run && [0, known.attempt].contains(&request.attempt_number);
-        match self.running.values().chain(&self.ended).filter(is_wanted).max_by_key(|known| known.attempt) {
+        let is_wanted = |known: &&StartedAttempt| {
+            known.run == run && [0, known.attempt].contains(&request.attempt_number)
+        };
+        match self
+            .running
+            .values()
+            .chain(&self.ended)
+            .filter(is_wanted)
+            .max_by_key(|known| known.attempt)
+        {
             Some(found) => read_chunk(found.output.clone(), request, found.attempt).boxed(),
-            None => ready(output_error_chunk(&request, pb::OutputStatus::NotFound, String::new())).boxed(),
+            None => ready(output_error_chunk(&request, pb::OutputStatus::NotFound, String::new()))
+                .boxed(),
         }
     }
 
@@ -188,9 +213,14 @@ impl WorkerHost for HandlerHost {
         }
         let newest = self.running.iter_mut().filter_map(|(token, running)| {
             let output = running.output.borrow();
-            let is_new = std::mem::replace(&mut running.reported, output.progressed_at) != output.progressed_at;
+            let is_new = std::mem::replace(&mut running.reported, output.progressed_at)
+                != output.progressed_at;
             let attempt = Some(attempt_to_wire(running.run, *token));
-            is_new.then(|| pb::Progress { attempt, percent: output.percent, message: output.message.clone() })
+            is_new.then(|| pb::Progress {
+                attempt,
+                percent: output.percent,
+                message: output.message.clone(),
+            })
         });
         newest.collect()
     }

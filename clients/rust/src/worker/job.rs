@@ -1,7 +1,10 @@
 //! Input and result of a handler.
 
-use super::output::OutputBuffer;
-use super::stop::{StopCause, StopSignal, StopUrgency};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::Bytes;
 use sched_core::task::trace::TraceContext;
 use sched_core::{AttemptToken, RunId, Timestamp};
@@ -9,12 +12,11 @@ use sched_proto::action::WorkerAction;
 use sched_proto::worker as pb;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::BTreeMap;
-use std::fmt;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
+
+use super::output::OutputBuffer;
+use super::stop::{StopCause, StopSignal, StopUrgency};
 
 /// Maximum time that a read request waits for more output.
 const READ_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -50,7 +52,8 @@ impl Job {
     ///
     /// # Errors
     ///
-    /// Fails if the payload is not JSON or does not match `T`. If a handler returns this error with `?`, the attempt fails.
+    /// Fails if the payload is not JSON or does not match `T`. If a handler returns this error with
+    /// `?`, the attempt fails.
     pub fn payload_as_json<T: DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
         match self.payload() {
             [] => serde_json::from_str("null"),
@@ -58,7 +61,8 @@ impl Job {
         }
     }
 
-    /// Returns the run's id. All attempts of a run share this id, so you can use it as an idempotency key.
+    /// Returns the run's id. All attempts of a run share this id, so you can use it as an
+    /// idempotency key.
     pub fn run_id(&self) -> RunId {
         self.info.job.run
     }
@@ -68,8 +72,9 @@ impl Job {
         self.info.job.attempt_number
     }
 
-    /// Returns the attempt's token, which can serve as a fencing token. A later attempt always has a greater token, even if it belongs to
-    /// another run. An external system can remember the greatest token it has seen, and so reject requests from abandoned attempts.
+    /// Returns the attempt's token, which can serve as a fencing token. A later attempt always has
+    /// a greater token, even if it belongs to another run. An external system can remember the
+    /// greatest token it has seen, and so reject requests from abandoned attempts.
     pub fn token(&self) -> AttemptToken {
         self.info.job.token
     }
@@ -89,15 +94,16 @@ impl Job {
         self.info.job.scheduled_at
     }
 
-    /// Returns the instant when the task's time limit expires, or `None` if there is no limit. At that instant, the handler is asked to
-    /// stop. The handler's future is dropped after the worker's grace period.
+    /// Returns the instant when the task's time limit expires, or `None` if there is no limit. At
+    /// that instant, the handler is asked to stop. The handler's future is dropped after the
+    /// worker's grace period.
     pub fn deadline(&self) -> Option<Instant> {
         self.info.deadline
     }
 
-    /// Returns how long the handler may go without reporting [`progress`](Self::report_progress), if the task sets such a timeout. When the
-    /// timeout expires, the handler is asked to stop, and it is dropped after the worker's grace period. Log lines do not count as
-    /// progress.
+    /// Returns how long the handler may go without reporting [`progress`](Self::report_progress),
+    /// if the task sets such a timeout. When the timeout expires, the handler is asked to stop, and
+    /// it is dropped after the worker's grace period. Log lines do not count as progress.
     pub fn progress_timeout(&self) -> Option<Duration> {
         self.info.action.progress_timeout_ms.map(Duration::from_millis)
     }
@@ -117,22 +123,23 @@ impl Job {
         self.info.job.follows
     }
 
-    /// Returns the attempt's trace context. Formatted as a string, it is a value for the `traceparent` header, which the handler can use in
-    /// its own spans and calls.
+    /// Returns the attempt's trace context. Formatted as a string, it is a value for the
+    /// `traceparent` header, which the handler can use in its own spans and calls.
     pub fn trace(&self) -> Option<TraceContext> {
         self.info.job.trace
     }
 
-    /// Reports progress. `schedcli get` and `schedcli runs` show the newest report, and `schedcli logs` shows all reports.
+    /// Reports progress. `schedcli get` and `schedcli runs` show the newest report, and
+    /// `schedcli logs` shows all reports.
     ///
-    /// Calling this often is cheap: if reports come faster than they can be sent, only the newest is sent. `percent` is capped at 100, and
-    /// the message is truncated to 4 KiB.
+    /// Calling this often is cheap: if reports come faster than they can be sent, only the newest
+    /// is sent. `percent` is capped at 100, and the message is truncated to 4 KiB.
     pub fn report_progress(&self, percent: impl Into<Option<u32>>, message: impl Into<String>) {
         self.output.send_modify(|output| output.report_progress(percent.into(), message.into()));
     }
 
-    /// Writes a line of output, which `schedcli logs` shows. While the attempt runs, up to the last 64 KiB of output are kept. When it
-    /// ends, the last 16 KiB are stored with the run.
+    /// Writes a line of output, which `schedcli logs` shows. While the attempt runs, up to the last
+    /// 64 KiB of output are kept. When it ends, the last 16 KiB are stored with the run.
     pub fn log(&self, line: impl AsRef<str>) {
         self.output.send_modify(|output| output.buffer.push_line(line.as_ref()));
     }
@@ -142,15 +149,18 @@ impl Job {
         self.stop.urgency() > StopUrgency::None
     }
 
-    /// Waits until the handler is asked to stop, and returns the cause. A handler that needs to clean up should await this alongside its
-    /// work, because the handler is dropped when the worker's grace period ends.
+    /// Waits until the handler is asked to stop, and returns the cause. A handler that needs to
+    /// clean up should await this alongside its work, because the handler is dropped when the
+    /// worker's grace period ends.
     ///
-    /// A handler that blocks its thread cannot be dropped, so it must check [`is_stopped`](Self::is_stopped). Otherwise its attempt ends
-    /// while the handler keeps running, and the reported reason says that the handler was left behind.
+    /// A handler that blocks its thread cannot be dropped, so it must check
+    /// [`is_stopped`](Self::is_stopped). Otherwise its attempt ends while the handler keeps
+    /// running, and the reported reason says that the handler was left behind.
     pub async fn wait_for_stop_request(&self) -> StopCause {
         let mut stop = self.stop.clone();
         stop.requested().await;
-        // The fallback is never used, because a stop request sets its cause and its urgency together.
+        // The fallback is never used, because a stop request sets its cause and its urgency
+        // together.
         stop.cause().unwrap_or(StopCause::Cancelled)
     }
 }
@@ -194,7 +204,8 @@ impl HandlerResult {
     }
 }
 
-/// A type that a handler may return: `()`, a [`HandlerResult`], or a `Result` that wraps either type. An `Err` fails the attempt.
+/// A type that a handler may return: `()`, a [`HandlerResult`], or a `Result` that wraps either
+/// type. An `Err` fails the attempt.
 pub trait IntoHandlerResult {
     /// Converts the handler's return value.
     fn into_handler_result(self) -> HandlerResult;
@@ -241,7 +252,8 @@ impl AttemptOutput {
     }
 }
 
-/// Reads a chunk of output. If there is no output at the requested offset yet, this waits up to `request.wait_ms` for more.
+/// Reads a chunk of output. If there is no output at the requested offset yet, this waits up to
+/// `request.wait_ms` for more.
 pub(super) async fn read_chunk(
     mut output: watch::Receiver<AttemptOutput>,
     request: pb::OutputRequest,
@@ -255,7 +267,12 @@ pub(super) async fn read_chunk(
     };
     let wait = Duration::from_millis(request.wait_ms.into()).min(READ_WAIT_MAX);
     let _ = timeout(wait, output.wait_for(has_news)).await;
-    pb::OutputChunk { request: request.request, status: pb::OutputStatus::Ok.into(), attempt_number, ..chunk }
+    pb::OutputChunk {
+        request: request.request,
+        status: pb::OutputStatus::Ok.into(),
+        attempt_number,
+        ..chunk
+    }
 }
 
 #[cfg(test)]
@@ -282,6 +299,10 @@ mod tests {
         for percent in 0..200 {
             output.report_progress(Some(percent), "x".into());
         }
-        assert_eq!((output.percent, output.message.as_str()), (Some(100), "x"), "there is nothing beyond 100");
+        assert_eq!(
+            (output.percent, output.message.as_str()),
+            (Some(100), "x"),
+            "there is nothing beyond 100"
+        );
     }
 }

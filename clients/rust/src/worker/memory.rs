@@ -1,5 +1,5 @@
-//! An in-memory journal, for workers that store nothing on disk. The journal need not survive a restart, because a restarted process counts
-//! as a new worker.
+//! An in-memory journal, for workers that store nothing on disk. The journal need not survive a
+//! restart, because a restarted process counts as a new worker.
 
 use sched_engine::{AwaitedRecord, Event, JournalInfo, Record};
 
@@ -38,13 +38,14 @@ impl MemoryJournal {
         self.written.extend(record.awaited_record());
     }
 
-    /// Replaces the journal with an empty journal that has a new id, so that the cluster sees a new worker.
+    /// Replaces the journal with an empty journal that has a new id, so that the cluster sees a new
+    /// worker.
     pub fn reset_with_new_identity(&mut self) {
         *self = Self { is_renewed: true, ..Self::new() };
     }
 
-    /// Returns the next event for the engine, if any. The event confirms that the journal was reset, or that the pending records were
-    /// written.
+    /// Returns the next event for the engine, if any. The event confirms that the journal was
+    /// reset, or that the pending records were written.
     pub fn take_event(&mut self) -> Option<Event> {
         if std::mem::take(&mut self.is_renewed) {
             return Some(Event::Renewed(self.journal()));

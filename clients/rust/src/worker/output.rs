@@ -1,4 +1,5 @@
-//! A bounded buffer for an attempt's output. It keeps the newest bytes, and tracks their offset in the whole output.
+//! A bounded buffer for an attempt's output. It keeps the newest bytes, and tracks their offset in
+//! the whole output.
 
 use bytes::Bytes;
 use sched_proto::worker::OutputChunk;
@@ -41,8 +42,8 @@ impl OutputBuffer {
         &self.kept[self.kept.len().saturating_sub(bytes)..]
     }
 
-    /// Returns up to `limit` bytes of output, starting at `offset`. If the bytes at `offset` were already dropped, the result starts at the
-    /// oldest byte that is still kept.
+    /// Returns up to `limit` bytes of output, starting at `offset`. If the bytes at `offset` were
+    /// already dropped, the result starts at the oldest byte that is still kept.
     pub(super) fn read(&self, offset: u64, limit: usize) -> OutputChunk {
         let written = self.dropped + self.kept.len() as u64;
         let offset = offset.clamp(self.dropped, written);
@@ -72,7 +73,10 @@ mod tests {
         assert_eq!((&all.data[..], all.next_offset, all.end), (&b"one\ntwo\n"[..], 8, false));
         assert_eq!(&output.read(4, 2).data[..], b"tw");
         output.end();
-        assert!(output.read(8, 100).end && output.read(99, 100).end, "an offset beyond the end is its end");
+        assert!(
+            output.read(8, 100).end && output.read(99, 100).end,
+            "an offset beyond the end is its end"
+        );
         assert!(!output.read(0, 3).end);
         assert_eq!(output.tail(4), b"two\n");
     }

@@ -1,9 +1,9 @@
-//! The signal that stops a running attempt. It first asks the attempt to stop, and can then escalate to killing it. Only the cause of the
-//! first request is recorded.
-
-pub use sched_engine::{StopCause, StopUrgency};
+//! The signal that stops a running attempt. It first asks the attempt to stop, and can then
+//! escalate to killing it. Only the cause of the first request is recorded.
 
 use std::future::pending;
+
+pub use sched_engine::{StopCause, StopUrgency};
 use tokio::sync::watch;
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -27,8 +27,8 @@ impl StopRequester {
         StopSignal(self.0.subscribe())
     }
 
-    /// Raises the urgency of the stop request, and never lowers it. Only the first cause is recorded, because that cause is why the attempt
-    /// ends.
+    /// Raises the urgency of the stop request, and never lowers it. Only the first cause is
+    /// recorded, because that cause is why the attempt ends.
     pub fn escalate(&self, urgency: StopUrgency, cause: StopCause) {
         self.0.send_if_modified(|order| {
             if urgency <= order.urgency {
@@ -99,6 +99,9 @@ mod tests {
         signal.requested().await;
         signal.wait_for_urgency(StopUrgency::Kill).await;
         stopper.escalate(StopUrgency::Terminate, StopCause::Leaving);
-        assert_eq!((signal.urgency(), stopper.cause()), (StopUrgency::Kill, Some(StopCause::Cancelled)));
+        assert_eq!(
+            (signal.urgency(), stopper.cause()),
+            (StopUrgency::Kill, Some(StopCause::Cancelled))
+        );
     }
 }

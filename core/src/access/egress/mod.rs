@@ -1,18 +1,23 @@
 //! Restricts the IP addresses that HTTP tasks and webhooks may reach.
 //!
-//! Tasks are untrusted, but they run next to services that trust any caller on their network. Examples are databases, and the cloud
-//! metadata services that give out credentials. Checking host names would not help, because the owner of a name decides what it resolves
-//! to. So the check applies to IP addresses: to a literal address in the URL, and to each resolved address just before it is dialled.
+//! Tasks are untrusted, but they run next to services that trust any caller on their network.
+//! Examples are databases, and the cloud metadata services that give out credentials. Checking host
+//! names would not help, because the owner of a name decides what it resolves to. So the check
+//! applies to IP addresses: to a literal address in the URL, and to each resolved address just
+//! before it is dialled.
 
-use crate::error::{Rejection, reject_if};
-use crate::limits;
 use core::net::{IpAddr, Ipv6Addr};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-/// A range of IP addresses. IPv4 addresses are stored in their IPv6-mapped form (`::ffff:a.b.c.d`), so that one type covers both families.
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Rejection, reject_if};
+use crate::limits;
+
+/// A range of IP addresses. IPv4 addresses are stored in their IPv6-mapped form (`::ffff:a.b.c.d`),
+/// so that one type covers both families.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Network {
     bits: u128,
@@ -26,7 +31,8 @@ const fn is_v4(bits: u128) -> bool {
     bits >> 32 == IPV4_MAPPED_PREFIX >> 32
 }
 
-/// Whether an address can be public. This is true for every IPv4 address, but for IPv6 only within the global unicast range `2000::/3`.
+/// Whether an address can be public. This is true for every IPv4 address, but for IPv6 only within
+/// the global unicast range `2000::/3`.
 const fn can_be_public(bits: u128) -> bool {
     is_v4(bits) || bits >> 125 == 1
 }
@@ -62,9 +68,12 @@ impl FromStr for Network {
 
     /// Reads an address, or a range such as `10.0.0.0/8`.
     fn from_str(text: &str) -> Result<Self, String> {
-        let problem = || format!("{text:?} is not an address or range; expected for example 10.0.0.0/8");
+        let problem =
+            || format!("{text:?} is not an address or range; expected for example 10.0.0.0/8");
         let (address, prefix) = match text.split_once('/') {
-            Some((address, prefix)) => (address, Some(prefix.parse::<u8>().map_err(|_| problem())?)),
+            Some((address, prefix)) => {
+                (address, Some(prefix.parse::<u8>().map_err(|_| problem())?))
+            }
             None => (text, None),
         };
         let (address, most) = match address.parse().map_err(|_| problem())? {
@@ -78,14 +87,18 @@ impl FromStr for Network {
         let network = Self { bits: address.to_bits(), prefix: 128 - most + prefix };
         if network.bits & !network.mask() != 0 {
             let (bits, prefix) = (network.bits & network.mask(), network.prefix);
-            return Err(format!("{text:?} is not the beginning of a range; expected {}", Self { bits, prefix }));
+            return Err(format!(
+                "{text:?} is not the beginning of a range; expected {}",
+                Self { bits, prefix }
+            ));
         }
         Ok(network)
     }
 }
 
-/// Special-purpose address ranges, each with a description for error messages. To allow an address in such a range, an egress rule must
-/// list exactly that range or a part of it. Listing a wider range is not enough.
+/// Special-purpose address ranges, each with a description for error messages. To allow an address
+/// in such a range, an egress rule must list exactly that range or a part of it. Listing a wider
+/// range is not enough.
 const SPECIAL_RANGES: [(&str, &str); 17] = [
     ("0.0.0.0/8", "unspecified"),
     ("100.100.100.200/32", "a cloud metadata service"),
@@ -106,7 +119,8 @@ const SPECIAL_RANGES: [(&str, &str); 17] = [
     ("ff00::/8", "multicast"),
 ];
 
-/// Private and loopback ranges. The rule `private` allows these ranges in addition to public addresses.
+/// Private and loopback ranges. The rule `private` allows these ranges in addition to public
+/// addresses.
 const PRIVATE: [(&str, &str); 11] = [
     ("10.0.0.0/8", "private"),
     ("100.64.0.0/10", "private"),
@@ -121,7 +135,8 @@ const PRIVATE: [(&str, &str); 11] = [
     ("fc00::/7", "private"),
 ];
 
-/// IPv6 ranges whose addresses embed an IPv4 address. The number says how many bits to shift right to extract the IPv4 address.
+/// IPv6 ranges whose addresses embed an IPv4 address. The number says how many bits to shift right
+/// to extract the IPv4 address.
 const IPV4_EMBEDDING_RANGES: [(&str, u32); 5] = [
     // In order: IPv4-mapped, IPv4-translated, IPv4-compatible, NAT64, and 6to4 addresses.
     ("::ffff:0:0/96", 0),
@@ -140,8 +155,8 @@ fn find_range<T: Copy>(table: &[(&str, T)], address: u128) -> Option<(Network, T
     })
 }
 
-/// Returns the address to check against the egress rules. If `address` is an IPv6 address that embeds an IPv4 address, returns the embedded
-/// address.
+/// Returns the address to check against the egress rules. If `address` is an IPv6 address that
+/// embeds an IPv4 address, returns the embedded address.
 fn canonical_address(address: IpAddr) -> u128 {
     let bits = match address {
         IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
@@ -165,8 +180,8 @@ enum AddressScope {
     Private,
 }
 
-/// The addresses that a namespace's HTTP tasks and webhooks may reach. In text form, a rule is `public`, `private`, or a list such as
-/// `public, 10.1.0.0/16`.
+/// The addresses that a namespace's HTTP tasks and webhooks may reach. In text form, a rule is
+/// `public`, `private`, or a list such as `public, 10.1.0.0/16`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EgressRule {
     base: AddressScope,
@@ -175,7 +190,9 @@ pub struct EgressRule {
 
 /// Error for an address that the namespace's egress rule does not allow.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the namespace does not allow requests to {address}, which is {kind}; its rule is http {reach}")]
+#[error(
+    "the namespace does not allow requests to {address}, which is {kind}; its rule is http {reach}"
+)]
 pub struct ForbiddenAddress {
     address: IpAddr,
     kind: &'static str,
@@ -197,19 +214,28 @@ impl EgressRule {
         self.base >= AddressScope::Public
     }
 
-    /// Checks that this rule allows an IP address. Code that connects to a host name must check each resolved address, and connect only to
-    /// addresses that passed.
+    /// Checks that this rule allows an IP address. Code that connects to a host name must check
+    /// each resolved address, and connect only to addresses that passed.
     ///
     /// # Errors
-    /// Fails if the address is forbidden. The error contains the address, its kind (such as "private") and the rule.
+    /// Fails if the address is forbidden. The error contains the address, its kind (such as
+    /// "private") and the rule.
     pub fn check(&self, address: IpAddr) -> Result<(), ForbiddenAddress> {
         let bits = canonical_address(address);
 
-        let mut entries = self.networks.iter().filter(|entry| is_v4(entry.bits) == is_v4(bits) && entry.contains(bits));
-        let (allowed, kind) = match (find_range(&SPECIAL_RANGES, bits), find_range(&PRIVATE, bits)) {
+        let mut entries = self
+            .networks
+            .iter()
+            .filter(|entry| is_v4(entry.bits) == is_v4(bits) && entry.contains(bits));
+        let (allowed, kind) = match (find_range(&SPECIAL_RANGES, bits), find_range(&PRIVATE, bits))
+        {
             (Some((range, kind)), _) => (entries.any(|entry| range.contains_network(*entry)), kind),
-            (None, Some((_, kind))) => (self.base >= AddressScope::Private || entries.next().is_some(), kind),
-            (None, None) if can_be_public(bits) => (self.allows_public() || entries.next().is_some(), "public"),
+            (None, Some((_, kind))) => {
+                (self.base >= AddressScope::Private || entries.next().is_some(), kind)
+            }
+            (None, None) if can_be_public(bits) => {
+                (self.allows_public() || entries.next().is_some(), "public")
+            }
             (None, None) => (entries.next().is_some(), "reserved"),
         };
         if allowed {
@@ -218,11 +244,12 @@ impl EgressRule {
         Err(ForbiddenAddress { address, kind, reach: self.clone() })
     }
 
-    /// Checks the host of a parsed URL, if the host is an IP address. Host names always pass here, because their addresses are checked when
-    /// the connection is made.
+    /// Checks the host of a parsed URL, if the host is an IP address. Host names always pass here,
+    /// because their addresses are checked when the connection is made.
     ///
     /// # Errors
-    /// Fails if the address is forbidden. The error contains the address, its kind (such as "private") and the rule.
+    /// Fails if the address is forbidden. The error contains the address, its kind (such as
+    /// "private") and the rule.
     pub fn check_host(&self, host: &str) -> Result<(), ForbiddenAddress> {
         host.trim_matches(['[', ']']).parse().map_or(Ok(()), |address| self.check(address))
     }
@@ -241,7 +268,8 @@ impl fmt::Display for EgressRule {
             AddressScope::Public => Some("public".to_owned()),
             AddressScope::Private => Some("private".to_owned()),
         };
-        let parts: Vec<String> = base.into_iter().chain(self.networks.iter().map(Network::to_string)).collect();
+        let parts: Vec<String> =
+            base.into_iter().chain(self.networks.iter().map(Network::to_string)).collect();
         f.write_str(if parts.is_empty() { "none" } else { "" })?;
         f.write_str(&parts.join(", "))
     }
@@ -258,7 +286,9 @@ impl FromStr for EgressRule {
                 "public" => reach.base = reach.base.max(AddressScope::Public),
                 "private" => reach.base = AddressScope::Private,
                 range => {
-                    let network = range.parse().map_err(|problem| format!("{problem}, or public, private or none"))?;
+                    let network = range
+                        .parse()
+                        .map_err(|problem| format!("{problem}, or public, private or none"))?;
                     reach.networks.insert(network);
                 }
             }

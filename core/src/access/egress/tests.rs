@@ -1,7 +1,9 @@
-use super::*;
 use std::collections::BTreeMap;
 
-/// Spellings of addresses that tasks must not reach, as hosts of a URL: the kind that the rule `public` names, and the spellings.
+use super::*;
+
+/// Spellings of addresses that tasks must not reach, as hosts of a URL: the kind that the rule
+/// `public` names, and the spellings.
 const FORBIDDEN: [(&str, &[&str]); 8] = [
     (
         "loopback",
@@ -97,13 +99,25 @@ const FORBIDDEN: [(&str, &[&str]); 8] = [
     ),
     ("unspecified", &["0.0.0.0", "0", "0x0", "0.1", "[::]", "[::ffff:0:0]", "[2002::]"]),
     ("multicast", &["224.0.0.1", "239.255.255.250", "[ff02::1]"]),
-    ("reserved", &["255.255.255.255", "4294967295", "192.0.0.192", "[2001::1]", "[fec0::1]", "[200::1]", "[5f00::1]"]),
+    (
+        "reserved",
+        &[
+            "255.255.255.255",
+            "4294967295",
+            "192.0.0.192",
+            "[2001::1]",
+            "[fec0::1]",
+            "[200::1]",
+            "[5f00::1]",
+        ],
+    ),
     ("a translation prefix", &["[64:ff9b:1::7f00:1]"]),
 ];
 
 /// Returns the host as the URL parser of the HTTP client does, which is what the client dials.
 fn host(spelling: &str) -> String {
-    let url = url::Url::parse(&format!("http://{spelling}/")).unwrap_or_else(|e| panic!("{spelling}: {e}"));
+    let url = url::Url::parse(&format!("http://{spelling}/"))
+        .unwrap_or_else(|e| panic!("{spelling}: {e}"));
     url.host_str().expect("a host").to_owned()
 }
 
@@ -112,8 +126,12 @@ fn no_spelling_of_a_forbidden_address_is_allowed() {
     let mut count = 0;
     for (kind, spellings) in FORBIDDEN {
         for spelling in spellings {
-            let refused = EgressRule::PUBLIC.check_host(&host(spelling)).expect_err(spelling).to_string();
-            assert!(refused.contains(&format!("is {kind}; its rule is http public")), "{spelling}: {refused}");
+            let refused =
+                EgressRule::PUBLIC.check_host(&host(spelling)).expect_err(spelling).to_string();
+            assert!(
+                refused.contains(&format!("is {kind}; its rule is http public")),
+                "{spelling}: {refused}"
+            );
             let private = EgressRule::PRIVATE.check_host(&host(spelling));
             assert_eq!(private.is_ok(), ["private", "loopback"].contains(&kind), "{spelling}");
             count += 1;
@@ -152,13 +170,28 @@ fn public_addresses_and_names_are_allowed() {
 fn rule_entries_allow_only_their_own_ranges() {
     // (rule, allowed, refused)
     let rules: BTreeMap<&str, (&[&str], &[&str])> = BTreeMap::from([
-        ("10.1.0.0/16", (&["10.1.2.3", "::ffff:10.1.2.3"][..], &["10.2.0.1", "1.1.1.1", "::1"][..])),
+        (
+            "10.1.0.0/16",
+            (&["10.1.2.3", "::ffff:10.1.2.3"][..], &["10.2.0.1", "1.1.1.1", "::1"][..]),
+        ),
         ("public, 10.1.0.0/16", (&["10.1.2.3", "1.1.1.1"], &["10.2.0.1"])),
         ("private, 169.254.169.254", (&["169.254.169.254", "127.0.0.1"], &["169.254.169.253"])),
         // A wide entry does not name the special addresses in it.
-        ("0.0.0.0/0", (&["10.1.2.3", "1.1.1.1"], &["169.254.169.254", "100.100.100.200", "0.0.0.0", "2606::1"])),
+        (
+            "0.0.0.0/0",
+            (
+                &["10.1.2.3", "1.1.1.1"],
+                &["169.254.169.254", "100.100.100.200", "0.0.0.0", "2606::1"],
+            ),
+        ),
         ("100.64.0.0/10", (&["100.64.0.1"], &["100.100.100.200"])),
-        ("::/0", (&["fc00::1", "2606::1", "200::1"], &["fe80::1", "fd00:ec2::254", "10.0.0.1", "64:ff9b::a00:1"])),
+        (
+            "::/0",
+            (
+                &["fc00::1", "2606::1", "200::1"],
+                &["fe80::1", "fd00:ec2::254", "10.0.0.1", "64:ff9b::a00:1"],
+            ),
+        ),
         ("fe80::/10", (&["fe80::1"], &["2606::1"])),
         ("none", (&[], &["1.1.1.1", "2606::1"])),
     ]);

@@ -1,4 +1,5 @@
-//! Records rejected calls in the audit log. The leader counts the rejections, and reports the totals once a minute.
+//! Records rejected calls in the audit log. The leader counts the rejections, and reports the
+//! totals once a minute.
 
 use crate::access::Refusal;
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -6,15 +7,19 @@ use crate::call::Call;
 use crate::command::Reply;
 use crate::limits;
 
-pub(super) fn record_refusals(ctx: &mut ApplyContext<'_>, refusals: &[Refusal]) -> Result<Reply, HandlerError> {
-    // The leader reports up to `REFUSAL_RECORDS_PER_MINUTE_MAX` entries for individual callers. It combines all other callers into one
-    // extra entry for each kind of call.
+pub(super) fn record_refusals(
+    ctx: &mut ApplyContext<'_>,
+    refusals: &[Refusal],
+) -> Result<Reply, HandlerError> {
+    // The leader reports up to `REFUSAL_RECORDS_PER_MINUTE_MAX` entries for individual callers. It
+    // combines all other callers into one extra entry for each kind of call.
     let most = limits::REFUSAL_RECORDS_PER_MINUTE_MAX + Call::ALL.len();
     for refusal in refusals.iter().take(most) {
         let name = match refusal.principal.map(|principal| ctx.load_access(principal)) {
             Some(Ok(access)) => access.name.clone(),
             Some(Err(HandlerError::Fault(fault))) => return Err(fault.into()),
-            // Leave the name empty, because the call was unauthenticated or its token has been revoked since.
+            // Leave the name empty, because the call was unauthenticated or its token has been
+            // revoked since.
             Some(Err(HandlerError::Reject(_))) | None => String::new(),
         };
         ctx.lines.add_refused(refusal, name);

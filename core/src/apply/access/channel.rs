@@ -29,14 +29,19 @@ pub(super) fn set(
         "name",
         format_args!("there are {CHANNELS_MAX} channels, which is the maximum"),
     )?;
-    let channel = Channel { name: name.to_owned(), format, destination: destination.to_owned(), changed_at: ctx.now() };
+    let channel = Channel {
+        name: name.to_owned(),
+        format,
+        destination: destination.to_owned(),
+        changed_at: ctx.now(),
+    };
     ctx.put(&Key::Channel(name), &channel);
     ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), Incident::ChannelSet)?;
     secret::store(ctx, ADDRESS_NAMESPACE, name, version, address, &AllowList::ANY)
 }
 
-/// Deletes a channel, unless the cluster or a namespace uses it as a default. Tasks that name the deleted channel fall back to the default
-/// channels.
+/// Deletes a channel, unless the cluster or a namespace uses it as a default. Tasks that name the
+/// deleted channel fall back to the default channels.
 pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, HandlerError> {
     require_name(name)?;
     let what = format!("channel {name:?}");
@@ -44,22 +49,36 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
         return Err(Rejection::not_found(what).into());
     }
     if Config::read(&ctx.staged)?.default_channels().iter().any(|used| used == name) {
-        return Err(Rejection::wrong_state(what, "a default of the cluster", "change the setting notify first").into());
+        return Err(Rejection::wrong_state(
+            what,
+            "a default of the cluster",
+            "change the setting notify first",
+        )
+        .into());
     }
-    for (key, namespace) in keys::Namespace::prefix().records::<Namespace>(&ctx.staged, NAMESPACES_MAX as usize)? {
+    for (key, namespace) in
+        keys::Namespace::prefix().records::<Namespace>(&ctx.staged, NAMESPACES_MAX as usize)?
+    {
         if namespace.rules.notify.iter().any(|used| used == name) {
-            let state = format!("a default of namespace {:?}", keys::Namespace::decode(&key).unwrap_or_default());
+            let state = format!(
+                "a default of namespace {:?}",
+                keys::Namespace::decode(&key).unwrap_or_default()
+            );
             return Err(Rejection::wrong_state(what, state, "change its rule notify first").into());
         }
     }
     ctx.delete(&Key::Channel(name));
-    ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), Incident::ChannelDeleted)?;
+    ctx.close_problem(
+        &ProblemId::new(ProblemKind::Undelivered, "", name),
+        Incident::ChannelDeleted,
+    )?;
     secret::remove_if_present(ctx, ADDRESS_NAMESPACE, name)?;
     Ok(Reply::Done)
 }
 
 impl ApplyContext<'_> {
-    /// Returns the channel called `name`. If it does not exist, this rejects the command and reports `field` as invalid.
+    /// Returns the channel called `name`. If it does not exist, this rejects the command and
+    /// reports `field` as invalid.
     pub(crate) fn require_channel(&self, field: &str, name: &str) -> Result<Channel, HandlerError> {
         if let Some(channel) = Channel::read(&self.staged, name)? {
             return Ok(channel);
@@ -73,8 +92,8 @@ impl ApplyContext<'_> {
         Err(Rejection::invalid(field, format!("channel {name:?} does not exist; {advice}")).into())
     }
 
-    /// Rejects a task if it names a channel that does not exist, or if it sends end-of-run notifications to a channel that accepts only
-    /// problems.
+    /// Rejects a task if it names a channel that does not exist, or if it sends end-of-run
+    /// notifications to a channel that accepts only problems.
     pub(crate) fn require_task_channels(&self, policy: &Policy) -> Result<(), HandlerError> {
         for rule in &policy.notify {
             let Some(name) = rule.target().and_then(NotifyTarget::channel) else {
@@ -84,7 +103,10 @@ impl ApplyContext<'_> {
             reject_if(
                 format.tracks_incidents() && matches!(rule, NotifyRule::End(_)),
                 "policy.notify",
-                format_args!("channel {name:?} has the format {}, which takes only problems", format.as_str()),
+                format_args!(
+                    "channel {name:?} has the format {}, which takes only problems",
+                    format.as_str()
+                ),
             )?;
         }
         Ok(())

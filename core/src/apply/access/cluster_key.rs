@@ -8,7 +8,8 @@ use crate::ids::NodeId;
 use crate::limits;
 use crate::tables::Key;
 
-/// Adds a cluster key. This happens when a cluster is created, when its key is rotated, and after all copies of the key were lost.
+/// Adds a cluster key. This happens when a cluster is created, when its key is rotated, and after
+/// all copies of the key were lost.
 pub(super) fn add(
     ctx: &mut ApplyContext<'_>,
     fingerprint: [u8; 16],
@@ -18,7 +19,12 @@ pub(super) fn add(
     let old: ClusterKeyRecord = ctx.get(&Key::Trust)?.unwrap_or_default();
     let mut trust = old.clone();
     if trust.invalid.contains(&fingerprint) {
-        return Err(Rejection::wrong_state("this cluster key", "invalidated", "use the newest one").into());
+        return Err(Rejection::wrong_state(
+            "this cluster key",
+            "invalidated",
+            "use the newest one",
+        )
+        .into());
     }
     if trust.keys.get(&trust.epoch()) != Some(&fingerprint) {
         let epoch = if trust.keys.is_empty() { 0 } else { trust.epoch() + 1 };
@@ -50,12 +56,17 @@ pub(super) fn add(
     Ok(Reply::Done)
 }
 
-/// Records that a member has stored the newest cluster key. A confirmation for an older key is ignored, so the leader will ask that member
-/// again.
-pub(super) fn record_key_stored(ctx: &mut ApplyContext<'_>, node: NodeId, epoch: u32) -> Result<Reply, HandlerError> {
+/// Records that a member has stored the newest cluster key. A confirmation for an older key is
+/// ignored, so the leader will ask that member again.
+pub(super) fn record_key_stored(
+    ctx: &mut ApplyContext<'_>,
+    node: NodeId,
+    epoch: u32,
+) -> Result<Reply, HandlerError> {
     let mut trust: ClusterKeyRecord = ctx.get(&Key::Trust)?.unwrap_or_default();
     let is_newest = epoch == trust.epoch() && !trust.keys.is_empty();
-    if is_newest && trust.stored_by.len() < limits::KEY_HOLDERS_MAX && trust.stored_by.insert(node) {
+    if is_newest && trust.stored_by.len() < limits::KEY_HOLDERS_MAX && trust.stored_by.insert(node)
+    {
         ctx.put(&Key::Trust, &trust);
     }
     Ok(Reply::Done)

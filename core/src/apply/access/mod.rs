@@ -1,4 +1,5 @@
-//! Handles the `Access` command, which changes tokens, namespace rules, secrets, channels and cluster keys.
+//! Handles the `Access` command, which changes tokens, namespace rules, secrets, channels and
+//! cluster keys.
 
 mod calls_refused;
 mod channel;
@@ -16,7 +17,10 @@ use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::tables::{Key, Table, View, keys};
 
-pub(crate) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) -> Result<Reply, HandlerError> {
+pub(crate) fn apply_change(
+    ctx: &mut ApplyContext<'_>,
+    change: &AccessChange,
+) -> Result<Reply, HandlerError> {
     let reply = match change {
         AccessChange::CreateToken(token) => {
             token.check()?;
@@ -24,8 +28,9 @@ pub(crate) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) ->
         }
         AccessChange::RevokeToken { id } => token::revoke(ctx, *id),
         AccessChange::Login { hash, lifetime_ms } => token::login(ctx, *hash, *lifetime_ms),
-        // This command only redeems the join token. The joining node gets the cluster key from the leader, and later uses that key to
-        // become a member. The cluster key is never written to the log.
+        // This command only redeems the join token. The joining node gets the cluster key from the
+        // leader, and later uses that key to become a member. The cluster key is never written to
+        // the log.
         AccessChange::Enter { .. } => ctx.redeem_token().map(|_| Reply::Done),
         AccessChange::SetNamespace { namespace, rules, generation } => {
             namespace::set(ctx, namespace, rules, *generation)
@@ -42,11 +47,15 @@ pub(crate) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) ->
         AccessChange::AddKey { fingerprint, alone, revoke_tokens } => {
             cluster_key::add(ctx, *fingerprint, *alone, *revoke_tokens)
         }
-        AccessChange::KeyStored { node, epoch } => cluster_key::record_key_stored(ctx, *node, *epoch),
+        AccessChange::KeyStored { node, epoch } => {
+            cluster_key::record_key_stored(ctx, *node, *epoch)
+        }
         AccessChange::SealAgain { namespace, name, version, value } => {
             secret::reencrypt_secret(ctx, namespace, name, *version, value)
         }
-        AccessChange::SetProvider { name, provider, secret } => provider::set(ctx, name, provider, secret.as_ref()),
+        AccessChange::SetProvider { name, provider, secret } => {
+            provider::set(ctx, name, provider, secret.as_ref())
+        }
         AccessChange::DeleteProvider { name } => provider::delete(ctx, name),
         AccessChange::SignOn { person, name, generation, hash, is_one_time } => {
             provider::sign_on(ctx, person, name, *generation, *hash, *is_one_time)
@@ -107,24 +116,30 @@ impl ApplyContext<'_> {
         self.meta.access_tokens -= 1;
     }
 
-    /// Consumes one use of the caller's one-time token. If several calls compete for the remaining uses, the calls that come first in the
-    /// log succeed.
+    /// Consumes one use of the caller's one-time token. If several calls compete for the remaining
+    /// uses, the calls that come first in the log succeed.
     fn redeem_token(&mut self) -> Result<(AccessToken, TokenExchangeTerms), HandlerError> {
-        let not_exchangeable =
-            || Rejection::wrong_state("the token", "not a one-time token", "it can be used as it is");
+        let not_exchangeable = || {
+            Rejection::wrong_state("the token", "not a one-time token", "it can be used as it is")
+        };
         let Principal::Token(id) = self.caller.principal else {
             return Err(not_exchangeable().into());
         };
         let Some(token) = self.access_token(id)? else {
-            return Err(StorageFault::Inconsistent(format!("token {id} of the caller has no record")).into());
+            return Err(StorageFault::Inconsistent(format!(
+                "token {id} of the caller has no record"
+            ))
+            .into());
         };
         let exchange = token.exchange.ok_or_else(not_exchangeable)?;
         let Some(uses_left) = exchange.uses_left.checked_sub(1) else {
-            let problem = format!("token {id} ({}) was already used; ask an admin for a new one", token.name);
+            let problem =
+                format!("token {id} ({}) was already used; ask an admin for a new one", token.name);
             return Err(unauthenticated_error(problem).into());
         };
         let exchange = TokenExchangeTerms { uses_left, ..exchange };
-        // Keep the record until the token expires, so that a retry of this call can still authenticate and get the original reply.
+        // Keep the record until the token expires, so that a retry of this call can still
+        // authenticate and get the original reply.
         let used = AccessToken { exchange: Some(exchange), ..token };
         self.put(&Key::AccessToken(id), &used);
         Ok((used, exchange))
@@ -138,7 +153,9 @@ impl ApplyContext<'_> {
         for (key, _) in &expired {
             let (_, id) = keys::TokenExpiry::parts(key)?;
             let Some(token) = self.access_token(id)? else {
-                return Err(StorageFault::Inconsistent(format!("expired token {id} has no record")));
+                return Err(StorageFault::Inconsistent(format!(
+                    "expired token {id} has no record"
+                )));
             };
             self.remove_token(id, &token);
         }

@@ -26,7 +26,10 @@ pub(super) fn set(
         reject_if(
             ctx.meta.namespaces >= most,
             "namespace",
-            format_args!("{most} namespaces have rules, which is the maximum; delete the rules of another one"),
+            format_args!(
+                "{most} namespaces have rules, which is the maximum; delete the rules of another \
+                 one"
+            ),
         )?;
         ctx.meta.namespaces += 1;
     }
@@ -53,19 +56,23 @@ impl ApplyContext<'_> {
         }
         let most = NamespaceRules::read(&self.staged, namespace)?.tasks_max;
         match most {
-            Some(most) if self.get(&Key::TaskCount(namespace))?.unwrap_or(0u64) >= most => Err(Rejection::overloaded(
-                format!(
-                    "namespace {namespace:?} has {most} tasks that have a name or have not ended, which is its maximum; \
-                     dequeue some, because a task with a name stays after its end"
-                ),
-                5000,
-            )
-            .into()),
+            Some(most) if self.get(&Key::TaskCount(namespace))?.unwrap_or(0u64) >= most => {
+                Err(Rejection::overloaded(
+                    format!(
+                        "namespace {namespace:?} has {most} tasks that have a name or have not \
+                         ended, which is its maximum; dequeue some, because a task with a name \
+                         stays after its end"
+                    ),
+                    5000,
+                )
+                .into())
+            }
             _ => Ok(()),
         }
     }
 
-    /// Updates the number of tasks that count towards a namespace's quota, when a task's status changes from `old` to `new`.
+    /// Updates the number of tasks that count towards a namespace's quota, when a task's status
+    /// changes from `old` to `new`.
     pub(crate) fn update_task_count(
         &mut self,
         old: Option<&TaskStatus>,

@@ -2,8 +2,8 @@
 
 use super::secret::{check_size, remove_if_present};
 use crate::access::{
-    AccessToken, AllowList, EncryptedValue, NewToken, Person, Principal, Provider, Rights, Secret, TokenExchangeTerms,
-    denied_error,
+    AccessToken, AllowList, EncryptedValue, NewToken, Person, Principal, Provider, Rights, Secret,
+    TokenExchangeTerms, denied_error,
 };
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::command::{LeaderHint, Reply};
@@ -64,8 +64,9 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
     Ok(Reply::Done)
 }
 
-/// Creates an access token for a person who has signed on. The proposing node has already verified the ID token. `generation` is the
-/// version of the provider's settings that the node used for the verification.
+/// Creates an access token for a person who has signed on. The proposing node has already verified
+/// the ID token. `generation` is the version of the provider's settings that the node used for the
+/// verification.
 pub(super) fn sign_on(
     ctx: &mut ApplyContext<'_>,
     person: &Person,
@@ -85,13 +86,18 @@ pub(super) fn sign_on(
     let new = NewToken {
         name: format!("{}:{name}", person.provider),
         hash,
-        rights: Rights::from_grants(grants).ok_or_else(|| denied_error("no rule matches the claims"))?,
-        exchange: is_one_time.then_some(TokenExchangeTerms { uses_left: 1, lifetime_ms: Some(session_ms - wait_ms) }),
+        rights: Rights::from_grants(grants)
+            .ok_or_else(|| denied_error("no rule matches the claims"))?,
+        exchange: is_one_time.then_some(TokenExchangeTerms {
+            uses_left: 1,
+            lifetime_ms: Some(session_ms - wait_ms),
+        }),
         lifetime_ms: Some(if is_one_time { wait_ms } else { session_ms }),
         calls_per_second_max: None,
     };
     new.check()?;
-    let token = AccessToken { person: Some(person.clone()), ..new.issue(ctx.now(), &person.provider) };
+    let token =
+        AccessToken { person: Some(person.clone()), ..new.issue(ctx.now(), &person.provider) };
     make_room_for_token(ctx, person)?;
     Ok(ctx.add_token(&token)?)
 }
@@ -108,8 +114,9 @@ fn make_room_for_token(ctx: &mut ApplyContext<'_>, person: &Person) -> Result<()
     Ok(())
 }
 
-/// Revokes the tokens issued through `provider` to people who match `is_affected`. This reads all of the provider's tokens, which is
-/// acceptable because their number is limited and admins rarely change a provider.
+/// Revokes the tokens issued through `provider` to people who match `is_affected`. This reads all
+/// of the provider's tokens, which is acceptable because their number is limited and admins rarely
+/// change a provider.
 fn revoke_tokens(
     ctx: &mut ApplyContext<'_>,
     provider: &str,
@@ -125,7 +132,11 @@ fn revoke_tokens(
     Ok(())
 }
 
-fn token_ids(ctx: &ApplyContext<'_>, provider: &str, subject: Option<&str>) -> Result<Vec<u64>, StorageFault> {
+fn token_ids(
+    ctx: &ApplyContext<'_>,
+    provider: &str,
+    subject: Option<&str>,
+) -> Result<Vec<u64>, StorageFault> {
     let (from, to) = keys::PersonToken::with(provider).matching(subject);
     let keys = ctx.staged.scan(Table::Access, &from, &to, limits::ACCESS_TOKENS_MAX as usize)?;
     Ok(keys.iter().filter_map(|(key, _)| decode_trailing_number(key)).collect())

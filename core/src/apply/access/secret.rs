@@ -35,8 +35,8 @@ pub(super) fn store(
     let key = Key::Secret(namespace, name);
     let old: Option<Secret> = ctx.get(&key)?;
     let next = old.as_ref().map_or(0, |old| old.version) + 1;
-    // The new version must be the stored version plus one. A wrong version cannot be corrected here, because the value's encryption key was
-    // derived from the version number.
+    // The new version must be the stored version plus one. A wrong version cannot be corrected
+    // here, because the value's encryption key was derived from the version number.
     require_unchanged("secret", name, Some(version), next)?;
     if old.is_none() {
         let most = limits::SECRETS_MAX;
@@ -48,19 +48,36 @@ pub(super) fn store(
         )?;
         ctx.meta.secrets += 1;
     }
-    let secret =
-        Secret { version, value: value.clone(), hosts: hosts.clone(), changed_at: ctx.now(), by: ctx.by.clone() };
+    let secret = Secret {
+        version,
+        value: value.clone(),
+        hosts: hosts.clone(),
+        changed_at: ctx.now(),
+        by: ctx.by.clone(),
+    };
     ctx.put(&key, &secret);
     Ok(Reply::Done)
 }
 
-pub(super) fn delete(ctx: &mut ApplyContext<'_>, namespace: &str, name: &str) -> Result<Reply, HandlerError> {
+pub(super) fn delete(
+    ctx: &mut ApplyContext<'_>,
+    namespace: &str,
+    name: &str,
+) -> Result<Reply, HandlerError> {
     validate::validate_name("namespace", namespace)?;
-    if remove_if_present(ctx, namespace, name)? { Ok(Reply::Done) } else { Err(secret_not_found(namespace, name)) }
+    if remove_if_present(ctx, namespace, name)? {
+        Ok(Reply::Done)
+    } else {
+        Err(secret_not_found(namespace, name))
+    }
 }
 
 /// Deletes a secret, and returns whether it existed.
-pub(super) fn remove_if_present(ctx: &mut ApplyContext<'_>, namespace: &str, name: &str) -> Result<bool, StorageFault> {
+pub(super) fn remove_if_present(
+    ctx: &mut ApplyContext<'_>,
+    namespace: &str,
+    name: &str,
+) -> Result<bool, StorageFault> {
     let key = Key::Secret(namespace, name);
     let exists = ctx.get::<Secret>(&key)?.is_some();
     if exists {

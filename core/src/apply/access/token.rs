@@ -17,14 +17,16 @@ pub(super) fn login(
     lifetime_ms: Option<u64>,
 ) -> Result<Reply, HandlerError> {
     let (token, exchange) = ctx.redeem_token()?;
-    // Use the requested lifetime or the lifetime that the one-time token allows, whichever is shorter. `None` means no expiry.
+    // Use the requested lifetime or the lifetime that the one-time token allows, whichever is
+    // shorter. `None` means no expiry.
     let lifetimes = [exchange.lifetime_ms, lifetime_ms];
     let lifetime_ms = lifetimes.into_iter().flatten().min();
     let personal = token.to_personal_token(lifetime_ms, hash, ctx.now());
     Ok(ctx.add_token(&personal)?)
 }
 
-/// Revokes a token by deleting its record. Later commands sent with this token are rejected, and workers that use it get no new runs.
+/// Revokes a token by deleting its record. Later commands sent with this token are rejected, and
+/// workers that use it get no new runs.
 pub(super) fn revoke(ctx: &mut ApplyContext<'_>, id: u64) -> Result<Reply, HandlerError> {
     let Some(token) = ctx.access_token(id)? else {
         return Err(Rejection::not_found(format!("token {id}")).into());
@@ -33,14 +35,17 @@ pub(super) fn revoke(ctx: &mut ApplyContext<'_>, id: u64) -> Result<Reply, Handl
     Ok(Reply::Done)
 }
 
-/// Revokes all tokens except the caller's token. It uses range deletions, so the cost does not depend on the number of tokens.
+/// Revokes all tokens except the caller's token. It uses range deletions, so the cost does not
+/// depend on the number of tokens.
 pub(super) fn revoke_all_others(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFault> {
     let own = match ctx.caller.principal {
         Principal::Token(id) => ctx.access_token(id)?.map(|token| (id, token)),
         Principal::Leader | Principal::Key { .. } => None,
     };
-    // Delete each of the three key ranges separately. That costs more than a single range deletion, but this command is rare.
-    for (from, to) in [keys::AccessToken::all(), keys::TokenExpiry::all(), keys::PersonToken::all()] {
+    // Delete each of the three key ranges separately. That costs more than a single range deletion,
+    // but this command is rare.
+    for (from, to) in [keys::AccessToken::all(), keys::TokenExpiry::all(), keys::PersonToken::all()]
+    {
         ctx.staged.delete_range(Table::Access, from, to);
     }
     ctx.meta.access_tokens = 0;
@@ -51,7 +56,10 @@ pub(super) fn revoke_all_others(ctx: &mut ApplyContext<'_>) -> Result<(), Storag
 }
 
 /// Records the day of each token's most recent use, so that unused tokens can be found.
-pub(super) fn record_token_use(ctx: &mut ApplyContext<'_>, ids: &[u64]) -> Result<Reply, HandlerError> {
+pub(super) fn record_token_use(
+    ctx: &mut ApplyContext<'_>,
+    ids: &[u64],
+) -> Result<Reply, HandlerError> {
     let now = ctx.now().as_millis();
     let today = Some(Timestamp::from_millis(now - now.rem_euclid(DAY_MS)));
     for id in ids.iter().take(limits::ITEMS_PER_COMMAND_MAX) {

@@ -1,4 +1,5 @@
-//! Stores and deletes notifications. A notification is stored atomically with the change that causes it.
+//! Stores and deletes notifications. A notification is stored atomically with the change that
+//! causes it.
 
 use crate::alerts::channel::Channel;
 use crate::alerts::notice::{Event, Notification};
@@ -14,20 +15,30 @@ use crate::run::{Run, RunState};
 use crate::tables::Key;
 use crate::task::{FLAPPING_GAP_MS_MAX, NotifyRule, NotifyTarget, TaskStatus};
 
-/// Number of earlier runs that decide whether output is news. A task that prints now and then is not announced each time.
+/// Number of earlier runs that decide whether output is news. A task that prints now and then is
+/// not announced each time.
 const PRINTING_RUNS_MAX: usize = 60;
 
 impl ApplyContext<'_> {
-    /// Stores a notification that a run has ended, for each receiver that subscribes to the end of every run. If the task has begun to
-    /// print, the receivers of its problems get one too, except for pagers: output is no incident.
-    pub(crate) fn notify_of_end(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
+    /// Stores a notification that a run has ended, for each receiver that subscribes to the end of
+    /// every run. If the task has begun to print, the receivers of its problems get one too, except
+    /// for pagers: output is no incident.
+    pub(crate) fn notify_of_end(
+        &mut self,
+        status: &TaskStatus,
+        run: &Run,
+    ) -> Result<(), StorageFault> {
         for rule in &status.policy.notify {
             let NotifyRule::End(to) = rule else { continue };
             self.notify_of_run(to.clone(), run, Incident::RunEnded)?;
         }
         if run.reason == RunReason::Printed && !self.has_printed_before(run.id)? {
             for to in find_receivers(&self.staged, &status.namespace, &status.policy.notify)? {
-                let channel = to.channel().map(|name| Channel::read(&self.staged, name)).transpose()?.flatten();
+                let channel = to
+                    .channel()
+                    .map(|name| Channel::read(&self.staged, name))
+                    .transpose()?
+                    .flatten();
                 if channel.is_none_or(|channel| !channel.format.tracks_incidents()) {
                     self.notify_of_run(to, run, Incident::Printed)?;
                 }
@@ -62,12 +73,20 @@ impl ApplyContext<'_> {
             attempts: run.attempts_count,
             scheduled_at: run.scheduled_at,
         };
-        let report = Report::for_run(&self.staged, run, incident(RunSummary::new(run, self.now())))?;
-        self.notify(&Notification { to, namespace: run.namespace.clone(), at: self.now(), event, report });
+        let report =
+            Report::for_run(&self.staged, run, incident(RunSummary::new(run, self.now())))?;
+        self.notify(&Notification {
+            to,
+            namespace: run.namespace.clone(),
+            at: self.now(),
+            event,
+            report,
+        });
         Ok(())
     }
 
-    /// Queues a notification for sending. If a namespace has more than its share of the queued notifications, the leader drops the excess.
+    /// Queues a notification for sending. If a namespace has more than its share of the queued
+    /// notifications, the leader drops the excess.
     pub(crate) fn notify(&mut self, notice: &Notification) {
         self.put(&Key::Notice(self.meta.notice_tail), notice);
         self.meta.notice_tail += 1;
@@ -75,8 +94,12 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Deletes the given notifications, and advances the head of the notification queue past the deleted entries.
-pub(crate) fn delete_notices(ctx: &mut ApplyContext<'_>, numbers: &[u64]) -> Result<Reply, HandlerError> {
+/// Deletes the given notifications, and advances the head of the notification queue past the
+/// deleted entries.
+pub(crate) fn delete_notices(
+    ctx: &mut ApplyContext<'_>,
+    numbers: &[u64],
+) -> Result<Reply, HandlerError> {
     let mut count = 0;
     for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         let key = Key::Notice(*number);

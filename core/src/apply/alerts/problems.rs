@@ -1,4 +1,5 @@
-//! Opens, announces and closes [problems](crate::alerts::problem). Handles the commands `Problems` and `DismissProblem`.
+//! Opens, announces and closes [problems](crate::alerts::problem). Handles the commands `Problems`
+//! and `DismissProblem`.
 
 use crate::alerts::notice::{Notification, Stage};
 use crate::alerts::problem::{GAP_MS_MIN, Problem, ProblemId, ProblemKind, find_receivers};
@@ -18,8 +19,8 @@ use crate::task::OccurrenceOutcome::Missed;
 use crate::task::{OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
-/// Opens, closes and reviews problems as the leader requests. Items beyond `ITEMS_PER_COMMAND_MAX` are dropped, and the leader proposes
-/// them again.
+/// Opens, closes and reviews problems as the leader requests. Items beyond `ITEMS_PER_COMMAND_MAX`
+/// are dropped, and the leader proposes them again.
 pub(crate) fn update(
     ctx: &mut ApplyContext<'_>,
     open: &[(ProblemId, Report)],
@@ -60,7 +61,9 @@ pub(crate) fn dismiss(ctx: &mut ApplyContext<'_>, id: &ProblemId) -> Result<Repl
         format_args!("{id} cannot be dismissed; it closes when its cause ends"),
     )?;
     if Problem::read(&ctx.staged, id)?.is_none() {
-        return Err(Rejection::not_found(format!("problem {id} in namespace {:?}", id.namespace)).into());
+        return Err(
+            Rejection::not_found(format!("problem {id} in namespace {:?}", id.namespace)).into()
+        );
     }
     ctx.close_problem(id, Incident::DismissedBy(ctx.by.clone()))?;
     Ok(Reply::Done)
@@ -74,18 +77,26 @@ impl ApplyContext<'_> {
             || similar.scan(&self.staged, PROPOSED_PROBLEMS_MAX)?.len() < PROPOSED_PROBLEMS_MAX)
     }
 
-    /// Updates a task's count of consecutive failures after a run has finished, failed or been lost, and opens or closes the task's
-    /// problem. Call this only for runs that count towards the task's health. The caller must store `status`.
-    pub(crate) fn record_health(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
+    /// Updates a task's count of consecutive failures after a run has finished, failed or been
+    /// lost, and opens or closes the task's problem. Call this only for runs that count towards the
+    /// task's health. The caller must store `status`.
+    pub(crate) fn record_health(
+        &mut self,
+        status: &mut TaskStatus,
+        run: &Run,
+    ) -> Result<(), StorageFault> {
         let recent = &mut status.recent;
         let is_counted = std::mem::replace(&mut recent.health_run, run.id.number) == run.id.number;
         if run.state == RunState::Finished {
             if std::mem::take(&mut recent.failures) > 0 || recent.is_flapping {
                 let id = ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task);
                 // An operator who starts or retries a run has usually mended the cause.
-                let is_by_hand = matches!(run.origin, RunOrigin::Manual(_)) || run.tries_before.is_some();
+                let is_by_hand =
+                    matches!(run.origin, RunOrigin::Manual(_)) || run.tries_before.is_some();
                 let stays = !is_by_hand && recent.is_likely_to_fail_again(self.now());
-                recent.failing_since = Problem::read(&self.staged, &id)?.filter(|_| stays).map(|problem| problem.since);
+                recent.failing_since = Problem::read(&self.staged, &id)?
+                    .filter(|_| stays)
+                    .map(|problem| problem.since);
                 recent.is_flapping = recent.failing_since.is_some();
                 if !stays {
                     self.close_problem(&id, Incident::Recovered(RunSummary::new(run, self.now())))?;
@@ -94,18 +105,26 @@ impl ApplyContext<'_> {
             return Ok(());
         }
         recent.failures = recent.failures.saturating_add((!is_counted).into()).max(1);
-        // Open a problem only after `alert_after` consecutive failures. For a one-shot task, open it after the first failure, because the
-        // task has no further runs.
+        // Open a problem only after `alert_after` consecutive failures. For a one-shot task, open
+        // it after the first failure, because the task has no further runs.
         if recent.failures < status.policy.alert_after && status.kind != ScheduleKind::OneShot {
             return Ok(());
         }
         // A parent has neither worker nor output, so its report takes both from a failed child.
         let child = self.first_failed_child(run)?;
         let shown = child.as_ref().unwrap_or(run);
-        let reason =
-            if run.children.is_some_and(|children| children.failed > 1) { &run.reason } else { &shown.reason }.clone();
+        let reason = if run.children.is_some_and(|children| children.failed > 1) {
+            &run.reason
+        } else {
+            &shown.reason
+        }
+        .clone();
         let incident = Incident::Failing {
-            run: RunSummary { worker: shown.worker().map(str::to_owned), reason, ..RunSummary::new(run, self.now()) },
+            run: RunSummary {
+                worker: shown.worker().map(str::to_owned),
+                reason,
+                ..RunSummary::new(run, self.now())
+            },
             failures: recent.failures,
             last_success: recent.finished_at,
         };
@@ -113,20 +132,28 @@ impl ApplyContext<'_> {
         self.open_task_problem(ProblemKind::Failing, run.id.task, status, report)
     }
 
-    /// Closes a task's problem if its only cause is that `run` was LOST, and the run has turned out not to have failed. The caller must
-    /// store `status`.
-    pub(crate) fn withdraw_loss(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
+    /// Closes a task's problem if its only cause is that `run` was LOST, and the run has turned out
+    /// not to have failed. The caller must store `status`.
+    pub(crate) fn withdraw_loss(
+        &mut self,
+        status: &mut TaskStatus,
+        run: &Run,
+    ) -> Result<(), StorageFault> {
         let recent = &mut status.recent;
-        if !run.state.is_lost() || (recent.failures, recent.health_run, recent.is_flapping) != (1, run.id.number, false)
+        if !run.state.is_lost()
+            || (recent.failures, recent.health_run, recent.is_flapping) != (1, run.id.number, false)
         {
             return Ok(());
         }
         (recent.failures, recent.failing_since) = (0, None);
-        self.close_problem(&ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task), Incident::RunsAgain)
+        self.close_problem(
+            &ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task),
+            Incident::RunsAgain,
+        )
     }
 
-    /// Opens a problem for a task that has missed occurrences unintentionally. An open problem is extended, so that one backfill covers
-    /// the whole gap.
+    /// Opens a problem for a task that has missed occurrences unintentionally. An open problem is
+    /// extended, so that one backfill covers the whole gap.
     pub(crate) fn report_missed(
         &mut self,
         task: TaskId,
@@ -135,11 +162,14 @@ impl ApplyContext<'_> {
     ) -> Result<(), StorageFault> {
         let mut range = range.clone();
         let open = self.find_gap(task, status)?;
-        if let Some(Incident::Missed { range: earlier, can_backfill: true }) = open.map(|open| open.report.incident) {
+        if let Some(Incident::Missed { range: earlier, can_backfill: true }) =
+            open.map(|open| open.report.incident)
+        {
             range.first = range.first.min(earlier.first);
             range.count = range.count.saturating_add(earlier.count);
             range.is_count_exact &= earlier.is_count_exact;
-            // While the same run still waits, the worker is away and may be running the task, whatever else has happened.
+            // While the same run still waits, the worker is away and may be running the task,
+            // whatever else has happened.
             if matches!(earlier.reason, NoRunReason::Unserved(run) if status.live.contains(&run)) {
                 range.reason = earlier.reason;
             }
@@ -153,7 +183,8 @@ impl ApplyContext<'_> {
         self.open_task_problem(ProblemKind::Missed, task, status, report)
     }
 
-    /// Returns the open problem for a task's missed occurrences. Most tasks have never missed one, and need no read.
+    /// Returns the open problem for a task's missed occurrences. Most tasks have never missed one,
+    /// and need no read.
     fn find_gap(&self, task: TaskId, status: &TaskStatus) -> Result<Option<Problem>, StorageFault> {
         if status.recent.missed_at.is_none() || status.is_orphan {
             return Ok(None);
@@ -161,9 +192,13 @@ impl ApplyContext<'_> {
         Problem::read(&self.staged, &ProblemId::new(ProblemKind::Missed, &status.namespace, task))
     }
 
-    /// Subtracts the starts that a run makes up for from the task's gap, and closes the problem when none is left. Call this when the run
-    /// is created, and when it has ended.
-    pub(crate) fn shrink_gap(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
+    /// Subtracts the starts that a run makes up for from the task's gap, and closes the problem
+    /// when none is left. Call this when the run is created, and when it has ended.
+    pub(crate) fn shrink_gap(
+        &mut self,
+        status: &TaskStatus,
+        run: &Run,
+    ) -> Result<(), StorageFault> {
         if let Some(mut gap) = self.find_gap(run.id.task, status)?
             && let Incident::Missed { range, .. } = &mut gap.report.incident
             && let made_up @ 1.. = self.count_made_up(status, run, range)?
@@ -178,17 +213,31 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// A new run, such as a backfill or an offline run, makes up for its own occurrence, unless another run has done that. An ended run
-    /// makes up for the missed starts that would have been skipped while it ran.
-    fn count_made_up(&self, status: &TaskStatus, run: &Run, gap: &MissedRange) -> Result<u64, StorageFault> {
+    /// A new run, such as a backfill or an offline run, makes up for its own occurrence, unless
+    /// another run has done that. An ended run makes up for the missed starts that would have been
+    /// skipped while it ran.
+    fn count_made_up(
+        &self,
+        status: &TaskStatus,
+        run: &Run,
+        gap: &MissedRange,
+    ) -> Result<u64, StorageFault> {
         let (task, at) = (run.id.task, run.scheduled_at);
         if let (Some(start), Some(ran_ms)) = (run.started_at, run.ran_ms) {
             let (from, to) = (start.plus_millis(1).max(gap.first), start.later_by(ran_ms));
             let mut missed = 0;
-            // One record of each kind nearly always covers a run. If not, the count is too low, and the rest of the gap is announced.
+            // One record of each kind nearly always covers a run. If not, the count is too low, and
+            // the rest of the gap is announced.
             for is_range in [false, true] {
-                for span in find_record(&self.staged, task, is_range, from)?.unwrap_or_default().1.into_spans() {
-                    missed += span.within(from, to).filter(|span| span.outcome == Missed).map_or(0, |span| span.count);
+                for span in find_record(&self.staged, task, is_range, from)?
+                    .unwrap_or_default()
+                    .1
+                    .into_spans()
+                {
+                    missed += span
+                        .within(from, to)
+                        .filter(|span| span.outcome == Missed)
+                        .map_or(0, |span| span.count);
                 }
             }
             return Ok(match status.policy.task_overlap() {
@@ -205,9 +254,14 @@ impl ApplyContext<'_> {
         Ok(is_first.into())
     }
 
-    /// Closes the problem for a task's gap if `run` shows that the task was served at `at`, after the gap. A gap of [`GAP_MS_MIN`] or more
-    /// stays open until it is announced.
-    pub(crate) fn close_gap(&mut self, status: &TaskStatus, run: &Run, at: Timestamp) -> Result<(), StorageFault> {
+    /// Closes the problem for a task's gap if `run` shows that the task was served at `at`, after
+    /// the gap. A gap of [`GAP_MS_MIN`] or more stays open until it is announced.
+    pub(crate) fn close_gap(
+        &mut self,
+        status: &TaskStatus,
+        run: &Run,
+        at: Timestamp,
+    ) -> Result<(), StorageFault> {
         let Some(gap) = self.find_gap(run.id.task, status)? else {
             return Ok(());
         };
@@ -215,8 +269,9 @@ impl ApplyContext<'_> {
             return Ok(());
         }
         let range = gap.report.backfill_range();
-        if range.is_some_and(|(first, _)| run.last_assigned_at().unwrap_or(at).millis_since(first) >= GAP_MS_MIN)
-            && gap.receivers.is_empty()
+        if range.is_some_and(|(first, _)| {
+            run.last_assigned_at().unwrap_or(at).millis_since(first) >= GAP_MS_MIN
+        }) && gap.receivers.is_empty()
             && !find_receivers(&self.staged, &status.namespace, &status.policy.notify)?.is_empty()
         {
             return Ok(());
@@ -229,17 +284,28 @@ impl ApplyContext<'_> {
     }
 
     /// Closes the problems of a task that is dequeued or deleted.
-    pub(crate) fn close_task_problems(&mut self, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
-        if status.recent.failures > 0 || status.recent.is_flapping || status.recent.missed_at.is_some() {
+    pub(crate) fn close_task_problems(
+        &mut self,
+        task: TaskId,
+        status: &TaskStatus,
+    ) -> Result<(), StorageFault> {
+        if status.recent.failures > 0
+            || status.recent.is_flapping
+            || status.recent.missed_at.is_some()
+        {
             for kind in [ProblemKind::Failing, ProblemKind::Missed] {
-                self.close_problem(&ProblemId::new(kind, &status.namespace, task), Incident::TaskRemoved)?;
+                self.close_problem(
+                    &ProblemId::new(kind, &status.namespace, task),
+                    Incident::TaskRemoved,
+                )?;
             }
         }
         self.report_job_schedule(task, status, Incident::TaskRemoved)
     }
 
-    /// Opens the problem for a job's lost schedule if `incident` is [`Incident::Unscheduled`], and otherwise closes it with `incident`.
-    /// Other tasks have no such problem, because no deployment can remove their schedule by accident.
+    /// Opens the problem for a job's lost schedule if `incident` is [`Incident::Unscheduled`], and
+    /// otherwise closes it with `incident`. Other tasks have no such problem, because no deployment
+    /// can remove their schedule by accident.
     pub(crate) fn report_job_schedule(
         &mut self,
         task: TaskId,
@@ -250,13 +316,18 @@ impl ApplyContext<'_> {
             return Ok(());
         }
         let report = Report::for_task(&self.staged, task, incident)?;
-        let id = ProblemId::for_lost_schedule(&status.namespace, report.name.as_deref().unwrap_or_default());
+        let id = ProblemId::for_lost_schedule(
+            &status.namespace,
+            report.name.as_deref().unwrap_or_default(),
+        );
         // A dequeued job can have the same name as a newer one.
         let own = Problem::read(&self.staged, &id)?.filter(|open| open.report.task == Some(task));
         match (report.incident.clone(), own) {
             (Incident::Unscheduled, _) => self.open_problem(id, |_| report),
             (_, None) => Ok(()),
-            (Incident::RunsAgain, Some(open)) => self.close_problem(&id, Incident::Rescheduled(open.since, self.now())),
+            (Incident::RunsAgain, Some(open)) => {
+                self.close_problem(&id, Incident::Rescheduled(open.since, self.now()))
+            }
             (ending, _) => self.close_problem(&id, ending),
         }
     }
@@ -280,8 +351,9 @@ impl ApplyContext<'_> {
         })
     }
 
-    /// Opens a problem. If the problem is already open, replaces its report. The closure `report` builds the new report. Its argument is
-    /// the number of times that the problem has been reported, including this time.
+    /// Opens a problem. If the problem is already open, replaces its report. The closure `report`
+    /// builds the new report. Its argument is the number of times that the problem has been
+    /// reported, including this time.
     pub(crate) fn open_problem(
         &mut self,
         id: ProblemId,
@@ -305,8 +377,8 @@ impl ApplyContext<'_> {
     fn announce_problem(&mut self, mut problem: Problem) -> Result<(), StorageFault> {
         let now = self.now();
         let due = problem.due_announcement(&self.staged, now)?;
-        // Send a `Closed` notification to each receiver that no longer gets this problem's notifications. Otherwise the incident in that
-        // receiver's system would stay open forever.
+        // Send a `Closed` notification to each receiver that no longer gets this problem's
+        // notifications. Otherwise the incident in that receiver's system would stay open forever.
         for to in problem.receivers.iter().filter(|to| !due.receivers.contains(to)) {
             let mut notice = Notification::for_problem(to, &problem, Stage::Closed, now);
             notice.report.is_rerouted = true;

@@ -1,9 +1,13 @@
-//! Tasks that wait for other tasks. An index lists each *downstream* task under the *upstream* tasks that it waits for. With the schedule
-//! `after`, the downstream task becomes due when all upstream tasks have ended, or when an upstream task ends with the wrong outcome. With
+//! Tasks that wait for other tasks. An index lists each *downstream* task under the *upstream*
+//! tasks that it waits for. With the schedule `after`, the downstream task becomes due when all
+//! upstream tasks have ended, or when an upstream task ends with the wrong outcome. With
 //! `after_each`, it stays in the index, and runs after every upstream run.
 //!
-//! A downstream task is fired like any other task. So it obeys pauses and shutdown, and its ledger is updated as usual. A failure also
-//! travels down a chain one task at a time, which limits the work in each step.
+//! A downstream task is fired like any other task. So it obeys pauses and shutdown, and its ledger
+//! is updated as usual. A failure also travels down a chain one task at a time, which limits the
+//! work in each step.
+
+use std::mem::take;
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::dependencies::needs::needing_tasks;
@@ -16,10 +20,10 @@ use crate::run::{Run, RunState};
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::{Key, keys};
 use crate::task::{NextRun, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
-use std::mem::take;
 
 impl ApplyContext<'_> {
-    /// Resolves and validates a task's upstream tasks, and replaces those in `status`. The caller must store `status`.
+    /// Resolves and validates a task's upstream tasks, and replaces those in `status`. The caller
+    /// must store `status`.
     pub(crate) fn find_upstreams(
         &self,
         status: &mut TaskStatus,
@@ -35,12 +39,14 @@ impl ApplyContext<'_> {
         let mut has_runs_to_follow = false;
         for upstream in upstreams {
             let (id, upstream_status) = match self.find_task(upstream) {
-                // An upstream task must be in the same namespace as its downstream task. A task in another namespace is reported as
-                // unknown.
+                // An upstream task must be in the same namespace as its downstream task. A task in
+                // another namespace is reported as unknown.
                 Ok((id, found)) if found.namespace == status.namespace => (id, found),
                 Ok(_) | Err(HandlerError::Reject(_)) => {
                     let name = match upstream {
-                        TaskRef::Name { namespace, name } if *namespace == status.namespace => name.clone(),
+                        TaskRef::Name { namespace, name } if *namespace == status.namespace => {
+                            name.clone()
+                        }
                         other => other.to_string(),
                     };
                     let (field, namespace) = (field.to_owned(), status.namespace.clone());
@@ -49,10 +55,15 @@ impl ApplyContext<'_> {
                 Err(fault) => return Err(fault),
             };
             if upstream_status.state == TaskState::Terminated {
-                return Err(invalid(format!("task {upstream} was dequeued, so it will never end")).into());
+                return Err(
+                    invalid(format!("task {upstream} was dequeued, so it will never end")).into()
+                );
             }
-            if status.kind == ScheduleKind::Chained && upstream_status.kind == ScheduleKind::OneShot {
-                let problem = format!("task {upstream} runs only once; use `after` to run a task once after it");
+            if status.kind == ScheduleKind::Chained && upstream_status.kind == ScheduleKind::OneShot
+            {
+                let problem = format!(
+                    "task {upstream} runs only once; use `after` to run a task once after it"
+                );
                 return Err(invalid(problem).into());
             }
             has_runs_to_follow |= !upstream_status.state.is_ended();
@@ -67,14 +78,22 @@ impl ApplyContext<'_> {
             }
         }
         if status.kind == ScheduleKind::Chained && !has_runs_to_follow {
-            return Err(invalid("all these tasks have ended, so there are no runs to follow".to_owned()).into());
+            return Err(invalid(
+                "all these tasks have ended, so there are no runs to follow".to_owned(),
+            )
+            .into());
         }
         status.waits_on = on;
         Ok(())
     }
 
-    /// Registers a task as a dependent of each of its upstream tasks. The caller must store `status`.
-    pub(crate) fn wait_for_upstreams(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
+    /// Registers a task as a dependent of each of its upstream tasks. The caller must store
+    /// `status`.
+    pub(crate) fn wait_for_upstreams(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+    ) -> Result<(), StorageFault> {
         for upstream in take(&mut status.waits_for) {
             let Some(old) = self.find_status(upstream)? else {
                 status.fail_reason = Some(NoRunReason::UpstreamDeleted(upstream));
@@ -83,11 +102,12 @@ impl ApplyContext<'_> {
             if let Some(problem) = upstream_fail_reason(upstream, &old, status.waits_on) {
                 status.fail_reason = Some(problem);
             } else if status.kind == ScheduleKind::Chained && old.kind == ScheduleKind::OneShot {
-                // The upstream task was changed to a one-shot task while this task was in the spool.
+                // The upstream task was changed to a one-shot task while this task was in the
+                // spool.
                 status.fail_reason = Some(NoRunReason::UpstreamRunsOnce(upstream));
             } else if old.dependents >= limits::DEPENDENTS_MAX {
-                // The limit can be reached here even though it was checked at submission, because that check did not count the downstream
-                // tasks that were still in the spool.
+                // The limit can be reached here even though it was checked at submission, because
+                // that check did not count the downstream tasks that were still in the spool.
                 status.fail_reason = Some(NoRunReason::UpstreamFull(upstream));
             } else if !old.has_final_outcome() {
                 status.waits_for.push(upstream);
@@ -114,8 +134,9 @@ impl ApplyContext<'_> {
         self.make_due_for_run_to_follow(id, status)
     }
 
-    /// Returns the result of an ended task's last run, as an input for downstream tasks. Returns `None` if that run was deleted or is a
-    /// backfill. Returning an empty input instead would be misleading, because it could be mistaken for the real result.
+    /// Returns the result of an ended task's last run, as an input for downstream tasks. Returns
+    /// `None` if that run was deleted or is a backfill. Returning an empty input instead would be
+    /// misleading, because it could be mistaken for the real result.
     fn input_from_ended_task(
         &self,
         id: TaskId,
@@ -129,17 +150,27 @@ impl ApplyContext<'_> {
         self.input_from(id, newest.as_ref()).map(Some)
     }
 
-    /// Makes a task due if it has no upstream task left to wait for, or if its wait can no longer succeed.
-    fn make_due_if_done_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
+    /// Makes a task due if it has no upstream task left to wait for, or if its wait can no longer
+    /// succeed.
+    fn make_due_if_done_waiting(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+    ) -> Result<(), StorageFault> {
         if status.fail_reason.is_some() {
             self.stop_waiting(id, status)?;
         }
-        status.next = if status.waits_for.is_empty() { NextRun::At(self.now()) } else { NextRun::Never };
+        status.next =
+            if status.waits_for.is_empty() { NextRun::At(self.now()) } else { NextRun::Never };
         Ok(())
     }
 
     /// Unregisters a task as a dependent of its upstream tasks. The caller must store `status`.
-    pub(crate) fn stop_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
+    pub(crate) fn stop_waiting(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+    ) -> Result<(), StorageFault> {
         for upstream in take(&mut status.waits_for) {
             self.delete(&Key::Dependent(upstream, id));
             if let Some(old) = self.find_status(upstream)? {
@@ -166,7 +197,10 @@ impl ApplyContext<'_> {
     }
 
     /// Returns a task that runs after each run of `upstream`, if there is any.
-    pub(crate) fn find_chained_downstream(&self, upstream: TaskId) -> Result<Option<TaskId>, StorageFault> {
+    pub(crate) fn find_chained_downstream(
+        &self,
+        upstream: TaskId,
+    ) -> Result<Option<TaskId>, StorageFault> {
         for id in self.dependents(upstream)? {
             if self.dependent_status(id)?.kind == ScheduleKind::Chained {
                 return Ok(Some(id));
@@ -176,24 +210,37 @@ impl ApplyContext<'_> {
     }
 
     fn dependent_status(&self, downstream: TaskId) -> Result<TaskStatus, StorageFault> {
-        let missing = || StorageFault::Inconsistent(format!("waiting task {downstream} has no record"));
+        let missing =
+            || StorageFault::Inconsistent(format!("waiting task {downstream} has no record"));
         self.find_status(downstream)?.ok_or_else(missing)
     }
 
-    /// Updates the downstream tasks after `upstream` has ended. The caller must set the upstream task's `dependents` to 0.
-    pub(crate) fn release_dependents(&mut self, upstream: TaskId, ended: &TaskStatus) -> Result<(), StorageFault> {
+    /// Updates the downstream tasks after `upstream` has ended. The caller must set the upstream
+    /// task's `dependents` to 0.
+    pub(crate) fn release_dependents(
+        &mut self,
+        upstream: TaskId,
+        ended: &TaskStatus,
+    ) -> Result<(), StorageFault> {
         let input = self.input_from_ended_task(upstream, ended)?;
         let is_dequeued = ended.state == TaskState::Terminated;
         let name = &self.name_or_id(upstream)?;
-        // Report a problem if the upstream task was dequeued or orphaned, because the downstream task's owner does not expect that. In
-        // contrast, it is normal for a downstream task to end when the upstream schedule has no more occurrences.
+        // Report a problem if the upstream task was dequeued or orphaned, because the downstream
+        // task's owner does not expect that. In contrast, it is normal for a downstream task to end
+        // when the upstream schedule has no more occurrences.
         let is_lost = is_dequeued || ended.is_orphan;
         let reason = NoRunReason::UpstreamEnded(name.clone(), ended.state);
         for downstream in self.dependents(upstream)? {
             let old = self.dependent_status(downstream)?;
             let mut new = old.clone();
             if old.kind != ScheduleKind::Chained {
-                self.end_wait_for_upstream(downstream, &mut new, upstream, ended.state, input.as_ref())?;
+                self.end_wait_for_upstream(
+                    downstream,
+                    &mut new,
+                    upstream,
+                    ended.state,
+                    input.as_ref(),
+                )?;
                 self.update_status(downstream, &old, &new)?;
                 continue;
             }
@@ -201,20 +248,27 @@ impl ApplyContext<'_> {
             new.waits_for.retain(|id| *id != upstream);
             if is_lost {
                 new.is_orphan = new.waits_for.is_empty();
-                self.record_not_followed(downstream, &mut new, MissedRange::single(self.now(), reason.clone()))?;
+                self.record_not_followed(
+                    downstream,
+                    &mut new,
+                    MissedRange::single(self.now(), reason.clone()),
+                )?;
             }
             if new.waits_for.is_empty() {
-                // The downstream task does not end yet. It first runs once for each upstream run that is still in its backlog.
+                // The downstream task does not end yet. It first runs once for each upstream run
+                // that is still in its backlog.
                 new.fail_reason = Some(reason.clone());
                 new.is_orphan = is_lost;
                 if new.next == NextRun::Never {
                     new.next = NextRun::At(self.now());
                 }
             } else if is_dequeued {
-                // Remove the dequeued task from the downstream task's definition. Otherwise the definition would appear to refer to a later
-                // task that reuses the name.
+                // Remove the dequeued task from the downstream task's definition. Otherwise the
+                // definition would appear to refer to a later task that reuses the name.
                 let references = [TaskRef::Id(upstream), TaskRef::parse(name, &ended.namespace)];
-                self.edit_upstreams(downstream, |upstreams| upstreams.retain(|other| !references.contains(other)))?;
+                self.edit_upstreams(downstream, |upstreams| {
+                    upstreams.retain(|other| !references.contains(other))
+                })?;
                 new.generation += 1;
             }
             self.update_status(downstream, &old, &new)?;
@@ -222,7 +276,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Records that a task with an `after` schedule no longer waits for the task `upstream`. The caller must store `status`.
+    /// Records that a task with an `after` schedule no longer waits for the task `upstream`. The
+    /// caller must store `status`.
     fn end_wait_for_upstream(
         &mut self,
         id: TaskId,
@@ -240,14 +295,19 @@ impl ApplyContext<'_> {
         self.make_due_if_done_waiting(id, status)
     }
 
-    /// Updates the downstream tasks after an upstream run has ended. `kind` is the upstream task's kind of schedule. Returns the number of
-    /// downstream tasks that keep waiting.
-    pub(crate) fn update_dependents_after_run(&mut self, kind: ScheduleKind, run: &Run) -> Result<u32, StorageFault> {
+    /// Updates the downstream tasks after an upstream run has ended. `kind` is the upstream task's
+    /// kind of schedule. Returns the number of downstream tasks that keep waiting.
+    pub(crate) fn update_dependents_after_run(
+        &mut self,
+        kind: ScheduleKind,
+        run: &Run,
+    ) -> Result<u32, StorageFault> {
         let (upstream, is_success) = (run.id.task, run.state == RunState::Finished);
         let ended = if is_success { TaskState::Finished } else { TaskState::Failed };
         let input = self.input_from(upstream, Some(run))?;
-        // A recurring upstream task may never end, so a downstream task with `after` waits only for the next upstream run. A backfill run
-        // does not end the wait, because it is for a past occurrence.
+        // A recurring upstream task may never end, so a downstream task with `after` waits only for
+        // the next upstream run. A backfill run does not end the wait, because it is for a past
+        // occurrence.
         let ends_wait = kind != ScheduleKind::OneShot && !run.origin.is_backfill();
         let mut left = 0;
         for downstream in self.dependents(upstream)? {
@@ -262,7 +322,9 @@ impl ApplyContext<'_> {
                     let day = run.origin.is_backfill().then(|| run.occurrence_time());
                     self.record_skipped(downstream, &mut new, day.unwrap_or(self.now()), reason);
                 }
-                _ if ends_wait => self.end_wait_for_upstream(downstream, &mut new, upstream, ended, Some(&input))?,
+                _ if ends_wait => {
+                    self.end_wait_for_upstream(downstream, &mut new, upstream, ended, Some(&input))?
+                }
                 _ => {}
             }
             left += u32::from(new.waits_for.contains(&upstream));
@@ -274,7 +336,12 @@ impl ApplyContext<'_> {
     }
 
     /// Writes the new name of a task into the definitions of the tasks that wait for it.
-    pub(crate) fn rename_upstream(&mut self, id: TaskId, old: &TaskSpec, new: &TaskSpec) -> Result<(), StorageFault> {
+    pub(crate) fn rename_upstream(
+        &mut self,
+        id: TaskId,
+        old: &TaskSpec,
+        new: &TaskSpec,
+    ) -> Result<(), StorageFault> {
         if old.name.is_none() || old.name == new.name {
             return Ok(());
         }
@@ -284,8 +351,9 @@ impl ApplyContext<'_> {
                 let named = upstreams.iter_mut().filter(|upstream| **upstream == before);
                 named.for_each(|upstream| upstream.clone_from(&after));
             })?;
-            // Increase the downstream task's generation, so that any update based on its old definition is rejected. Such an update would
-            // put the old upstream name back into the definition.
+            // Increase the downstream task's generation, so that any update based on its old
+            // definition is rejected. Such an update would put the old upstream name back into the
+            // definition.
             let old = self.dependent_status(downstream)?;
             let mut new = old.clone();
             new.generation += 1;
@@ -294,9 +362,13 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Updates the upstream names in a task's definition when the task leaves the spool. This is needed because renaming an upstream task
-    /// does not update spooled tasks.
-    pub(crate) fn refresh_upstream_names(&mut self, id: TaskId, upstreams: &[TaskId]) -> Result<(), StorageFault> {
+    /// Updates the upstream names in a task's definition when the task leaves the spool. This is
+    /// needed because renaming an upstream task does not update spooled tasks.
+    pub(crate) fn refresh_upstream_names(
+        &mut self,
+        id: TaskId,
+        upstreams: &[TaskId],
+    ) -> Result<(), StorageFault> {
         let mut present = Vec::new();
         for upstream in upstreams {
             let task: Option<Task> = self.get(&Key::Task(*upstream))?;
@@ -306,16 +378,23 @@ impl ApplyContext<'_> {
             return Ok(());
         }
         self.edit_upstreams(id, |written| {
-            // Pair old and new names by position. Skip the update if the two lists differ in length, which happens if an upstream task was
-            // deleted or is listed twice.
+            // Pair old and new names by position. Skip the update if the two lists differ in
+            // length, which happens if an upstream task was deleted or is listed twice.
             if written.len() == present.len() {
-                let named = written.iter_mut().zip(present).filter(|(old, _)| matches!(old, TaskRef::Name { .. }));
+                let named = written
+                    .iter_mut()
+                    .zip(present)
+                    .filter(|(old, _)| matches!(old, TaskRef::Name { .. }));
                 named.for_each(|(old, new)| *old = new);
             }
         })
     }
 
-    fn edit_upstreams(&mut self, id: TaskId, edit: impl FnOnce(&mut Vec<TaskRef>)) -> Result<(), StorageFault> {
+    fn edit_upstreams(
+        &mut self,
+        id: TaskId,
+        edit: impl FnOnce(&mut Vec<TaskRef>),
+    ) -> Result<(), StorageFault> {
         if let Some(mut task) = self.get::<Task>(&Key::Task(id))?
             && let Schedule::After { parents, .. } = &mut task.spec.schedule
         {
@@ -326,18 +405,28 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns a reference to a task, for use in another task's definition. It uses the task's name, or its id if it has no name.
+/// Returns a reference to a task, for use in another task's definition. It uses the task's name, or
+/// its id if it has no name.
 fn reference_to(id: TaskId, spec: &TaskSpec) -> TaskRef {
     let namespace = spec.namespace.clone();
     spec.name.clone().map_or(TaskRef::Id(id), |name| TaskRef::Name { namespace, name })
 }
 
-/// Returns why a downstream task can never run, if its upstream task has ended with the wrong outcome.
-fn upstream_fail_reason(upstream: TaskId, status: &TaskStatus, on: RequiredOutcome) -> Option<NoRunReason> {
+/// Returns why a downstream task can never run, if its upstream task has ended with the wrong
+/// outcome.
+fn upstream_fail_reason(
+    upstream: TaskId,
+    status: &TaskStatus,
+    on: RequiredOutcome,
+) -> Option<NoRunReason> {
     if status.has_final_outcome() { outcome_fail_reason(upstream, status.state, on) } else { None }
 }
 
-fn outcome_fail_reason(upstream: TaskId, ended: TaskState, on: RequiredOutcome) -> Option<NoRunReason> {
+fn outcome_fail_reason(
+    upstream: TaskId,
+    ended: TaskState,
+    on: RequiredOutcome,
+) -> Option<NoRunReason> {
     let is_met = ended != TaskState::Terminated && on.is_met_by(ended == TaskState::Finished);
     (!is_met).then_some(NoRunReason::UpstreamOutcome(upstream, ended, on))
 }

@@ -1,5 +1,6 @@
-//! Maintains each downstream task's backlog: the ended upstream runs for which the task still has to run ([`crate::dependencies::follow`]).
-//! If a method changes `status`, the caller must store the changed status.
+//! Maintains each downstream task's backlog: the ended upstream runs for which the task still has
+//! to run ([`crate::dependencies::follow`]). If a method changes `status`, the caller must store
+//! the changed status.
 
 use crate::apply::ctx::ApplyContext;
 use crate::apply::runs::NewRun;
@@ -33,14 +34,21 @@ impl ApplyContext<'_> {
         Ok(task.and_then(|task| task.spec.name).unwrap_or_else(|| id.to_string()))
     }
 
-    /// Returns a task's name and the result of `run`, as an input for downstream tasks. The result is empty unless the run has finished,
-    /// because in other states `run.result` holds data for the next attempt.
-    pub(crate) fn input_from(&self, task: TaskId, run: Option<&Run>) -> Result<(String, Vec<u8>), StorageFault> {
-        let result = run.filter(|run| run.state == RunState::Finished).map(|run| run.result.clone());
+    /// Returns a task's name and the result of `run`, as an input for downstream tasks. The result
+    /// is empty unless the run has finished, because in other states `run.result` holds data for
+    /// the next attempt.
+    pub(crate) fn input_from(
+        &self,
+        task: TaskId,
+        run: Option<&Run>,
+    ) -> Result<(String, Vec<u8>), StorageFault> {
+        let result =
+            run.filter(|run| run.state == RunState::Finished).map(|run| run.result.clone());
         Ok((self.name_or_id(task)?, result.unwrap_or_default()))
     }
 
-    /// Appends an ended upstream run to a downstream task's backlog, and makes the downstream task due.
+    /// Appends an ended upstream run to a downstream task's backlog, and makes the downstream task
+    /// due.
     pub(crate) fn add_run_to_follow(
         &mut self,
         id: TaskId,
@@ -59,7 +67,9 @@ impl ApplyContext<'_> {
             inputs: vec![input.clone()],
         };
         let at = followed.downstream_scheduled_at();
-        if status.pause.is_some() && !followed.origin.as_ref().is_some_and(RunOrigin::waits_for_resume) {
+        if status.pause.is_some()
+            && !followed.origin.as_ref().is_some_and(RunOrigin::waits_for_resume)
+        {
             self.record_skipped(id, status, at, NoRunReason::Paused(String::new()));
         } else if status.to_follow.end - status.to_follow.start >= limits::RUNS_TO_FOLLOW_MAX {
             let reason = NoRunReason::UpstreamBacklog(run.id);
@@ -73,22 +83,24 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Stores an upstream task's result as an input for the downstream task `id`, which has the schedule `after`. The downstream task fails
-    /// if its inputs become too large.
+    /// Stores an upstream task's result as an input for the downstream task `id`, which has the
+    /// schedule `after`. The downstream task fails if its inputs become too large.
     pub(crate) fn add_input(
         &mut self,
         id: TaskId,
         status: &mut TaskStatus,
         input: &(String, Vec<u8>),
     ) -> Result<(), StorageFault> {
-        let mut inputs = self.take_run_to_follow(id, status)?.map_or_else(Vec::new, |kept| kept.inputs);
+        let mut inputs =
+            self.take_run_to_follow(id, status)?.map_or_else(Vec::new, |kept| kept.inputs);
         inputs.push(input.clone());
         let bytes: usize = inputs.iter().map(|(_, result)| result.len()).sum();
         if bytes > limits::INPUTS_BYTES_MAX {
             status.fail_reason.get_or_insert(NoRunReason::InputsTooLarge(bytes as u64));
             return Ok(());
         }
-        let collected = FollowedRun { origin: None, ended_at: self.now(), params: Vec::new(), inputs };
+        let collected =
+            FollowedRun { origin: None, ended_at: self.now(), params: Vec::new(), inputs };
         self.push_run_to_follow(id, status, &collected);
         Ok(())
     }
@@ -98,12 +110,18 @@ impl ApplyContext<'_> {
         status.to_follow.end += 1;
     }
 
-    fn oldest_run_to_follow(&self, id: TaskId, status: &TaskStatus) -> Result<Option<FollowedRun>, StorageFault> {
+    fn oldest_run_to_follow(
+        &self,
+        id: TaskId,
+        status: &TaskStatus,
+    ) -> Result<Option<FollowedRun>, StorageFault> {
         if status.to_follow.is_empty() {
             return Ok(None);
         }
         let found = self.get(&Key::Followed(id, status.to_follow.start))?;
-        let missing = || StorageFault::Inconsistent(format!("a run that task {id} has to follow has no record"));
+        let missing = || {
+            StorageFault::Inconsistent(format!("a run that task {id} has to follow has no record"))
+        };
         found.map(Some).ok_or_else(missing)
     }
 
@@ -121,30 +139,39 @@ impl ApplyContext<'_> {
         Ok(oldest)
     }
 
-    /// If upstream runs are waiting in the task's backlog, makes the task due. The due time is the end time of the oldest of these runs.
-    pub(crate) fn make_due_for_run_to_follow(&self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
+    /// If upstream runs are waiting in the task's backlog, makes the task due. The due time is the
+    /// end time of the oldest of these runs.
+    pub(crate) fn make_due_for_run_to_follow(
+        &self,
+        id: TaskId,
+        status: &mut TaskStatus,
+    ) -> Result<(), StorageFault> {
         if let Some(oldest) = self.oldest_run_to_follow(id, status)? {
-            // Cap the due time at now, because the clock may have been set back since the upstream run ended.
+            // Cap the due time at now, because the clock may have been set back since the upstream
+            // run ended.
             status.next = NextRun::At(oldest.ended_at.min(self.now()));
         }
         Ok(())
     }
 
-    /// Discards a task's backlog of upstream runs after its schedule has changed. The backlog is kept if both the old and the new schedule
-    /// are `after_each`.
+    /// Discards a task's backlog of upstream runs after its schedule has changed. The backlog is
+    /// kept if both the old and the new schedule are `after_each`.
     pub(crate) fn drop_runs_to_follow_of_old_schedule(
         &mut self,
         id: TaskId,
         status: &mut TaskStatus,
     ) -> Result<(), StorageFault> {
         let oldest = self.oldest_run_to_follow(id, status)?;
-        if status.kind == ScheduleKind::Chained && oldest.is_some_and(|oldest| oldest.origin.is_some()) {
+        if status.kind == ScheduleKind::Chained
+            && oldest.is_some_and(|oldest| oldest.origin.is_some())
+        {
             return Ok(());
         }
         self.drop_runs_to_follow(id, status, NoRunReason::Rescheduled)
     }
 
-    /// Discards a task's backlog of upstream runs, and records them as missed in a single ledger line.
+    /// Discards a task's backlog of upstream runs, and records them as missed in a single ledger
+    /// line.
     pub(crate) fn drop_runs_to_follow(
         &mut self,
         id: TaskId,
@@ -156,7 +183,11 @@ impl ApplyContext<'_> {
             times.extend(followed.origin.is_some().then(|| followed.downstream_scheduled_at()));
         }
         if let Some((first, last)) = times.iter().min().zip(times.iter().max()) {
-            let range = MissedRange { last: *last, count: times.len() as u64, ..MissedRange::single(*first, reason) };
+            let range = MissedRange {
+                last: *last,
+                count: times.len() as u64,
+                ..MissedRange::single(*first, reason)
+            };
             self.record_not_followed(id, status, range)?;
         }
         Ok(())

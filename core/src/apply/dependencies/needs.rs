@@ -1,5 +1,7 @@
-//! Implements the `Release` command and the policy `needs`, which makes a run wait for runs of other tasks
-//! ([`crate::dependencies::needs`]).
+//! Implements the `Release` command and the policy `needs`, which makes a run wait for runs of
+//! other tasks ([`crate::dependencies::needs`]).
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
 use crate::apply::runs::children::end_of_grace;
@@ -15,12 +17,12 @@ use crate::run::{Need, Run, RunOrigin, RunState};
 use crate::tables::{Key, keys};
 use crate::task::{NextRun, Policy, ScheduleKind, TaskSpec, TaskStatus};
 use crate::time::Timestamp;
-use std::collections::{BTreeMap, BTreeSet};
 
 const FIELD: &str = "policy.needs";
 
-/// Records which upstream occurrences a run must wait for. If the runs for these occurrences have all finished, the waiting run may start.
-/// If a needed occurrence can never have a run, the waiting run fails.
+/// Records which upstream occurrences a run must wait for. If the runs for these occurrences have
+/// all finished, the waiting run may start. If a needed occurrence can never have a run, the
+/// waiting run fails.
 pub(crate) fn release(
     ctx: &mut ApplyContext<'_>,
     id: RunId,
@@ -30,7 +32,8 @@ pub(crate) fn release(
 ) -> Result<Reply, HandlerError> {
     ctx.require_entry_capacity()?;
     let (old, old_status) = (ctx.run(id)?, ctx.status(id.task)?);
-    let is_planned_for_run = old.needs.iter().map(|need| need.task).eq(needed.iter().map(|item| item.task));
+    let is_planned_for_run =
+        old.needs.iter().map(|need| need.task).eq(needed.iter().map(|item| item.task));
     if old.state.is_terminal() || !old.has_unmet_needs() || !is_planned_for_run {
         return Err(wrong_run_state(&old, "it does not wait for these tasks").into());
     }
@@ -61,11 +64,13 @@ pub(crate) fn release(
     Ok(Reply::Done)
 }
 
-/// Marks a run's needs (upstream dependencies) as met, and copies the upstream results into its inputs. Returns a failure reason if the
-/// results are too large.
+/// Marks a run's needs (upstream dependencies) as met, and copies the upstream results into its
+/// inputs. Returns a failure reason if the results are too large.
 fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), RunReason> {
-    // If the upstream run was deleted, omit its input. A program that reads the input then fails, instead of using an empty value.
-    let input = |state: &NeedState<'_>| Some((state.name.to_owned(), state.run.as_ref()?.result.clone()));
+    // If the upstream run was deleted, omit its input. A program that reads the input then fails,
+    // instead of using an empty value.
+    let input =
+        |state: &NeedState<'_>| Some((state.name.to_owned(), state.run.as_ref()?.result.clone()));
     let inputs: BTreeMap<_, _> = states.iter().filter_map(input).collect();
     let bytes: usize = inputs.values().map(Vec::len).sum();
     if bytes > limits::INPUTS_BYTES_MAX {
@@ -80,7 +85,8 @@ fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), RunReaso
 
 /// If one of these methods changes `status`, the caller must store the changed status.
 impl ApplyContext<'_> {
-    /// Validates the policy `needs` of a new or changed task. For an update, `old` holds the previous definition and policies.
+    /// Validates the policy `needs` of a new or changed task. For an update, `old` holds the
+    /// previous definition and policies.
     pub(crate) fn check_needs(
         &self,
         id: TaskId,
@@ -90,43 +96,67 @@ impl ApplyContext<'_> {
     ) -> Result<(), HandlerError> {
         let refuse = |field: &str, problem: String| Err(Rejection::invalid(field, problem).into());
         let (namespace, recurs) = (&spec.namespace, spec.schedule.is_periodic());
-        if let Some((old, _)) = old.filter(|(old, _)| old.schedule.is_periodic() && (!recurs || spec.name.is_none()))
+        if let Some((old, _)) =
+            old.filter(|(old, _)| old.schedule.is_periodic() && (!recurs || spec.name.is_none()))
             && let Some(name) = &old.name
             && let Some(by) = needing_tasks(&self.staged, namespace, name)?.first()
         {
             let field = if recurs { "name" } else { "schedule" };
-            return refuse(field, format!("task {by} needs this task, so it must recur and have a name"));
+            return refuse(
+                field,
+                format!("task {by} needs this task, so it must recur and have a name"),
+            );
         }
-        // A task must recur if another task lists its name in `needs`. This also applies to a new or renamed task: its name may have
-        // belonged to a dequeued task, and still be listed in `needs`.
+        // A task must recur if another task lists its name in `needs`. This also applies to a new
+        // or renamed task: its name may have belonged to a dequeued task, and still be listed in
+        // `needs`.
         if let Some(name) = spec.name.as_ref().filter(|_| !recurs)
             && let Some(by) = needing_tasks(&self.staged, namespace, name)?.first()
         {
-            return refuse("name", format!("task {by} needs a task with this name, which must therefore recur"));
+            return refuse(
+                "name",
+                format!("task {by} needs a task with this name, which must therefore recur"),
+            );
         }
         if !recurs && !policy.needs.is_empty() {
-            return refuse(FIELD, "goes with a schedule that recurs: every, cron or rrule".to_owned());
+            return refuse(
+                FIELD,
+                "goes with a schedule that recurs: every, cron or rrule".to_owned(),
+            );
         }
-        for name in policy.needs.iter().filter(|name| old.is_none_or(|(_, old)| !old.needs.contains(name))) {
+        for name in
+            policy.needs.iter().filter(|name| old.is_none_or(|(_, old)| !old.needs.contains(name)))
+        {
             let Some((_, needed)) = self.find_named(namespace, name)? else {
                 let (field, namespace, name) = (FIELD.to_owned(), namespace.clone(), name.clone());
                 return Err(Rejection::UnknownUpstream { field, namespace, name }.into());
             };
             if needed.kind != ScheduleKind::Periodic {
-                return refuse(FIELD, format!("task {name} does not recur; expected one with every, cron or rrule"));
+                return refuse(
+                    FIELD,
+                    format!("task {name} does not recur; expected one with every, cron or rrule"),
+                );
             }
             let most = limits::DEPENDENTS_MAX as usize;
             if needing_tasks(&self.staged, namespace, name)?.len() >= most {
-                return refuse(FIELD, format!("{most} tasks need task {name} already, which is the maximum"));
+                return refuse(
+                    FIELD,
+                    format!("{most} tasks need task {name} already, which is the maximum"),
+                );
             }
         }
-        // Search for a dependency cycle. Even a new task can create a cycle, if it reuses the name of a dequeued task that other tasks
-        // still need.
+        // Search for a dependency cycle. Even a new task can create a cycle, if it reuses the name
+        // of a dequeued task that other tasks still need.
         let (mut open, mut seen) = (policy.needs.clone(), BTreeSet::new());
         while let Some(name) = open.pop() {
             let found = self.find_named(namespace, &name)?;
-            if spec.name.as_ref() == Some(&name) || found.as_ref().is_some_and(|(needed, _)| *needed == id) {
-                return refuse(FIELD, format!("task {name} would need itself, directly or through others"));
+            if spec.name.as_ref() == Some(&name)
+                || found.as_ref().is_some_and(|(needed, _)| *needed == id)
+            {
+                return refuse(
+                    FIELD,
+                    format!("task {name} would need itself, directly or through others"),
+                );
             }
             open.extend(
                 found
@@ -137,23 +167,34 @@ impl ApplyContext<'_> {
             if seen.len() > limits::CYCLE_SEARCH_MAX {
                 return refuse(
                     FIELD,
-                    format!("leads to more than {} tasks, too many to check for a cycle", limits::CYCLE_SEARCH_MAX),
+                    format!(
+                        "leads to more than {} tasks, too many to check for a cycle",
+                        limits::CYCLE_SEARCH_MAX
+                    ),
                 );
             }
         }
         Ok(())
     }
 
-    fn find_named(&self, namespace: &str, name: &str) -> Result<Option<(TaskId, TaskStatus)>, StorageFault> {
+    fn find_named(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<(TaskId, TaskStatus)>, StorageFault> {
         let Some(id) = self.get(&Key::Name(namespace, name))? else {
             return Ok(None);
         };
         Ok(self.find_status(id)?.map(|status| (id, status)))
     }
 
-    /// Returns the initial dependencies of a run: one unmet `Need` for each task in the policy `needs`. A manually triggered run has no
-    /// needs.
-    pub(crate) fn new_needs(&mut self, status: &TaskStatus, origin: &RunOrigin) -> Result<Vec<Need>, StorageFault> {
+    /// Returns the initial dependencies of a run: one unmet `Need` for each task in the policy
+    /// `needs`. A manually triggered run has no needs.
+    pub(crate) fn new_needs(
+        &mut self,
+        status: &TaskStatus,
+        origin: &RunOrigin,
+    ) -> Result<Vec<Need>, StorageFault> {
         let mut needs = Vec::new();
         for name in status.policy.needs.iter().filter(|_| !matches!(origin, RunOrigin::Manual(_))) {
             let found = self.find_named(&status.namespace, name)?;
@@ -172,16 +213,23 @@ impl ApplyContext<'_> {
     pub(crate) fn end_of_wait_for_needs(&self, status: &TaskStatus, run: &Run) -> Timestamp {
         deadline(run).unwrap_or_else(|| match status.next {
             NextRun::At(next) if run.waits_until_next_occurrence() && next > self.now() => next,
-            // Wait for a minimum time even if the grace period is zero, so that the leader can check whether the run's upstream
-            // dependencies are met.
-            _ => end_of_grace(status, self.now()).max(self.now().plus_millis(limits::MISSED_THRESHOLD_MS)),
+            // Wait for a minimum time even if the grace period is zero, so that the leader can
+            // check whether the run's upstream dependencies are met.
+            _ => end_of_grace(status, self.now())
+                .max(self.now().plus_millis(limits::MISSED_THRESHOLD_MS)),
         })
     }
 
-    /// Stores a run whose needs (upstream dependencies) have changed. If the run was waiting and all its needs are now met, it stops
-    /// waiting.
-    fn store_needs(&mut self, status: &mut TaskStatus, old: &Run, mut run: Run) -> Result<(), StorageFault> {
-        let is_released = matches!(run.state, RunState::Pending(Needing { .. })) && !run.has_unmet_needs();
+    /// Stores a run whose needs (upstream dependencies) have changed. If the run was waiting and
+    /// all its needs are now met, it stops waiting.
+    fn store_needs(
+        &mut self,
+        status: &mut TaskStatus,
+        old: &Run,
+        mut run: Run,
+    ) -> Result<(), StorageFault> {
+        let is_released =
+            matches!(run.state, RunState::Pending(Needing { .. })) && !run.has_unmet_needs();
         if is_released && !self.defer_if_overlapping(status, &mut run)? {
             run.state = self.state_for_due_run(status, &run)?;
         }
@@ -189,9 +237,14 @@ impl ApplyContext<'_> {
     }
 
     /// Whether a task has the policy `needs`, and all its live runs are waiting for upstream runs.
-    pub(crate) fn are_all_live_runs_needing(&self, task: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
+    pub(crate) fn are_all_live_runs_needing(
+        &self,
+        task: TaskId,
+        status: &TaskStatus,
+    ) -> Result<bool, StorageFault> {
         let is_needing = |run: &Run| matches!(run.state, RunState::Pending(Needing { .. }));
-        Ok(!status.policy.needs.is_empty() && self.read_runs(task, &status.live)?.iter().all(is_needing))
+        Ok(!status.policy.needs.is_empty()
+            && self.read_runs(task, &status.live)?.iter().all(is_needing))
     }
 
     fn read_runs(&self, task: TaskId, numbers: &[u64]) -> Result<Vec<Run>, StorageFault> {
@@ -199,9 +252,13 @@ impl ApplyContext<'_> {
         runs.filter_map(Result::transpose).collect()
     }
 
-    /// Returns the task's runs that still wait for upstream runs. Deferred runs are listed before live runs, because ending a live run
-    /// would change the state of the deferred runs.
-    fn read_waiting_runs(&self, task: TaskId, status: &TaskStatus) -> Result<Vec<RunId>, StorageFault> {
+    /// Returns the task's runs that still wait for upstream runs. Deferred runs are listed before
+    /// live runs, because ending a live run would change the state of the deferred runs.
+    fn read_waiting_runs(
+        &self,
+        task: TaskId,
+        status: &TaskStatus,
+    ) -> Result<Vec<RunId>, StorageFault> {
         let runs = self.read_runs(task, &[&status.deferred[..], &status.live].concat())?;
         Ok(runs.iter().filter(|run| run.has_unmet_needs()).map(|run| run.id).collect())
     }
@@ -216,17 +273,22 @@ impl ApplyContext<'_> {
     }
 
     /// Fails a run because the upstream runs that it needs did not finish in time.
-    pub(crate) fn end_wait_for_needs(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
+    pub(crate) fn end_wait_for_needs(
+        &mut self,
+        status: &mut TaskStatus,
+        run: &Run,
+    ) -> Result<(), StorageFault> {
         let states = read_need_states(&self.staged, run, status)?;
         let unmet = states.iter().filter(|state| !state.is_met()).map(NeedState::summary).collect();
         self.fail_run(status, run, RunReason::NeedsUnmet(unmet))
     }
 
-    /// Fails the runs that have waited too long for upstream runs. Call this before applying the overlap policy to the new occurrences in
-    /// `times`.
+    /// Fails the runs that have waited too long for upstream runs. Call this before applying the
+    /// overlap policy to the new occurrences in `times`.
     ///
-    /// Some runs may wait only until their task's next occurrence. This method fails those runs too, but only if the new occurrence fires
-    /// on time. A late (catch-up) occurrence does not end their wait.
+    /// Some runs may wait only until their task's next occurrence. This method fails those runs
+    /// too, but only if the new occurrence fires on time. A late (catch-up) occurrence does not end
+    /// their wait.
     pub(crate) fn end_waits_before_firing(
         &mut self,
         task: TaskId,
@@ -236,18 +298,25 @@ impl ApplyContext<'_> {
         let Some(newest) = times.last().filter(|_| !status.policy.needs.is_empty()) else {
             return Ok(());
         };
-        let is_on_time = self.meta.backlog_start_or_now(self.now()).millis_since(*newest) < limits::MISSED_THRESHOLD_MS;
+        let is_on_time = self.meta.backlog_start_or_now(self.now()).millis_since(*newest)
+            < limits::MISSED_THRESHOLD_MS;
         for id in self.read_waiting_runs(task, status)? {
             let run = self.run(id)?;
-            if is_on_time && run.waits_until_next_occurrence() || self.is_wait_for_needs_over(&run) {
+            if is_on_time && run.waits_until_next_occurrence() || self.is_wait_for_needs_over(&run)
+            {
                 self.end_wait_for_needs(status, &run)?;
             }
         }
         Ok(())
     }
 
-    /// Recomputes the needs (upstream dependencies) of a task's waiting runs, after the task's definition has changed.
-    pub(crate) fn update_needs_of_runs(&mut self, task: TaskId, status: &mut TaskStatus) -> Result<(), HandlerError> {
+    /// Recomputes the needs (upstream dependencies) of a task's waiting runs, after the task's
+    /// definition has changed.
+    pub(crate) fn update_needs_of_runs(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+    ) -> Result<(), HandlerError> {
         for id in self.read_waiting_runs(task, status)? {
             let old = self.run(id)?;
             let mut run = old.clone();
@@ -262,7 +331,11 @@ impl ApplyContext<'_> {
     }
 
     /// After a task is renamed, updates its name in the `needs` policy of each downstream task.
-    pub(crate) fn rename_in_needs(&mut self, old: &TaskSpec, new: &TaskSpec) -> Result<(), HandlerError> {
+    pub(crate) fn rename_in_needs(
+        &mut self,
+        old: &TaskSpec,
+        new: &TaskSpec,
+    ) -> Result<(), HandlerError> {
         let names = old.name.as_ref().zip(new.name.as_ref());
         let Some((from, to)) = names.filter(|(from, to)| from != to) else {
             return Ok(());
@@ -270,10 +343,15 @@ impl ApplyContext<'_> {
         for id in needing_tasks(&self.staged, &old.namespace, from)? {
             let (mut task, old) = (self.task(id)?, self.status(id)?);
             let mut status = old.clone();
-            // Increase the generation, so that an update based on the old definition is rejected. Such an update would put the upstream
-            // task's old name back into `needs`.
+            // Increase the generation, so that an update based on the old definition is rejected.
+            // Such an update would put the upstream task's old name back into `needs`.
             status.generation += 1;
-            status.policy.needs.iter_mut().filter(|name| *name == from).for_each(|name| name.clone_from(to));
+            status
+                .policy
+                .needs
+                .iter_mut()
+                .filter(|name| *name == from)
+                .for_each(|name| name.clone_from(to));
             task.spec.policy.set("needs", &status.policy.needs.join(","))?;
             self.put(&Key::Task(id), &task);
             self.update_status(id, &old, &status)?;
@@ -281,8 +359,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Whether retention must keep `run` for a waiting downstream run. That is the case if the downstream run needs this occurrence, or if
-    /// the leader has not yet determined which occurrence the downstream run needs. A run also stays until its subtasks are cancelled.
+    /// Whether retention must keep `run` for a waiting downstream run. That is the case if the
+    /// downstream run needs this occurrence, or if the leader has not yet determined which
+    /// occurrence the downstream run needs. A run also stays until its subtasks are cancelled.
     pub(crate) fn is_awaited(&self, status: &TaskStatus, run: &Run) -> Result<bool, StorageFault> {
         for at in [Timestamp::MIN, run.scheduled_at].into_iter().filter(|_| status.is_needed) {
             if !keys::Need::with(run.id.task).with(at).scan(&self.staged, 1)?.is_empty() {

@@ -1,5 +1,5 @@
-//! `DeleteHistory`: deletes ended runs and ledger lines, in bounded steps. Also allowed while the scheduler is shut down, because it only
-//! affects the past.
+//! `DeleteHistory`: deletes ended runs and ledger lines, in bounded steps. Also allowed while the
+//! scheduler is shut down, because it only affects the past.
 
 pub(crate) mod outcomes;
 pub(crate) mod retain;
@@ -24,25 +24,28 @@ pub(crate) fn delete(
     let mut runs = 0;
     for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         let run = ctx.find_run(RunId::new(id, *number))?;
-        // Check that the run is still in a final state, because it may have been retried since the caller read it. Skip child runs, because
-        // they are deleted with their parent. A run stays until its subtasks are cancelled.
+        // Check that the run is still in a final state, because it may have been retried since the
+        // caller read it. Skip child runs, because they are deleted with their parent. A run stays
+        // until its subtasks are cancelled.
         let run = run.filter(|run| run.abandoned_gather().is_none());
         if let Some(run) = run.filter(|run| run.state.is_terminal() && run.child.is_none()) {
             ctx.delete_run(&mut status, &run)?;
             runs += 1;
             if status.is_needed {
-                // Downstream runs may depend on the deleted run, so have the leader recheck them. If there is an earlier run for the same
-                // occurrence, they now depend on that run instead.
+                // Downstream runs may depend on the deleted run, so have the leader recheck them.
+                // If there is an earlier run for the same occurrence, they now depend on that run
+                // instead.
                 ctx.wake_releaser(id, run.scheduled_at);
             }
         }
     }
     let mut lines = 0;
     if let Some(before) = lines_before {
-        // Also delete the task's earlier definitions, because they can contain a secret that was entered by mistake.
+        // Also delete the task's earlier definitions, because they can contain a secret that was
+        // entered by mistake.
         ctx.delete_revisions(id, &ctx.task(id)?, before)?;
-        for (key, line) in
-            keys::Ledger::with(id).records::<LedgerLine>(&ctx.staged, limits::LEDGER_LINES_MAX as usize)?
+        for (key, line) in keys::Ledger::with(id)
+            .records::<LedgerLine>(&ctx.staged, limits::LEDGER_LINES_MAX as usize)?
         {
             if line.at < before {
                 ctx.staged.delete(Table::Ledger, key);

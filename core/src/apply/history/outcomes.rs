@@ -1,5 +1,5 @@
-//! Writes the outcomes of occurrences ([`crate::history::outcomes`]). The methods change `status` only in memory, so their callers must
-//! store it.
+//! Writes the outcomes of occurrences ([`crate::history::outcomes`]). The methods change `status`
+//! only in memory, so their callers must store it.
 
 use crate::apply::ctx::ApplyContext;
 use crate::error::StorageFault;
@@ -12,8 +12,13 @@ use crate::task::{OccurrenceOutcome, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
 
 impl ApplyContext<'_> {
-    /// Records the end of a run as the outcome of its occurrence. If the run was cancelled before it started, an existing outcome is kept.
-    pub(crate) fn record_run_outcome(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
+    /// Records the end of a run as the outcome of its occurrence. If the run was cancelled before
+    /// it started, an existing outcome is kept.
+    pub(crate) fn record_run_outcome(
+        &mut self,
+        status: &mut TaskStatus,
+        run: &Run,
+    ) -> Result<(), StorageFault> {
         let (task, at) = (run.id.task, run.scheduled_at);
         if status.kind != ScheduleKind::Periodic || !run.has_occurrence() {
             return Ok(());
@@ -22,13 +27,20 @@ impl ApplyContext<'_> {
             RunState::Finished => OccurrenceOutcome::Finished,
             RunState::Failed => OccurrenceOutcome::Failed,
             _ if run.has_started() => OccurrenceOutcome::Cancelled,
-            _ => return self.record_outcome_without_run(task, status, (at, at, 1), OccurrenceOutcome::Cancelled),
+            _ => {
+                return self.record_outcome_without_run(
+                    task,
+                    status,
+                    (at, at, 1),
+                    OccurrenceOutcome::Cancelled,
+                );
+            }
         };
         self.set_outcome(task, status, at, outcome)
     }
 
-    /// Records `outcome` for the `count` occurrences from `first` to `last`, for which no run started. An occurrence that already has an
-    /// outcome keeps that outcome.
+    /// Records `outcome` for the `count` occurrences from `first` to `last`, for which no run
+    /// started. An occurrence that already has an outcome keeps that outcome.
     pub(crate) fn record_outcome_without_run(
         &mut self,
         task: TaskId,
@@ -41,7 +53,12 @@ impl ApplyContext<'_> {
         }
         if first < last {
             let range = Span { first, last, count, outcome };
-            return self.add_outcome_record(task, status, &Key::Outcomes(task, true, last), &[range]);
+            return self.add_outcome_record(
+                task,
+                status,
+                &Key::Outcomes(task, true, last),
+                &[range],
+            );
         }
         match outcome_at(&self.staged, task, first)? {
             Some(_) => Ok(()),
@@ -58,7 +75,12 @@ impl ApplyContext<'_> {
     ) -> Result<(), StorageFault> {
         let mut spans = vec![Span { first: at, last: at, count: 1, outcome }];
         let Some((until, record)) = find_record(&self.staged, task, false, at)? else {
-            return self.add_outcome_record(task, status, &Key::Outcomes(task, false, Timestamp::MAX), &spans);
+            return self.add_outcome_record(
+                task,
+                status,
+                &Key::Outcomes(task, false, Timestamp::MAX),
+                &spans,
+            );
         };
         spans.extend(record.into_spans().flat_map(|span| span.around(at, at)).flatten());
         spans.sort_by_key(|span| span.first);
@@ -68,12 +90,15 @@ impl ApplyContext<'_> {
         let record = OutcomeRecord::new(self.now(), newer);
         self.put(&Key::Outcomes(task, false, until), &record);
         match older.last() {
-            Some(span) => self.add_outcome_record(task, status, &Key::Outcomes(task, false, span.last), older),
+            Some(span) => {
+                self.add_outcome_record(task, status, &Key::Outcomes(task, false, span.last), older)
+            }
             None => Ok(()),
         }
     }
 
-    /// Adds an outcome record, and deletes up to two expired or excess records, so that the leader needs no separate cleanup for outcomes.
+    /// Adds an outcome record, and deletes up to two expired or excess records, so that the leader
+    /// needs no separate cleanup for outcomes.
     fn add_outcome_record(
         &mut self,
         task: TaskId,
@@ -81,7 +106,8 @@ impl ApplyContext<'_> {
         key: &Key<'_>,
         spans: &[Span],
     ) -> Result<(), StorageFault> {
-        // Count the record only if its key is new, because the same range can be recorded again after the clock was set back.
+        // Count the record only if its key is new, because the same range can be recorded again
+        // after the clock was set back.
         status.outcome_records += u32::from(self.get::<OutcomeRecord>(key)?.is_none());
         self.put(key, &OutcomeRecord::new(self.now(), spans));
         for _ in 0..status.outcome_records.saturating_sub(1).min(2) {

@@ -1,7 +1,8 @@
 //! `Retain`: applies the retention rules, in bounded steps.
 //!
-//! Retention deletes only history. It keeps a task's current runs ([`crate::task::CurrentRun`]) and ended tasks that have a name. The
-//! expiry index does not list these runs and tasks as due, so the janitor (the leader's cleanup loop) does not keep revisiting them.
+//! Retention deletes only history. It keeps a task's current runs ([`crate::task::CurrentRun`]) and
+//! ended tasks that have a name. The expiry index does not list these runs and tasks as due, so the
+//! janitor (the leader's cleanup loop) does not keep revisiting them.
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
@@ -15,10 +16,11 @@ use crate::tables::{Key, Table, View, decode_record, keys};
 use crate::task::{RetentionCursor, TaskStatus};
 use crate::time::Timestamp;
 
-/// Number of ended runs to read from the index at a time. It is small, because usually only one run has expired.
+/// Number of ended runs to read from the index at a time. It is small, because usually only one run
+/// has expired.
 const RUNS_PER_PAGE: usize = 8;
-/// Minimum delay before retention rechecks an expired run that other tasks still need. This minimum applies even if the retention period is
-/// shorter.
+/// Minimum delay before retention rechecks an expired run that other tasks still need. This minimum
+/// applies even if the retention period is shorter.
 const NEEDED_RUN_RECHECK_MS: i64 = 60_000;
 const OUTCOMES: [RunOutcome; 2] = [RunOutcome::Finished, RunOutcome::Failed];
 
@@ -30,7 +32,9 @@ pub(crate) fn apply_retention(
 ) -> Result<Reply, HandlerError> {
     let (mut count, mut has_expired_calls) = (0, false);
     let ended_max = Config::read(&ctx.staged)?.ended_tasks_max();
-    for (position, id) in expired.iter().chain(oldest).enumerate().take(limits::ITEMS_PER_COMMAND_MAX) {
+    for (position, id) in
+        expired.iter().chain(oldest).enumerate().take(limits::ITEMS_PER_COMMAND_MAX)
+    {
         if ctx.is_command_change_limit_reached() {
             break;
         }
@@ -43,8 +47,8 @@ pub(crate) fn apply_retention(
     Ok(Reply::Count { count: count + dropped, more: more || is_cut })
 }
 
-/// Deletes a task's expired runs, or the whole task if it has expired. Returns whether anything has changed. Sets
-/// `has_expired_calls` if the task has more expired calls than one step deletes.
+/// Deletes a task's expired runs, or the whole task if it has expired. Returns whether anything has
+/// changed. Sets `has_expired_calls` if the task has more expired calls than one step deletes.
 fn prune_task(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -70,11 +74,12 @@ fn prune_task(
     Ok(true)
 }
 
-/// Deletes a task's expired runs that have the given outcome, and finds the next expiry time. The caller must store `status`.
+/// Deletes a task's expired runs that have the given outcome, and finds the next expiry time. The
+/// caller must store `status`.
 ///
-/// The scan goes by run number, although runs can end out of order. The scan tracks the earliest end time of the runs that it keeps, say
-/// 10:00. It stops at the first run that was due at 10:00 or later. This is safe, because runs with higher numbers cannot have ended before
-/// 10:00.
+/// The scan goes by run number, although runs can end out of order. The scan tracks the earliest
+/// end time of the runs that it keeps, say 10:00. It stops at the first run that was due at 10:00
+/// or later. This is safe, because runs with higher numbers cannot have ended before 10:00.
 fn expire_runs(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -83,7 +88,9 @@ fn expire_runs(
 ) -> Result<(), StorageFault> {
     let age_ms = status.policy.retention.age_ms_max(outcome == RunOutcome::Finished);
     let until = ctx.now().plus_millis(-age_ms);
-    let Some(oldest) = status.retention_cursor_mut(outcome).filter(|oldest| oldest.ended_at <= until) else {
+    let Some(oldest) =
+        status.retention_cursor_mut(outcome).filter(|oldest| oldest.ended_at <= until)
+    else {
         return Ok(());
     };
     let (mut left, mut next, mut has_deleted) = (None, oldest.number, false);
@@ -92,8 +99,9 @@ fn expire_runs(
         let mut is_done = numbers.len() < RUNS_PER_PAGE;
         for number in numbers {
             let run = ctx.listed_run(RunId::new(id, number))?;
-            // Keep a run for another retention period if other tasks need it. For an upstream task, the run for the newest occurrence
-            // always counts as needed, because future downstream runs will depend on it.
+            // Keep a run for another retention period if other tasks need it. For an upstream task,
+            // the run for the newest occurrence always counts as needed, because future downstream
+            // runs will depend on it.
             let is_newest = status.is_needed && status.last_scheduled == Some(run.scheduled_at);
             let ended_at = match run.ended_at.unwrap_or(until) {
                 at if at <= until && (is_newest || ctx.is_awaited(status, &run)?) => {
@@ -104,7 +112,9 @@ fn expire_runs(
             next = number + 1;
             if ended_at <= until {
                 let mut is_current = false;
-                for current in status.current.iter_mut().flatten().filter(|current| current.number == number) {
+                for current in
+                    status.current.iter_mut().flatten().filter(|current| current.number == number)
+                {
                     current.is_overdue = true;
                     is_current = true;
                 }
@@ -119,8 +129,9 @@ fn expire_runs(
             }
             let bounds = RetentionCursor { number, ended_at }.merge(left);
             left = Some(bounds);
-            // Stop if this run was scheduled at or after `bounds.ended_at`, because the remaining runs cannot have ended before that time.
-            // But keep scanning if `bounds.ended_at` is in the future, which means that the clock has been set back.
+            // Stop if this run was scheduled at or after `bounds.ended_at`, because the remaining
+            // runs cannot have ended before that time. But keep scanning if `bounds.ended_at` is in
+            // the future, which means that the clock has been set back.
             if run.scheduled_at >= bounds.ended_at && bounds.ended_at <= ctx.now() {
                 is_done = true;
                 break;
@@ -131,22 +142,28 @@ fn expire_runs(
             return Ok(());
         }
     }
-    // Save the position from which the next `Retain` continues. If this step deleted nothing, retention next visits the task when one of
-    // its remaining runs expires.
+    // Save the position from which the next `Retain` continues. If this step deleted nothing,
+    // retention next visits the task when one of its remaining runs expires.
     let rest = has_deleted.then_some(RetentionCursor { number: next, ..oldest });
     *status.retention_cursor_mut(outcome) = rest.map(|rest| rest.merge(left)).or(left);
     Ok(())
 }
 
-/// Deletes an ended task and everything that belongs to it. Deleting a task with many runs takes several calls. If the task must be kept
-/// because it has a name, this function only ends the task's LOST runs.
-fn delete_ended_task(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskStatus) -> Result<(), HandlerError> {
+/// Deletes an ended task and everything that belongs to it. Deleting a task with many runs takes
+/// several calls. If the task must be kept because it has a name, this function only ends the
+/// task's LOST runs.
+fn delete_ended_task(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    old: &TaskStatus,
+) -> Result<(), HandlerError> {
     let mut status = old.clone();
     for number in &old.lost {
         if ctx.is_command_change_limit_reached() {
             break;
         }
-        // Fail the lost run, because its worker did not report a result within the retention period.
+        // Fail the lost run, because its worker did not report a result within the retention
+        // period.
         if let Some(run) = ctx.find_run(RunId::new(id, *number))? {
             ctx.stop_run(&mut status, &run, StopReason::NeverReported)?;
         }
@@ -157,7 +174,9 @@ fn delete_ended_task(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskStatus) -
     for is_range in [false, true] {
         if status.outcome_records > 0 {
             let (from, to) = Key::outcomes_range(id, is_range, Timestamp::MIN, Timestamp::MAX);
-            for (key, _) in ctx.staged.scan(Table::Outcomes, &from, &to, limits::ITEMS_PER_COMMAND_MAX)? {
+            for (key, _) in
+                ctx.staged.scan(Table::Outcomes, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?
+            {
                 ctx.staged.delete(Table::Outcomes, key);
                 status.outcome_records = status.outcome_records.saturating_sub(1);
             }
@@ -167,15 +186,22 @@ fn delete_ended_task(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskStatus) -
         let Some(oldest) = *status.retention_cursor_mut(outcome) else {
             continue;
         };
-        for number in ctx.ended_run_numbers(id, outcome, oldest.number, limits::ITEMS_PER_COMMAND_MAX)? {
+        for number in
+            ctx.ended_run_numbers(id, outcome, oldest.number, limits::ITEMS_PER_COMMAND_MAX)?
+        {
             if ctx.is_command_change_limit_reached() {
                 break;
             }
             ctx.delete_run(&mut status, &ctx.listed_run(RunId::new(id, number))?)?;
         }
     }
-    if status.finished_kept > 0 || status.failed_kept > 0 || status.outcome_records > 0 || !status.lost.is_empty() {
-        // The task has more history than one step can delete, so leave the rest and the task itself to a later step.
+    if status.finished_kept > 0
+        || status.failed_kept > 0
+        || status.outcome_records > 0
+        || !status.lost.is_empty()
+    {
+        // The task has more history than one step can delete, so leave the rest and the task itself
+        // to a later step.
         return Ok(ctx.update_status(id, old, &status)?);
     }
     for line in status.ledger_lines.saturating_sub(limits::LEDGER_LINES_MAX)..status.ledger_lines {
@@ -185,8 +211,12 @@ fn delete_ended_task(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskStatus) -
     ctx.delete_task(id)
 }
 
-/// Deletes the expired replies that were stored for retried requests. It counts them first, and then deletes them as one key range.
-fn prune_stored_replies(ctx: &mut ApplyContext<'_>, until: Timestamp) -> Result<(u64, bool), StorageFault> {
+/// Deletes the expired replies that were stored for retried requests. It counts them first, and
+/// then deletes them as one key range.
+fn prune_stored_replies(
+    ctx: &mut ApplyContext<'_>,
+    until: Timestamp,
+) -> Result<(u64, bool), StorageFault> {
     const REPLIES_PER_STEP: usize = 8 * limits::ITEMS_PER_COMMAND_MAX;
     let (from, to) = keys::ClientRequest::until(until);
     let expired = ctx.staged.scan(Table::Requests, &from, &to, REPLIES_PER_STEP)?;

@@ -10,8 +10,14 @@ use crate::task::{DefinitionChange, Task, TaskSpec};
 use crate::time::Timestamp;
 
 impl ApplyContext<'_> {
-    /// Replaces a task's definition, and keeps the old definition as a revision. Returns the new task record.
-    pub(crate) fn replace_definition(&mut self, id: TaskId, old: Task, spec: TaskSpec) -> Result<Task, StorageFault> {
+    /// Replaces a task's definition, and keeps the old definition as a revision. Returns the new
+    /// task record.
+    pub(crate) fn replace_definition(
+        &mut self,
+        id: TaskId,
+        old: Task,
+        spec: TaskSpec,
+    ) -> Result<Task, StorageFault> {
         if spec == old.spec {
             return Ok(old);
         }
@@ -40,9 +46,14 @@ impl ApplyContext<'_> {
         Ok(task)
     }
 
-    /// Deletes the task's definitions that were replaced earlier than `before`. Whenever a definition is deleted, all older definitions are
-    /// deleted too.
-    pub(crate) fn delete_revisions(&mut self, id: TaskId, task: &Task, before: Timestamp) -> Result<(), StorageFault> {
+    /// Deletes the task's definitions that were replaced earlier than `before`. Whenever a
+    /// definition is deleted, all older definitions are deleted too.
+    pub(crate) fn delete_revisions(
+        &mut self,
+        id: TaskId,
+        task: &Task,
+        before: Timestamp,
+    ) -> Result<(), StorageFault> {
         let mut replaced_at = task.change.as_ref().map_or(Timestamp::MAX, |change| change.at);
         for (earlier, _) in read_revisions(&self.staged, id, task)? {
             let change = earlier.last_change();

@@ -1,7 +1,11 @@
 //! Counts the calls of each job and lane, and admits calls from the backlog.
 //!
-//! Handlers only write calls. The changes are collected, and [`ApplyContext::settle_calls`] handles them between two commands. So a
-//! thousand reports in one log entry cost one write of the job's status and one read of its backlog.
+//! Handlers only write calls. The changes are collected, and [`ApplyContext::settle_calls`] handles
+//! them between two commands. So a thousand reports in one log entry cost one write of the job's
+//! status and one read of its backlog.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use crate::apply::ctx::{ApplyContext, CallChange};
 use crate::error::StorageFault;
@@ -14,19 +18,25 @@ use crate::run::{Run, RunState, WaitReason};
 use crate::tables::{Key, Table, View, decode_record, keys};
 use crate::task::{TaskState, TaskStatus};
 use crate::time::Timestamp;
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 /// Number of adjacent calls from which one scan costs less than a lookup for each.
 const SCANNED_CALLS_MIN: usize = 8;
 
 impl ApplyContext<'_> {
     /// Updates all records that depend on a call, after the call was written or deleted.
-    pub(crate) fn track_call(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
-        let Some((run, call)) = new.or(old).and_then(|run| Some((run, run.call.as_ref()?))) else { return Ok(()) };
-        let [from, to] = [old, new].map(|run| Some((run?.call_stage()?, run?.lane().zip(Some(run?.scheduled_at)))));
+    pub(crate) fn track_call(
+        &mut self,
+        old: Option<&Run>,
+        new: Option<&Run>,
+    ) -> Result<(), StorageFault> {
+        let Some((run, call)) = new.or(old).and_then(|run| Some((run, run.call.as_ref()?))) else {
+            return Ok(());
+        };
+        let [from, to] = [old, new]
+            .map(|run| Some((run?.call_stage()?, run?.lane().zip(Some(run?.scheduled_at)))));
         let (ended_at, _) = run.call_position();
-        // A LOST call that fails after the clock was set back stays in its stage, but retention must learn of the earlier time.
+        // A LOST call that fails after the clock was set back stays in its stage, but retention
+        // must learn of the earlier time.
         if from != to || old.is_some_and(|old| ended_at < old.call_position().0) {
             let ran_ms = run.ran_ms.unwrap_or(0);
             self.call_changes.push(CallChange { run: run.id, from, to, ended_at, ran_ms });
@@ -35,7 +45,8 @@ impl ApplyContext<'_> {
         if before != after {
             self.add_to_count(&Key::BacklogBytes(&run.namespace), after - before)?;
         }
-        if old.is_some_and(Run::has_arguments_record) && !new.is_some_and(Run::has_arguments_record) {
+        if old.is_some_and(Run::has_arguments_record) && !new.is_some_and(Run::has_arguments_record)
+        {
             self.delete(&Key::Arguments(run.id));
         }
         if new.is_none() && call.has_large_result {
@@ -45,19 +56,22 @@ impl ApplyContext<'_> {
         self.update_key(old, new)
     }
 
-    /// Updates the counters for the collected changes of calls, and fills the places that have become free in their lanes.
+    /// Updates the counters for the collected changes of calls, and fills the places that have
+    /// become free in their lanes.
     pub(crate) fn settle_calls(&mut self) -> Result<(), StorageFault> {
         self.count_subtasks()?;
         for failed in std::mem::take(&mut self.failed_job_runs) {
             self.call_failure_job(failed)?;
         }
-        // There are at most two rounds. The second round only counts the calls that the first round has admitted.
+        // There are at most two rounds. The second round only counts the calls that the first round
+        // has admitted.
         while !self.call_changes.is_empty() {
             let mut changes = std::mem::take(&mut self.call_changes);
             changes.sort_by_key(|change| change.run.task);
             for of_job in changes.chunk_by(|a, b| a.run.task == b.run.task) {
                 let task = of_job[0].run.task;
-                let missing = || StorageFault::Inconsistent(format!("task {task} has calls but no status"));
+                let missing =
+                    || StorageFault::Inconsistent(format!("task {task} has calls but no status"));
                 let old = self.find_status(task)?.ok_or_else(missing)?;
                 let mut status = old.clone();
                 self.count_calls(task, &mut status, of_job)?;
@@ -75,7 +89,8 @@ impl ApplyContext<'_> {
         changes: &[CallChange],
     ) -> Result<(), StorageFault> {
         let Some(job) = &mut status.job else { return Ok(()) };
-        let (key, begins) = (Key::JobMinute(task, JobMinute::slot(self.now())), start_of_minute(self.now()));
+        let (key, begins) =
+            (Key::JobMinute(task, JobMinute::slot(self.now())), start_of_minute(self.now()));
         let before = self.get(&key)?.filter(|minute: &JobMinute| minute.begins == begins);
         let before = before.unwrap_or(JobMinute { begins, ..JobMinute::default() });
         let mut minute = before;
@@ -87,7 +102,8 @@ impl ApplyContext<'_> {
             let Some((stage, _)) = change.to else { continue };
             job.counts[stage as usize] += 1;
             if let Some(index) = CallStage::ENDED.iter().position(|ended| *ended == stage) {
-                job.oldest[index] = Some(change.ended_at.min(job.oldest[index].unwrap_or(Timestamp::MAX)));
+                job.oldest[index] =
+                    Some(change.ended_at.min(job.oldest[index].unwrap_or(Timestamp::MAX)));
             }
             minute.failed += u64::from(stage == CallStage::Failed);
             if stage == CallStage::Finished {
@@ -104,24 +120,39 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Updates the counters of lanes, and admits at most one call for each change. That is enough to keep a full lane full, and it bounds
-    /// the work when many lanes are empty after a pause. Those lanes are filled by `Sweep`.
-    fn update_lanes(&mut self, task: TaskId, status: &TaskStatus, changes: &[CallChange]) -> Result<(), StorageFault> {
+    /// Updates the counters of lanes, and admits at most one call for each change. That is enough
+    /// to keep a full lane full, and it bounds the work when many lanes are empty after a pause.
+    /// Those lanes are filled by `Sweep`.
+    fn update_lanes(
+        &mut self,
+        task: TaskId,
+        status: &TaskStatus,
+        changes: &[CallChange],
+    ) -> Result<(), StorageFault> {
         let mut lanes = BTreeMap::<u64, (Lane, u64)>::new();
-        for (place, step, run) in
-            changes.iter().flat_map(|change| [(change.from, -1, change.run), (change.to, 1, change.run)])
+        for (place, step, run) in changes
+            .iter()
+            .flat_map(|change| [(change.from, -1, change.run), (change.to, 1, change.run)])
         {
             let Some((stage, Some((id, due)))) = place else { continue };
             let (lane, most) = match lanes.entry(id) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(place) => place.insert((self.get(&Key::Lane(task, id))?.unwrap_or_default(), 0)),
+                Entry::Vacant(place) => {
+                    place.insert((self.get(&Key::Lane(task, id))?.unwrap_or_default(), 0))
+                }
             };
-            if (stage, step) == (CallStage::Backlog, 1) && (lane.backlog == 0 || (due, run.number) < lane.front) {
+            if (stage, step) == (CallStage::Backlog, 1)
+                && (lane.backlog == 0 || (due, run.number) < lane.front)
+            {
                 lane.front = (due, run.number);
             }
-            let count = if stage == CallStage::Backlog { &mut lane.backlog } else { &mut lane.admitted };
+            let count =
+                if stage == CallStage::Backlog { &mut lane.backlog } else { &mut lane.admitted };
             *count = count.saturating_add_signed(step);
-            *most += u64::from(matches!((stage, step), (CallStage::Backlog, 1) | (CallStage::Admitted, -1)));
+            *most += u64::from(matches!(
+                (stage, step),
+                (CallStage::Backlog, 1) | (CallStage::Admitted, -1)
+            ));
         }
         for (id, (lane, most)) in lanes {
             if lane.backlog + lane.admitted == 0 {
@@ -133,8 +164,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Admits up to `most` calls from the front of a lane, as far as the lane has places for them, and stores the lane. Returns how many
-    /// calls it has admitted.
+    /// Admits up to `most` calls from the front of a lane, as far as the lane has places for them,
+    /// and stores the lane. Returns how many calls it has admitted.
     pub(super) fn admit_calls(
         &mut self,
         task: TaskId,
@@ -144,8 +175,13 @@ impl ApplyContext<'_> {
         most: u64,
     ) -> Result<usize, StorageFault> {
         let is_open = status.pause.is_none() && status.state != TaskState::Terminated;
-        let places = if is_open { ADMITTED_CALLS_MAX.saturating_sub(lane.admitted).min(most) as usize } else { 0 };
-        // Read one entry even if there is no place, so that the front follows the calls that a sweep cancels.
+        let places = if is_open {
+            ADMITTED_CALLS_MAX.saturating_sub(lane.admitted).min(most) as usize
+        } else {
+            0
+        };
+        // Read one entry even if there is no place, so that the front follows the calls that a
+        // sweep cancels.
         let limit = places.max(status.is_cancelling_calls().into()).min(lane.backlog as usize);
         let (from, to) = lane.backlog_range(task, id);
         let mut numbers = Vec::with_capacity(limit);
@@ -157,7 +193,8 @@ impl ApplyContext<'_> {
             }
             numbers.push(number);
         }
-        // The calls can be read in advance, because admitting one changes no other call in the backlog.
+        // The calls can be read in advance, because admitting one changes no other call in the
+        // backlog.
         for old in self.read_calls(task, &numbers)? {
             let mut new = old.clone();
             new.adopt_policy(status);
@@ -175,8 +212,8 @@ impl ApplyContext<'_> {
         for adjacent in numbers.chunk_by(|number, next| number + 1 == *next) {
             let (first, count) = (adjacent[0], adjacent.len());
             if count >= SCANNED_CALLS_MIN {
-                let [from, to] =
-                    [first, first + count as u64].map(|number| Key::Run(RunId::new(task, number)).encode());
+                let [from, to] = [first, first + count as u64]
+                    .map(|number| Key::Run(RunId::new(task, number)).encode());
                 let records = self.staged.scan(Table::Runs, &from, &to, count)?;
                 // If a record is missing, the lookups below name it.
                 if records.len() == count {
@@ -193,16 +230,25 @@ impl ApplyContext<'_> {
         Ok(calls)
     }
 
-    /// Sends an admitted call back to the backlog if its job was paused or changed since the admission. Returns whether it did so.
-    pub(crate) fn return_call_if_outdated(&mut self, status: &TaskStatus, run: &Run) -> Result<bool, StorageFault> {
+    /// Sends an admitted call back to the backlog if its job was paused or changed since the
+    /// admission. Returns whether it did so.
+    pub(crate) fn return_call_if_outdated(
+        &mut self,
+        status: &TaskStatus,
+        run: &Run,
+    ) -> Result<bool, StorageFault> {
         if run.generation == status.generation {
             return Ok(false);
         }
-        self.update_run(run, &Run { state: RunState::Pending(WaitReason::Backlog), ..run.clone() })?;
+        self.update_run(
+            run,
+            &Run { state: RunState::Pending(WaitReason::Backlog), ..run.clone() },
+        )?;
         Ok(true)
     }
 
-    /// Returns why a pending call must fail instead of starting: it has expired, or its job now allows fewer tries.
+    /// Returns why a pending call must fail instead of starting: it has expired, or its job now
+    /// allows fewer tries.
     pub(crate) fn call_fail_reason(&self, status: &TaskStatus, run: &Run) -> Option<RunReason> {
         match (run.call_expiry(), &run.reason) {
             (Some(expires), _) if expires <= self.now() => Some(RunReason::Expired(expires)),
@@ -213,9 +259,13 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Ends a pending call that must fail, or that a sweep is about to cancel. Returns whether the call has ended. The caller must store
-    /// `status`.
-    pub(crate) fn end_call_if_unwanted(&mut self, status: &mut TaskStatus, run: &Run) -> Result<bool, StorageFault> {
+    /// Ends a pending call that must fail, or that a sweep is about to cancel. Returns whether the
+    /// call has ended. The caller must store `status`.
+    pub(crate) fn end_call_if_unwanted(
+        &mut self,
+        status: &mut TaskStatus,
+        run: &Run,
+    ) -> Result<bool, StorageFault> {
         if self.cancel_ahead_of_sweep(status, run)? {
             return Ok(true);
         }

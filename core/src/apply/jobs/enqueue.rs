@@ -1,7 +1,9 @@
 //! Handles `Enqueue`, and the keys of calls.
 //!
-//! At most two unfinished calls of a job share a key: a call that has started, and its *successor*, which waits for that call to end. A
-//! further call is merged into the call that has not started.
+//! At most two unfinished calls of a job share a key: a call that has started, and its *successor*,
+//! which waits for that call to end. A further call is merged into the call that has not started.
+
+use serde_bytes::Bytes;
 
 use crate::access::NamespaceRules;
 use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state};
@@ -16,9 +18,9 @@ use crate::run::reason::StopReason;
 use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::Key;
 use crate::task::{NextRun, Policy, RunPolicy, TaskSpec, TaskStatus};
-use serde_bytes::Bytes;
 
-/// Stores all calls, or none. Calls bypass the spool: while the scheduler is shut down, they wait in the backlog.
+/// Stores all calls, or none. Calls bypass the spool: while the scheduler is shut down, they wait
+/// in the backlog.
 pub(crate) fn enqueue(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
@@ -26,7 +28,9 @@ pub(crate) fn enqueue(
     new_jobs: &[(TaskSpec, Policy)],
     default_quota: u64,
 ) -> Result<Vec<RunId>, HandlerError> {
-    let backlog_bytes = |ctx: &ApplyContext<'_>| ctx.get(&Key::BacklogBytes(namespace)).map(Option::unwrap_or_default);
+    let backlog_bytes = |ctx: &ApplyContext<'_>| {
+        ctx.get(&Key::BacklogBytes(namespace)).map(Option::unwrap_or_default)
+    };
     let before: u64 = backlog_bytes(ctx)?;
     let mut runs = Vec::with_capacity(calls.len());
     for of_job in calls.chunk_by(|a, b| a.job == b.job) {
@@ -47,13 +51,16 @@ pub(crate) fn enqueue(
     }
     let quota = match ctx.meta.namespaces {
         0 => default_quota,
-        _ => NamespaceRules::read(&ctx.staged, namespace)?.backlog_bytes_max.unwrap_or(default_quota),
+        _ => {
+            NamespaceRules::read(&ctx.staged, namespace)?.backlog_bytes_max.unwrap_or(default_quota)
+        }
     };
     if backlog_bytes(ctx)? > quota.max(before) {
         let what = format!(
-            "the waiting and failed calls of namespace {namespace:?} take {before} bytes, and these calls would exceed its quota of \
-             {quota}; add workers, cancel or dismiss calls, or raise the quota with \
-             `schedcli namespace set {namespace} --backlog-max SIZE`"
+            "the waiting and failed calls of namespace {namespace:?} take {before} bytes, and \
+             these calls would exceed its quota of {quota}; add workers, cancel or dismiss \
+             calls, or raise the quota with `schedcli namespace set {namespace} --backlog-max \
+             SIZE`"
         );
         return Err(Rejection::overloaded(what, 5000).into());
     }
@@ -69,9 +76,11 @@ fn find_or_create_job(
     if let Some(task) = ctx.get(&Key::Name(namespace, name))? {
         return Ok(task);
     }
-    let is_wanted = |spec: &TaskSpec| spec.namespace == namespace && spec.name.as_deref() == Some(name);
+    let is_wanted =
+        |spec: &TaskSpec| spec.namespace == namespace && spec.name.as_deref() == Some(name);
     let Some((spec, policy)) = new_jobs.iter().find(|(spec, _)| is_wanted(spec)) else {
-        // The job existed when the leader prepared the command. When the client repeats the request, the leader adds a definition.
+        // The job existed when the leader prepared the command. When the client repeats the
+        // request, the leader adds a definition.
         return Err(Rejection::overloaded(format!("job {name} has just been dequeued"), 1).into());
     };
     submit(ctx, spec, policy, NextRun::Never)?;
@@ -83,7 +92,8 @@ fn is_unfinished(run: &Run) -> bool {
 }
 
 impl ApplyContext<'_> {
-    /// Creates a call, or merges it into a waiting call with the same key. The caller must store `status`.
+    /// Creates a call, or merges it into a waiting call with the same key. The caller must store
+    /// `status`.
     pub(super) fn add_call(
         &mut self,
         task: TaskId,
@@ -104,7 +114,10 @@ impl ApplyContext<'_> {
             }
         };
         let created_at = new.call.as_ref().and_then(|call| call.created_at).unwrap_or(now);
-        let latest = call.wait_ms_max.filter(|_| old.is_some()).map(|ms| created_at.plus_millis(ms.cast_signed()));
+        let latest = call
+            .wait_ms_max
+            .filter(|_| old.is_some())
+            .map(|ms| created_at.plus_millis(ms.cast_signed()));
         let until = call.due.map(|due| due.min(latest.unwrap_or(due))).filter(|due| *due > now);
         let details = CallDetails {
             options: call.options.clone(),
@@ -121,11 +134,18 @@ impl ApplyContext<'_> {
         }
         new = Run {
             call: Some(Box::new(details)),
-            // A replaced call that is due keeps its place in the backlog, so that frequent replacements cannot postpone it for ever.
+            // A replaced call that is due keeps its place in the backlog, so that frequent
+            // replacements cannot postpone it for ever.
             scheduled_at: until.unwrap_or(new.scheduled_at.min(now)),
             by: self.by.clone(),
-            trace: call.options.headers.get("traceparent").and_then(|text| text.parse().ok()).or(self.trace),
-            // The replaced call may have been cancelled and retried, which must not exempt the new call from its expiry.
+            trace: call
+                .options
+                .headers
+                .get("traceparent")
+                .and_then(|text| text.parse().ok())
+                .or(self.trace),
+            // The replaced call may have been cancelled and retried, which must not exempt the new
+            // call from its expiry.
             tries_before: None,
             // The call gets these three from its job when it is admitted.
             policy: RunPolicy::default(),
@@ -141,8 +161,9 @@ impl ApplyContext<'_> {
         Ok(new.id)
     }
 
-    /// Returns the call that has the key of `call` and has not started, or any that `call` joins. Before that, ends the calls with
-    /// this key that must not run. A call that has begun its steps is never replaced, because its work would stay half done.
+    /// Returns the call that has the key of `call` and has not started, or any that `call` joins.
+    /// Before that, ends the calls with this key that must not run. A call that has begun its steps
+    /// is never replaced, because its work would stay half done.
     fn find_call_to_merge_into(
         &mut self,
         task: TaskId,
@@ -151,7 +172,9 @@ impl ApplyContext<'_> {
     ) -> Result<Option<Run>, StorageFault> {
         let Some(key) = &call.options.key else { return Ok(None) };
         // Begin with the successor, because the end of the call before it changes its record.
-        for run in self.unfinished_calls(task, key)?.iter().rev().filter(|run| run.state.is_pending()) {
+        for run in
+            self.unfinished_calls(task, key)?.iter().rev().filter(|run| run.state.is_pending())
+        {
             if call.options.replaces && run.has_started() && run.steps.is_none() {
                 self.stop_run(status, run, StopReason::Replaced)?;
             } else {
@@ -168,22 +191,26 @@ impl ApplyContext<'_> {
         Ok(calls_with_key(&self.staged, task, key)?.into_iter().filter(is_unfinished).collect())
     }
 
-    /// Returns the unfinished calls that have the key of `run`, oldest first. They may include `run` itself.
+    /// Returns the unfinished calls that have the key of `run`, oldest first. They may include
+    /// `run` itself.
     fn calls_sharing_key(&self, run: &Run) -> Result<Vec<Run>, StorageFault> {
         run.call_key().map_or(Ok(Vec::new()), |key| self.unfinished_calls(run.id.task, key))
     }
 
     /// Returns the state of a call whose time has come.
     pub(crate) fn state_for_due_call(&self, run: &Run) -> Result<RunState, StorageFault> {
-        let has_predecessor = self.calls_sharing_key(run)?.first().is_some_and(|first| first.id != run.id);
+        let has_predecessor =
+            self.calls_sharing_key(run)?.first().is_some_and(|first| first.id != run.id);
         Ok(RunState::Pending(if has_predecessor { Successor } else { Backlog }))
     }
 
-    /// Whether a later call has replaced this call while it was on a worker, so that it must get no further attempt. A LOST call has
-    /// released its key, so any other unfinished call with the key replaces it.
+    /// Whether a later call has replaced this call while it was on a worker, so that it must get no
+    /// further attempt. A LOST call has released its key, so any other unfinished call with the key
+    /// replaces it.
     pub(crate) fn is_replaced(&self, run: &Run) -> Result<bool, StorageFault> {
         let replaces = |other: &Run| {
-            run.state.is_lost() || run.steps.is_none() && other.call.as_ref().is_some_and(|it| it.options.replaces)
+            run.state.is_lost()
+                || run.steps.is_none() && other.call.as_ref().is_some_and(|it| it.options.replaces)
         };
         Ok(self.calls_sharing_key(run)?.iter().any(|other| other.id != run.id && replaces(other)))
     }
@@ -191,26 +218,44 @@ impl ApplyContext<'_> {
     /// Rejects the retry of an ended or LOST call while another call with its key is unfinished.
     pub(crate) fn require_free_key(&self, run: &Run) -> Result<(), HandlerError> {
         match self.calls_sharing_key(run)?.first().filter(|first| first.id != run.id) {
-            Some(other) => Err(wrong_run_state(run, &format!("run {} has the same key, and has not ended", other.id)))?,
+            Some(other) => Err(wrong_run_state(
+                run,
+                &format!("run {} has the same key, and has not ended", other.id),
+            ))?,
             None => Ok(()),
         }
     }
 
-    /// Updates the list of the calls with a key after one of them was written, and lets a successor proceed.
-    pub(crate) fn update_key(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
-        let Some((id, key)) = new.or(old).and_then(|run| Some((run.id, run.call_key()?))) else { return Ok(()) };
+    /// Updates the list of the calls with a key after one of them was written, and lets a successor
+    /// proceed.
+    pub(crate) fn update_key(
+        &mut self,
+        old: Option<&Run>,
+        new: Option<&Run>,
+    ) -> Result<(), StorageFault> {
+        let Some((id, key)) = new.or(old).and_then(|run| Some((run.id, run.call_key()?))) else {
+            return Ok(());
+        };
         let record = Key::CallKey(id.task, key);
         match (old.is_some_and(is_unfinished), new.map(is_unfinished)) {
             (false, Some(true)) => {
-                let others = self.unfinished_calls(id.task, key)?.into_iter().filter(|other| other.id != id);
-                self.put(&record, &Vec::from_iter(others.map(|other| other.id.number).chain([id.number])));
+                let others =
+                    self.unfinished_calls(id.task, key)?.into_iter().filter(|other| other.id != id);
+                self.put(
+                    &record,
+                    &Vec::from_iter(others.map(|other| other.id.number).chain([id.number])),
+                );
             }
             (true, Some(false)) => {
-                // The key stays with the other call if there is one. Otherwise it stays with this call, as the last one to use it.
+                // The key stays with the other call if there is one. Otherwise it stays with this
+                // call, as the last one to use it.
                 let Some(other) = self.unfinished_calls(id.task, key)?.pop() else { return Ok(()) };
                 self.put(&record, &vec![other.id.number]);
                 if other.state == RunState::Pending(Successor) {
-                    self.update_run(&other, &Run { state: RunState::Pending(Backlog), ..other.clone() })?;
+                    self.update_run(
+                        &other,
+                        &Run { state: RunState::Pending(Backlog), ..other.clone() },
+                    )?;
                 }
             }
             (_, None) if self.get(&record)? == Some(vec![id.number]) => self.delete(&record),

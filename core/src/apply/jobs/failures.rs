@@ -1,5 +1,6 @@
-//! Groups a job's failed calls by their cause. Each cause has a problem of its own, so that a known failure does not hide a new one. The
-//! problem stays open until the last of its calls is retried, dismissed or deleted.
+//! Groups a job's failed calls by their cause. Each cause has a problem of its own, so that a known
+//! failure does not hide a new one. The problem stays open until the last of its calls is retried,
+//! dismissed or deleted.
 
 use crate::alerts::problem::ProblemId;
 use crate::alerts::report::{Incident, Report, RunSummary};
@@ -16,16 +17,24 @@ use crate::task::{Task, TaskState, TaskStatus};
 impl ApplyContext<'_> {
     /// Sets the cause of a call that has failed or is LOST.
     pub(super) fn classify_failure(&self, run: &mut Run) -> Result<(), StorageFault> {
-        let (Some(call), RunState::Failed | RunState::Lost { .. }) = (&mut run.call, run.state) else { return Ok(()) };
+        let (Some(call), RunState::Failed | RunState::Lost { .. }) = (&mut run.call, run.state)
+        else {
+            return Ok(());
+        };
         let (task, id) = (run.id.task, stable_hash(run.reason.fingerprint().as_bytes()) as u32);
         let has_place = self.get::<FailureCause>(&Key::FailureCause(task, id))?.is_some()
-            || keys::FailureCause::with(task).scan(&self.staged, FAILURE_CAUSES_MAX)?.len() < FAILURE_CAUSES_MAX;
+            || keys::FailureCause::with(task).scan(&self.staged, FAILURE_CAUSES_MAX)?.len()
+                < FAILURE_CAUSES_MAX;
         call.cause = Some(if has_place { id } else { FailureCause::OTHERS });
         Ok(())
     }
 
     /// Updates the counters of causes after a call was written or deleted.
-    pub(super) fn count_failure(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
+    pub(super) fn count_failure(
+        &mut self,
+        old: Option<&Run>,
+        new: Option<&Run>,
+    ) -> Result<(), StorageFault> {
         let [before, after] = [old, new].map(|run| run?.failure_cause());
         if before == after {
             return Ok(());
@@ -50,43 +59,65 @@ impl ApplyContext<'_> {
     }
 
     /// Opens or updates the problem for the cause of a call that has just failed.
-    pub(super) fn report_failure(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
+    pub(super) fn report_failure(
+        &mut self,
+        status: &TaskStatus,
+        run: &Run,
+    ) -> Result<(), StorageFault> {
         let Some(cause) = run.failure_cause() else { return Ok(()) };
-        let count = self.get(&Key::FailureCause(run.id.task, cause))?.map_or(0, |cause: FailureCause| cause.count);
+        let count = self
+            .get(&Key::FailureCause(run.id.task, cause))?
+            .map_or(0, |cause: FailureCause| cause.count);
         if count < status.policy.alert_after.into() || status.state == TaskState::Terminated {
             return Ok(());
         }
-        let incident = Incident::CallsFailed { run: RunSummary::new(run, self.now()), cause, count };
+        let incident =
+            Incident::CallsFailed { run: RunSummary::new(run, self.now()), cause, count };
         let report = Report::for_run(&self.staged, run, incident)?;
         self.open_problem(ProblemId::for_cause(&run.namespace, run.id.task, cause), |_| report)
     }
 
-    /// Remembers a run of a job that has just failed or become LOST. [`Self::call_failure_job`] follows after the command, when no handler
-    /// holds a changed status any more.
+    /// Remembers a run of a job that has just failed or become LOST. [`Self::call_failure_job`]
+    /// follows after the command, when no handler holds a changed status any more.
     pub(crate) fn note_failure_of_job(&mut self, old: Option<&Run>, new: Option<&Run>) {
         let has_failed = |run: &Run| run.state == RunState::Failed || run.state.is_lost();
-        let new = new.filter(|run| has_failed(run) && !old.is_some_and(has_failed) && run.child.is_none());
-        self.failed_job_runs.extend(new.filter(|run| run.call.is_some() || run.releases.is_some()).cloned());
+        let new = new
+            .filter(|run| has_failed(run) && !old.is_some_and(has_failed) && run.child.is_none());
+        self.failed_job_runs
+            .extend(new.filter(|run| run.call.is_some() || run.releases.is_some()).cloned());
     }
 
-    /// Calls the application's [`FAILURE_JOB`] if one release has published both that job and the failed job. Otherwise the run's queue
-    /// might have no worker for the call. The quota cannot refuse this call.
+    /// Calls the application's [`FAILURE_JOB`] if one release has published both that job and the
+    /// failed job. Otherwise the run's queue might have no worker for the call. The quota cannot
+    /// refuse this call.
     pub(super) fn call_failure_job(&mut self, failed: Run) -> Result<(), StorageFault> {
         let Some(Task { spec, .. }) = self.get(&Key::Task(failed.id.task))? else { return Ok(()) };
-        let Some((app, _)) = spec.name.as_ref().and_then(|name| name.split_once('.')) else { return Ok(()) };
-        let job = format!("{app}.{FAILURE_JOB}");
-        let Some(task) = self.get(&Key::Name(&spec.namespace, &job))?.filter(|task| *task != failed.id.task) else {
+        let Some((app, _)) = spec.name.as_ref().and_then(|name| name.split_once('.')) else {
             return Ok(());
         };
-        let own = self.find_status(failed.id.task)?.and_then(|status| status.releases()).unwrap_or_default();
+        let job = format!("{app}.{FAILURE_JOB}");
+        let Some(task) =
+            self.get(&Key::Name(&spec.namespace, &job))?.filter(|task| *task != failed.id.task)
+        else {
+            return Ok(());
+        };
+        let own = self
+            .find_status(failed.id.task)?
+            .and_then(|status| status.releases())
+            .unwrap_or_default();
         // A call can expire although no release knows its job. Any release may report that.
         let is_own = |release: &ReleaseId| own.is_empty() || own.contains(release);
         let is_published = |status: &TaskStatus| status.releases().iter().flatten().any(is_own);
         let Some(old) = self.find_status(task)?.filter(is_published) else { return Ok(()) };
-        let CallOptions { queue, headers, .. } = failed.call.map(|call| call.options).unwrap_or_default();
+        let CallOptions { queue, headers, .. } =
+            failed.call.map(|call| call.options).unwrap_or_default();
         let call = NewCall {
             arguments: format!(r#"{{"run":"{}"}}"#, failed.id).into(),
-            options: CallOptions { queue: queue.or(spec.action.queue), headers, ..CallOptions::default() },
+            options: CallOptions {
+                queue: queue.or(spec.action.queue),
+                headers,
+                ..CallOptions::default()
+            },
             ..NewCall::default()
         };
         // `by` and `trace` need no restoring, because each command sets them.

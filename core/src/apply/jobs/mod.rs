@@ -1,4 +1,5 @@
-//! The rules for [jobs and calls](crate::jobs). This file handles `Publish`, and ends, retries and deletes single calls.
+//! The rules for [jobs and calls](crate::jobs). This file handles `Publish`, and ends, retries and
+//! deletes single calls.
 
 pub(crate) mod backlog;
 pub(crate) mod enqueue;
@@ -40,10 +41,13 @@ pub(crate) fn publish(
         }
     }
     if job.releases.len() > RELEASES_MAX {
-        let what = format!("workers of {RELEASES_MAX} other versions have published {task}; stop the old workers");
+        let what = format!(
+            "workers of {RELEASES_MAX} other versions have published {task}; stop the old workers"
+        );
         return Err(Rejection::overloaded(what, 5000).into());
     }
-    let is_unused = job.releases.is_empty() && job.count(&CallStage::ALL) == job.count(&CallStage::HISTORY);
+    let is_unused =
+        job.releases.is_empty() && job.count(&CallStage::ALL) == job.count(&CallStage::HISTORY);
     if retires && is_unused {
         return dequeue_now(ctx, id, false);
     }
@@ -59,22 +63,42 @@ pub(crate) fn publish(
 }
 
 /// Handles `DeleteCalls`.
-pub(crate) fn delete_oldest_calls(ctx: &mut ApplyContext<'_>, task: TaskId, count: u32) -> Result<Reply, HandlerError> {
+pub(crate) fn delete_oldest_calls(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    count: u32,
+) -> Result<Reply, HandlerError> {
     let limit = ITEMS_PER_COMMAND_MAX.min(count as usize);
-    // The number of spared subtasks has a bound, so that they cannot stop the deletion of later calls.
+    // The number of spared subtasks has a bound, so that they cannot stop the deletion of later
+    // calls.
     let spared = ITEMS_PER_COMMAND_MAX / 2;
-    let oldest = scan_calls(&ctx.staged, task, &CallStage::HISTORY, ALL_POSITIONS, Order::OldestFirst, limit + spared)?;
+    let oldest = scan_calls(
+        &ctx.staged,
+        task,
+        &CallStage::HISTORY,
+        ALL_POSITIONS,
+        Order::OldestFirst,
+        limit + spared,
+    )?;
     let count = ctx.delete_calls(task, &oldest, limit, spared)?;
     Ok(Reply::Count { count: count as u64, more: count == limit })
 }
 
 impl ApplyContext<'_> {
-    /// Stores a call that has ended or is LOST. The task's status stays as it is, because its history and health describe its schedule.
-    pub(crate) fn end_call(&mut self, status: &TaskStatus, old: &Run, mut new: Run) -> Result<(), StorageFault> {
+    /// Stores a call that has ended or is LOST. The task's status stays as it is, because its
+    /// history and health describe its schedule.
+    pub(crate) fn end_call(
+        &mut self,
+        status: &TaskStatus,
+        old: &Run,
+        mut new: Run,
+    ) -> Result<(), StorageFault> {
         new.releases = None;
-        // A retry of the failed parent needs the steps of this subtask, and retention deletes cancelled calls much sooner than failed ones.
+        // A retry of the failed parent needs the steps of this subtask, and retention deletes
+        // cancelled calls much sooner than failed ones.
         if new.reason == RunReason::Stopped(StopReason::ParentEnded)
-            && let (RunState::Terminated, Some(link), Some(_)) = (new.state, &new.subtask, &new.steps)
+            && let (RunState::Terminated, Some(link), Some(_)) =
+                (new.state, &new.subtask, &new.steps)
             && self.find_run(link.parent)?.is_some_and(|parent| parent.state == RunState::Failed)
         {
             new.state = RunState::Failed;
@@ -89,7 +113,8 @@ impl ApplyContext<'_> {
         self.report_failure(status, &new)
     }
 
-    /// Puts a failed or cancelled call back into the backlog. No other call with its key may be unfinished.
+    /// Puts a failed or cancelled call back into the backlog. No other call with its key may be
+    /// unfinished.
     pub(crate) fn retry_call(&mut self, old: &Run) -> Result<(), StorageFault> {
         let mut new = Run { state: RunState::Pending(WaitReason::Backlog), ..old.clone() };
         begin_new_round(&mut new);
@@ -99,8 +124,8 @@ impl ApplyContext<'_> {
         self.update_run(old, &new)
     }
 
-    /// Deletes up to `limit` calls, and returns their number. It stops before a call whose subtasks are still to be cancelled, and skips
-    /// up to `spared` half-done subtasks.
+    /// Deletes up to `limit` calls, and returns their number. It stops before a call whose subtasks
+    /// are still to be cancelled, and skips up to `spared` half-done subtasks.
     fn delete_calls(
         &mut self,
         task: TaskId,
@@ -122,18 +147,33 @@ impl ApplyContext<'_> {
         Ok(deleted)
     }
 
-    /// Deletes a batch of the ended calls that are older than the job's retention allows. Returns whether more such calls are left. The
-    /// caller must store `status`.
-    pub(crate) fn expire_calls(&mut self, task: TaskId, status: &mut TaskStatus) -> Result<bool, StorageFault> {
+    /// Deletes a batch of the ended calls that are older than the job's retention allows. Returns
+    /// whether more such calls are left. The caller must store `status`.
+    pub(crate) fn expire_calls(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+    ) -> Result<bool, StorageFault> {
         let Some(job) = &mut status.job else { return Ok(false) };
         let mut more = false;
         for (stage, oldest) in CallStage::ENDED.into_iter().zip(&mut job.oldest) {
-            let until = self.now().plus_millis(-status.policy.retention.age_ms_max(stage != CallStage::Failed));
+            let until = self
+                .now()
+                .plus_millis(-status.policy.retention.age_ms_max(stage != CallStage::Failed));
             let Some(since) = oldest.filter(|since| *since <= until) else { continue };
             let range = (since, 0)..ALL_POSITIONS.end;
-            let page = scan_calls(&self.staged, task, &[stage], range, Order::OldestFirst, ITEMS_PER_COMMAND_MAX + 1)?;
-            let expired = page.partition_point(|(ended, _)| *ended <= until).min(ITEMS_PER_COMMAND_MAX);
-            *oldest = page.get(self.delete_calls(task, &page, expired, 0)?).map(|(ended, _)| *ended);
+            let page = scan_calls(
+                &self.staged,
+                task,
+                &[stage],
+                range,
+                Order::OldestFirst,
+                ITEMS_PER_COMMAND_MAX + 1,
+            )?;
+            let expired =
+                page.partition_point(|(ended, _)| *ended <= until).min(ITEMS_PER_COMMAND_MAX);
+            *oldest =
+                page.get(self.delete_calls(task, &page, expired, 0)?).map(|(ended, _)| *ended);
             more |= oldest.is_some_and(|ended| ended <= until);
         }
         Ok(more)

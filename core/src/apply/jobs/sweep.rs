@@ -1,7 +1,9 @@
-//! Work on many calls of a job, in bounded steps. `ChangeCalls` starts a [`Sweep`], and the leader's command `Sweep` continues it. That
-//! command also applies a pause or a change of the job to the calls that were admitted before.
+//! Work on many calls of a job, in bounded steps. `ChangeCalls` starts a [`Sweep`], and the
+//! leader's command `Sweep` continues it. That command also applies a pause or a change of the job
+//! to the calls that were admitted before.
 //!
-//! Both take effect at once, however many steps they need: `Assign` starts no call that a later step would cancel or send back.
+//! Both take effect at once, however many steps they need: `Assign` starts no call that a later
+//! step would cancel or send back.
 
 use crate::alerts::problem::ProblemId;
 use crate::alerts::report::Incident;
@@ -20,10 +22,12 @@ use crate::time::Timestamp;
 
 /// Number of complete sweeps that a job keeps when another sweep starts.
 const COMPLETE_SWEEPS_KEPT: u64 = 2;
-/// Number of calls in each step of a sweep after the first. It is small, because every other command can have to wait for one step.
+/// Number of calls in each step of a sweep after the first. It is small, because every other
+/// command can have to wait for one step.
 const CALLS_PER_STEP: usize = 128;
 
-/// Starts a sweep, and takes the first step. A sweep of a few calls is therefore complete when the caller gets the reply.
+/// Starts a sweep, and takes the first step. A sweep of a few calls is therefore complete when the
+/// caller gets the reply.
 pub(crate) fn change_calls(
     ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
@@ -40,9 +44,12 @@ pub(crate) fn change_calls(
     Ok(status.job.and_then(|mut job| job.sweeps.pop()).ok_or_else(|| not_a_job(task))?)
 }
 
-/// Handles `Sweep`. A change of the job goes before its sweeps, so that a long sweep does not delay a resume.
+/// Handles `Sweep`. A change of the job goes before its sweeps, so that a long sweep does not delay
+/// a resume.
 pub(crate) fn take_step(ctx: &mut ApplyContext<'_>, task: TaskId) -> Result<Reply, HandlerError> {
-    let Some(refresh) = ctx.get(&Key::Sweeping(task))? else { return Ok(Reply::Count { count: 0, more: false }) };
+    let Some(refresh) = ctx.get(&Key::Sweeping(task))? else {
+        return Ok(Reply::Count { count: 0, more: false });
+    };
     let old = ctx.status(task)?;
     let mut status = old.clone();
     let refresh = match refresh {
@@ -81,7 +88,8 @@ impl Sweep {
 }
 
 impl TaskStatus {
-    /// Whether an incomplete sweep cancels waiting calls of this job. A call that is retried now might be cancelled again.
+    /// Whether an incomplete sweep cancels waiting calls of this job. A call that is retried now
+    /// might be cancelled again.
     pub(crate) fn is_cancelling_calls(&self) -> bool {
         self.job.iter().flat_map(|job| &job.sweeps).any(|sweep| {
             let selects_unfinished = sweep.filter.stages.iter().any(|stage| !stage.is_ended());
@@ -89,18 +97,25 @@ impl TaskStatus {
         })
     }
 
-    /// Whether an incomplete sweep cancels all calls in the backlog up to this run number. Admitting them would be wasted work.
+    /// Whether an incomplete sweep cancels all calls in the backlog up to this run number.
+    /// Admitting them would be wasted work.
     pub(super) fn cancels_backlog_up_to(&self, number: u64) -> bool {
         self.job.iter().flat_map(|job| &job.sweeps).any(|sweep| {
-            let CallFilter { stages, key: None, error: None, cause: None } = &sweep.filter else { return false };
+            let CallFilter { stages, key: None, error: None, cause: None } = &sweep.filter else {
+                return false;
+            };
             let selects_all = stages.contains(&CallStage::Backlog);
-            sweep.next.is_some() && sweep.action == SweepAction::Cancel && selects_all && number <= sweep.last.1
+            sweep.next.is_some()
+                && sweep.action == SweepAction::Cancel
+                && selects_all
+                && number <= sweep.last.1
         })
     }
 }
 
 impl ApplyContext<'_> {
-    /// Adds a sweep to a job, and takes one step. Does nothing if the task is not a job. The caller must store `status`.
+    /// Adds a sweep to a job, and takes one step. Does nothing if the task is not a job. The caller
+    /// must store `status`.
     pub(crate) fn start_sweep(
         &mut self,
         task: TaskId,
@@ -110,26 +125,44 @@ impl ApplyContext<'_> {
     ) -> Result<(), HandlerError> {
         let Some(job) = &mut status.job else { return Ok(()) };
         let number = job.sweeps.last().map_or(1, |last| last.number + 1);
-        job.sweeps.retain(|sweep| sweep.next.is_some() || number - sweep.number <= COMPLETE_SWEEPS_KEPT);
+        job.sweeps
+            .retain(|sweep| sweep.next.is_some() || number - sweep.number <= COMPLETE_SWEEPS_KEPT);
         if job.sweeps.len() >= SWEEPS_MAX {
-            let what = format!("job {task} is still retrying or cancelling calls for {SWEEPS_MAX} earlier requests");
+            let what = format!(
+                "job {task} is still retrying or cancelling calls for {SWEEPS_MAX} earlier \
+                 requests"
+            );
             return Err(Rejection::overloaded(what, 1000).into());
         }
-        let newest = scan_calls(&self.staged, task, &filter.stages, ALL_POSITIONS, Order::NewestFirst, 1)?.pop();
+        let newest =
+            scan_calls(&self.staged, task, &filter.stages, ALL_POSITIONS, Order::NewestFirst, 1)?
+                .pop();
         let last = (newest.map_or(Timestamp::MIN, |(ended, _)| ended), status.runs_created);
         let (next, total) = (Some(ALL_POSITIONS.start), job.count(&filter.stages));
-        job.sweeps.push(Sweep { number, action, filter, last, next, total, examined: 0, changed: 0, skipped: 0 });
+        job.sweeps.push(Sweep {
+            number,
+            action,
+            filter,
+            last,
+            next,
+            total,
+            examined: 0,
+            changed: 0,
+            skipped: 0,
+        });
         if !self.is_command_change_limit_reached() {
             self.continue_sweep(task, status, ITEMS_PER_COMMAND_MAX)?;
         }
         if open_sweeps(status).next().is_some() {
-            // Visit the calls on workers first. If they are to be cancelled, they must not run until the sweep reaches their numbers.
+            // Visit the calls on workers first. If they are to be cancelled, they must not run
+            // until the sweep reaches their numbers.
             self.request_sweeping(task, Refresh::Calls(0));
         }
         Ok(())
     }
 
-    /// Cancels the calls of a job that is being dequeued. Running calls may end unless `kill` is set. The caller must store `status`.
+    /// Cancels the calls of a job that is being dequeued. Running calls may end unless `kill` is
+    /// set. The caller must store `status`.
     pub(crate) fn discard_calls(
         &mut self,
         task: TaskId,
@@ -137,12 +170,21 @@ impl ApplyContext<'_> {
         kill: bool,
     ) -> Result<(), HandlerError> {
         for cause in FailureCause::read_all(&self.staged, task)? {
-            self.close_problem(&ProblemId::for_cause(&status.namespace, task, cause.id), Incident::TaskRemoved)?;
+            self.close_problem(
+                &ProblemId::for_cause(&status.namespace, task, cause.id),
+                Incident::TaskRemoved,
+            )?;
         }
         open_sweeps(status).for_each(|sweep| sweep.next = None);
-        let mut stages = vec![CallStage::Scheduled, CallStage::Backlog, CallStage::Admitted, CallStage::Failed];
+        let mut stages =
+            vec![CallStage::Scheduled, CallStage::Backlog, CallStage::Admitted, CallStage::Failed];
         stages.extend(kill.then_some(CallStage::Running));
-        self.start_sweep(task, status, SweepAction::Cancel, CallFilter { stages, ..CallFilter::default() })
+        self.start_sweep(
+            task,
+            status,
+            SweepAction::Cancel,
+            CallFilter { stages, ..CallFilter::default() },
+        )
     }
 
     /// Tells the leader to propose `Sweep` for a job until nothing is left to do.
@@ -152,14 +194,29 @@ impl ApplyContext<'_> {
     }
 
     /// Takes one step of the job's oldest incomplete sweep, which examines up to `most` calls.
-    fn continue_sweep(&mut self, task: TaskId, status: &mut TaskStatus, most: usize) -> Result<(), StorageFault> {
+    fn continue_sweep(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+        most: usize,
+    ) -> Result<(), StorageFault> {
         let Some(mut sweep) = open_sweeps(status).next().cloned() else { return Ok(()) };
         let from = sweep.next.unwrap_or(sweep.last);
-        // Unfinished calls sort before ended calls. Read the two kinds apart, in order to skip the calls that were created after the
-        // request. Otherwise a steady stream of new calls could keep the sweep from reaching the ended calls.
+        // Unfinished calls sort before ended calls. Read the two kinds apart, in order to skip the
+        // calls that were created after the request. Otherwise a steady stream of new calls could
+        // keep the sweep from reaching the ended calls.
         let first_ended = (Timestamp::from_millis(Timestamp::MIN.as_millis() + 1), 0);
         let end = |at| (at, sweep.last.1 + 1);
-        let scan = |range| scan_calls(&self.staged, task, &sweep.filter.stages, range, Order::OldestFirst, most + 1);
+        let scan = |range| {
+            scan_calls(
+                &self.staged,
+                task,
+                &sweep.filter.stages,
+                range,
+                Order::OldestFirst,
+                most + 1,
+            )
+        };
         let unfinished = from..end(Timestamp::MIN);
         let mut page = match &sweep.filter.key {
             Some(key) => calls_with_key(&self.staged, task, key)?
@@ -171,7 +228,8 @@ impl ApplyContext<'_> {
         };
         page.extend(scan(from.max(first_ended)..end(sweep.last.0))?);
         sweep.next = page.get(most).copied();
-        // Go backwards. Otherwise each cancelled call would hand its place in a group to the call that is cancelled next.
+        // Go backwards. Otherwise each cancelled call would hand its place in a group to the call
+        // that is cancelled next.
         for (_, number) in page.into_iter().take(most).rev() {
             let run = self.listed_run(RunId::new(task, number))?;
             sweep.examined += 1;
@@ -190,10 +248,13 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Retries a call unless a later call has used its key, because the old arguments could undo the later call's work.
+    /// Retries a call unless a later call has used its key, because the old arguments could undo
+    /// the later call's work.
     fn retry_unless_superseded(&mut self, run: &Run) -> Result<bool, StorageFault> {
         let holds_key = match run.call_key() {
-            Some(key) => calls_with_key(&self.staged, run.id.task, key)?.pop().is_some_and(|last| last.id == run.id),
+            Some(key) => calls_with_key(&self.staged, run.id.task, key)?
+                .pop()
+                .is_some_and(|last| last.id == run.id),
             None => true,
         };
         if !holds_key || !matches!(run.state, RunState::Failed | RunState::Terminated) {
@@ -206,15 +267,23 @@ impl ApplyContext<'_> {
         match run.state {
             RunState::Failed if run.failure_cause().is_some() => self.dismiss_call(run)?,
             state if state.is_terminal() => return Ok(false),
-            _ if status.state == TaskState::Terminated => self.stop_run(status, run, StopReason::Dequeued)?,
+            _ if status.state == TaskState::Terminated => {
+                self.stop_run(status, run, StopReason::Dequeued)?
+            }
             _ => self.stop_run(status, run, StopReason::Cancelled)?,
         }
         Ok(true)
     }
 
-    /// Cancels an unfinished call now if a sweep would cancel it later. Returns whether it did so. The caller must store `status`.
-    pub(super) fn cancel_ahead_of_sweep(&mut self, status: &mut TaskStatus, run: &Run) -> Result<bool, StorageFault> {
-        let Some(sweep) = open_sweeps(status).find(|sweep| sweep.action == SweepAction::Cancel && sweep.selects(run))
+    /// Cancels an unfinished call now if a sweep would cancel it later. Returns whether it did so.
+    /// The caller must store `status`.
+    pub(super) fn cancel_ahead_of_sweep(
+        &mut self,
+        status: &mut TaskStatus,
+        run: &Run,
+    ) -> Result<bool, StorageFault> {
+        let Some(sweep) = open_sweeps(status)
+            .find(|sweep| sweep.action == SweepAction::Cancel && sweep.selects(run))
         else {
             return Ok(false);
         };
@@ -223,10 +292,24 @@ impl ApplyContext<'_> {
         self.cancel_call(status, run)
     }
 
-    /// Takes back a batch of the calls that were admitted or prefetched before the job changed, or that a sweep is going to cancel.
-    fn refresh_calls(&mut self, task: TaskId, status: &mut TaskStatus, first: u64) -> Result<Refresh, StorageFault> {
-        let (stages, range) = ([CallStage::Admitted, CallStage::Running], (Timestamp::MIN, first)..ALL_POSITIONS.end);
-        let page = scan_calls(&self.staged, task, &stages, range, Order::OldestFirst, ITEMS_PER_COMMAND_MAX + 1)?;
+    /// Takes back a batch of the calls that were admitted or prefetched before the job changed, or
+    /// that a sweep is going to cancel.
+    fn refresh_calls(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+        first: u64,
+    ) -> Result<Refresh, StorageFault> {
+        let (stages, range) =
+            ([CallStage::Admitted, CallStage::Running], (Timestamp::MIN, first)..ALL_POSITIONS.end);
+        let page = scan_calls(
+            &self.staged,
+            task,
+            &stages,
+            range,
+            Order::OldestFirst,
+            ITEMS_PER_COMMAND_MAX + 1,
+        )?;
         // Go backwards, for the same reason as `continue_sweep`.
         for (_, number) in page.iter().take(ITEMS_PER_COMMAND_MAX).rev() {
             let run = self.listed_run(RunId::new(task, *number))?;
@@ -239,11 +322,18 @@ impl ApplyContext<'_> {
                 Some(_) => {}
             }
         }
-        Ok(page.get(ITEMS_PER_COMMAND_MAX).map_or(Refresh::Lanes(0), |(_, next)| Refresh::Calls(*next)))
+        Ok(page
+            .get(ITEMS_PER_COMMAND_MAX)
+            .map_or(Refresh::Lanes(0), |(_, next)| Refresh::Calls(*next)))
     }
 
     /// Admits calls in the lanes from `first` on, until the step has done enough work.
-    fn fill_lanes(&mut self, task: TaskId, status: &TaskStatus, first: u64) -> Result<Refresh, StorageFault> {
+    fn fill_lanes(
+        &mut self,
+        task: TaskId,
+        status: &TaskStatus,
+        first: u64,
+    ) -> Result<Refresh, StorageFault> {
         if status.pause.is_some() || status.state == TaskState::Terminated {
             return Ok(Refresh::Done);
         }

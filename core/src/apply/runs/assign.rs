@@ -1,4 +1,8 @@
-//! Handles `Assign`, which assigns runs to worker sessions, and `Grant`, which permits an assigned attempt to start.
+//! Handles `Assign`, which assigns runs to worker sessions, and `Grant`, which permits an assigned
+//! attempt to start.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use super::begin_attempt;
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -16,12 +20,13 @@ use crate::task::DeliveryGuarantee;
 use crate::workers::lease;
 use crate::workers::session::{JournalPosition, Session};
 use crate::{hash, limits};
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
-/// Assigns runs to worker sessions. Each item is checked again, because the state may have changed since the leader planned the assignment.
-/// A rejected item changes nothing.
-pub(crate) fn assign(ctx: &mut ApplyContext<'_>, items: &[AssignItem]) -> Result<Reply, HandlerError> {
+/// Assigns runs to worker sessions. Each item is checked again, because the state may have changed
+/// since the leader planned the assignment. A rejected item changes nothing.
+pub(crate) fn assign(
+    ctx: &mut ApplyContext<'_>,
+    items: &[AssignItem],
+) -> Result<Reply, HandlerError> {
     ctx.reject_if_shut_down()?;
     let mut sessions: BTreeMap<SessionId, Option<Session>> = BTreeMap::new();
     let mut tokens = Vec::with_capacity(items.len());
@@ -49,7 +54,8 @@ pub(crate) fn assign(ctx: &mut ApplyContext<'_>, items: &[AssignItem]) -> Result
     Ok(Reply::Assigned(tokens))
 }
 
-/// Assigns the run that the previous command in this log entry has created. If that command was rejected, nothing is assigned.
+/// Assigns the run that the previous command in this log entry has created. If that command was
+/// rejected, nothing is assigned.
 pub(crate) fn assign_run_of_submitted_task(
     ctx: &mut ApplyContext<'_>,
     session: SessionId,
@@ -78,14 +84,17 @@ fn assign_one(
     item: AssignItem,
     session: &Session,
 ) -> Result<Option<AttemptToken>, HandlerError> {
-    let Some(old) = ctx.find_run(item.run)?.filter(|run| run.state.is_ready() && !run.is_parent()) else {
+    let Some(old) = ctx.find_run(item.run)?.filter(|run| run.state.is_ready() && !run.is_parent())
+    else {
         return Ok(None);
     };
     if !WorkerRequirements::from_run(&old).allows_session(session) {
         return Ok(None);
     }
     let status = ctx.shared_status(item.run.task)?;
-    if old.call.is_some() && (status.is_cancelling_calls() || ctx.call_fail_reason(&status, &old).is_some()) {
+    if old.call.is_some()
+        && (status.is_cancelling_calls() || ctx.call_fail_reason(&status, &old).is_some())
+    {
         let mut changed = (*status).clone();
         if ctx.end_call_if_unwanted(&mut changed, &old)? {
             ctx.update_status(item.run.task, &status, &changed)?;
@@ -103,12 +112,16 @@ fn assign_one(
         && !old.has_started()
         && old.tries_before.is_none()
     {
-        ctx.change_status(item.run.task, |ctx, status| ctx.fail_run(status, &old, RunReason::Expired(expires)))?;
+        ctx.change_status(item.run.task, |ctx, status| {
+            ctx.fail_run(status, &old, RunReason::Expired(expires))
+        })?;
         return Ok(None);
     }
     let mut new = old.clone();
     new.has_left_group = false;
-    if old.has_left_group && ctx.state_in_group(&old)? == RunState::Pending(Blocked) || ctx.exceeds_rate(&old, 0)? {
+    if old.has_left_group && ctx.state_in_group(&old)? == RunState::Pending(Blocked)
+        || ctx.exceeds_rate(&old, 0)?
+    {
         new.state = RunState::Pending(Blocked);
         ctx.update_run(&old, &new)?;
         return Ok(None);
@@ -119,13 +132,17 @@ fn assign_one(
         Some(Isolation::Alone) => status.lease_ms().max(lease::LONE_RUN_LEASE_MS_MIN),
         _ => status.lease_ms(),
     };
-    new.state = if lease::needs_grant(status.policy.delivery == Some(DeliveryGuarantee::AtMostOnce), lease_ms) {
+    new.state = if lease::needs_grant(
+        status.policy.delivery == Some(DeliveryGuarantee::AtMostOnce),
+        lease_ms,
+    ) {
         RunState::Assigned { token, session: holder }
     } else {
         RunState::Running { token, session: holder }
     };
     new.reason = RunReason::None;
-    // Leave child runs out of the start statistics, because their parent's start was already counted.
+    // Leave child runs out of the start statistics, because their parent's start was already
+    // counted.
     let is_first_start = old.attempts_count == 0 && old.child.is_none();
     begin_attempt(&mut new, token, session, &status.policy, lease_ms, item.prefetch, ctx.now());
     ctx.update_run(&old, &new)?;
@@ -141,11 +158,11 @@ fn assign_one(
     Ok(Some(token))
 }
 
-/// Permits an assigned attempt to start. From now on, the attempt may be running, and it has its own lease. Repeated requests get the same
-/// reply.
+/// Permits an assigned attempt to start. From now on, the attempt may be running, and it has its
+/// own lease. Repeated requests get the same reply.
 ///
-/// The worker records the start in its journal before it asks, and sends the journal's position. If the worker later reports a shorter
-/// journal, the cluster knows that the start record was lost.
+/// The worker records the start in its journal before it asks, and sends the journal's position. If
+/// the worker later reports a shorter journal, the cluster knows that the start record was lost.
 pub(crate) fn grant(
     ctx: &mut ApplyContext<'_>,
     id: RunId,

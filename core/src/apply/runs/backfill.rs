@@ -1,5 +1,8 @@
-//! Handles `Backfill`, which creates runs for past occurrences. The leader computes the times of the occurrences. The command states which
-//! generation of the task the leader used for that computation.
+//! Handles `Backfill`, which creates runs for past occurrences. The leader computes the times of
+//! the occurrences. The command states which generation of the task the leader used for that
+//! computation.
+
+use std::collections::BTreeSet;
 
 use super::{InitialRunState, NewRun};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
@@ -11,7 +14,6 @@ use crate::limits;
 use crate::run::RunOrigin;
 use crate::task::{OccurrenceOutcome, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
-use std::collections::BTreeSet;
 
 pub(crate) fn backfill(
     ctx: &mut ApplyContext<'_>,
@@ -24,7 +26,9 @@ pub(crate) fn backfill(
 ) -> Result<Reply, HandlerError> {
     ctx.reject_if_shut_down()?;
     let (id, old) = ctx.find_task(task)?;
-    if matches!(old.state, TaskState::Terminated | TaskState::Spooled) || old.kind != ScheduleKind::Periodic {
+    if matches!(old.state, TaskState::Terminated | TaskState::Spooled)
+        || old.kind != ScheduleKind::Periodic
+    {
         let expected = "only a recurring task that was not dequeued can be backfilled";
         return Err(wrong_task_state(id, &old, expected).into());
     }
@@ -48,7 +52,11 @@ pub(crate) fn backfill(
         } else {
             InitialRunState::Deferred
         };
-        let new = NewRun { origin: RunOrigin::Backfill(item.request.clone()), scheduled_at: *at, ..NewRun::default() };
+        let new = NewRun {
+            origin: RunOrigin::Backfill(item.request.clone()),
+            scheduled_at: *at,
+            ..NewRun::default()
+        };
         created.push((ctx.create_run(id, &mut status, new, place)?, *at));
     }
     if at_once {
@@ -59,8 +67,9 @@ pub(crate) fn backfill(
     Ok(Reply::Backfilled { runs: created, left_out: (asked - times.len()) as u64 })
 }
 
-/// Returns the occurrences in `times` that still need a run. An occurrence is left out if it has succeeded or has an unfinished run. A LOST
-/// run counts as unfinished, because it may still be running.
+/// Returns the occurrences in `times` that still need a run. An occurrence is left out if it has
+/// succeeded or has an unfinished run. A LOST run counts as unfinished, because it may still be
+/// running.
 fn open_occurrences(
     ctx: &ApplyContext<'_>,
     id: TaskId,

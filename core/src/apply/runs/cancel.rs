@@ -1,4 +1,5 @@
-//! `Cancel` and `CancelAll`: end runs that have not ended yet. `Cancel` also dismisses a failed call.
+//! `Cancel` and `CancelAll`: end runs that have not ended yet. `Cancel` also dismisses a failed
+//! call.
 
 use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::command::Reply;
@@ -9,7 +10,9 @@ use crate::run::reason::StopReason;
 pub(crate) fn cancel(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, HandlerError> {
     let run = ctx.run(id)?;
     if !run.state.is_terminal() {
-        ctx.change_status(id.task, |ctx, status| ctx.stop_run(status, &run, StopReason::Cancelled))?;
+        ctx.change_status(id.task, |ctx, status| {
+            ctx.stop_run(status, &run, StopReason::Cancelled)
+        })?;
     } else if run.failure_cause().is_some() {
         ctx.dismiss_call(&run)?;
     } else {

@@ -1,5 +1,5 @@
-//! Handles `Complete`, `Nack` and `NotStarted`, the reports that end an attempt. A report takes effect only if it comes from the assigned
-//! worker and carries the run's current attempt token.
+//! Handles `Complete`, `Nack` and `NotStarted`, the reports that end an attempt. A report takes
+//! effect only if it comes from the assigned worker and carries the run's current attempt token.
 
 use super::children::end_of_grace;
 use super::{InitialRunState, end_attempt};
@@ -31,7 +31,8 @@ pub(crate) fn complete(
     report: &AttemptReport,
     result: &RunResult,
 ) -> Result<Reply, HandlerError> {
-    // Check that the log entry has room for more changes, because ending a run can update many downstream tasks.
+    // Check that the log entry has room for more changes, because ending a run can update many
+    // downstream tasks.
     ctx.require_entry_capacity()?;
     let (id, token) = (report.run, report.token);
     let session = update_reporting_session(ctx, report.session, report.position)?;
@@ -43,13 +44,17 @@ pub(crate) fn complete(
     check_assigned_to(&old, token, &session)?;
     let current = is_current_attempt(&old, token);
     // Ignore a repeated report, unless it tells the outcome of a LOST run.
-    if find_attempt(&old, token).is_some_and(|attempt| attempt.is_reported) && (!current || is_unknown(result)) {
+    if find_attempt(&old, token).is_some_and(|attempt| attempt.is_reported)
+        && (!current || is_unknown(result))
+    {
         return Ok(Reply::Completed { current });
     }
     if current {
         with_ending_attempt(ctx, &old, token, |attempt| attempt.complete(result, &session))?;
     } else {
-        ctx.change_status(id.task, |ctx, status| record_stale_report(ctx, status, &old, token, &session, result))?;
+        ctx.change_status(id.task, |ctx, status| {
+            record_stale_report(ctx, status, &old, token, &session, result)
+        })?;
     }
     Ok(Reply::Completed { current })
 }
@@ -65,8 +70,8 @@ fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
         attempt.usage = result.usage.filter(|_| !is_unknown(result));
     }
     if is_unknown(result) {
-        // The worker does not know the outcome, for example because it has restarted. In that case the attempt's times and output are
-        // unknown too, so do not record them.
+        // The worker does not know the outcome, for example because it has restarted. In that case
+        // the attempt's times and output are unknown too, so do not record them.
         return;
     }
     run.started_at = Some(result.started_at);
@@ -81,7 +86,8 @@ fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
     }
 }
 
-/// Whether `token` identifies the run's current attempt. For a LOST run, the lost attempt is still current, so its late report counts.
+/// Whether `token` identifies the run's current attempt. For a LOST run, the lost attempt is still
+/// current, so its late report counts.
 fn is_current_attempt(run: &Run, token: AttemptToken) -> bool {
     match run.state {
         RunState::Lost { token: lost, .. } => lost == token,
@@ -98,8 +104,9 @@ fn can_other_worker_reattach(run: &Run, token: AttemptToken) -> bool {
     find_attempt(run, token).is_some_and(|attempt| attempt.can_reattach)
 }
 
-/// Checks that the attempt was assigned to the worker that reports it. The check also passes if the attempt is so old that the run no
-/// longer lists it. That exception is harmless, because a report about such an attempt is only counted as stale.
+/// Checks that the attempt was assigned to the worker that reports it. The check also passes if the
+/// attempt is so old that the run no longer lists it. That exception is harmless, because a report
+/// about such an attempt is only counted as stale.
 fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Result<(), Rejection> {
     let forgotten = usize::try_from(run.attempts_count).unwrap_or(usize::MAX) > run.attempts.len();
     let older = run.attempts.first().is_none_or(|oldest| token < oldest.token);
@@ -113,8 +120,8 @@ fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Resul
     Err(Rejection::NotYours { run: run.id, token, worker: session.worker.clone() })
 }
 
-/// Records a report whose attempt token is outdated. If the same report arrives again, it is not recorded twice. The caller must store
-/// `status`.
+/// Records a report whose attempt token is outdated. If the same report arrives again, it is not
+/// recorded twice. The caller must store `status`.
 fn record_stale_report(
     ctx: &mut ApplyContext<'_>,
     status: &mut TaskStatus,
@@ -123,15 +130,16 @@ fn record_stale_report(
     session: &Session,
     result: &RunResult,
 ) -> Result<(), StorageFault> {
-    // Skip a report that is already recorded. Also skip it if another worker can reattach to the attempt. In that case both workers report
-    // on the same execution, so nothing has run twice.
+    // Skip a report that is already recorded. Also skip it if another worker can reattach to the
+    // attempt. In that case both workers report on the same execution, so nothing has run twice.
     if is_result_recorded(old, token) || can_other_worker_reattach(old, token) {
         return Ok(());
     }
     ctx.meta.stale_reports += 1;
     let mut new = old.clone();
     new.stale_reports = new.stale_reports.saturating_add(1);
-    let has_crashed = is_unknown(result) || matches!(result.verdict, Verdict::Abandoned { stopping: false, .. });
+    let has_crashed =
+        is_unknown(result) || matches!(result.verdict, Verdict::Abandoned { stopping: false, .. });
     if old.application_queue().is_some() && !has_crashed {
         new.take_back_loss(token);
     }
@@ -150,21 +158,25 @@ fn record_stale_report(
 /// Whether the run has already recorded a worker's result for this attempt.
 pub(crate) fn is_result_recorded(run: &Run, token: AttemptToken) -> bool {
     find_attempt(run, token).is_some_and(|attempt| {
-        !matches!(attempt.ended, None | Some(AttemptEnd::WorkerLost | AttemptEnd::Refused | AttemptEnd::Resolved))
+        !matches!(
+            attempt.ended,
+            None | Some(AttemptEnd::WorkerLost | AttemptEnd::Refused | AttemptEnd::Resolved)
+        )
     })
 }
 
-/// Requeues a run after its worker has reported that it has not started the run and will not start it. Requeuing does not use up a try. A
-/// LOST run is requeued only if `reconcile` is set. The report is rejected if the worker's journal has shrunk, because the worker may then
-/// have forgotten that it started the run.
+/// Requeues a run after its worker has reported that it has not started the run and will not start
+/// it. Requeuing does not use up a try. A LOST run is requeued only if `reconcile` is set. The
+/// report is rejected if the worker's journal has shrunk, because the worker may then have
+/// forgotten that it started the run.
 pub(crate) fn requeue_unstarted_run(
     ctx: &mut ApplyContext<'_>,
     report: &AttemptReport,
     reason: &str,
     reconcile: bool,
 ) -> Result<Reply, HandlerError> {
-    // Check that the log entry has room for more changes. If the run was cancelled, this function ends it, and ending a run can update many
-    // downstream tasks.
+    // Check that the log entry has room for more changes. If the run was cancelled, this function
+    // ends it, and ending a run can update many downstream tasks.
     ctx.require_entry_capacity()?;
     let (id, token) = (report.run, report.token);
     let session = update_reporting_session(ctx, report.session, report.position)?;
@@ -180,7 +192,9 @@ pub(crate) fn requeue_unstarted_run(
     if session.position.map_or(0, |position| position.length) < granted_at {
         return Err(Rejection::OtherJournal {
             worker: session.worker.clone(),
-            problem: format!("is shorter than the {granted_at} records it had when the start was granted"),
+            problem: format!(
+                "is shorter than the {granted_at} records it had when the start was granted"
+            ),
         }
         .into());
     }
@@ -201,7 +215,8 @@ pub(crate) fn reclaim_run(
     with_ending_attempt(ctx, run, token, |attempt| attempt.lose_worker(cause))
 }
 
-/// Moves a formerly LOST run back into its task's list of live or deferred runs. The caller must store `status`.
+/// Moves a formerly LOST run back into its task's list of live or deferred runs. The caller must
+/// store `status`.
 pub(crate) fn restore_lost_run(status: &mut TaskStatus, run: &Run) {
     if run.child.is_some() || run.call.is_some() {
         return;
@@ -222,11 +237,13 @@ fn with_ending_attempt(
     token: AttemptToken,
     decide: impl FnOnce(EndingAttempt<'_, '_>) -> Result<(), StorageFault>,
 ) -> Result<(), HandlerError> {
-    ctx.change_status(old.id.task, |ctx, status| decide(EndingAttempt { ctx, status, old, new: old.clone(), token }))
+    ctx.change_status(old.id.task, |ctx, status| {
+        decide(EndingAttempt { ctx, status, old, new: old.clone(), token })
+    })
 }
 
-/// Working state for ending a run's current attempt. Each method that takes `self` by value decides the run's next state and stores the
-/// run.
+/// Working state for ending a run's current attempt. Each method that takes `self` by value decides
+/// the run's next state and stores the run.
 struct EndingAttempt<'a, 'c> {
     ctx: &'a mut ApplyContext<'c>,
     status: &'a mut TaskStatus,
@@ -244,7 +261,8 @@ impl EndingAttempt<'_, '_> {
         if let Some((wakes_at, name)) = self.old.awaited_step() {
             if matches!(result.verdict, Verdict::Snooze { .. }) {
                 self.end_without_try(AttemptEnd::Suspended);
-                let delay_ms = wakes_at.max(self.ctx.now()).millis_since(self.ctx.now()).unsigned_abs();
+                let delay_ms =
+                    wakes_at.max(self.ctx.now()).millis_since(self.ctx.now()).unsigned_abs();
                 let reason = if delay_ms == 0 {
                     RequeueReason::Woken(self.ctx.now())
                 } else {
@@ -267,22 +285,31 @@ impl EndingAttempt<'_, '_> {
                 self.end_run(RunState::Finished, RunReason::Printed)
             }
             (Verdict::Failure { reason }, _) => self.fail_try(reported(reason), None),
-            (Verdict::Retry { delay_ms, reason }, _) => self.fail_try(reported(reason), Some(*delay_ms)),
-            (Verdict::Unfit { reason }, _) => self.pass_to_other_release(session, truncate_reason(reason).to_owned()),
+            (Verdict::Retry { delay_ms, reason }, _) => {
+                self.fail_try(reported(reason), Some(*delay_ms))
+            }
+            (Verdict::Unfit { reason }, _) => {
+                self.pass_to_other_release(session, truncate_reason(reason).to_owned())
+            }
             (Verdict::Terminated { reason }, _) => {
                 self.end(AttemptEnd::Cancelled);
                 self.ctx.withdraw_loss(self.status, self.old)?;
                 self.new.child.iter_mut().for_each(|child| child.is_skipped = true);
-                self.end_run(RunState::Terminated, RunReason::Terminated(truncate_reason(reason).to_owned()))
+                self.end_run(
+                    RunState::Terminated,
+                    RunReason::Terminated(truncate_reason(reason).to_owned()),
+                )
             }
             (Verdict::GiveUp { reason }, _) => {
                 self.end(AttemptEnd::Failure);
                 self.fail_run(RunReason::Failed(reported(reason)))
             }
             (Verdict::Snooze { delay_ms, reason }, _) => {
-                // With HTTP status 429 or 503, the delay comes from `Retry-After`. That delay applies to all requests in the run's group,
-                // so pause the whole group.
-                if matches!(result.exit_code, Some(429 | 503)) && *delay_ms <= self.status.policy.tries.snooze_ms_max {
+                // With HTTP status 429 or 503, the delay comes from `Retry-After`. That delay
+                // applies to all requests in the run's group, so pause the whole group.
+                if matches!(result.exit_code, Some(429 | 503))
+                    && *delay_ms <= self.status.policy.tries.snooze_ms_max
+                {
                     self.ctx.hold_group(self.old, *delay_ms)?;
                 }
                 self.snooze(*delay_ms, truncate_reason(reason).to_owned())
@@ -292,7 +319,9 @@ impl EndingAttempt<'_, '_> {
                 self.stop_run(stop)
             }
             (Verdict::Cancelled, None) => self.abandon(Cause::Killed, false),
-            (Verdict::Abandoned { reason, stopping }, None) => self.abandon(reported(reason), *stopping),
+            (Verdict::Abandoned { reason, stopping }, None) => {
+                self.abandon(reported(reason), *stopping)
+            }
             (Verdict::Lost { reason }, _) => self.lose_worker(reported(reason)),
             (Verdict::Unknown { reason }, _) => self.lose_outcome(reported(reason)),
         }
@@ -300,22 +329,34 @@ impl EndingAttempt<'_, '_> {
 
     /// Gives the result of a call a record of its own if it does not fit into the run's record.
     fn store_large_result(&mut self, result: &[u8]) {
-        if let Some(call) = self.new.call.as_mut().filter(|_| result.len() > limits::RESULT_BYTES_MAX) {
+        if let Some(call) =
+            self.new.call.as_mut().filter(|_| result.len() > limits::RESULT_BYTES_MAX)
+        {
             call.has_large_result = true;
             self.new.result = Vec::new();
             self.ctx.put(&Key::LargeResult(self.old.id), &serde_bytes::Bytes::new(result));
         }
     }
 
-    /// Handles a call whose arguments do not fit its worker. The call uses a try only if no other release is left that might accept it.
-    fn pass_to_other_release(mut self, session: &Session, message: String) -> Result<(), StorageFault> {
+    /// Handles a call whose arguments do not fit its worker. The call uses a try only if no other
+    /// release is left that might accept it.
+    fn pass_to_other_release(
+        mut self,
+        session: &Session,
+        message: String,
+    ) -> Result<(), StorageFault> {
         let releases = self.status.releases().unwrap_or_default();
-        if let Some((call, own)) = self.new.call.as_mut().zip(ReleaseId::of_worker(&session.labels)) {
-            call.unfit =
-                releases.iter().copied().filter(|release| *release == own || call.unfit.contains(release)).collect();
+        if let Some((call, own)) = self.new.call.as_mut().zip(ReleaseId::of_worker(&session.labels))
+        {
+            call.unfit = releases
+                .iter()
+                .copied()
+                .filter(|release| *release == own || call.unfit.contains(release))
+                .collect();
             if call.unfit.len() < releases.len() {
                 self.end_without_try(AttemptEnd::Refused);
-                // The short delay sends the call through the backlog, so that the number of admitted calls stays bounded.
+                // The short delay sends the call through the backlog, so that the number of
+                // admitted calls stays bounded.
                 return self.requeue(1, RequeueReason::Unfit(message));
             }
         }
@@ -340,8 +381,9 @@ impl EndingAttempt<'_, '_> {
         self.new.tries = self.new.tries.saturating_sub(1);
     }
 
-    /// Ends an attempt without counting it against the run's tries, so that the next attempt continues the same try. The attempt's action
-    /// may still exist remotely. If the run is at-most-once, the next attempt may only reattach to that action, and must not start the
+    /// Ends an attempt without counting it against the run's tries, so that the next attempt
+    /// continues the same try. The attempt's action may still exist remotely. If the run is
+    /// at-most-once, the next attempt may only reattach to that action, and must not start the
     /// action again.
     fn interrupt(&mut self, end: AttemptEnd) {
         if self.can_reattach() && self.is_at_most_once() {
@@ -358,7 +400,8 @@ impl EndingAttempt<'_, '_> {
         self.end_run(stop.end_state(), RunReason::Stopped(stop))
     }
 
-    /// Fails the run. If the run was already being stopped, for example by a cancellation, it ends with that stop reason instead.
+    /// Fails the run. If the run was already being stopped, for example by a cancellation, it ends
+    /// with that stop reason instead.
     fn fail_run(self, reason: RunReason) -> Result<(), StorageFault> {
         match self.old.stopping {
             Some(stop) => self.stop_run(stop),
@@ -374,12 +417,15 @@ impl EndingAttempt<'_, '_> {
             return self.fail_run(RunReason::Failed(cause));
         }
         let is_backoff = delay_ms.is_none();
-        let delay_ms =
-            delay_ms.map_or_else(|| policy.delay_after(self.old.id, done), |ms| ms.min(limits::DURATION_MS_MAX));
+        let delay_ms = delay_ms.map_or_else(
+            || policy.delay_after(self.old.id, done),
+            |ms| ms.min(limits::DURATION_MS_MAX),
+        );
         self.requeue(delay_ms, RequeueReason::TryFailed { done, max, cause, is_backoff })
     }
 
-    /// Postpones the run at its executor's request. This uses up no try, but the number of snoozes and their total time are limited.
+    /// Postpones the run at its executor's request. This uses up no try, but the number of snoozes
+    /// and their total time are limited.
     fn snooze(mut self, delay_ms: u64, message: String) -> Result<(), StorageFault> {
         self.interrupt(AttemptEnd::Snoozed);
         let count = self.new.snoozes.saturating_add(1);
@@ -390,13 +436,18 @@ impl EndingAttempt<'_, '_> {
         let limit_ms = self.status.policy.tries.snooze_ms_max;
         let total_ms = u64::try_from(now.millis_since(since)).unwrap_or(0).saturating_add(delay_ms);
         if total_ms > limit_ms || count > limits::SNOOZES_MAX {
-            return self.fail_run(RunReason::SnoozedTooOften { count, total_ms, limit_ms, message });
+            return self.fail_run(RunReason::SnoozedTooOften {
+                count,
+                total_ms,
+                limit_ms,
+                message,
+            });
         }
         self.requeue(delay_ms, RequeueReason::Snoozed { delay_ms, message })
     }
 
-    /// Handles an attempt that the worker aborted on its own initiative. The attempt's processes are gone, and the action has produced no
-    /// outcome.
+    /// Handles an attempt that the worker aborted on its own initiative. The attempt's processes
+    /// are gone, and the action has produced no outcome.
     fn abandon(mut self, cause: Cause, is_shutdown: bool) -> Result<(), StorageFault> {
         if self.is_at_most_once() && !self.can_reattach() {
             // Fail the run, because its at-most-once action has started and must not start again.
@@ -409,8 +460,8 @@ impl EndingAttempt<'_, '_> {
         self.requeue(0, RequeueReason::Interrupted(cause))
     }
 
-    /// Handles the loss of the worker. If another worker can reattach to the action, the action keeps running, and the run is requeued with
-    /// its counts of tries and lost workers unchanged.
+    /// Handles the loss of the worker. If another worker can reattach to the action, the action
+    /// keeps running, and the run is requeued with its counts of tries and lost workers unchanged.
     fn lose_worker(mut self, cause: Cause) -> Result<(), StorageFault> {
         if !self.can_reattach() || !matches!(self.old.state, RunState::Running { .. }) {
             return self.lose_outcome(cause);
@@ -419,7 +470,8 @@ impl EndingAttempt<'_, '_> {
         self.requeue(0, RequeueReason::AwaitsReattach(cause))
     }
 
-    /// Handles an attempt whose outcome is unknown. Such lost attempts have their own counter and limit, separate from the tries.
+    /// Handles an attempt whose outcome is unknown. Such lost attempts have their own counter and
+    /// limit, separate from the tries.
     fn lose_outcome(mut self, cause: Cause) -> Result<(), StorageFault> {
         if self.old.state.is_lost() {
             self.new.reason = RunReason::OutcomeUnknown(cause);
@@ -427,7 +479,8 @@ impl EndingAttempt<'_, '_> {
         }
         let is_granted = matches!(self.old.state, RunState::Running { .. });
         if is_granted && self.is_at_most_once() {
-            // Count this attempt as a try, because the worker may have carried out the action and may still report its result.
+            // Count this attempt as a try, because the worker may have carried out the action and
+            // may still report its result.
             self.end(AttemptEnd::WorkerLost);
             return self.mark_run_lost(cause);
         }
@@ -458,33 +511,42 @@ impl EndingAttempt<'_, '_> {
             return self.stop_run(StopReason::Replaced);
         }
         let Self { ctx, status, old, mut new, .. } = self;
-        // If the action is still running remotely, keep the run's queue and placement, because the next worker must be able to reattach to
-        // the action.
+        // If the action is still running remotely, keep the run's queue and placement, because the
+        // next worker must be able to reattach to the action.
         let goes_on = delay_ms == 0 && new.attempts.last().is_some_and(|last| last.can_reattach);
         if new.child.is_none() && !goes_on {
             new.adopt_policy(status);
         }
         if new.policy.group != old.policy.group {
-            // The run has moved to another concurrency group. Force a short delay, because delaying the run frees its place in the old
-            // group.
+            // The run has moved to another concurrency group. Force a short delay, because delaying
+            // the run frees its place in the old group.
             delay_ms = delay_ms.max(1);
         }
         let until = ctx.now().later_by(delay_ms);
         let (task, was_lost) = (new.id.task, old.state.is_lost());
         let is_deferred = if was_lost {
-            // Apply the overlap policy again, because other runs may have started while this run was LOST.
+            // Apply the overlap policy again, because other runs may have started while this run
+            // was LOST.
             ctx.place_run(task, status, &new.origin)? == InitialRunState::Deferred
         } else {
             delay_ms == 0 && ctx.defer_if_overlapping(status, &mut new)?
         };
         new.has_lost_turn = was_lost && delay_ms > 0 && new.child.is_none() && new.origin.yields();
         new.state = match (delay_ms, old.state) {
-            (0, RunState::Lost { .. }) if new.child.is_some() => ctx.state_for_new_child(status, &new)?,
-            // Compute the state again, because a child run is bound to one worker, which may be gone by now.
+            (0, RunState::Lost { .. }) if new.child.is_some() => {
+                ctx.state_for_new_child(status, &new)?
+            }
+            // Compute the state again, because a child run is bound to one worker, which may be
+            // gone by now.
             (0, _) if new.child.is_some() => ctx.state_for_due_run(status, &new)?,
             (0, _) if is_deferred => RunState::Pending(Deferred),
-            // The run can be ready at once, because it still holds its place in the concurrency group.
-            (0, state) if state.uses_capacity() && status.pause.is_none() && !ctx.lacks_worker(&new)? => {
+            // The run can be ready at once, because it still holds its place in the concurrency
+            // group.
+            (0, state)
+                if state.uses_capacity()
+                    && status.pause.is_none()
+                    && !ctx.lacks_worker(&new)? =>
+            {
                 RunState::Pending(Ready)
             }
             (0, _) => ctx.state_for_due_run(status, &new)?,
@@ -496,12 +558,13 @@ impl EndingAttempt<'_, '_> {
             restore_lost_run(status, &new);
             ctx.update_task_state(status, None);
         }
-        // If this run belongs to a backfill and is delayed now, a deferred regular run may overtake it.
+        // If this run belongs to a backfill and is delayed now, a deferred regular run may overtake
+        // it.
         ctx.release_next_deferred_run(status, task)
     }
 
-    /// Marks the run as lost: an at-most-once attempt has started, and its outcome is unknown. A one-shot task counts as failed until the
-    /// outcome is reported.
+    /// Marks the run as lost: an at-most-once attempt has started, and its outcome is unknown. A
+    /// one-shot task counts as failed until the outcome is reported.
     fn mark_run_lost(self, cause: Cause) -> Result<(), StorageFault> {
         let Self { ctx, status, old, mut new, token } = self;
         new.state = RunState::Lost { token };

@@ -1,5 +1,6 @@
-//! Handles `Due`, which processes the expired timers of runs. It makes runs ready once their delay or rate limit allows, stops runs that
-//! have missed their deadline, and ends child runs that have waited too long for their worker.
+//! Handles `Due`, which processes the expired timers of runs. It makes runs ready once their delay
+//! or rate limit allows, stops runs that have missed their deadline, and ends child runs that have
+//! waited too long for their worker.
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
@@ -11,7 +12,8 @@ use crate::run::reason::StopReason;
 use crate::run::{Run, RunState};
 use crate::time::Timestamp;
 
-/// Returns the next time at which `Due` must process a run: the end of its wait, its deadline, or its end if it leaves subtasks.
+/// Returns the next time at which `Due` must process a run: the end of its wait, its deadline, or
+/// its end if it leaves subtasks.
 pub(crate) fn due_at(run: &Run) -> Option<Timestamp> {
     let of_state = match run.state {
         RunState::Pending(Delayed { until } | Absent { until } | Needing { until }) => Some(until),
@@ -22,17 +24,21 @@ pub(crate) fn due_at(run: &Run) -> Option<Timestamp> {
     of_state.into_iter().chain(deadline(run)).chain(run.call_expiry()).min()
 }
 
-/// Returns the deadline at which an unfinished run is stopped. Backfilled and manually retried runs have no deadline, because they begin
-/// after their scheduled time.
+/// Returns the deadline at which an unfinished run is stopped. Backfilled and manually retried runs
+/// have no deadline, because they begin after their scheduled time.
 pub(crate) fn deadline(run: &Run) -> Option<Timestamp> {
-    let cannot_be_stopped = run.stopping.is_some() || run.state.is_terminal() || run.state.is_lost();
+    let cannot_be_stopped =
+        run.stopping.is_some() || run.state.is_terminal() || run.state.is_lost();
     if cannot_be_stopped || run.tries_before.is_some() || run.origin.is_backfill() {
         return None;
     }
     Some(run.scheduled_at.later_by(run.policy.finish_within_ms?))
 }
 
-pub(crate) fn process_due_runs(ctx: &mut ApplyContext<'_>, runs: &[RunId]) -> Result<Reply, HandlerError> {
+pub(crate) fn process_due_runs(
+    ctx: &mut ApplyContext<'_>,
+    runs: &[RunId],
+) -> Result<Reply, HandlerError> {
     let (mut count, mut more) = (0, false);
     for id in runs.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         if ctx.is_command_change_limit_reached() {
@@ -46,7 +52,8 @@ pub(crate) fn process_due_runs(ctx: &mut ApplyContext<'_>, runs: &[RunId]) -> Re
     Ok(Reply::Count { count, more })
 }
 
-/// Ends a run's wait, or stops the run if its deadline has passed. Returns false if nothing was due yet.
+/// Ends a run's wait, or stops the run if its deadline has passed. Returns false if nothing was due
+/// yet.
 fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, HandlerError> {
     let (task, now) = (run.id.task, ctx.now());
     let is_due = due_at(run).is_some_and(|at| at <= now);
@@ -64,9 +71,9 @@ fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, Handle
             let reason = StopReason::Deadline(run.policy.finish_within_ms.unwrap_or(0));
             ctx.change_status(task, |ctx, status| ctx.stop_run(status, run, reason))?;
         }
-        RunState::Lost { .. } if is_due => {
-            ctx.change_status(task, |ctx, status| ctx.stop_run(status, run, StopReason::NeverReported))?
-        }
+        RunState::Lost { .. } if is_due => ctx.change_status(task, |ctx, status| {
+            ctx.stop_run(status, run, StopReason::NeverReported)
+        })?,
         RunState::Pending(Absent { .. }) if is_due => {
             ctx.change_status(task, |ctx, status| ctx.end_wait_for_worker(status, run))?
         }
@@ -86,7 +93,8 @@ impl ApplyContext<'_> {
         let Some(old) = self.find_status(run.id.task)? else { return Ok(()) };
         let mut status = old.clone();
         self.end_delay(&mut status, run)?;
-        // The task's status usually stays the same, so save a write by storing the status only if it has changed.
+        // The task's status usually stays the same, so save a write by storing the status only if
+        // it has changed.
         if status == old { Ok(()) } else { self.update_status(run.id.task, &old, &status) }
     }
 }

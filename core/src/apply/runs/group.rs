@@ -1,8 +1,11 @@
-//! Enforces the limits of concurrency groups. A run becomes ready only if its group has free capacity. Otherwise the run is blocked, and
-//! waits in the group's queue.
+//! Enforces the limits of concurrency groups. A run becomes ready only if its group has free
+//! capacity. Otherwise the run is blocked, and waits in the group's queue.
 //!
-//! A run takes capacity as soon as it becomes ready, before it is assigned, so that every ready run is allowed to start. As an exception, a
-//! run that no worker can execute gives up its capacity, and must acquire capacity again once a worker is found.
+//! A run takes capacity as soon as it becomes ready, before it is assigned, so that every ready run
+//! is allowed to start. As an exception, a run that no worker can execute gives up its capacity,
+//! and must acquire capacity again once a worker is found.
+
+use std::collections::BTreeSet;
 
 use crate::apply::ctx::ApplyContext;
 use crate::apply::workers::worker::is_drained;
@@ -15,13 +18,18 @@ use crate::tables::{GroupCapacity, Key, Table, View, decode_record, decode_run, 
 use crate::task::TaskStatus;
 use crate::time::Timestamp;
 use crate::workers::session::Session;
-use std::collections::BTreeSet;
 
 impl ApplyContext<'_> {
-    /// Returns the next state for a due run, assuming that the task's other runs do not block it. The run may have to wait for these
-    /// things, which are checked in order: the upstream runs that it needs, the end of a pause, its required worker, and capacity in its
-    /// concurrency group. The group comes last, so that a run that cannot start takes no capacity from other runs.
-    pub(crate) fn state_for_due_run(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
+    /// Returns the next state for a due run, assuming that the task's other runs do not block it.
+    /// The run may have to wait for these things, which are checked in order: the upstream runs
+    /// that it needs, the end of a pause, its required worker, and capacity in its concurrency
+    /// group. The group comes last, so that a run that cannot start takes no capacity from other
+    /// runs.
+    pub(crate) fn state_for_due_run(
+        &self,
+        status: &TaskStatus,
+        run: &Run,
+    ) -> Result<RunState, StorageFault> {
         if run.call.is_some() {
             return self.state_for_due_call(run);
         }
@@ -44,8 +52,9 @@ impl ApplyContext<'_> {
             return Ok(RunState::Pending(Ready));
         };
         let capacity = self.group_capacity(&run.namespace, &group.name)?;
-        // Treat the group as full if any run is blocked, so that this run does not overtake blocked runs. Also block this run if no worker
-        // can take it. In that case, `unblock_runs` later makes the run ready without counting it against the group's capacity.
+        // Treat the group as full if any run is blocked, so that this run does not overtake blocked
+        // runs. Also block this run if no worker can take it. In that case, `unblock_runs` later
+        // makes the run ready without counting it against the group's capacity.
         let is_full = capacity.blocked > 0 || capacity.taken >= u64::from(group.limit);
         if is_full || self.exceeds_rate(run, capacity.reserved)? || self.lacks_worker(run)? {
             return Ok(RunState::Pending(Blocked));
@@ -54,37 +63,51 @@ impl ApplyContext<'_> {
     }
 
     /// Writes a due run with the state that [`Self::state_for_due_run`] gives it.
-    pub(crate) fn advance_due_run(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
+    pub(crate) fn advance_due_run(
+        &mut self,
+        status: &TaskStatus,
+        run: &Run,
+    ) -> Result<(), StorageFault> {
         let state = self.state_for_due_run(status, run)?;
         self.update_run(run, &Run { state, ..run.clone() })
     }
 
-    /// Whether the run is in a concurrency group and requires labels or a queue that no available worker offers.
+    /// Whether the run is in a concurrency group and requires labels or a queue that no available
+    /// worker offers.
     pub(crate) fn lacks_worker(&self, run: &Run) -> Result<bool, StorageFault> {
         if !run.is_selective_in_group() {
             return Ok(false);
         }
         let demands = WorkerRequirements::from_run(run);
-        let sessions = keys::Session::prefix().scan(&self.staged, limits::GROUP_WORKER_SEARCH_MAX)?;
+        let sessions =
+            keys::Session::prefix().scan(&self.staged, limits::GROUP_WORKER_SEARCH_MAX)?;
         for (key, value) in &sessions {
             let session: Session = decode_record(Table::Sessions, key, value)?;
-            if !session.closing && demands.allows_session(&session) && !is_drained(self, &session.worker)? {
+            if !session.closing
+                && demands.allows_session(&session)
+                && !is_drained(self, &session.worker)?
+            {
                 return Ok(false);
             }
         }
         Ok(sessions.len() < limits::GROUP_WORKER_SEARCH_MAX)
     }
 
-    /// Frees capacity in concurrency groups after a worker has left or been drained. A ready run gives up its place in its group if no
-    /// remaining worker can execute the run.
-    pub(crate) fn free_capacity_of_worker(&mut self, session: &Session) -> Result<(), StorageFault> {
-        // `served` remembers the requirements for which a suitable worker was found. Later runs with the same requirements can then skip
-        // the search for a worker.
+    /// Frees capacity in concurrency groups after a worker has left or been drained. A ready run
+    /// gives up its place in its group if no remaining worker can execute the run.
+    pub(crate) fn free_capacity_of_worker(
+        &mut self,
+        session: &Session,
+    ) -> Result<(), StorageFault> {
+        // `served` remembers the requirements for which a suitable worker was found. Later runs
+        // with the same requirements can then skip the search for a worker.
         let mut served = BTreeSet::new();
         for id in self.scan_run_ids(keys::Selective::all())? {
             let old = self.listed_run(id)?;
             let class = old.worker_requirements_key();
-            if served.contains(&class) || !WorkerRequirements::from_run(&old).allows_session(session) {
+            if served.contains(&class)
+                || !WorkerRequirements::from_run(&old).allows_session(session)
+            {
                 continue;
             }
             let mut new = old.clone();
@@ -102,21 +125,31 @@ impl ApplyContext<'_> {
         Ok(self.get(&Key::Group(namespace, group))?.unwrap_or_default())
     }
 
-    /// Updates the group's counters after a change of a run, and gives freed capacity to blocked runs.
-    pub(crate) fn update_group(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
-        // Treat a change of group as leaving the old group and joining the new group. This can happen when a child run is retried, because
-        // it then gets the task's current `parallel` policy.
+    /// Updates the group's counters after a change of a run, and gives freed capacity to blocked
+    /// runs.
+    pub(crate) fn update_group(
+        &mut self,
+        old: Option<&Run>,
+        new: Option<&Run>,
+    ) -> Result<(), StorageFault> {
+        // Treat a change of group as leaving the old group and joining the new group. This can
+        // happen when a child run is retried, because it then gets the task's current `parallel`
+        // policy.
         if let (Some(old), Some(new)) = (old, new)
             && old.policy.group != new.policy.group
         {
             self.update_group(Some(old), None)?;
             return self.update_group(None, Some(new));
         }
-        let Some((run, group)) = new.or(old).and_then(|run| Some((run, run.policy.group.as_ref()?))) else {
+        let Some((run, group)) =
+            new.or(old).and_then(|run| Some((run, run.policy.group.as_ref()?)))
+        else {
             return Ok(());
         };
         let takes = |run: Option<&Run>| u64::from(run.is_some_and(Run::uses_capacity));
-        let waits = |run: Option<&Run>| u64::from(run.is_some_and(|run| run.state == RunState::Pending(Blocked)));
+        let waits = |run: Option<&Run>| {
+            u64::from(run.is_some_and(|run| run.state == RunState::Pending(Blocked)))
+        };
         let reserves = |run: Option<&Run>| u64::from(run.is_some_and(Run::reserves_start));
         let after = (takes(new), waits(new), reserves(new));
         let previous = (takes(old), waits(old), reserves(old));
@@ -130,11 +163,13 @@ impl ApplyContext<'_> {
             reserved: before.reserved + after.2 - previous.2,
         };
         self.put_or_delete(&Key::Group(&run.namespace, &group.name), &capacity);
-        // Recheck the group if a run was removed from the group's list of blocked runs. The next run in the list may have a higher
-        // concurrency limit, and so be able to start.
-        let has_shrunk = capacity.blocked < before.blocked && new.is_none_or(|run| !run.state.is_ready());
-        // Also recheck the group if a run has just been blocked, for two reasons. The run may be first in line and have a higher
-        // concurrency limit than the other blocked runs. It may also be the group's first blocked run, which needs a rate limit timer.
+        // Recheck the group if a run was removed from the group's list of blocked runs. The next
+        // run in the list may have a higher concurrency limit, and so be able to start.
+        let has_shrunk =
+            capacity.blocked < before.blocked && new.is_none_or(|run| !run.state.is_ready());
+        // Also recheck the group if a run has just been blocked, for two reasons. The run may be
+        // first in line and have a higher concurrency limit than the other blocked runs. It may
+        // also be the group's first blocked run, which needs a rate limit timer.
         let may_fit = capacity.blocked > before.blocked
             && capacity.taken < u64::from(group.limit)
             && (before.blocked == 0 || !self.exceeds_rate(run, capacity.reserved)?);
@@ -145,14 +180,19 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Clears a blocked run's rate limit timer, and unblocks the runs in its group that may start now.
+    /// Clears a blocked run's rate limit timer, and unblocks the runs in its group that may start
+    /// now.
     pub(crate) fn end_rate_timer(&mut self, old: &Run) -> Result<(), StorageFault> {
         self.set_rate_timer(old, None)?;
         let group = old.policy.group.as_ref();
         group.map_or(Ok(()), |group| self.unblock_runs(&old.namespace, &group.name))
     }
 
-    fn set_rate_timer(&mut self, old: &Run, rate_timer: Option<Timestamp>) -> Result<(), StorageFault> {
+    fn set_rate_timer(
+        &mut self,
+        old: &Run,
+        rate_timer: Option<Timestamp>,
+    ) -> Result<(), StorageFault> {
         if old.rate_timer == rate_timer {
             return Ok(());
         }
@@ -180,8 +220,9 @@ impl ApplyContext<'_> {
             from = key;
             let mut new = old.clone();
             new.rate_timer = None;
-            // A run without a suitable worker normally takes none of its group's capacity. The last run of this batch (`left == 0`) takes
-            // capacity anyway. When that run ends, the freed capacity unblocks the runs that this batch did not reach.
+            // A run without a suitable worker normally takes none of its group's capacity. The last
+            // run of this batch (`left == 0`) takes capacity anyway. When that run ends, the freed
+            // capacity unblocks the runs that this batch did not reach.
             new.state = RunState::Pending(Ready);
             new.has_left_group = left > 0 && self.lacks_worker(&old)?;
             self.update_run(&old, &new)?;

@@ -27,8 +27,8 @@ use crate::run::reason::{NoRunReason, RunReason, StopReason};
 use crate::run::{Attempt, AttemptEnd, Run, RunOrigin, RunOutcome, RunState};
 use crate::tables::{Key, Table, View, keys};
 use crate::task::{
-    DeliveryGuarantee, ExecutionLocation, NextRun, OccurrenceOutcome, OverlapPolicy, Policy, RetentionCursor,
-    ScheduleKind, Task, TaskState, TaskStatus, with_param_defaults,
+    DeliveryGuarantee, ExecutionLocation, NextRun, OccurrenceOutcome, OverlapPolicy, Policy,
+    RetentionCursor, ScheduleKind, Task, TaskState, TaskStatus, with_param_defaults,
 };
 use crate::time::Timestamp;
 use crate::workers::session::Session;
@@ -90,9 +90,14 @@ impl ApplyContext<'_> {
         Ok(id)
     }
 
-    /// Lets a run proceed once no other run of its task holds it up. The run becomes ready or blocked. A catch-up run may be delayed
-    /// instead, to keep the minimum interval between catch-up runs. The caller must store `status` and `run`.
-    pub(crate) fn release_run(&mut self, status: &mut TaskStatus, run: &mut Run) -> Result<(), StorageFault> {
+    /// Lets a run proceed once no other run of its task holds it up. The run becomes ready or
+    /// blocked. A catch-up run may be delayed instead, to keep the minimum interval between
+    /// catch-up runs. The caller must store `status` and `run`.
+    pub(crate) fn release_run(
+        &mut self,
+        status: &mut TaskStatus,
+        run: &mut Run,
+    ) -> Result<(), StorageFault> {
         status.add_live_run(run);
         if run.origin == RunOrigin::CatchUp {
             let every = status.policy.catch_up_every_ms;
@@ -109,8 +114,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Applies the overlap policy to a run that an operator starts or retries. Runs that are waiting for upstream tasks do not block the
-    /// operator's run. A subtask, which has a `parent`, follows its own rule. The run must not be a call.
+    /// Applies the overlap policy to a run that an operator starts or retries. Runs that are
+    /// waiting for upstream tasks do not block the operator's run. A subtask, which has a `parent`,
+    /// follows its own rule. The run must not be a call.
     pub(crate) fn manual_run_state(
         &mut self,
         id: TaskId,
@@ -122,18 +128,25 @@ impl ApplyContext<'_> {
             return self.place_subtask(parent, id, status);
         }
         if status.count_unfinished_runs(origin) >= limits::LIVE_RUNS_MAX {
-            let what = format!("task {id} has {} unfinished runs, which is the maximum", limits::LIVE_RUNS_MAX);
+            let what = format!(
+                "task {id} has {} unfinished runs, which is the maximum",
+                limits::LIVE_RUNS_MAX
+            );
             return Err(Rejection::overloaded(what, 1000).into());
         }
         if !origin.yields() && self.are_all_live_runs_needing(id, status)? {
             return Ok(InitialRunState::Ready);
         }
-        let busy = |expected: &str| Rejection::wrong_state(format!("task {id}"), "RUNNING", expected);
+        let busy =
+            |expected: &str| Rejection::wrong_state(format!("task {id}"), "RUNNING", expected);
         match status.policy.task_overlap() {
             OverlapPolicy::Skip if !origin.yields() && status.count_unfinished_runs(origin) > 0 => {
-                Err(busy("its overlap policy is skip: wait for the run to end, or cancel it").into())
+                Err(busy("its overlap policy is skip: wait for the run to end, or cancel it")
+                    .into())
             }
-            OverlapPolicy::QueueOne if !origin.yields() && status.regular_runs(&status.deferred).next().is_some() => {
+            OverlapPolicy::QueueOne
+                if !origin.yields() && status.regular_runs(&status.deferred).next().is_some() =>
+            {
                 Err(busy("its overlap policy is queue-one, and one run is already waiting").into())
             }
             _ => Ok(self.place_run(id, status, origin)?),
@@ -148,7 +161,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Ends a run and updates its task: counters, retention, and the next deferred run. The caller must store `status`.
+    /// Ends a run and updates its task: counters, retention, and the next deferred run. The caller
+    /// must store `status`.
     pub(crate) fn end_run(
         &mut self,
         status: &mut TaskStatus,
@@ -214,15 +228,18 @@ impl ApplyContext<'_> {
         }
         self.release_next_deferred_run(status, new.id.task)?;
         self.update_task_state(status, Some(state));
-        // A backfill run that was cancelled before it started does not change its occurrence's outcome, so it triggers no downstream run.
-        let is_withdrawn = state == RunState::Terminated && new.origin.is_backfill() && !new.has_started();
+        // A backfill run that was cancelled before it started does not change its occurrence's
+        // outcome, so it triggers no downstream run.
+        let is_withdrawn =
+            state == RunState::Terminated && new.origin.is_backfill() && !new.has_started();
         if status.dependents > 0 && status.state != TaskState::Terminated && !is_withdrawn {
             status.dependents = self.update_dependents_after_run(status.kind, &new)?;
         }
         self.prune_ended_runs(status, new.id)
     }
 
-    /// Updates a task's state from its runs and schedule. `ended` is the final state of a run that has just ended.
+    /// Updates a task's state from its runs and schedule. `ended` is the final state of a run that
+    /// has just ended.
     pub(crate) fn update_task_state(&mut self, status: &mut TaskStatus, ended: Option<RunState>) {
         if matches!(status.state, TaskState::Terminated | TaskState::Spooled) {
             return;
@@ -233,22 +250,38 @@ impl ApplyContext<'_> {
             _ if status.job.is_some() => TaskState::Queued,
             (false, NextRun::At(_) | NextRun::GaveUp { .. }, _) => TaskState::Queued,
             (false, NextRun::Never, ScheduleKind::Manual) => TaskState::Queued,
-            (false, NextRun::Never, ScheduleKind::Chained) if !status.waits_for.is_empty() => TaskState::Queued,
-            (false, NextRun::Never, ScheduleKind::Periodic | ScheduleKind::Chained) => TaskState::Finished,
-            (false, NextRun::Never, ScheduleKind::OneShot) if !status.waits_for.is_empty() => TaskState::Queued,
+            (false, NextRun::Never, ScheduleKind::Chained) if !status.waits_for.is_empty() => {
+                TaskState::Queued
+            }
+            (false, NextRun::Never, ScheduleKind::Periodic | ScheduleKind::Chained) => {
+                TaskState::Finished
+            }
+            (false, NextRun::Never, ScheduleKind::OneShot) if !status.waits_for.is_empty() => {
+                TaskState::Queued
+            }
             (false, NextRun::Never, ScheduleKind::OneShot) => match ended {
                 Some(RunState::Finished) => TaskState::Finished,
                 None if status.state == TaskState::Finished => TaskState::Finished,
                 Some(_) | None => TaskState::Failed,
             },
         };
-        status.ended_at = if status.state.is_ended() { Some(status.ended_at.unwrap_or(self.meta.now)) } else { None };
+        status.ended_at = if status.state.is_ended() {
+            Some(status.ended_at.unwrap_or(self.meta.now))
+        } else {
+            None
+        };
     }
 
-    /// Deletes the oldest ended runs that exceed the task's retention limits. Normally, one old run is deleted each time a run ends. If the
-    /// limits were lowered, each call deletes only a part of the excess. Some runs are kept regardless of the limits: the run that has just
-    /// ended, the task's newest ended runs (`TaskStatus::current`), recently retried runs, and half-done subtasks.
-    fn prune_ended_runs(&mut self, status: &mut TaskStatus, ended: RunId) -> Result<(), StorageFault> {
+    /// Deletes the oldest ended runs that exceed the task's retention limits. Normally, one old run
+    /// is deleted each time a run ends. If the limits were lowered, each call deletes only a part
+    /// of the excess. Some runs are kept regardless of the limits: the run that has just ended, the
+    /// task's newest ended runs (`TaskStatus::current`), recently retried runs, and half-done
+    /// subtasks.
+    fn prune_ended_runs(
+        &mut self,
+        status: &mut TaskStatus,
+        ended: RunId,
+    ) -> Result<(), StorageFault> {
         let retention = status.policy.retention;
         let retried_since = self.now().plus_millis(-limits::RETRIED_RUN_KEPT_MS);
         for (outcome, kept, max) in [
@@ -260,7 +293,8 @@ impl ApplyContext<'_> {
             let Some(oldest) = status.retention_cursor_mut(outcome).filter(|_| excess > 0) else {
                 continue;
             };
-            // Avoid an index scan in the common case, where only one run must be deleted and the retention cursor points at that run.
+            // Avoid an index scan in the common case, where only one run must be deleted and the
+            // retention cursor points at that run.
             let is_listed = |run: &Run| {
                 run.child.is_none()
                     && run.call.is_none()
@@ -270,14 +304,16 @@ impl ApplyContext<'_> {
             let runs: Vec<Run> = match self.find_run(RunId::new(ended.task, oldest.number))? {
                 Some(run) if excess == 1 && is_listed(&run) => vec![run],
                 _ => {
-                    let numbers = self.ended_run_numbers(ended.task, outcome, oldest.number, excess)?;
+                    let numbers =
+                        self.ended_run_numbers(ended.task, outcome, oldest.number, excess)?;
                     let read = |number| self.listed_run(RunId::new(ended.task, number));
                     numbers.into_iter().map(read).collect::<Result<_, _>>()?
                 }
             };
             let mut number = runs.last().map_or(oldest.number, |run| run.id.number + 1);
             for run in &runs {
-                let is_current = status.current.iter().flatten().any(|current| current.number == run.id.number);
+                let is_current =
+                    status.current.iter().flatten().any(|current| current.number == run.id.number);
                 let is_retried = run.tries_before.is_some() && run.ended_at > Some(retried_since);
                 if run.id == ended
                     || is_current
@@ -295,7 +331,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns up to `limit` run numbers, starting at `first`, for the task's runs that ended with `outcome`.
+    /// Returns up to `limit` run numbers, starting at `first`, for the task's runs that ended with
+    /// `outcome`.
     pub(crate) fn ended_run_numbers(
         &self,
         task: TaskId,
@@ -305,11 +342,17 @@ impl ApplyContext<'_> {
     ) -> Result<Vec<u64>, StorageFault> {
         let (from, to) = keys::EndedOfTask::with(task).with(outcome).starting_at(first);
         let keys = self.staged.scan(Table::Ended, &from, &to, limit)?;
-        keys.iter().map(|(key, _)| keys::EndedOfTask::parts(key).map(|(.., number)| number)).collect()
+        keys.iter()
+            .map(|(key, _)| keys::EndedOfTask::parts(key).map(|(.., number)| number))
+            .collect()
     }
 
     /// Deletes the record of an ended run, with its children. The caller must store `status`.
-    pub(crate) fn delete_run(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
+    pub(crate) fn delete_run(
+        &mut self,
+        status: &mut TaskStatus,
+        run: &Run,
+    ) -> Result<(), StorageFault> {
         self.set_run(run.id, Some(run), None)?;
         self.delete_children(run)?;
         match run_outcome(run.state) {
@@ -330,8 +373,8 @@ impl ApplyContext<'_> {
         self.end_run(status, run, run.clone(), RunState::Failed, reason)
     }
 
-    /// Stops a run. A pending or lost run ends at once. If the run is assigned, its worker is told to kill it. If it is a parent run, its
-    /// children are stopped. The caller must store `status`.
+    /// Stops a run. A pending or lost run ends at once. If the run is assigned, its worker is told
+    /// to kill it. If it is a parent run, its children are stopped. The caller must store `status`.
     pub(crate) fn stop_run(
         &mut self,
         status: &mut TaskStatus,
@@ -364,12 +407,17 @@ impl ApplyContext<'_> {
         status.occurrences += range.count;
         status.recent.missed_at = Some(self.now());
         self.append_ledger_line(task, status, LedgerLineContent::Missed(range.clone()));
-        self.record_outcome_without_run(task, status, (range.first, range.last, range.count), OccurrenceOutcome::Missed)
+        self.record_outcome_without_run(
+            task,
+            status,
+            (range.first, range.last, range.count),
+            OccurrenceOutcome::Missed,
+        )
     }
 
-    /// Records occurrences that were skipped because a calendar excludes them. The newest ledger line may already cover the occurrences
-    /// just before these. If it names the same calendar, this function extends that line instead of adding a new one. The caller must store
-    /// `status`.
+    /// Records occurrences that were skipped because a calendar excludes them. The newest ledger
+    /// line may already cover the occurrences just before these. If it names the same calendar,
+    /// this function extends that line instead of adding a new one. The caller must store `status`.
     pub(crate) fn record_calendar_skipped_occurrences(
         &mut self,
         task: TaskId,
@@ -413,8 +461,8 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Adds an attempt to a run, and clears the previous attempt's times, exit code and output. If the list of attempts is full, the oldest
-/// attempt is dropped.
+/// Adds an attempt to a run, and clears the previous attempt's times, exit code and output. If the
+/// list of attempts is full, the oldest attempt is dropped.
 pub(crate) fn begin_attempt(
     run: &mut Run,
     token: AttemptToken,
@@ -430,7 +478,8 @@ pub(crate) fn begin_attempt(
     run.started_at = None;
     run.ran_ms = None;
     run.exit_code = None;
-    // The attempts of a run with steps do different parts of its work, so its record keeps the output of all of them.
+    // The attempts of a run with steps do different parts of its work, so its record keeps the
+    // output of all of them.
     match &mut run.steps {
         Some(steps) => steps.awaited.clear(),
         None => run.output_tail = Vec::new(),

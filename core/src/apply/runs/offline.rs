@@ -1,8 +1,10 @@
-//! Adopts the attempts that a worker has started without the cluster (see [`TaskStatus::is_local`]).
+//! Adopts the attempts that a worker has started without the cluster (see
+//! [`TaskStatus::is_local`]).
 //!
-//! The worker reports such an attempt with `Grant` while it runs, and with `Complete` when it has ended. Both carry an
-//! [offline token](crate::AttemptToken::is_offline) and a [provisional run id](RunId::provisional). The attempt becomes the current attempt
-//! of the run that its occurrence already has, or else of a new run. From then on, it is treated like every other attempt.
+//! The worker reports such an attempt with `Grant` while it runs, and with `Complete` when it has
+//! ended. Both carry an [offline token](crate::AttemptToken::is_offline) and a [provisional run
+//! id](RunId::provisional). The attempt becomes the current attempt of the run that its occurrence
+//! already has, or else of a new run. From then on, it is treated like every other attempt.
 
 use super::complete::{self, AttemptReport, restore_lost_run};
 use super::{InitialRunState, NewRun, begin_attempt};
@@ -23,7 +25,8 @@ use crate::{hash, limits};
 
 /// Records an offline attempt, and its result if it has ended. A repeated report changes nothing.
 ///
-/// [`Rejection::WrongState`] means that the report is too early, and that the worker must repeat it.
+/// [`Rejection::WrongState`] means that the report is too early, and that the worker must repeat
+/// it.
 pub(crate) fn adopt(
     ctx: &mut ApplyContext<'_>,
     report: &AttemptReport,
@@ -37,8 +40,9 @@ pub(crate) fn adopt(
     }
     let old = ctx.status(task)?;
     let found = find_run(ctx, task, &old, at, &session)?;
-    let is_adopted =
-        |run: &Run| run.attempts.iter().any(|known| (known.token, known.journal) == (token, session.journal));
+    let is_adopted = |run: &Run| {
+        run.attempts.iter().any(|known| (known.token, known.journal) == (token, session.journal))
+    };
     let run = match found {
         Some(run) if is_adopted(&run) => run.id,
         None if old.reported_offline.get(&session.journal) >= Some(&at) => return Ok(Reply::Done),
@@ -46,7 +50,8 @@ pub(crate) fn adopt(
             check_report(ctx, &old, report, &session)?;
             let mut status = old.clone();
             let run = found.map_or_else(|| create_run(ctx, task, &mut status, at, &session), Ok)?;
-            // Only the newest occurrence gets its remaining tries, so that a long outage does not end in a burst of them.
+            // Only the newest occurrence gets its remaining tries, so that a long outage does not
+            // end in a burst of them.
             let may_repeat = result.is_some() && status.last_scheduled <= Some(at);
             attach_attempt(ctx, &mut status, &run, report, &session, may_repeat)?;
             ctx.update_task_state(&mut status, None);
@@ -54,7 +59,9 @@ pub(crate) fn adopt(
             run.id
         }
     };
-    result.map_or(Ok(Reply::Done), |result| complete::complete(ctx, &AttemptReport { run, ..*report }, result))
+    result.map_or(Ok(Reply::Done), |result| {
+        complete::complete(ctx, &AttemptReport { run, ..*report }, result)
+    })
 }
 
 /// Returns the unfinished run that would start the occurrence on this worker.
@@ -66,9 +73,12 @@ fn find_run(
     session: &Session,
 ) -> Result<Option<Run>, HandlerError> {
     let listed = status.live.iter().chain(&status.deferred).chain(&status.lost);
-    for id in listed.map(|number| RunId::new(task, *number)).chain(ctx.unfinished_children_of_task(task)?) {
+    for id in
+        listed.map(|number| RunId::new(task, *number)).chain(ctx.unfinished_children_of_task(task)?)
+    {
         let run = ctx.listed_run(id)?;
-        let is_free = run.state.is_pending() || run.attempts.last().is_some_and(|last| last.journal == session.journal);
+        let is_free = run.state.is_pending()
+            || run.attempts.last().is_some_and(|last| last.journal == session.journal);
         let is_for_worker = run.required_worker().is_none_or(|worker| worker == session.worker);
         if run.scheduled_at == at && run.has_occurrence() && is_free && is_for_worker {
             return if run.is_parent() {
@@ -88,21 +98,27 @@ fn check_report(
     session: &Session,
 ) -> Result<(), Rejection> {
     let (run, at) = (report.run, report.run.provisional_time());
-    let may_run = session.is_remembered() && WorkerRequirements::for_task(status).allows_session(session);
+    let may_run =
+        session.is_remembered() && WorkerRequirements::for_task(status).allows_session(session);
     if !may_run || !status.is_tied_to_machine() || status.state == TaskState::Spooled {
-        return Err(Rejection::NotYours { run, token: report.token, worker: session.worker.clone() });
+        return Err(Rejection::NotYours {
+            run,
+            token: report.token,
+            worker: session.worker.clone(),
+        });
     }
     // The ticker must pass the occurrence first. Otherwise it would create a second run for it.
-    let will_fire =
-        matches!(status.next, NextRun::At(next) if next <= at) && status.pause.is_none() && !status.state.is_ended();
+    let will_fire = matches!(status.next, NextRun::At(next) if next <= at)
+        && status.pause.is_none()
+        && !status.state.is_ended();
     if will_fire || at > ctx.now() || status.live.len() > limits::LIVE_RUNS_MAX {
         return Err(wrong_task_state(run.task, status, "it is not ready for this occurrence"));
     }
     Ok(())
 }
 
-/// Creates the run of an occurrence that was recorded as missed or skipped, and takes that record back. The run of a task for each worker
-/// is the only child of a new parent.
+/// Creates the run of an occurrence that was recorded as missed or skipped, and takes that record
+/// back. The run of a task for each worker is the only child of a new parent.
 fn create_run(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
@@ -110,14 +126,16 @@ fn create_run(
     at: Timestamp,
     session: &Session,
 ) -> Result<Run, StorageFault> {
-    for (key, mut line) in
-        keys::Ledger::with(task).records::<LedgerLine>(&ctx.staged, limits::LEDGER_LINES_MAX as usize)?
+    for (key, mut line) in keys::Ledger::with(task)
+        .records::<LedgerLine>(&ctx.staged, limits::LEDGER_LINES_MAX as usize)?
     {
         let key = Key::Ledger(task, keys::Ledger::parts(&key)?.1);
         match &mut line.fact {
             // The line stands for all workers, and the others may not have run the occurrence.
             _ if status.policy.run.each_worker => {}
-            LedgerLineContent::Skipped { scheduled_at, .. } if *scheduled_at == at => ctx.delete(&key),
+            LedgerLineContent::Skipped { scheduled_at, .. } if *scheduled_at == at => {
+                ctx.delete(&key)
+            }
             LedgerLineContent::Missed(range) if (range.first..=range.last).contains(&at) => {
                 range.count = range.count.saturating_sub(1);
                 if range.count == 0 { ctx.delete(&key) } else { ctx.put(&key, &line) }
@@ -141,8 +159,15 @@ fn attach_attempt(
     may_repeat: bool,
 ) -> Result<(), StorageFault> {
     let state = RunState::Running { token, session: holder };
-    let mut new = Run { state, reason: RunReason::None, needs: Vec::new(), has_left_group: false, ..old.clone() };
-    // An assigned attempt cannot have started, even if it was granted: the worker would then not have started the occurrence offline.
+    let mut new = Run {
+        state,
+        reason: RunReason::None,
+        needs: Vec::new(),
+        has_left_group: false,
+        ..old.clone()
+    };
+    // An assigned attempt cannot have started, even if it was granted: the worker would then not
+    // have started the occurrence offline.
     if let Some(assigned) = new.attempts.last_mut().filter(|_| !old.state.is_pending()) {
         assigned.ended = Some(AttemptEnd::Refused);
         new.tries = new.tries.saturating_sub(1);

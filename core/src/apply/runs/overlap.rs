@@ -1,8 +1,10 @@
-//! Decides which runs of a task wait for each other, by overlap policy and origin ([`crate::run::origin`]).
+//! Decides which runs of a task wait for each other, by overlap policy and origin
+//! ([`crate::run::origin`]).
 //!
-//! Backfill runs *yield*, which means that they let other runs go first. All other runs are *regular*. Backfill runs normally execute one
-//! at a time, and the active backfill run has the task's *turn*. A regular run waits for a backfill run only if the backfill run has the
-//! turn. If a backfill starts all its runs at once, none of them has the turn, so nothing waits for them.
+//! Backfill runs *yield*, which means that they let other runs go first. All other runs are
+//! *regular*. Backfill runs normally execute one at a time, and the active backfill run has the
+//! task's *turn*. A regular run waits for a backfill run only if the backfill run has the turn. If
+//! a backfill starts all its runs at once, none of them has the turn, so nothing waits for them.
 //!
 //! If a method in this module changes `status`, the caller must store it.
 
@@ -16,7 +18,8 @@ use crate::run::reason::{RequeueReason, RunReason, StopReason};
 use crate::run::{Run, RunOrigin, RunState};
 use crate::task::{OverlapPolicy, TaskStatus};
 
-/// Whether other runs may start while this backfill run has the turn. A suspended run is in the middle of its work.
+/// Whether other runs may start while this backfill run has the turn. A suspended run is in the
+/// middle of its work.
 fn lets_others_pass(run: &Run) -> bool {
     matches!(run.state, RunState::Pending(Delayed { .. } | Needing { .. })) && !run.is_suspended()
 }
@@ -36,19 +39,28 @@ impl ApplyContext<'_> {
         } else if status.policy.task_overlap() == OverlapPolicy::Allow {
             origin.is_sequential() && self.has_obstacle_to_catch_up(task, status)?
         } else {
-            // A scheduled run waits for all of the task's live regular (non-backfill) runs, including those that are themselves waiting for
-            // upstream tasks. This keeps occurrences in order.
-            origin.is_scheduled() && status.has_regular_live_run() || self.has_obstacle(task, status, None)?
+            // A scheduled run waits for all of the task's live regular (non-backfill) runs,
+            // including those that are themselves waiting for upstream tasks. This keeps
+            // occurrences in order.
+            origin.is_scheduled() && status.has_regular_live_run()
+                || self.has_obstacle(task, status, None)?
         };
         Ok(if waits { InitialRunState::Deferred } else { InitialRunState::Ready })
     }
 
-    /// Whether any live run other than `except` prevents further runs from starting. A run that waits for upstream tasks does not count,
-    /// and neither does a delayed backfill run.
-    fn has_obstacle(&self, task: TaskId, status: &TaskStatus, except: Option<u64>) -> Result<bool, StorageFault> {
+    /// Whether any live run other than `except` prevents further runs from starting. A run that
+    /// waits for upstream tasks does not count, and neither does a delayed backfill run.
+    fn has_obstacle(
+        &self,
+        task: TaskId,
+        status: &TaskStatus,
+        except: Option<u64>,
+    ) -> Result<bool, StorageFault> {
         let state = |number| self.listed_run(RunId::new(task, number)).map(|run| run.state);
         for number in status.regular_runs(&status.live).filter(|number| Some(*number) != except) {
-            if status.policy.needs.is_empty() || !matches!(state(number)?, RunState::Pending(Needing { .. })) {
+            if status.policy.needs.is_empty()
+                || !matches!(state(number)?, RunState::Pending(Needing { .. }))
+            {
                 return Ok(true);
             }
         }
@@ -58,9 +70,13 @@ impl ApplyContext<'_> {
         Ok(!lets_others_pass(&self.listed_run(RunId::new(task, turn))?))
     }
 
-    /// Whether a catch-up run must wait even though the task allows overlapping runs. Returns `true` if the task has another live catch-up
-    /// run or an active backfill run.
-    fn has_obstacle_to_catch_up(&self, task: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
+    /// Whether a catch-up run must wait even though the task allows overlapping runs. Returns
+    /// `true` if the task has another live catch-up run or an active backfill run.
+    fn has_obstacle_to_catch_up(
+        &self,
+        task: TaskId,
+        status: &TaskStatus,
+    ) -> Result<bool, StorageFault> {
         for number in status.turn.into_iter().chain(status.regular_runs(&status.live)) {
             let run = self.listed_run(RunId::new(task, number))?;
             if run.origin.is_sequential() && !(run.origin.yields() && lets_others_pass(&run)) {
@@ -70,9 +86,13 @@ impl ApplyContext<'_> {
         Ok(false)
     }
 
-    /// Defers a live run if the overlap policy forbids it to start alongside another run. Returns whether the run was deferred. The caller
-    /// must store `run`.
-    pub(crate) fn defer_if_overlapping(&self, status: &mut TaskStatus, run: &mut Run) -> Result<bool, StorageFault> {
+    /// Defers a live run if the overlap policy forbids it to start alongside another run. Returns
+    /// whether the run was deferred. The caller must store `run`.
+    pub(crate) fn defer_if_overlapping(
+        &self,
+        status: &mut TaskStatus,
+        run: &mut Run,
+    ) -> Result<bool, StorageFault> {
         let number = run.id.number;
         let is_exempt = run.child.is_some()
             || run.call.is_some()
@@ -88,7 +108,11 @@ impl ApplyContext<'_> {
     }
 
     /// Ends the delay of a run.
-    pub(crate) fn end_delay(&mut self, status: &mut TaskStatus, old: &Run) -> Result<(), StorageFault> {
+    pub(crate) fn end_delay(
+        &mut self,
+        status: &mut TaskStatus,
+        old: &Run,
+    ) -> Result<(), StorageFault> {
         let mut new = old.clone();
         if old.is_suspended() {
             new.reason = RunReason::Requeued(RequeueReason::Woken(self.now()));
@@ -106,8 +130,8 @@ impl ApplyContext<'_> {
         self.update_run(old, &new)
     }
 
-    /// Lets the next deferred run proceed, unless another run blocks it. Regular runs go before backfill runs, and older runs before newer
-    /// runs.
+    /// Lets the next deferred run proceed, unless another run blocks it. Regular runs go before
+    /// backfill runs, and older runs before newer runs.
     pub(crate) fn release_next_deferred_run(
         &mut self,
         status: &mut TaskStatus,
@@ -122,12 +146,18 @@ impl ApplyContext<'_> {
             None => status.can_start_sequential_run(),
         };
         match regular.or(status.deferred.first().copied()) {
-            Some(number) if is_free => self.release_deferred_run(status, &self.listed_run(RunId::new(task, number))?),
+            Some(number) if is_free => {
+                self.release_deferred_run(status, &self.listed_run(RunId::new(task, number))?)
+            }
             _ => Ok(()),
         }
     }
 
-    fn release_deferred_run(&mut self, status: &mut TaskStatus, old: &Run) -> Result<(), StorageFault> {
+    fn release_deferred_run(
+        &mut self,
+        status: &mut TaskStatus,
+        old: &Run,
+    ) -> Result<(), StorageFault> {
         let mut new = old.clone();
         status.deferred.retain(|number| *number != old.id.number);
         status.held_up_at = status.held_up_at.map(|_| self.now());
@@ -136,7 +166,11 @@ impl ApplyContext<'_> {
     }
 
     /// Applies a changed overlap policy to the runs that wait.
-    pub(crate) fn apply_changed_overlap(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), StorageFault> {
+    pub(crate) fn apply_changed_overlap(
+        &mut self,
+        status: &mut TaskStatus,
+        task: TaskId,
+    ) -> Result<(), StorageFault> {
         // Defer the newest runs first, so that the oldest run stays live.
         for number in status.live.clone().into_iter().rev() {
             let old = self.listed_run(RunId::new(task, number))?;
@@ -155,8 +189,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// If the overlap policy is `replace`, cancels the task's regular (non-backfill) runs other than `new`. Deferred runs are cancelled
-    /// first, because ending a live run would start them.
+    /// If the overlap policy is `replace`, cancels the task's regular (non-backfill) runs other
+    /// than `new`. Deferred runs are cancelled first, because ending a live run would start them.
     pub(crate) fn replace_runs(
         &mut self,
         status: &mut TaskStatus,
@@ -166,7 +200,8 @@ impl ApplyContext<'_> {
         if status.policy.task_overlap() != OverlapPolicy::Replace {
             return Ok(());
         }
-        let regular = status.regular_runs(&status.deferred).chain(status.regular_runs(&status.live));
+        let regular =
+            status.regular_runs(&status.deferred).chain(status.regular_runs(&status.live));
         for number in regular.filter(|number| *number != new.number).collect::<Vec<_>>() {
             let run = self.listed_run(RunId::new(new.task, number))?;
             self.stop_run(status, &run, reason)?;

@@ -1,4 +1,5 @@
-//! Maintains the counters of [queues](crate::run::queue), and handles `SettleQueue`, which retries or dismisses a queue's failed tasks.
+//! Maintains the counters of [queues](crate::run::queue), and handles `SettleQueue`, which retries
+//! or dismisses a queue's failed tasks.
 
 use super::retry::retry;
 use super::trigger::trigger_now;
@@ -14,8 +15,9 @@ use crate::tables::codec::{Kind, encode};
 use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id, keys};
 use crate::time::Timestamp;
 
-/// Retries or dismisses a batch of a queue's failed tasks, oldest first. Closes the queue's problems once no failed task is left. As an
-/// exception, a retry that finds no failed task at all leaves the problems open. For a retry, the reply counts only the tasks that run again.
+/// Retries or dismisses a batch of a queue's failed tasks, oldest first. Closes the queue's
+/// problems once no failed task is left. As an exception, a retry that finds no failed task at all
+/// leaves the problems open. For a retry, the reply counts only the tasks that run again.
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
@@ -36,14 +38,21 @@ pub(crate) fn settle(
     let is_in_vain = retries && failed.is_empty();
     if !more && !is_in_vain && ctx.staged.scan(Table::Ended, &end, &to, 1)?.is_empty() {
         for problem in Problem::of_queue(&ctx.staged, namespace, queue)? {
-            ctx.close_problem(&problem.id, Incident::QueueSettled { by: ctx.by.clone(), is_retried: retries })?;
+            ctx.close_problem(
+                &problem.id,
+                Incident::QueueSettled { by: ctx.by.clone(), is_retried: retries },
+            )?;
         }
     }
     Ok(Reply::Count { count, more })
 }
 
 /// Retries or dismisses a task. Returns whether the task will run again.
-fn settle_task(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<bool, HandlerError> {
+fn settle_task(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    retries: bool,
+) -> Result<bool, HandlerError> {
     let old = ctx.status(id)?;
     let run_again = || match old.runs_created {
         // The task was missed and has no run to retry, so trigger a new run.
@@ -51,8 +60,8 @@ fn settle_task(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<
         _ => retry(ctx, RunId::new(id, old.recent.health_run)).map(drop),
     };
     match retries.then(run_again) {
-        // Dismiss the task if no retry is wanted, or if the retry was rejected because the run was deleted. A rejected retry leaves the
-        // state unchanged, so there is nothing to undo.
+        // Dismiss the task if no retry is wanted, or if the retry was rejected because the run was
+        // deleted. A rejected retry leaves the state unchanged, so there is nothing to undo.
         None | Some(Err(HandlerError::Reject(_))) => {}
         Some(retried) => return retried.map(|()| true),
     }
@@ -64,16 +73,23 @@ fn settle_task(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<
 }
 
 impl ApplyContext<'_> {
-    /// Decrements the queue counter `old` and increments the counter `new`, after a task or run has changed state.
-    pub(crate) fn move_queue_count(&mut self, old: Option<QueueCounter<'_>>, new: Option<QueueCounter<'_>>) {
+    /// Decrements the queue counter `old` and increments the counter `new`, after a task or run has
+    /// changed state.
+    pub(crate) fn move_queue_count(
+        &mut self,
+        old: Option<QueueCounter<'_>>,
+        new: Option<QueueCounter<'_>>,
+    ) {
         if old != new {
             for (counter, change) in [(old, -1), (new, 1)] {
-                self.queue_changes.extend(counter.map(|(key, column)| (key.encode(), column as usize, change)));
+                self.queue_changes
+                    .extend(counter.map(|(key, column)| (key.encode(), column as usize, change)));
             }
         }
     }
 
-    /// Adds the counts of a job's calls to the counters of its queue, or subtracts them if `sign` is -1.
+    /// Adds the counts of a job's calls to the counters of its queue, or subtracts them if `sign`
+    /// is -1.
     pub(crate) fn add_queue_counts(&mut self, counts: Option<(Key<'_>, QueueCounts)>, sign: i64) {
         let Some((key, counts)) = counts else { return };
         for (column, count) in counts.into_iter().enumerate().filter(|(_, count)| *count > 0) {
@@ -81,7 +97,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Writes the changed queue counters. The changes in a log entry are batched, so that each queue costs one read and one write.
+    /// Writes the changed queue counters. The changes in a log entry are batched, so that each
+    /// queue costs one read and one write.
     pub(crate) fn write_queue_counts(&mut self) -> Result<(), StorageFault> {
         let mut changes = std::mem::take(&mut self.queue_changes);
         changes.sort_by(|a, b| a.0.cmp(&b.0));

@@ -1,8 +1,9 @@
 //! Limits the [rates](crate::run::rate) at which the runs of a group start.
 //!
-//! A run counts against the limit when it is assigned, and an assignment that would exceed the limit is rejected. To keep the dispatcher
-//! from proposing such assignments, each ready run reserves a share of the limit, and further runs are blocked. Only the first blocked run
-//! has a timer, so a backlog costs nothing while it waits.
+//! A run counts against the limit when it is assigned, and an assignment that would exceed the
+//! limit is rejected. To keep the dispatcher from proposing such assignments, each ready run
+//! reserves a share of the limit, and further runs are blocked. Only the first blocked run has a
+//! timer, so a backlog costs nothing while it waits.
 
 use crate::apply::ctx::ApplyContext;
 use crate::error::StorageFault;
@@ -13,34 +14,43 @@ use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
 
 impl ApplyContext<'_> {
-    /// Returns the earliest start time that the run's rate limit allows; see [`StartLog::next_start`]. If the run has no rate limit, this
-    /// is the current time.
-    pub(crate) fn next_start(&self, run: &Run, reserved: u64) -> Result<Option<Timestamp>, StorageFault> {
+    /// Returns the earliest start time that the run's rate limit allows; see
+    /// [`StartLog::next_start`]. If the run has no rate limit, this is the current time.
+    pub(crate) fn next_start(
+        &self,
+        run: &Run,
+        reserved: u64,
+    ) -> Result<Option<Timestamp>, StorageFault> {
         let Some((group, rate)) = run.rate() else {
             return Ok(Some(self.now()));
         };
         if self.time_unconfirmed {
-            // Postpone the run while the leader's clock is unconfirmed. If the run started now, its start would be logged with an outdated
-            // time, and would stop counting against the rate limit too early.
+            // Postpone the run while the leader's clock is unconfirmed. If the run started now, its
+            // start would be logged with an outdated time, and would stop counting against the rate
+            // limit too early.
             return Ok(Some(self.now().plus_millis(1)));
         }
-        let mut log: StartLog = self.get(&Key::StartLog(&run.namespace, group))?.unwrap_or_default();
+        let mut log: StartLog =
+            self.get(&Key::StartLog(&run.namespace, group))?.unwrap_or_default();
         log.advance_to(self.now());
         Ok(log.next_start(rate, reserved))
     }
 
-    /// Whether starting the run now would exceed its rate limit, given that `reserved` other runs start first.
+    /// Whether starting the run now would exceed its rate limit, given that `reserved` other runs
+    /// start first.
     pub(crate) fn exceeds_rate(&self, run: &Run, reserved: u64) -> Result<bool, StorageFault> {
         Ok(self.next_start(run, reserved)?.is_none_or(|at| at > self.now()))
     }
 
-    /// Counts a run's start against its group's rate limit. Does nothing if the run has no rate limit.
+    /// Counts a run's start against its group's rate limit. Does nothing if the run has no rate
+    /// limit.
     pub(crate) fn count_start(&mut self, run: &Run) -> Result<(), StorageFault> {
         let Some((group, rate)) = run.rate() else { return Ok(()) };
         self.change_start_log(&run.namespace, group, |log, now| log.add(rate, now))
     }
 
-    /// Blocks the group of `run` for `delay_ms`, so that none of the group's runs can start. Does nothing if the run has no rate limit.
+    /// Blocks the group of `run` for `delay_ms`, so that none of the group's runs can start. Does
+    /// nothing if the run has no rate limit.
     pub(crate) fn hold_group(&mut self, run: &Run, delay_ms: u64) -> Result<(), StorageFault> {
         let Some((group, _)) = run.rate() else { return Ok(()) };
         self.change_start_log(&run.namespace, group, |log, now| log.hold(now, delay_ms))
@@ -63,8 +73,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Deletes the expired start logs of rate-limited groups, and returns how many it deleted. The logs could otherwise pile up, because an
-    /// application may create a group for each customer.
+    /// Deletes the expired start logs of rate-limited groups, and returns how many it deleted. The
+    /// logs could otherwise pile up, because an application may create a group for each customer.
     pub(crate) fn prune_start_logs(&mut self) -> Result<u64, StorageFault> {
         let (from, to) = keys::StartLogExpiry::until(self.now());
         let expired = self.staged.scan(Table::Groups, &from, &to, ITEMS_PER_COMMAND_MAX)?;

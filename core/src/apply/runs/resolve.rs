@@ -1,4 +1,5 @@
-//! Handles `Resolve`, with which a user sets the outcome of a run that is LOST or whose worker's lease has expired.
+//! Handles `Resolve`, with which a user sets the outcome of a run that is LOST or whose worker's
+//! lease has expired.
 
 use super::complete::restore_lost_run;
 use super::{InitialRunState, end_attempt};
@@ -21,9 +22,11 @@ pub(crate) fn resolve_lost_run(
         RunState::Lost { token } => token,
         RunState::Running { token, session } if is_lease_expired(ctx, session)? => token,
         _ => {
-            return Err(
-                wrong_run_state(&old, "only a run that is LOST, or whose worker is silent, can be resolved").into()
-            );
+            return Err(wrong_run_state(
+                &old,
+                "only a run that is LOST, or whose worker is silent, can be resolved",
+            )
+            .into());
         }
     };
     let old_status = ctx.status(id.task)?;
@@ -36,7 +39,8 @@ pub(crate) fn resolve_lost_run(
     match resolution {
         LostRunOutcome::Failed => ctx.end_run(&mut status, &old, new, RunState::Failed, reason)?,
         LostRunOutcome::Finished => {
-            // An earlier attempt left this result for the next attempt. Downstream tasks must not get it.
+            // An earlier attempt left this result for the next attempt. Downstream tasks must not
+            // get it.
             new.result.clear();
             ctx.end_run(&mut status, &old, new, RunState::Finished, reason)?;
         }
@@ -54,12 +58,15 @@ pub(crate) fn resolve_lost_run(
             } else if new.child.is_some() {
                 ctx.state_for_new_child(&status, &new)?
             } else if old.state.uses_capacity() && new.policy.group != old.policy.group {
-                // The run's concurrency group has changed. Mark the run as delayed until now, because entering the delayed state frees its
-                // place in the old group.
+                // The run's concurrency group has changed. Mark the run as delayed until now,
+                // because entering the delayed state frees its place in the old group.
                 RunState::Pending(Delayed { until: ctx.now() })
             } else if old.state.uses_capacity() {
                 // The run keeps its place in its concurrency group.
-                status.pause.as_ref().map_or(RunState::Pending(Ready), |_| RunState::Pending(Paused))
+                status
+                    .pause
+                    .as_ref()
+                    .map_or(RunState::Pending(Ready), |_| RunState::Pending(Paused))
             } else {
                 match ctx.manual_run_state(
                     id.task,

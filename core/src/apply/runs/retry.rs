@@ -1,4 +1,5 @@
-//! `Retry`: gives a failed or terminated run a new round of tries, or ends the delay of a waiting run.
+//! `Retry`: gives a failed or terminated run a new round of tries, or ends the delay of a waiting
+//! run.
 
 use super::InitialRunState;
 use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued, wrong_run_state};
@@ -20,18 +21,25 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
         return Ok(reply);
     }
     if let Some(parent) = old_run.parent() {
-        return Err(wrong_run_state(&old_run, &format!("it is a child; retry its parent, run {parent}")).into());
+        return Err(wrong_run_state(
+            &old_run,
+            &format!("it is a child; retry its parent, run {parent}"),
+        )
+        .into());
     }
     if !matches!(old_run.state, RunState::Failed | RunState::Terminated) {
-        let expected = "only a FAILED, TERMINATED or delayed run can be retried; use `resolve` for a LOST one";
+        let expected =
+            "only a FAILED, TERMINATED or delayed run can be retried; use `resolve` for a LOST one";
         return Err(wrong_run_state(&old_run, expected).into());
     }
     reject_if_dequeued(id.task, &old, "runs of a dequeued task cannot be retried")?;
     if old_run.call.is_some() {
         if old.is_cancelling_calls() {
-            return Err(
-                wrong_run_state(&old_run, "the calls of its job are being cancelled; retry it afterwards").into()
-            );
+            return Err(wrong_run_state(
+                &old_run,
+                "the calls of its job are being cancelled; retry it afterwards",
+            )
+            .into());
         }
         ctx.require_free_key(&old_run)?;
         ctx.retry_call(&old_run)?;
@@ -40,8 +48,12 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
     if !old.uses_task_quota() {
         ctx.require_task_quota(&old.namespace)?;
     }
-    let place =
-        ctx.manual_run_state(id.task, &old, &old_run.origin, old_run.subtask.as_ref().map(|link| link.parent))?;
+    let place = ctx.manual_run_state(
+        id.task,
+        &old,
+        &old_run.origin,
+        old_run.subtask.as_ref().map(|link| link.parent),
+    )?;
     let mut run = old_run.clone();
     begin_new_round(&mut run);
     run.adopt_policy(&status);
@@ -69,7 +81,8 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
     Ok(reply)
 }
 
-/// Applies a changed retry policy (number of tries and delays) to the runs that wait for their next try. The caller must store `status`.
+/// Applies a changed retry policy (number of tries and delays) to the runs that wait for their next
+/// try. The caller must store `status`.
 pub(crate) fn apply_changed_tries(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
@@ -80,20 +93,26 @@ pub(crate) fn apply_changed_tries(
     let mut ids: Vec<RunId> = listed.map(|number| RunId::new(task, *number)).collect();
     ids.extend(ctx.unfinished_children_of_task(task)?);
     for id in ids {
-        // The run may be gone by now. Failing a child earlier in this loop can end other runs, which retention may then delete.
+        // The run may be gone by now. Failing a child earlier in this loop can end other runs,
+        // which retention may then delete.
         let Some(old) = ctx.find_run(id)? else { continue };
         let done = old.tries_in_round();
-        let has_failed = old.attempts.last().is_some_and(|last| last.ended == Some(AttemptEnd::Failure));
+        let has_failed =
+            old.attempts.last().is_some_and(|last| last.ended == Some(AttemptEnd::Failure));
         if done == 0 || !has_failed || old.state.is_terminal() {
             continue;
         }
         let mut new = old.clone();
-        if let RunReason::Requeued(RequeueReason::TryFailed { max, cause, is_backoff, .. }) = &mut new.reason {
+        if let RunReason::Requeued(RequeueReason::TryFailed { max, cause, is_backoff, .. }) =
+            &mut new.reason
+        {
             *max = tries.max;
             if done >= tries.max {
                 new.reason = RunReason::Failed(cause.clone());
             } else if *is_backoff && let RunState::Pending(Delayed { until }) = &mut new.state {
-                let delay_ms = |tries: RetryPolicy| i64::try_from(tries.delay_after(id, done)).unwrap_or(i64::MAX);
+                let delay_ms = |tries: RetryPolicy| {
+                    i64::try_from(tries.delay_after(id, done)).unwrap_or(i64::MAX)
+                };
                 *until = until.plus_millis(delay_ms(tries) - delay_ms(before));
             }
         }

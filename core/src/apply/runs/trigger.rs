@@ -18,11 +18,18 @@ pub(crate) fn trigger(
     let id = ctx.resolve_task_ref(task)?;
     reject_if_dequeued(id, &ctx.status(id)?, DEQUEUED_ADVICE)?;
     if ctx.is_spooling() {
-        let action = SpoolAction::Trigger { task: id, params: params.to_vec(), request: item.request.clone() };
+        let action = SpoolAction::Trigger {
+            task: id,
+            params: params.to_vec(),
+            request: item.request.clone(),
+        };
         ctx.spool(action);
         return Ok(Reply::Run { run: None, task: id });
     }
-    Ok(Reply::Run { run: Some(trigger_now(ctx, id, params, item.request.clone(), None)?), task: id })
+    Ok(Reply::Run {
+        run: Some(trigger_now(ctx, id, params, item.request.clone(), None)?),
+        task: id,
+    })
 }
 
 /// Creates a manual run. With a `parent`, it is a subtask, which never replaces another run.
@@ -38,7 +45,8 @@ pub(crate) fn trigger_now(
     let origin = RunOrigin::Manual(request);
     let place = ctx.manual_run_state(id, &old, &origin, parent)?;
     let mut status = old.clone();
-    let new = NewRun { origin, scheduled_at: ctx.now(), params: params.to_vec(), inputs: Vec::new() };
+    let new =
+        NewRun { origin, scheduled_at: ctx.now(), params: params.to_vec(), inputs: Vec::new() };
     let run = ctx.create_run(id, &mut status, new, place)?;
     if parent.is_none() {
         ctx.replace_runs(&mut status, run, StopReason::ReplacedManually)?;

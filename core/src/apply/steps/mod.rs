@@ -1,4 +1,5 @@
-//! Handles `Step` and `Answer`, and keeps the [steps](crate::run::steps) of a run in line with the run.
+//! Handles `Step` and `Answer`, and keeps the [steps](crate::run::steps) of a run in line with the
+//! run.
 
 mod subtasks;
 
@@ -16,7 +17,8 @@ use crate::run::{Run, RunState};
 use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
 
-/// More records than this are deleted as a range. Fewer are deleted one by one, because each deleted range slows later reads.
+/// More records than this are deleted as a range. Fewer are deleted one by one, because each
+/// deleted range slows later reads.
 const RECORDS_DELETED_SINGLY_MAX: usize = 32;
 
 /// Handles `Step`. The command changes nothing when it is repeated, so it needs no request key.
@@ -34,13 +36,16 @@ pub(crate) fn write(
         StepAction::Wait { .. } => StepKind::Wait,
         StepAction::Gather(_) => StepKind::Gather,
     };
-    // A script that goes on after an open step has forgotten `set -e`. Only the jobs of applications have concurrent branches.
-    let is_sequential = *action == StepAction::Start || kind != StepKind::Run && old.application_queue().is_none();
+    // A script that goes on after an open step has forgotten `set -e`. Only the jobs of
+    // applications have concurrent branches.
+    let is_sequential =
+        *action == StepAction::Start || kind != StepKind::Run && old.application_queue().is_none();
     if is_sequential && old.awaited_step().is_some_and(|(_, awaited)| awaited != name) {
         return Ok(Reply::Step { step: None, must_suspend: true });
     }
     let (stored, now) = (ctx.get::<Step>(&Key::Step(id, name))?, ctx.now());
-    let (mut run, mut step) = (old.clone(), stored.clone().unwrap_or_else(|| Step::new(name, kind)));
+    let (mut run, mut step) =
+        (old.clone(), stored.clone().unwrap_or_else(|| Step::new(name, kind)));
     let after = |ms: u64| Some(now.later_by(ms));
     let opened = |step, until| Step { state: Open, started_at: now, ended_at: None, until, ..step };
     let ended = |step, ran_ms: u64| Step {
@@ -48,21 +53,36 @@ pub(crate) fn write(
         ended_at: Some(now),
         ..step
     };
-    if step.state == Answered && matches!(action, StepAction::Wait { is_boolean: true, .. }) && !is_boolean(&step.value)
+    if step.state == Answered
+        && matches!(action, StepAction::Wait { is_boolean: true, .. })
+        && !is_boolean(&step.value)
     {
         // The early answer is neither yes nor no, so the wait discards it and opens.
         step = Step::new(name, kind);
     }
-    // A step that began in the future began before the clock was set back, and its deadline is wrong.
+    // A step that began in the future began before the clock was set back, and its deadline is
+    // wrong.
     let is_unopened = step.state == Retrying || step.until.is_some() && step.started_at > now;
     match action {
-        _ if step.kind != kind => Err(invalid_step(name, format!("is stored as a {}, not a {kind}", step.kind)))?,
-        StepAction::Gather(gather) if stored.is_some() && gather.subtasks.len() != step.total as usize => {
-            Err(invalid_step(name, format!("is stored with {} subtasks, not {}", step.total, gather.subtasks.len())))?
+        _ if step.kind != kind => {
+            Err(invalid_step(name, format!("is stored as a {}, not a {kind}", step.kind)))?
+        }
+        StepAction::Gather(gather)
+            if stored.is_some() && gather.subtasks.len() != step.total as usize =>
+        {
+            Err(invalid_step(
+                name,
+                format!("is stored with {} subtasks, not {}", step.total, gather.subtasks.len()),
+            ))?
         }
         _ if step.state.is_closed() => {}
         StepAction::Finish { value, ran_ms } => {
-            step = Step { state: Finished, value: value.clone(), error: String::new(), ..ended(step, *ran_ms) };
+            step = Step {
+                state: Finished,
+                value: value.clone(),
+                error: String::new(),
+                ..ended(step, *ran_ms)
+            };
         }
         StepAction::Fail { error, ran_ms, retry } => {
             let is_retried = retry.unwrap_or(old.has_try_left(&*ctx.shared_status(id.task)?));
@@ -74,9 +94,15 @@ pub(crate) fn write(
         _ if !is_unopened => {}
         StepAction::Sleep(ms) => step = opened(step, after(*ms)),
         StepAction::Wait { timeout_ms, prompt, is_boolean } => {
-            step = Step { prompt: prompt.clone(), is_boolean: *is_boolean, ..opened(step, after(*timeout_ms)) };
+            step = Step {
+                prompt: prompt.clone(),
+                is_boolean: *is_boolean,
+                ..opened(step, after(*timeout_ms))
+            };
         }
-        StepAction::Gather(gather) => step = ctx.start_subtasks(&old, opened(step, None), gather)?,
+        StepAction::Gather(gather) => {
+            step = ctx.start_subtasks(&old, opened(step, None), gather)?
+        }
     }
     step.close_if_over(now);
     let steps = run.steps.get_or_insert_default();
@@ -94,8 +120,15 @@ pub(crate) fn write(
     if stored.as_ref() != Some(&step) {
         ctx.put_step_within_limits(&mut run, stored.as_ref(), &step)?;
         if step.state.is_closed() || step.suspends() {
-            // The run has made progress, so its next step gets all tries. This attempt is the first of them.
-            run = Run { tries: run.tries_before.unwrap_or(0) + 1, losses: 0, snoozes: 0, snoozed_since: None, ..run };
+            // The run has made progress, so its next step gets all tries. This attempt is the first
+            // of them.
+            run = Run {
+                tries: run.tries_before.unwrap_or(0) + 1,
+                losses: 0,
+                snoozes: 0,
+                snoozed_since: None,
+                ..run
+            };
         }
     }
     ctx.update_run(&old, &run)?;
@@ -107,10 +140,17 @@ fn is_boolean(value: &str) -> bool {
 }
 
 /// Handles `Answer`.
-pub(crate) fn answer(ctx: &mut ApplyContext<'_>, id: RunId, name: &str, value: &str) -> Result<Reply, HandlerError> {
+pub(crate) fn answer(
+    ctx: &mut ApplyContext<'_>,
+    id: RunId,
+    name: &str,
+    value: &str,
+) -> Result<Reply, HandlerError> {
     let (old, stored, now) = (ctx.run(id)?, ctx.get::<Step>(&Key::Step(id, name))?, ctx.now());
     let reply = Ok(Reply::Run { run: Some(id), task: id.task });
-    let refuse = |state: String, why: &str| Rejection::wrong_state(format!("step {name:?} of run {id}"), state, why);
+    let refuse = |state: String, why: &str| {
+        Rejection::wrong_state(format!("step {name:?} of run {id}"), state, why)
+    };
     let step = match stored.clone() {
         Some(step) if step.kind != StepKind::Wait => {
             Err(refuse(format!("a {}", step.kind), "only a wait takes an answer"))?
@@ -123,30 +163,50 @@ pub(crate) fn answer(ctx: &mut ApplyContext<'_>, id: RunId, name: &str, value: &
         Some(step) if step.is_boolean && !is_boolean(value) => {
             Err(invalid_step(name, "takes only yes or no (true or false)"))?
         }
-        _ if old.is_parent() => Err(wrong_run_state(&old, "it runs on each worker; answer its children"))?,
-        Some(step) if step.state == Open && step.until > Some(now) => Step { state: Finished, ..step },
+        _ if old.is_parent() => {
+            Err(wrong_run_state(&old, "it runs on each worker; answer its children"))?
+        }
+        Some(step) if step.state == Open && step.until > Some(now) => {
+            Step { state: Finished, ..step }
+        }
         Some(step) if step.state == Retrying => Step { state: Answered, ..step },
         Some(_) => Err(refuse("timed out".into(), "it takes no more answers"))?,
         // The step gets its number when the run reaches it.
-        None => Step { number: u64::MAX, state: Answered, started_at: now, ..Step::new(name, StepKind::Wait) },
+        None => Step {
+            number: u64::MAX,
+            state: Answered,
+            started_at: now,
+            ..Step::new(name, StepKind::Wait)
+        },
     };
-    let (mut run, step) =
-        (old.clone(), Step { value: value.to_owned(), by: ctx.by.clone(), ended_at: Some(now), ..step });
+    let (mut run, step) = (
+        old.clone(),
+        Step { value: value.to_owned(), by: ctx.by.clone(), ended_at: Some(now), ..step },
+    );
     ctx.put_step_within_limits(&mut run, stored.as_ref(), &step)?;
     ctx.update_and_wake_run(&old, &run)?;
     reply
 }
 
-/// Deletes the step `first` of a run, and all later steps. An answer to a step that the run has yet to reach stays.
-pub(crate) fn forget_from(ctx: &mut ApplyContext<'_>, id: RunId, first: &str) -> Result<(), HandlerError> {
+/// Deletes the step `first` of a run, and all later steps. An answer to a step that the run has yet
+/// to reach stays.
+pub(crate) fn forget_from(
+    ctx: &mut ApplyContext<'_>,
+    id: RunId,
+    first: &str,
+) -> Result<(), HandlerError> {
     let old = ctx.run(id)?;
     let (mut run, all) = (old.clone(), Step::read_all(&ctx.staged, &old)?);
     let start = all.iter().position(|step| step.name == first);
     let steps = run.steps.get_or_insert_default();
-    let later = &all[start.ok_or_else(|| Rejection::not_found(format!("step {first:?} of run {id}")))?..];
+    let later =
+        &all[start.ok_or_else(|| Rejection::not_found(format!("step {first:?} of run {id}")))?..];
     for step in later.iter().filter(|step| step.state != Answered || step.name == first) {
         if steps.open.remove(&step.name) == Some(None) {
-            Err(wrong_run_state(&old, &format!("the subtasks of step {:?} go on; cancel the run first", step.name)))?;
+            Err(wrong_run_state(
+                &old,
+                &format!("the subtasks of step {:?} go on; cancel the run first", step.name),
+            ))?;
         }
         steps.unhandled.remove(&step.name);
         steps.count -= 1;
@@ -158,15 +218,21 @@ pub(crate) fn forget_from(ctx: &mut ApplyContext<'_>, id: RunId, first: &str) ->
 }
 
 impl ApplyContext<'_> {
-    /// Returns a run if `token` is its running attempt, and the caller may speak for that attempt. Attempt tokens are not secret.
+    /// Returns a run if `token` is its running attempt, and the caller may speak for that attempt.
+    /// Attempt tokens are not secret.
     fn run_of_attempt(&self, id: RunId, token: AttemptToken) -> Result<Run, HandlerError> {
         let run = self.run(id)?;
         let session = match run.state {
-            RunState::Running { token: current, session } if current == token && run.stopping.is_none() => session,
+            RunState::Running { token: current, session }
+                if current == token && run.stopping.is_none() =>
+            {
+                session
+            }
             _ => Err(Rejection::StaleAttempt { run: id, token })?,
         };
         let session = self.last_session.read(&self.staged, Key::Session(session))?;
-        if session.is_none_or(|session| session.principal != self.caller.principal) && !self.acts_for_application(&run)
+        if session.is_none_or(|session| session.principal != self.caller.principal)
+            && !self.acts_for_application(&run)
         {
             Err(Rejection::NotYours { run: id, token, worker: self.by.clone() })?;
         }
@@ -174,7 +240,8 @@ impl ApplyContext<'_> {
     }
 
     fn acts_for_application(&self, run: &Run) -> bool {
-        run.application_queue().is_some() && self.caller.check_call(Call::Enqueue, Some(&run.namespace)).is_ok()
+        run.application_queue().is_some()
+            && self.caller.check_call(Call::Enqueue, Some(&run.namespace)).is_ok()
     }
 
     /// Writes a step, and updates the summary in `run`. The caller must store `run`.
@@ -192,7 +259,12 @@ impl ApplyContext<'_> {
         self.put(&Key::Step(run.id, &new.name), new);
     }
 
-    fn put_step_within_limits(&mut self, run: &mut Run, old: Option<&Step>, new: &Step) -> Result<(), Rejection> {
+    fn put_step_within_limits(
+        &mut self,
+        run: &mut Run,
+        old: Option<&Step>,
+        new: &Step,
+    ) -> Result<(), Rejection> {
         self.put_step(run, old, new);
         let steps = run.steps.get_or_insert_default();
         let limit = if steps.count > STEPS_MAX {
@@ -204,11 +276,15 @@ impl ApplyContext<'_> {
         } else {
             return Ok(());
         };
-        Err(invalid_step(&new.name, format!("a run has at most {limit}; move a part of the work into subtasks")))
+        Err(invalid_step(
+            &new.name,
+            format!("a run has at most {limit}; move a part of the work into subtasks"),
+        ))
     }
 
     fn listed_step(&self, run: RunId, name: &str) -> Result<Step, StorageFault> {
-        let missing = || StorageFault::Inconsistent(format!("step {name:?} of run {run} has no record"));
+        let missing =
+            || StorageFault::Inconsistent(format!("step {name:?} of run {run} has no record"));
         self.get(&Key::Step(run, name))?.ok_or_else(missing)
     }
 
@@ -225,7 +301,9 @@ impl ApplyContext<'_> {
     pub(crate) fn close_due_steps(&mut self, old: &Run) -> Result<Run, StorageFault> {
         let (mut run, now) = (old.clone(), self.now());
         let Some(steps) = &old.steps else { return Ok(run) };
-        for (name, _) in steps.open.iter().filter(|(_, until)| until.is_some_and(|until| until <= now)) {
+        for (name, _) in
+            steps.open.iter().filter(|(_, until)| until.is_some_and(|until| until <= now))
+        {
             let stored = self.listed_step(old.id, name)?;
             let mut step = stored.clone();
             step.close_if_over(now);
@@ -242,29 +320,44 @@ impl ApplyContext<'_> {
             return Ok(());
         }
         let key = run.call_key().map(str::to_owned);
-        let incident = Incident::Asks { step: step.name.clone(), prompt: step.prompt.clone(), key, until };
+        let incident =
+            Incident::Asks { step: step.name.clone(), prompt: step.prompt.clone(), key, until };
         let report = Report::for_run(&self.staged, run, incident)?;
         self.open_problem(id, |_| report)
     }
 
-    /// Updates the records that depend on a run's steps or on its outcome as a subtask, after the run was written or deleted.
-    pub(crate) fn track_steps(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
+    /// Updates the records that depend on a run's steps or on its outcome as a subtask, after the
+    /// run was written or deleted.
+    pub(crate) fn track_steps(
+        &mut self,
+        old: Option<&Run>,
+        new: Option<&Run>,
+    ) -> Result<(), StorageFault> {
         let Some(old) = old else { return Ok(()) };
         let live = new.filter(|new| !new.state.is_terminal());
-        if let Some(link) = old.subtask.as_deref().filter(|_| old.state.is_terminal() != live.is_none()) {
-            // The subtask has ended, or runs again. It is counted after the command, when no handler holds a changed status any more.
-            self.subtask_changes.push((link.clone(), Subtask { run: old.id, outcome: SubtaskOutcome::of(new) }));
+        if let Some(link) =
+            old.subtask.as_deref().filter(|_| old.state.is_terminal() != live.is_none())
+        {
+            // The subtask has ended, or runs again. It is counted after the command, when no
+            // handler holds a changed status any more.
+            self.subtask_changes
+                .push((link.clone(), Subtask { run: old.id, outcome: SubtaskOutcome::of(new) }));
         }
         let Some(steps) = &old.steps else { return Ok(()) };
         let live = live.and_then(|new| new.steps.as_ref());
-        for name in steps.open.keys().filter(|name| live.is_none_or(|live| !live.open.contains_key(*name))) {
+        for name in
+            steps.open.keys().filter(|name| live.is_none_or(|live| !live.open.contains_key(*name)))
+        {
             let Step { by, value, .. } = self.get(&Key::Step(old.id, name))?.unwrap_or_default();
             let ending = Incident::Answered { run: old.id, by, is_no: value == "false" };
             self.close_problem(&ProblemId::for_approval(old, name), ending)?;
         }
         if let Some(retried) = live.filter(|_| old.state.is_terminal()) {
             for name in retried.unhandled.keys() {
-                self.put(&Key::Step(old.id, name), &Step { state: Retrying, ..self.listed_step(old.id, name)? });
+                self.put(
+                    &Key::Step(old.id, name),
+                    &Step { state: Retrying, ..self.listed_step(old.id, name)? },
+                );
             }
         }
         if new.is_none() { self.delete_steps(old.id) } else { Ok(()) }
@@ -272,7 +365,8 @@ impl ApplyContext<'_> {
 
     pub(crate) fn delete_steps(&mut self, run: RunId) -> Result<(), StorageFault> {
         for (from, to) in [keys::Step::with(run).all(), keys::Subtask::with(run).all()] {
-            let records = self.staged.scan(Table::Steps, &from, &to, RECORDS_DELETED_SINGLY_MAX + 1)?;
+            let records =
+                self.staged.scan(Table::Steps, &from, &to, RECORDS_DELETED_SINGLY_MAX + 1)?;
             if records.len() > RECORDS_DELETED_SINGLY_MAX {
                 self.staged.delete_range(Table::Steps, from, to);
             } else {

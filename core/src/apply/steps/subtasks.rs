@@ -11,16 +11,20 @@ use crate::limits::{LIVE_RUNS_MAX, STEPS_BYTES_MAX};
 use crate::run::queue::NODE_QUEUE;
 use crate::run::reason::StopReason;
 use crate::run::steps::SubtaskOutcome::{Failed, Finished, Open, TooLarge};
-use crate::run::steps::{Gather, SUBTASK_LABEL, Step, StepState, Subtask, SubtaskLink, SubtaskOutcome};
+use crate::run::steps::{
+    Gather, SUBTASK_LABEL, Step, StepState, Subtask, SubtaskLink, SubtaskOutcome,
+};
 use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::{Key, View};
 use crate::task::{OverlapPolicy, TaskState, TaskStatus};
 
-/// Number of levels in which a new subtask looks for a run of its own task, which it would wait for forever.
+/// Number of levels in which a new subtask looks for a run of its own task, which it would wait for
+/// forever.
 const CHECKED_ANCESTORS_MAX: usize = 8;
 
 impl ApplyContext<'_> {
-    /// Starts the subtasks of a new step, or the failed subtasks of a step that is retried. The caller must store the returned step.
+    /// Starts the subtasks of a new step, or the failed subtasks of a step that is retried. The
+    /// caller must store the returned step.
     pub(super) fn start_subtasks(
         &mut self,
         parent: &Run,
@@ -42,7 +46,10 @@ impl ApplyContext<'_> {
             }
             self.check_subtask_allowed(parent, &new.call.job)?;
             if let Some(params) = &new.params {
-                let task = TaskRef::Name { namespace: parent.namespace.clone(), name: new.call.job.clone() };
+                let task = TaskRef::Name {
+                    namespace: parent.namespace.clone(),
+                    name: new.call.job.clone(),
+                };
                 let id = self.resolve_task_ref(&task)?;
                 started.push((index, trigger_now(self, id, params, None, Some(parent.id))?));
             } else {
@@ -50,17 +57,22 @@ impl ApplyContext<'_> {
                 calls.push(new.call.clone());
             }
         }
-        let calls = enqueue(self, &parent.namespace, &calls, &gather.new_jobs, gather.default_quota)?;
+        let calls =
+            enqueue(self, &parent.namespace, &calls, &gather.new_jobs, gather.default_quota)?;
         for (index, id) in started.into_iter().chain(indexes.into_iter().zip(calls)) {
             let link = SubtaskLink { parent: parent.id, step: step.name.clone(), index };
             // No index depends on the link, so the record can be written alone.
             self.put(&Key::Run(id), &Run { subtask: Some(Box::new(link)), ..self.listed_run(id)? });
-            self.put(&Key::Subtask(parent.id, &step.name, index), &Subtask { run: id, outcome: Open });
+            self.put(
+                &Key::Subtask(parent.id, &step.name, index),
+                &Subtask { run: id, outcome: Open },
+            );
         }
         Ok(step)
     }
 
-    /// Retries a subtask that has failed, unless someone else has done so. Returns `None` if a new run must replace the subtask.
+    /// Retries a subtask that has failed, unless someone else has done so. Returns `None` if a new
+    /// run must replace the subtask.
     fn revive_subtask(&mut self, old: Subtask) -> Result<Option<Subtask>, HandlerError> {
         let run = match old.outcome {
             Finished(_) => return Ok(Some(old)),
@@ -80,22 +92,29 @@ impl ApplyContext<'_> {
         Ok(Some(Subtask { outcome, run: old.run }))
     }
 
-    /// Whether an ended run is a subtask with steps that a retry of its parent would continue. Limits on the number of ended runs spare
-    /// it, because a new run in its place would repeat those steps. Its age still counts, since a parent may be kept forever.
+    /// Whether an ended run is a subtask with steps that a retry of its parent would continue.
+    /// Limits on the number of ended runs spare it, because a new run in its place would repeat
+    /// those steps. Its age still counts, since a parent may be kept forever.
     pub(crate) fn is_half_done(&self, run: &Run) -> Result<bool, StorageFault> {
         let can_continue = |run: &Run| run.steps.is_some() && run.state != RunState::Finished;
-        let Some(link) = run.subtask.as_ref().filter(|_| can_continue(run)) else { return Ok(false) };
+        let Some(link) = run.subtask.as_ref().filter(|_| can_continue(run)) else {
+            return Ok(false);
+        };
         Ok(self.find_run(link.parent)?.as_ref().is_some_and(can_continue))
     }
 
-    /// Checks that `parent` may start the task `name`. Without this check, the token of any worker could start any task.
+    /// Checks that `parent` may start the task `name`. Without this check, the token of any worker
+    /// could start any task.
     fn check_subtask_allowed(&self, parent: &Run, name: &str) -> Result<(), HandlerError> {
         if self.acts_for_application(parent) {
             return Ok(());
         }
-        let own = self.task(parent.id.task)?.spec.name.unwrap_or_else(|| parent.id.task.to_string());
-        let task =
-            self.resolve_task_ref(&TaskRef::Name { namespace: parent.namespace.clone(), name: name.to_owned() })?;
+        let own =
+            self.task(parent.id.task)?.spec.name.unwrap_or_else(|| parent.id.task.to_string());
+        let task = self.resolve_task_ref(&TaskRef::Name {
+            namespace: parent.namespace.clone(),
+            name: name.to_owned(),
+        })?;
         let label = Key::Label(&parent.namespace, SUBTASK_LABEL, &own, task);
         match self.staged.get(label.table(), &label.encode())? {
             Some(_) => Ok(()),
@@ -105,7 +124,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Places a subtask that is not a call. Unless its task allows overlaps, it waits for earlier runs. It is never skipped.
+    /// Places a subtask that is not a call. Unless its task allows overlaps, it waits for earlier
+    /// runs. It is never skipped.
     pub(crate) fn place_subtask(
         &self,
         parent: RunId,
@@ -114,8 +134,12 @@ impl ApplyContext<'_> {
     ) -> Result<InitialRunState, HandlerError> {
         let origin = RunOrigin::Manual(None);
         if status.queue.as_deref() == Some(NODE_QUEUE) {
-            Err(denied_error(format!("task {id} belongs to the cluster itself, and cannot be a subtask")))?;
-        } else if status.state == TaskState::Spooled || status.count_unfinished_runs(&origin) >= LIVE_RUNS_MAX {
+            Err(denied_error(format!(
+                "task {id} belongs to the cluster itself, and cannot be a subtask"
+            )))?;
+        } else if status.state == TaskState::Spooled
+            || status.count_unfinished_runs(&origin) >= LIVE_RUNS_MAX
+        {
             Err(Rejection::overloaded(format!("task {id} cannot take more runs now"), 5000))?;
         }
         let mut next = Some(parent).filter(|_| status.policy.overlap != OverlapPolicy::Allow);
@@ -127,28 +151,41 @@ impl ApplyContext<'_> {
                     format!("task {id} would wait for itself; set its overlap policy to allow"),
                 ))?;
             }
-            next = self.find_run(ancestor)?.and_then(|run| run.parent().or(run.subtask.map(|link| link.parent)));
+            next = self
+                .find_run(ancestor)?
+                .and_then(|run| run.parent().or(run.subtask.map(|link| link.parent)));
         }
         Ok(self.place_run(id, status, &origin)?)
     }
 
-    /// Copies the collected outcomes of subtasks to their steps, and closes the steps whose last subtask has ended.
+    /// Copies the collected outcomes of subtasks to their steps, and closes the steps whose last
+    /// subtask has ended.
     pub(crate) fn count_subtasks(&mut self) -> Result<(), StorageFault> {
         let changes = std::mem::take(&mut self.subtask_changes);
-        for of_step in changes.chunk_by(|(a, _), (b, _)| (a.parent, &a.step) == (b.parent, &b.step)) {
+        for of_step in changes.chunk_by(|(a, _), (b, _)| (a.parent, &a.step) == (b.parent, &b.step))
+        {
             let SubtaskLink { parent, step: name, .. } = &of_step[0].0;
-            let Some(stored) = self.get(&Key::Step(*parent, name))?.filter(|step: &Step| !step.state.is_closed())
+            let Some(stored) =
+                self.get(&Key::Step(*parent, name))?.filter(|step: &Step| !step.state.is_closed())
             else {
                 continue;
             };
             let old = self.listed_run(*parent)?;
             let (mut run, mut step) = (old.clone(), stored.clone());
-            let room = STEPS_BYTES_MAX.saturating_sub(old.steps.as_ref().map_or(0, |steps| steps.bytes)) + step.bytes();
+            let room = STEPS_BYTES_MAX
+                .saturating_sub(old.steps.as_ref().map_or(0, |steps| steps.bytes))
+                + step.bytes();
             for (link, mut new) in of_step.iter().cloned() {
                 let key = Key::Subtask(*parent, name, link.index);
                 // After a retry, another run may have taken this place.
-                let Some(before) = self.get(&key)?.filter(|before: &Subtask| before.run == new.run) else { continue };
-                if matches!(&new.outcome, Finished(result) if step.bytes() + result.len() as u64 > room) {
+                let Some(before) = self.get(&key)?.filter(|before: &Subtask| before.run == new.run)
+                else {
+                    continue;
+                };
+                if matches!(
+                    &new.outcome,
+                    Finished(result) if step.bytes() + result.len() as u64 > room
+                ) {
                     new.outcome = TooLarge;
                 }
                 step.count(&before.outcome, -1);
@@ -164,18 +201,31 @@ impl ApplyContext<'_> {
 
     /// Cancels the subtasks of one step of a run that has ended. A retry of the run revives them.
     pub(crate) fn cancel_subtasks(&mut self, old: &Run, name: &str) -> Result<(), HandlerError> {
-        // If work is left, the run keeps its entry in the waiting queue, which the ticker has already passed.
-        self.emit_effect(LeaderHint::Due { priority: old.policy.priority, at: old.ended_at.unwrap_or_default() });
+        // If work is left, the run keeps its entry in the waiting queue, which the ticker has
+        // already passed.
+        self.emit_effect(LeaderHint::Due {
+            priority: old.policy.priority,
+            at: old.ended_at.unwrap_or_default(),
+        });
         let step = self.listed_step(old.id, name)?;
-        // Go backwards. Otherwise each cancelled subtask would hand its place to the subtask that is cancelled next.
-        for subtask in step.read_subtasks(&self.staged, old.id)?.iter().rev().filter(|subtask| subtask.outcome == Open)
+        // Go backwards. Otherwise each cancelled subtask would hand its place to the subtask that
+        // is cancelled next.
+        for subtask in step
+            .read_subtasks(&self.staged, old.id)?
+            .iter()
+            .rev()
+            .filter(|subtask| subtask.outcome == Open)
         {
             if self.is_command_change_limit_reached() {
                 return Ok(());
             }
-            let goes_on = |run: &Run| !run.state.is_terminal() && (run.stopping.is_none() || run.state.is_lost());
+            let goes_on = |run: &Run| {
+                !run.state.is_terminal() && (run.stopping.is_none() || run.state.is_lost())
+            };
             if let Some(run) = self.find_run(subtask.run)?.filter(goes_on) {
-                self.change_status(run.id.task, |ctx, status| ctx.stop_run(status, &run, StopReason::ParentEnded))?;
+                self.change_status(run.id.task, |ctx, status| {
+                    ctx.stop_run(status, &run, StopReason::ParentEnded)
+                })?;
             }
         }
         // The end of a subtask can let retention delete other runs of its task.

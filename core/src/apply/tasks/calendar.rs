@@ -1,5 +1,5 @@
-//! Handles `SetCalendar`, `DeleteCalendar` and `SourceRead`. These commands do not change any task's next run time, because calendars are
-//! checked only when an occurrence is due.
+//! Handles `SetCalendar`, `DeleteCalendar` and `SourceRead`. These commands do not change any
+//! task's next run time, because calendars are checked only when an occurrence is due.
 
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::calendar::{Calendar, CalendarSpec, SourceStatus};
@@ -21,13 +21,16 @@ pub(crate) fn set(
     if old.is_none() {
         update_calendar_count(ctx, namespace, 1)?;
     }
-    let calendar = Calendar { spec: spec.clone(), generation: next_generation(ctx), changed_at: ctx.now() };
+    let calendar =
+        Calendar { spec: spec.clone(), generation: next_generation(ctx), changed_at: ctx.now() };
     ctx.put(&Key::Calendar(namespace, name), &calendar);
-    // Have the leader recheck all runs that wait for upstream occurrences. A run never waits for an occurrence that a calendar excludes, so
-    // changing a calendar may change which occurrences these runs need.
+    // Have the leader recheck all runs that wait for upstream occurrences. A run never waits for an
+    // occurrence that a calendar excludes, so changing a calendar may change which occurrences
+    // these runs need.
     ctx.emit_effect(LeaderHint::WakeReleaser { task: None, at: None });
     if spec.source.is_some() {
-        // Record a successful fetch, because the leader fetched the calendar's source just before proposing this command.
+        // Record a successful fetch, because the leader fetched the calendar's source just before
+        // proposing this command.
         let status = SourceStatus::after_success(ctx.now());
         ctx.put(&Key::SourceStatus(namespace, name), &status);
     } else if old.is_some_and(|old| old.spec.source.is_some()) {
@@ -43,7 +46,9 @@ pub(crate) fn delete(
     generation: Option<u64>,
 ) -> Result<Reply, HandlerError> {
     let Some(old) = ctx.calendar(namespace, name)? else {
-        return Err(Rejection::not_found(format!("calendar {name:?} in namespace {namespace:?}")).into());
+        return Err(
+            Rejection::not_found(format!("calendar {name:?} in namespace {namespace:?}")).into()
+        );
     };
     require_calendar_generation(name, Some(&old), generation)?;
     require_unused(ctx, namespace, name)?;
@@ -56,7 +61,8 @@ pub(crate) fn delete(
     Ok(Reply::Done)
 }
 
-/// Records an attempt to read the source of a calendar. Neither the calendar nor its generation changes.
+/// Records an attempt to read the source of a calendar. Neither the calendar nor its generation
+/// changes.
 pub(crate) fn record_source_fetch_attempt(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
@@ -67,7 +73,10 @@ pub(crate) fn record_source_fetch_attempt(
     require_calendar_generation(name, ctx.calendar(namespace, name)?.as_ref(), Some(generation))?;
     let key = Key::SourceStatus(namespace, name);
     let Some(status) = ctx.get::<SourceStatus>(&key)? else {
-        return Err(Rejection::not_found(format!("the source of calendar {name:?} in namespace {namespace:?}")).into());
+        return Err(Rejection::not_found(format!(
+            "the source of calendar {name:?} in namespace {namespace:?}"
+        ))
+        .into());
     };
     let status = match problem {
         Some(problem) => status.after_failure(ctx.now(), problem),
@@ -77,13 +86,18 @@ pub(crate) fn record_source_fetch_attempt(
     Ok(Reply::Done)
 }
 
-/// Increments and returns the cluster's calendar generation, so that `Fire` items that were planned with the old calendars are rejected.
+/// Increments and returns the cluster's calendar generation, so that `Fire` items that were planned
+/// with the old calendars are rejected.
 fn next_generation(ctx: &mut ApplyContext<'_>) -> u64 {
     ctx.meta.calendar_generation += 1;
     ctx.meta.calendar_generation
 }
 
-fn require_calendar_generation(name: &str, old: Option<&Calendar>, expected: Option<u64>) -> Result<(), Rejection> {
+fn require_calendar_generation(
+    name: &str,
+    old: Option<&Calendar>,
+    expected: Option<u64>,
+) -> Result<(), Rejection> {
     require_unchanged("calendar", name, expected, old.map_or(0, |old| old.generation))
 }
 
@@ -104,7 +118,11 @@ fn require_unused(ctx: &ApplyContext<'_>, namespace: &str, name: &str) -> Result
 }
 
 /// Adjusts the number of calendars.
-fn update_calendar_count(ctx: &mut ApplyContext<'_>, namespace: &str, change: i64) -> Result<(), HandlerError> {
+fn update_calendar_count(
+    ctx: &mut ApplyContext<'_>,
+    namespace: &str,
+    change: i64,
+) -> Result<(), HandlerError> {
     let count = ctx.add_to_count(&Key::CalendarCount(namespace), change)?;
     ctx.meta.calendars = ctx.meta.calendars.saturating_add_signed(change);
     for (subject, count, most) in [
@@ -112,7 +130,8 @@ fn update_calendar_count(ctx: &mut ApplyContext<'_>, namespace: &str, change: i6
         ("there are", ctx.meta.calendars, limits::CALENDARS_TOTAL_MAX),
     ] {
         if change > 0 && count > most {
-            let problem = format!("{subject} {most} calendars, the maximum; delete one that no task uses");
+            let problem =
+                format!("{subject} {most} calendars, the maximum; delete one that no task uses");
             return Err(Rejection::invalid("name", problem).into());
         }
     }
@@ -125,7 +144,11 @@ impl ApplyContext<'_> {
     }
 
     /// Rejects a task that names a missing calendar.
-    pub(crate) fn require_calendars(&self, namespace: &str, bounds: &Bounds) -> Result<(), HandlerError> {
+    pub(crate) fn require_calendars(
+        &self,
+        namespace: &str,
+        bounds: &Bounds,
+    ) -> Result<(), HandlerError> {
         for name in &bounds.calendars {
             if self.calendar(namespace, name)?.is_none() {
                 let problem = format!(

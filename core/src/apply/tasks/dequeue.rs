@@ -1,4 +1,5 @@
-//! `Dequeue`: removes a task from the schedule and frees its name. Its history is kept according to its retention rules.
+//! `Dequeue`: removes a task from the schedule and frees its name. Its history is kept according to
+//! its retention rules.
 
 use super::submit::{task_reply, with_dependents};
 use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued};
@@ -10,18 +11,30 @@ use crate::task::{NextRun, TaskState};
 
 const DEQUEUED_ADVICE: &str = "it was already dequeued";
 
-pub(crate) fn dequeue(ctx: &mut ApplyContext<'_>, task: &TaskRef, kill: bool) -> Result<Reply, HandlerError> {
+pub(crate) fn dequeue(
+    ctx: &mut ApplyContext<'_>,
+    task: &TaskRef,
+    kill: bool,
+) -> Result<Reply, HandlerError> {
     let (id, status) = ctx.find_task(task)?;
     reject_if_dequeued(id, &status, DEQUEUED_ADVICE)?;
-    // A job is dequeued at once. Its calls bypass the spool, so a spooled dequeue would cancel calls that were made after it.
+    // A job is dequeued at once. Its calls bypass the spool, so a spooled dequeue would cancel
+    // calls that were made after it.
     if ctx.is_spooling() && status.job.is_none() {
         ctx.spool(SpoolAction::Dequeue { task: id, kill });
-        return Ok(with_dependents(task_reply(id, ctx.task(id)?.spec.name, &status), ctx.dependent_names(id)?));
+        return Ok(with_dependents(
+            task_reply(id, ctx.task(id)?.spec.name, &status),
+            ctx.dependent_names(id)?,
+        ));
     }
     dequeue_now(ctx, id, kill)
 }
 
-pub(crate) fn dequeue_now(ctx: &mut ApplyContext<'_>, id: TaskId, kill: bool) -> Result<Reply, HandlerError> {
+pub(crate) fn dequeue_now(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    kill: bool,
+) -> Result<Reply, HandlerError> {
     let old = ctx.status(id)?;
     reject_if_dequeued(id, &old, DEQUEUED_ADVICE)?;
     let task = ctx.task(id)?;
@@ -37,8 +50,9 @@ pub(crate) fn dequeue_now(ctx: &mut ApplyContext<'_>, id: TaskId, kill: bool) ->
     } else {
         ctx.stop_waiting(id, &mut status)?;
     }
-    // Cancel the runs that have not started. Runs that have started may finish, unless `kill` is set.
-    // With `kill`, also stop the LOST runs, because they may still be running. If the worker reconnects, it is told to kill them.
+    // Cancel the runs that have not started. Runs that have started may finish, unless `kill` is
+    // set. With `kill`, also stop the LOST runs, because they may still be running. If the worker
+    // reconnects, it is told to kill them.
     for &number in old.deferred.iter().chain(&old.live).chain(old.lost.iter().filter(|_| kill)) {
         let run = ctx.run(RunId::new(id, number))?;
         if run.state == RunState::Expanded && !kill {

@@ -1,5 +1,5 @@
-//! Handles `Fire`. In one atomic step, it creates runs for due occurrences, records missed or skipped occurrences in the ledger, and
-//! advances the task's next run time (its cursor).
+//! Handles `Fire`. In one atomic step, it creates runs for due occurrences, records missed or
+//! skipped occurrences in the ledger, and advances the task's next run time (its cursor).
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::runs::NewRun;
@@ -10,7 +10,9 @@ use crate::limits;
 use crate::run::RunOrigin;
 use crate::run::reason::{NoRunReason, StopReason};
 use crate::tables::{BacklogPeriod, SchedulerMetadata};
-use crate::task::{MissedRunPolicy, NextRun, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
+use crate::task::{
+    MissedRunPolicy, NextRun, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskState, TaskStatus,
+};
 use crate::time::Timestamp;
 use crate::workers::lease::with_margin_ms;
 
@@ -30,15 +32,21 @@ pub(crate) fn fire_due_tasks(
         match ctx.status(item.task) {
             Ok(old) if is_valid_fire_item(item, &old, &ctx.meta) => {
                 fire_task(ctx, leader_since, item, &old, &mut runs)?;
-                closed = closed.saturating_add(item.closed.as_ref().map_or(0, |closed| closed.count));
+                closed =
+                    closed.saturating_add(item.closed.as_ref().map_or(0, |closed| closed.count));
             }
-            // Skip the item. Either the task has changed since the leader planned the item, or this command is a duplicate. The leader's
-            // ticker will plan the task again.
+            // Skip the item. Either the task has changed since the leader planned the item, or this
+            // command is a duplicate. The leader's ticker will plan the task again.
             Ok(_) | Err(HandlerError::Reject(_)) => refused += 1,
             Err(fault) => return Err(fault),
         }
     }
-    Ok(Reply::Fired { runs, refused, missed: ctx.meta.missed.saturating_sub(missed_before), closed })
+    Ok(Reply::Fired {
+        runs,
+        refused,
+        missed: ctx.meta.missed.saturating_sub(missed_before),
+        closed,
+    })
 }
 
 pub(crate) fn update_backlog_period(ctx: &mut ApplyContext<'_>, has_more: bool) -> Reply {
@@ -48,24 +56,35 @@ pub(crate) fn update_backlog_period(ctx: &mut ApplyContext<'_>, has_more: bool) 
     Reply::Done
 }
 
-/// Whether a planned `Fire` item can still be applied. The task's generation, cursor (next run time) and calendars must be unchanged since
-/// planning. The item must also contain no future occurrence, and must move the cursor forward.
+/// Whether a planned `Fire` item can still be applied. The task's generation, cursor (next run
+/// time) and calendars must be unchanged since planning. The item must also contain no future
+/// occurrence, and must move the cursor forward.
 fn is_valid_fire_item(item: &FireItem, status: &TaskStatus, meta: &SchedulerMetadata) -> bool {
     let now = meta.now;
-    let calendars_fit = status.bounds.calendars.is_empty() || item.calendars == meta.calendar_generation;
+    let calendars_fit =
+        status.bounds.calendars.is_empty() || item.calendars == meta.calendar_generation;
     let fits = calendars_fit
         && status.generation == item.generation
         && status.next == NextRun::At(item.cursor)
         && status.pause.is_none()
         && matches!(status.state, TaskState::Queued | TaskState::Running)
         && item.cursor <= now;
-    let last =
-        item.runs.last().copied().max(item.missed.as_ref().map(|m| m.last)).max(item.closed.as_ref().map(|c| c.last));
+    let last = item
+        .runs
+        .last()
+        .copied()
+        .max(item.missed.as_ref().map(|m| m.last))
+        .max(item.closed.as_ref().map(|c| c.last));
     let ordered = item.runs.is_sorted_by(|a, b| a < b)
         && item.runs.iter().all(|at| *at >= item.cursor && *at <= now)
-        && item.missed.as_ref().is_none_or(|m| m.first >= item.cursor && m.last <= now && m.first <= m.last)
+        && item
+            .missed
+            .as_ref()
+            .is_none_or(|m| m.first >= item.cursor && m.last <= now && m.first <= m.last)
         && item.closed.as_ref().is_none_or(|c| {
-            let alone = item.runs.is_empty() && item.missed.is_none() && !status.bounds.calendars.is_empty();
+            let alone = item.runs.is_empty()
+                && item.missed.is_none()
+                && !status.bounds.calendars.is_empty();
             alone && c.first >= item.cursor && c.last <= now && c.first <= c.last
         });
     let moves_on = match (item.next, last) {
@@ -87,20 +106,23 @@ fn fire_task(
     let mut status = old.clone();
     status.next = item.next;
     let mut followed = ctx.take_run_to_follow(id, &mut status)?;
-    // If the upstream run is a backfill, create a run even if the leader planned to record the occurrence as missed. A backfill is never
-    // too late, but the leader made its plan without knowing that the upstream run is a backfill.
+    // If the upstream run is a backfill, create a run even if the leader planned to record the
+    // occurrence as missed. A backfill is never too late, but the leader made its plan without
+    // knowing that the upstream run is a backfill.
     let in_time = followed.as_ref().filter(|run| run.is_backfill()).map(|_| FireItem {
         runs: vec![item.cursor],
         missed: None,
         ..item.clone()
     });
     let item = in_time.as_ref().unwrap_or(item);
-    let is_end = status.kind == ScheduleKind::Chained && status.fail_reason.is_some() && followed.is_none();
+    let is_end =
+        status.kind == ScheduleKind::Chained && status.fail_reason.is_some() && followed.is_none();
     if let Some(missed) = item.missed.as_ref().filter(|_| !is_end) {
         ctx.record_missed_occurrences(id, &mut status, missed)?;
         ctx.report_missed(id, &status, missed)?;
-        // Count a missed task as a failure in its queue, so that it can be retried. Do not count a task that has a `fail_reason`,
-        // because a retry would start it without its upstream inputs.
+        // Count a missed task as a failure in its queue, so that it can be retried. Do not count a
+        // task that has a `fail_reason`, because a retry would start it without its upstream
+        // inputs.
         if status.one_shot_queue().is_some() && status.fail_reason.is_none() {
             status.recent.failing_since.get_or_insert(ctx.now());
         }
@@ -118,18 +140,25 @@ fn fire_task(
     for at in &item.runs {
         let is_held_up = status.is_held_up_by_backfill(*at);
         status.last_scheduled = Some(*at);
-        let late = ctx.meta.backlog_start_or_now(ctx.now()).millis_since(*at) >= limits::MISSED_THRESHOLD_MS;
-        // An occurrence without a leader is only late, unless it would have been dropped with a leader too.
+        let late = ctx.meta.backlog_start_or_now(ctx.now()).millis_since(*at)
+            >= limits::MISSED_THRESHOLD_MS;
+        // An occurrence without a leader is only late, unless it would have been dropped with a
+        // leader too.
         let outage = *at < leader_since && !late && unserved.is_none();
-        let origin =
-            if late && status.kind == ScheduleKind::Periodic { RunOrigin::CatchUp } else { RunOrigin::Scheduled };
+        let origin = if late && status.kind == ScheduleKind::Periodic {
+            RunOrigin::CatchUp
+        } else {
+            RunOrigin::Scheduled
+        };
         let mut new = NewRun { origin, scheduled_at: *at, ..NewRun::default() };
         if let Some(followed) = followed.take() {
             new.follow(followed);
         }
         let is_spared = is_held_up || new.origin.yields();
         status.held_up_at = status.held_up_at.filter(|_| is_spared);
-        if let Some(reason) = reason_to_skip(&status, &new.origin, busy_before && !outage && !is_spared, unserved) {
+        if let Some(reason) =
+            reason_to_skip(&status, &new.origin, busy_before && !outage && !is_spared, unserved)
+        {
             if let Some(run) = unserved.filter(|_| status.is_local()) {
                 let missed = MissedRange::single(*at, NoRunReason::Unserved(run));
                 // The next call counts the occurrence again.
@@ -138,8 +167,9 @@ fn fire_task(
                 ctx.report_missed(id, &status, &missed)?;
                 continue;
             }
-            // A task whose run never ends gets no new run that could close the problem of an earlier gap. That run may have died with its
-            // machine by now, but it was alive one lease ago, unless a new leader has restarted its lease since.
+            // A task whose run never ends gets no new run that could close the problem of an
+            // earlier gap. That run may have died with its machine by now, but it was alive one
+            // lease ago, unless a new leader has restarted its lease since.
             let alive_at = at.plus_millis(-with_margin_ms(status.lease_ms()).cast_signed());
             if let NoRunReason::Overlap(number) = reason
                 && alive_at >= leader_since
@@ -147,7 +177,12 @@ fn fire_task(
                 ctx.close_gap(&status, &ctx.listed_run(RunId::new(id, number))?, alive_at)?;
             }
             ctx.record_skipped(id, &mut status, new.scheduled_at, reason);
-            ctx.record_outcome_without_run(id, &mut status, (*at, *at, 1), OccurrenceOutcome::Skipped)?;
+            ctx.record_outcome_without_run(
+                id,
+                &mut status,
+                (*at, *at, 1),
+                OccurrenceOutcome::Skipped,
+            )?;
             continue;
         }
         let place = ctx.place_run(id, &status, &new.origin)?;
@@ -163,11 +198,18 @@ fn fire_task(
     Ok(())
 }
 
-/// Looks for a run that has waited too long for a worker, and returns its run number. It looks only at two kinds of task:
+/// Looks for a run that has waited too long for a worker, and returns its run number. It looks only
+/// at two kinds of task:
 ///
-/// - A task that behaves like a cron job gets no further runs. They would pile up while its machine is down, and all start together.
-/// - A local task waits only for its machine, so the occurrences that it loses meanwhile count as missed, and are announced.
-fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) -> Result<Option<u64>, HandlerError> {
+/// - A task that behaves like a cron job gets no further runs. They would pile up while its machine
+///   is down, and all start together.
+/// - A local task waits only for its machine, so the occurrences that it loses meanwhile count as
+///   missed, and are announced.
+fn find_unserved_run(
+    ctx: &ApplyContext<'_>,
+    id: TaskId,
+    status: &TaskStatus,
+) -> Result<Option<u64>, HandlerError> {
     let is_like_cron = status.kind == ScheduleKind::Periodic
         && status.policy.task_overlap() == OverlapPolicy::Allow
         && status.policy.missed == MissedRunPolicy::Skip;
@@ -175,10 +217,12 @@ fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) ->
         return Ok(None);
     }
     let now = ctx.meta.backlog_start_or_now(ctx.now());
-    // Search from the newest run, and stop at the first run that is not waiting. Runs start in order, so older runs need not be read.
+    // Search from the newest run, and stop at the first run that is not waiting. Runs start in
+    // order, so older runs need not be read.
     for number in status.regular_runs(&status.live).rev() {
         let run = ctx.find_run(RunId::new(id, number))?;
-        // Check `tries` instead of the number of attempts, so that a run that was only assigned to a dead worker still counts as waiting.
+        // Check `tries` instead of the number of attempts, so that a run that was only assigned to
+        // a dead worker still counts as waiting.
         let Some(run) = run.filter(|run| run.state.is_ready() && run.tries == 0) else {
             break;
         };
@@ -191,9 +235,9 @@ fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) ->
 
 /// Returns the reason to skip an occurrence, or `None` if it gets a run.
 ///
-/// The overlap policy can skip the occurrence only if `may_drop` is set. The caller sets `may_drop` only if the task already had a run
-/// before this `Fire` command. So if one command creates several catch-up runs, they wait for each other instead of being skipped, whatever
-/// the policy is.
+/// The overlap policy can skip the occurrence only if `may_drop` is set. The caller sets `may_drop`
+/// only if the task already had a run before this `Fire` command. So if one command creates several
+/// catch-up runs, they wait for each other instead of being skipped, whatever the policy is.
 fn reason_to_skip(
     status: &TaskStatus,
     origin: &RunOrigin,
@@ -209,7 +253,9 @@ fn reason_to_skip(
         OverlapPolicy::QueueOne if status.regular_runs(&status.deferred).next().is_some() => {
             Some(NoRunReason::OneQueued)
         }
-        OverlapPolicy::Allow if status.policy.missed == MissedRunPolicy::Skip => unserved.map(NoRunReason::Unserved),
+        OverlapPolicy::Allow if status.policy.missed == MissedRunPolicy::Skip => {
+            unserved.map(NoRunReason::Unserved)
+        }
         _ => None,
     }
 }

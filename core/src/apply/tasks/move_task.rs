@@ -1,5 +1,5 @@
-//! Handles `Move`, which changes a task's start time. The leader computes the new schedule in advance. The command carries that schedule
-//! and the task generation on which it is based.
+//! Handles `Move`, which changes a task's start time. The leader computes the new schedule in
+//! advance. The command carries that schedule and the task generation on which it is based.
 
 use super::submit::{queue_task, task_reply};
 use crate::alerts::report::Incident;
@@ -22,8 +22,8 @@ pub(crate) fn move_task(
     let (id, old) = ctx.find_task(task)?;
     reject_if_task_ended(id, &old)?;
     require_generation(id, &old, generation)?;
-    // Check that the task's calendars still exist. One can be missing if the task ended, the calendar was then deleted, and a manual run
-    // made the task active again.
+    // Check that the task's calendars still exist. One can be missing if the task ended, the
+    // calendar was then deleted, and a manual run made the task active again.
     ctx.require_calendars(&old.namespace, &old.bounds)?;
     let stored = ctx.task(id)?;
     let mut spec = stored.spec.clone();
@@ -37,8 +37,9 @@ pub(crate) fn move_task(
     Ok(task_reply(id, task.spec.name, &status))
 }
 
-/// Records the old schedule's overdue occurrences as missed when a task gets a new schedule. Occurrences that have fired since the leader
-/// computed `due` are left out. The caller must store `status`.
+/// Records the old schedule's overdue occurrences as missed when a task gets a new schedule.
+/// Occurrences that have fired since the leader computed `due` are left out. The caller must store
+/// `status`.
 pub(crate) fn record_due_occurrences(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -60,8 +61,8 @@ pub(crate) fn record_due_occurrences(
     Ok(())
 }
 
-/// Gives a task a new schedule. `waits_for` holds the new upstream tasks and the outcome that they must have. A spooled task stays in the
-/// spool. The caller must store `status`.
+/// Gives a task a new schedule. `waits_for` holds the new upstream tasks and the outcome that they
+/// must have. A spooled task stays in the spool. The caller must store `status`.
 pub(crate) fn reschedule(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -71,7 +72,8 @@ pub(crate) fn reschedule(
     next: NextRun,
 ) -> Result<(), StorageFault> {
     if status.kind != ScheduleKind::Periodic && schedule.is_periodic() {
-        // Reset the counter, so that runs from before the task became recurring do not use up the schedule's `count` limit.
+        // Reset the counter, so that runs from before the task became recurring do not use up the
+        // schedule's `count` limit.
         status.occurrences = 0;
         ctx.report_job_schedule(id, status, Incident::RunsAgain)?;
     } else if status.kind == ScheduleKind::Periodic && *schedule == Schedule::Manual {
@@ -79,7 +81,8 @@ pub(crate) fn reschedule(
     }
     status.kind = ScheduleKind::from_schedule(schedule);
     status.fail_reason = None;
-    // Clear `last_scheduled` if it lies in the future, which means that it was recorded before the clock was set back.
+    // Clear `last_scheduled` if it lies in the future, which means that it was recorded before the
+    // clock was set back.
     status.last_scheduled = status.last_scheduled.filter(|at| *at <= ctx.now());
     let is_spooled = status.state == TaskState::Spooled;
     if !is_spooled {
@@ -96,9 +99,11 @@ pub(crate) fn reschedule(
 }
 
 fn reject_if_task_ended(id: TaskId, status: &TaskStatus) -> Result<(), Rejection> {
-    let one_shot_started = status.kind == ScheduleKind::OneShot && status.state == TaskState::Running;
+    let one_shot_started =
+        status.kind == ScheduleKind::OneShot && status.state == TaskState::Running;
     if status.state.is_ended() || one_shot_started {
-        let expected = "only a task that has not started or will run again can be moved; enqueue a new one";
+        let expected =
+            "only a task that has not started or will run again can be moved; enqueue a new one";
         return Err(wrong_task_state(id, status, expected));
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Handles `Pause` and `Resume`. A paused task keeps its records, but it is not fired, and its runs start no new attempts.
+//! Handles `Pause` and `Resume`. A paused task keeps its records, but it is not fired, and its runs
+//! start no new attempts.
 
 use super::submit::{queue_task, task_reply};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
@@ -20,7 +21,9 @@ pub(crate) fn pause(
 ) -> Result<Reply, HandlerError> {
     let (id, old) = ctx.find_task(task)?;
     if old.state.is_ended() {
-        return Err(wrong_task_state(id, &old, "only a task that can still run can be paused").into());
+        return Err(
+            wrong_task_state(id, &old, "only a task that can still run can be paused").into()
+        );
     }
     let now = ctx.now();
     if let Some(until) = until.filter(|until| *until <= now) {
@@ -57,9 +60,11 @@ pub(crate) fn resume(
             ctx.record_missed_occurrences(id, &mut status, range)?;
         }
         if matches!(task.spec.schedule, Schedule::After { .. }) {
-            // Nothing needs to be rescheduled, because the task kept waiting for its upstream tasks during the pause.
+            // Nothing needs to be rescheduled, because the task kept waiting for its upstream tasks
+            // during the pause.
         } else if status.last_scheduled.is_none() || status.kind != ScheduleKind::OneShot {
-            // Queue the task again. This includes a task with the schedule `now` that was paused before it could run.
+            // Queue the task again. This includes a task with the schedule `now` that was paused
+            // before it could run.
             queue_task(ctx, id, &mut status, &task.spec.schedule, next)?;
         }
         ctx.update_task_state(&mut status, None);
@@ -69,9 +74,14 @@ pub(crate) fn resume(
     Ok(task_reply(id, task.spec.name, &status))
 }
 
-/// Pauses a task's due runs if the task is paused, and resumes them otherwise. [`crate::limits::LIVE_RUNS_MAX`] and
-/// [`crate::limits::UNFINISHED_CHILDREN_MAX`] limit the number of runs to update.
-fn pause_or_resume_runs(ctx: &mut ApplyContext<'_>, task: TaskId, status: &TaskStatus) -> Result<(), HandlerError> {
+/// Pauses a task's due runs if the task is paused, and resumes them otherwise.
+/// [`crate::limits::LIVE_RUNS_MAX`] and [`crate::limits::UNFINISHED_CHILDREN_MAX`] limit the number
+/// of runs to update.
+fn pause_or_resume_runs(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    status: &TaskStatus,
+) -> Result<(), HandlerError> {
     let live = status.live.iter().map(|number| RunId::new(task, *number));
     for id in live.chain(ctx.unfinished_children_of_task(task)?) {
         let old = ctx.run(id)?;

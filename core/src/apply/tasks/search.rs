@@ -1,5 +1,6 @@
-//! Handles `SearchedAgain`. If the leader gives up the search for a task's next run time, it searches again later. This command stores the
-//! result of the new search. Nothing else about the task changes.
+//! Handles `SearchedAgain`. If the leader gives up the search for a task's next run time, it
+//! searches again later. This command stores the result of the new search. Nothing else about the
+//! task changes.
 
 use super::submit::task_reply;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};

@@ -1,5 +1,5 @@
-//! The spool holds operations that were accepted while the scheduler was shut down. `Drain` applies these operations, and `ClearSpool`
-//! deletes them.
+//! The spool holds operations that were accepted while the scheduler was shut down. `Drain` applies
+//! these operations, and `ClearSpool` deletes them.
 
 use super::{dequeue, submit};
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -22,7 +22,8 @@ pub(crate) fn apply_spooled_operations(
     ctx.reject_if_shut_down()?;
     let mut count = 0;
     for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
-        // Skip an operation that was already applied. This happens if the command is a duplicate or is out of date.
+        // Skip an operation that was already applied. This happens if the command is a duplicate or
+        // is out of date.
         if item.seq < ctx.meta.spool_head {
             continue;
         }
@@ -36,7 +37,8 @@ pub(crate) fn apply_spooled_operations(
         if let SpoolAction::Enqueue(id) = op.action
             && ctx.status(id)?.generation != item.generation
         {
-            // Stop here, because the task has changed since the leader computed its run time. The leader will compute the time again.
+            // Stop here, because the task has changed since the leader computed its run time. The
+            // leader will compute the time again.
             break;
         }
         ctx.delete(&key);
@@ -51,8 +53,13 @@ pub(crate) fn apply_spooled_operations(
     Ok(Reply::Count { count, more })
 }
 
-/// Applies a spooled operation. If the operation is rejected, this records the failure in the task's ledger.
-fn apply_operation(ctx: &mut ApplyContext<'_>, op: &SpoolOp, next: NextRun) -> Result<(), HandlerError> {
+/// Applies a spooled operation. If the operation is rejected, this records the failure in the
+/// task's ledger.
+fn apply_operation(
+    ctx: &mut ApplyContext<'_>,
+    op: &SpoolOp,
+    next: NextRun,
+) -> Result<(), HandlerError> {
     let id = op.action.task();
     ctx.by.clone_from(&op.principal);
     ctx.trace = op.trace;
@@ -65,11 +72,12 @@ fn apply_operation(ctx: &mut ApplyContext<'_>, op: &SpoolOp, next: NextRun) -> R
     };
     match done {
         Ok(()) => Ok(()),
-        // `dequeue_now` and `trigger_now` validate before they change anything, so there is nothing to roll back.
+        // `dequeue_now` and `trigger_now` validate before they change anything, so there is nothing
+        // to roll back.
         Err(HandlerError::Reject(reject)) => {
             let Some(old) = ctx.find_status(id)? else {
-                // The task no longer exists, so the failure cannot be recorded. The task was deleted when its `Enqueue` operation was
-                // cleared from the spool.
+                // The task no longer exists, so the failure cannot be recorded. The task was
+                // deleted when its `Enqueue` operation was cleared from the spool.
                 return Ok(());
             };
             let mut status = old.clone();
@@ -85,13 +93,15 @@ fn apply_operation(ctx: &mut ApplyContext<'_>, op: &SpoolOp, next: NextRun) -> R
     }
 }
 
-/// Returns a storable reason for the rejection of a manual run. The `Rejection` itself must not be stored, because it contains English
-/// text, which can differ between the replicas' releases.
+/// Returns a storable reason for the rejection of a manual run. The `Rejection` itself must not be
+/// stored, because it contains English text, which can differ between the replicas' releases.
 fn reason_against_manual_run(status: &TaskStatus, rejection: &Rejection) -> NoRunReason {
     match status.regular_runs(&status.live).chain(status.regular_runs(&status.deferred)).next() {
         _ if status.state == TaskState::Terminated => NoRunReason::Dequeued,
         _ if matches!(rejection, Rejection::Overloaded { .. }) => NoRunReason::TooManyRuns,
-        Some(run) if status.policy.task_overlap() == OverlapPolicy::Skip => NoRunReason::Overlap(run),
+        Some(run) if status.policy.task_overlap() == OverlapPolicy::Skip => {
+            NoRunReason::Overlap(run)
+        }
         _ => NoRunReason::OneQueued,
     }
 }
@@ -108,7 +118,8 @@ fn enqueue(ctx: &mut ApplyContext<'_>, id: TaskId, next: NextRun) -> Result<(), 
     })
 }
 
-/// Deletes the spooled operations before the sequence number `upto`. Deleting an `Enqueue` operation also deletes its task.
+/// Deletes the spooled operations before the sequence number `upto`. Deleting an `Enqueue`
+/// operation also deletes its task.
 pub(crate) fn clear(ctx: &mut ApplyContext<'_>, upto: u64) -> Result<Reply, HandlerError> {
     let mut count = 0;
     while ctx.meta.spool_head < upto.min(ctx.meta.spool_tail)
@@ -146,7 +157,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Deletes a task, its name, its labels and its earlier definitions. The caller deletes its runs and ledger lines.
+    /// Deletes a task, its name, its labels and its earlier definitions. The caller deletes its
+    /// runs and ledger lines.
     pub(crate) fn delete_task(&mut self, id: TaskId) -> Result<(), HandlerError> {
         let task = self.task(id)?;
         let status = self.status(id)?;
@@ -159,8 +171,8 @@ impl ApplyContext<'_> {
             self.stop_waiting(id, &mut waiting)?;
         }
         if status.dependents > 0 {
-            // Release the downstream tasks as if this task had been dequeued. Even a spooled task can have downstream tasks, because an
-            // update can make an existing task wait for it.
+            // Release the downstream tasks as if this task had been dequeued. Even a spooled task
+            // can have downstream tasks, because an update can make an existing task wait for it.
             waiting.state = TaskState::Terminated;
             self.release_dependents(id, &waiting)?;
         }

@@ -1,5 +1,7 @@
-//! Handles `Submit`, which adds a task to the waiting queue. The task goes into the spool instead if the scheduler is shut down or the
-//! spool is not empty.
+//! Handles `Submit`, which adds a task to the waiting queue. The task goes into the spool instead
+//! if the scheduler is shut down or the spool is not empty.
+
+use serde::Serialize;
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::runs::NewRun;
@@ -12,11 +14,13 @@ use crate::run::reason::StopReason;
 use crate::schedule::Schedule;
 use crate::tables::Key;
 use crate::task::trace::TraceContext;
-use crate::task::{DefinitionChange, NextRun, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
+use crate::task::{
+    DefinitionChange, NextRun, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus,
+};
 use crate::time::Timestamp;
-use serde::Serialize;
 
-/// A borrowed version of [`Task`](crate::task::Task). It has the same fields in the same order, so both types encode to the same bytes.
+/// A borrowed version of [`Task`](crate::task::Task). It has the same fields in the same order, so
+/// both types encode to the same bytes.
 #[derive(Serialize)]
 struct NewTask<'a> {
     spec: &'a TaskSpec,
@@ -45,12 +49,14 @@ pub(crate) fn submit(
     // Check the quota after the name, so that the caller learns that its task exists already.
     ctx.require_task_quota(&spec.namespace)?;
     if spec.name.is_some() && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
-        let (kept, most) = (ctx.meta.named_ended_tasks, Config::read(&ctx.staged)?.ended_tasks_max());
+        let (kept, most) =
+            (ctx.meta.named_ended_tasks, Config::read(&ctx.staged)?.ended_tasks_max());
         reject_if(
             kept >= most,
             "name",
             format_args!(
-                "{kept} ended tasks have a name, and keep_ended_tasks is {most}; dequeue some, raise the setting, or omit the name"
+                "{kept} ended tasks have a name, and keep_ended_tasks is {most}; dequeue some, \
+                 raise the setting, or omit the name"
             ),
         )?;
     }
@@ -66,7 +72,8 @@ pub(crate) fn submit(
     if let Schedule::After { parents, on, each: _ } = &spec.schedule {
         ctx.find_upstreams(&mut status, parents, *on)?;
     }
-    // A job bypasses the spool as its calls do. Otherwise, clearing the spool would delete a job that has calls.
+    // A job bypasses the spool as its calls do. Otherwise, clearing the spool would delete a job
+    // that has calls.
     if ctx.is_spooling() && !spec.action.is_job {
         ctx.set_status(id, None, Some(&status))?;
         ctx.spool(SpoolAction::Enqueue(id));
@@ -77,7 +84,8 @@ pub(crate) fn submit(
     Ok(task_reply(id, spec.name.clone(), &status))
 }
 
-/// Moves a task into the waiting queue, or creates its run if it is due now. The caller must store `status`.
+/// Moves a task into the waiting queue, or creates its run if it is due now. The caller must store
+/// `status`.
 pub(crate) fn queue_task(
     ctx: &mut ApplyContext<'_>,
     id: TaskId,
@@ -96,23 +104,25 @@ pub(crate) fn queue_task(
         && schedule.is_periodic()
         && (at..=ctx.now()).contains(&last)
     {
-        // `next` is outdated: its occurrence fired after the leader had prepared this command. Setting `GaveUp` makes the ticker search for
-        // the following occurrence at once.
+        // `next` is outdated: its occurrence fired after the leader had prepared this command.
+        // Setting `GaveUp` makes the ticker search for the following occurrence at once.
         status.next = NextRun::GaveUp { retry_at: ctx.now(), searched_until: last };
     }
     if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
-        // The task has already had as many occurrences as its `count` limit allows. Earlier occurrences still count after the start time
-        // has changed.
+        // The task has already had as many occurrences as its `count` limit allows. Earlier
+        // occurrences still count after the start time has changed.
         status.next = NextRun::Never;
     }
-    // Create the run at once, unless the task was paused while it was in the spool. In that case, `resume` creates the run.
+    // Create the run at once, unless the task was paused while it was in the spool. In that case,
+    // `resume` creates the run.
     if *schedule == Schedule::Now && status.pause.is_none() {
         let now = ctx.now();
         status.next = NextRun::Never;
         status.last_scheduled = Some(now);
         status.occurrences += 1;
         let new = NewRun { origin: RunOrigin::Scheduled, scheduled_at: now, ..NewRun::default() };
-        // If earlier runs are still active, defer this run instead of skipping it, because it is the task's only occurrence.
+        // If earlier runs are still active, defer this run instead of skipping it, because it is
+        // the task's only occurrence.
         let place = ctx.place_run(id, status, &new.origin)?;
         let run = ctx.create_run(id, status, new, place)?;
         ctx.replace_runs(status, run, StopReason::Replaced)?;
@@ -145,8 +155,12 @@ pub(crate) fn with_dependents(mut reply: Reply, names: Vec<String>) -> Reply {
 impl ApplyContext<'_> {
     /// Appends an operation to the spool.
     pub(crate) fn spool(&mut self, action: SpoolAction) {
-        let op =
-            crate::command::SpoolOp { accepted_at: self.now(), principal: self.by.clone(), trace: self.trace, action };
+        let op = crate::command::SpoolOp {
+            accepted_at: self.now(),
+            principal: self.by.clone(),
+            trace: self.trace,
+            action,
+        };
         self.put(&Key::Spool(self.meta.spool_tail), &op);
         self.meta.spool_tail += 1;
         if self.meta.shutdown.is_none() {

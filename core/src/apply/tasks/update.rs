@@ -1,7 +1,10 @@
-//! Handles `Update`, which replaces a task's definition. The command states the generation (version number) on which the change is based.
+//! Handles `Update`, which replaces a task's definition. The command states the generation (version
+//! number) on which the change is based.
 //!
-//! An attempt that has started keeps the old definition. Later tries, waiting runs and future occurrences use the new definition, and
-//! waiting runs are requeued accordingly.
+//! An attempt that has started keeps the old definition. Later tries, waiting runs and future
+//! occurrences use the new definition, and waiting runs are requeued accordingly.
+
+use std::collections::BTreeSet;
 
 use super::move_task::{record_due_occurrences, reschedule};
 use super::submit::{task_reply, with_dependents};
@@ -15,7 +18,6 @@ use crate::run::{Run, RunState};
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::Key;
 use crate::task::{NextRun, Policy, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
-use std::collections::BTreeSet;
 
 pub(crate) fn update(
     ctx: &mut ApplyContext<'_>,
@@ -33,8 +35,9 @@ pub(crate) fn update(
         require_generation(id, &old, generation)?;
     }
     if next.is_none() && (spec, policy) == (&stored.spec, &old.policy) {
-        // Return success although nothing changes, so that the reply is stored. A retry of this request then gets the stored reply, and
-        // cannot undo changes that other callers made in between.
+        // Return success although nothing changes, so that the reply is stored. A retry of this
+        // request then gets the stored reply, and cannot undo changes that other callers made in
+        // between.
         return Ok(Reply::Task {
             id,
             name: stored.spec.name,
@@ -92,17 +95,24 @@ fn check_update(
 ) -> Result<(), HandlerError> {
     let wrong = |expected: &str| wrong_task_state(id, status, expected);
     if status.state.is_ended() {
-        return Err(wrong("only a task that can still run can be changed; enqueue a new one").into());
+        return Err(
+            wrong("only a task that can still run can be changed; enqueue a new one").into()
+        );
     }
     if reschedule && status.kind == ScheduleKind::OneShot && status.state == TaskState::Running {
-        return Err(wrong("it has started, so its schedule can no longer be changed; everything else can").into());
+        return Err(wrong(
+            "it has started, so its schedule can no longer be changed; everything else can",
+        )
+        .into());
     }
     if reschedule
         && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot
         && let Some(by) = ctx.find_chained_downstream(id)?
     {
-        let problem =
-            format!("task {by} follows each run of this task, so it cannot run only once; change that task first");
+        let problem = format!(
+            "task {by} follows each run of this task, so it cannot run only once; change that \
+             task first"
+        );
         return Err(Rejection::invalid("schedule", problem).into());
     }
     let job_name = |spec: &TaskSpec| spec.name.clone().filter(|_| spec.action.is_job);
@@ -110,7 +120,8 @@ fn check_update(
         job_name(spec) != job_name(&stored.spec),
         "action.job",
         format_args!(
-            "cannot be added to task {id} or removed from it, and a job cannot be renamed; dequeue the task first"
+            "cannot be added to task {id} or removed from it, and a job cannot be renamed; \
+             dequeue the task first"
         ),
     )?;
     reject_if(
@@ -129,7 +140,8 @@ fn check_update(
     ctx.require_calendars(&spec.namespace, &spec.bounds)
 }
 
-/// If the update sets a new schedule, returns the upstream tasks that this schedule waits for, and the outcome that they must have.
+/// If the update sets a new schedule, returns the upstream tasks that this schedule waits for, and
+/// the outcome that they must have.
 fn resolve_new_upstreams(
     ctx: &ApplyContext<'_>,
     id: TaskId,
@@ -150,7 +162,12 @@ fn resolve_new_upstreams(
 }
 
 /// Updates the index of names and labels.
-fn update_name_and_label_indexes(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskSpec, new: &TaskSpec) {
+fn update_name_and_label_indexes(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    old: &TaskSpec,
+    new: &TaskSpec,
+) {
     if old.name != new.name {
         if let Some(name) = &old.name {
             ctx.delete(&Key::Name(&old.namespace, name));
@@ -169,7 +186,8 @@ fn update_name_and_label_indexes(ctx: &mut ApplyContext<'_>, id: TaskId, old: &T
     }
 }
 
-/// Requeues the task's waiting runs according to its new policies and queue. [`limits::LIVE_RUNS_MAX`] limits the number of these runs.
+/// Requeues the task's waiting runs according to its new policies and queue.
+/// [`limits::LIVE_RUNS_MAX`] limits the number of these runs.
 pub(crate) fn requeue_waiting_runs(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
@@ -181,8 +199,8 @@ pub(crate) fn requeue_waiting_runs(
         if !old.state.is_pending() {
             continue;
         }
-        // Pause the run for a moment. That frees its place in the old concurrency group, so that another run, or this run itself, can
-        // take that place.
+        // Pause the run for a moment. That frees its place in the old concurrency group, so that
+        // another run, or this run itself, can take that place.
         let paused = Run { state: RunState::Pending(Paused), ..old.clone() };
         ctx.update_run(&old, &paused)?;
         let mut new = old;
@@ -195,14 +213,22 @@ pub(crate) fn requeue_waiting_runs(
     Ok(())
 }
 
-/// Rejects an update that would make tasks wait for each other forever. New tasks cannot cause this, because no task waits for them yet.
-fn reject_dependency_cycle(ctx: &ApplyContext<'_>, id: TaskId, wanted: &TaskStatus) -> Result<(), HandlerError> {
-    let refuse = |problem: String| HandlerError::from(Rejection::invalid("schedule.after", problem));
+/// Rejects an update that would make tasks wait for each other forever. New tasks cannot cause
+/// this, because no task waits for them yet.
+fn reject_dependency_cycle(
+    ctx: &ApplyContext<'_>,
+    id: TaskId,
+    wanted: &TaskStatus,
+) -> Result<(), HandlerError> {
+    let refuse =
+        |problem: String| HandlerError::from(Rejection::invalid("schedule.after", problem));
     let mut seen: BTreeSet<TaskId> = BTreeSet::new();
     let mut open: Vec<TaskId> = wanted.waits_for.clone();
     while let Some(upstream) = open.pop() {
         if upstream == id {
-            return Err(refuse(format!("task {id} would wait for itself, directly or through others")));
+            return Err(refuse(format!(
+                "task {id} would wait for itself, directly or through others"
+            )));
         }
         if !seen.insert(upstream) {
             continue;
@@ -210,7 +236,8 @@ fn reject_dependency_cycle(ctx: &ApplyContext<'_>, id: TaskId, wanted: &TaskStat
         if seen.len() > limits::CYCLE_SEARCH_MAX {
             let most = limits::CYCLE_SEARCH_MAX;
             return Err(refuse(format!(
-                "more than {most} tasks would have to end first, too many to check for a cycle; enqueue a new task instead"
+                "more than {most} tasks would have to end first, too many to check for a cycle; \
+                 enqueue a new task instead"
             )));
         }
         if let Some(status) = ctx.find_status(upstream)? {

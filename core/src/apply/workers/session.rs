@@ -1,6 +1,10 @@
 //! Handlers that open, reopen, expire and close worker sessions.
 
-use super::worker::{check_journal_growth, delete_absent, find_absent, load_session, remember_absent};
+use std::collections::BTreeSet;
+
+use super::worker::{
+    check_journal_growth, delete_absent, find_absent, load_session, remember_absent,
+};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::runs::complete::{is_result_recorded, reclaim_run};
 use crate::command::{LeaderHint, Reply};
@@ -15,15 +19,16 @@ use crate::time::Timestamp;
 use crate::workers::lease;
 use crate::workers::session::{AbsentWorker, HeldAttemptAction, Session, WorkerContactLoss};
 use crate::{hash, limits};
-use std::collections::BTreeSet;
 
-/// Opens a worker session, or reopens the existing session that has the same journal. The reply tells the worker what to do with each
-/// attempt that it still has.
+/// Opens a worker session, or reopens the existing session that has the same journal. The reply
+/// tells the worker what to do with each attempt that it still has.
 ///
-/// A session that is closing can be reopened too. The worker then continues with the attempts that the cluster has not taken back yet.
+/// A session that is closing can be reopened too. The worker then continues with the attempts that
+/// the cluster has not taken back yet.
 ///
-/// Rejects a journal that contradicts what the session has recorded, because such a journal was restored or copied. If the worker has a new
-/// journal, the old session stays until its leases expire, because the old session's processes may still be running.
+/// Rejects a journal that contradicts what the session has recorded, because such a journal was
+/// restored or copied. If the worker has a new journal, the old session stays until its leases
+/// expire, because the old session's processes may still be running.
 pub(crate) fn open(
     ctx: &mut ApplyContext<'_>,
     mut session: Session,
@@ -67,8 +72,8 @@ pub(crate) fn open(
         }
     };
     let worker = &session.worker;
-    // Point the worker name at this session even if the session was only reopened, because a worker with another journal may have taken the
-    // name in the meantime.
+    // Point the worker name at this session even if the session was only reopened, because a worker
+    // with another journal may have taken the name in the meantime.
     ctx.put(&Key::Worker(worker), &id);
     delete_absent(ctx, worker)?;
     ctx.update_children_of_worker(worker)?;
@@ -84,8 +89,9 @@ pub(crate) fn open(
     Ok(Reply::Session { id, opened_at_position, dispositions })
 }
 
-/// Lets a reconnecting worker continue a job's attempt, even though the attempt's lease has expired. This way, the worker does not repeat
-/// its work or lose its results. This is possible only while the run is still waiting for its next attempt.
+/// Lets a reconnecting worker continue a job's attempt, even though the attempt's lease has
+/// expired. This way, the worker does not repeat its work or lose its results. This is possible
+/// only while the run is still waiting for its next attempt.
 fn resume_lost_attempt(
     ctx: &mut ApplyContext<'_>,
     run: &mut Run,
@@ -94,16 +100,24 @@ fn resume_lost_attempt(
     session: &Session,
 ) -> Result<(), HandlerError> {
     let is_own = run.attempts.last().is_some_and(|last| {
-        (last.token, last.journal) == (token, session.journal) && last.has_expired() && !last.at_most_once
+        (last.token, last.journal) == (token, session.journal)
+            && last.has_expired()
+            && !last.at_most_once
     });
-    if !is_own || run.application_queue().is_none() || run.child.is_some() || ctx.is_command_change_limit_reached() {
+    if !is_own
+        || run.application_queue().is_none()
+        || run.child.is_some()
+        || ctx.is_command_change_limit_reached()
+    {
         return Ok(());
     }
     let has_capacity = match run.state {
-        RunState::Pending(Ready) if run.has_left_group => ctx.state_in_group(run)? == RunState::Pending(Ready),
+        RunState::Pending(Ready) if run.has_left_group => {
+            ctx.state_in_group(run)? == RunState::Pending(Ready)
+        }
         RunState::Pending(Ready) => true,
-        // A blocked run may resume unless it has a concurrency limit. A rate limit does not matter here, because this attempt's start was
-        // already counted against that limit.
+        // A blocked run may resume unless it has a concurrency limit. A rate limit does not matter
+        // here, because this attempt's start was already counted against that limit.
         RunState::Pending(Blocked | Backlog) => !run.has_concurrency_limit(),
         _ => false,
     };
@@ -119,7 +133,8 @@ fn resume_lost_attempt(
     if let Some(last) = run.attempts.last_mut() {
         last.ended = None;
         if last.is_prefetched && run.call.is_some() {
-            // The job may have been paused or changed while the worker was away. No job has generation 0, so the call counts as outdated.
+            // The job may have been paused or changed while the worker was away. No job has
+            // generation 0, so the call counts as outdated.
             run.generation = 0;
             ctx.emit_effect(LeaderHint::Recall { run: run.id, token, session: id });
         }
@@ -127,12 +142,13 @@ fn resume_lost_attempt(
     Ok(ctx.update_run(&old, run)?)
 }
 
-/// Chooses the worker name for a session. A caller can take a name that is in use only if the caller has the rights of the name's current
-/// holder.
+/// Chooses the worker name for a session. A caller can take a name that is in use only if the
+/// caller has the rights of the name's current holder.
 ///
-/// If the name is not available, a temporary worker gets a suffix added to its name. Otherwise, one caller could lock out another caller's
-/// worker by taking its name first. A permanent worker cannot be renamed like this, because drains and per-worker runs refer to it by name.
-/// It is rejected if its name is not available.
+/// If the name is not available, a temporary worker gets a suffix added to its name. Otherwise, one
+/// caller could lock out another caller's worker by taking its name first. A permanent worker
+/// cannot be renamed like this, because drains and per-worker runs refer to it by name. It is
+/// rejected if its name is not available.
 fn claim_name(ctx: &ApplyContext<'_>, session: &mut Session) -> Result<(), HandlerError> {
     if !session.is_remembered() && !is_name_free(ctx, &session.worker)? {
         let suffix = format!("~{:08x}", hash::stable_hash(&session.journal.to_le_bytes()) as u32);
@@ -144,8 +160,9 @@ fn claim_name(ctx: &ApplyContext<'_>, session: &mut Session) -> Result<(), Handl
         return Ok(());
     }
     let problem = format!(
-        "the name {worker:?} belongs to a worker with rights that this token lacks; choose another name, or ask an operator to free it \
-         once that worker is GONE: `schedcli workers forget {worker}`"
+        "the name {worker:?} belongs to a worker with rights that this token lacks; choose \
+         another name, or ask an operator to free it once that worker is GONE: `schedcli workers \
+         forget {worker}`"
     );
     Err(Rejection::Denied { problem }.into())
 }
@@ -158,11 +175,15 @@ fn is_name_free(ctx: &ApplyContext<'_>, worker: &str) -> Result<bool, StorageFau
     Ok(holder.is_none_or(|holder| ctx.caller.can_resume_session(&holder)))
 }
 
-/// Checks that a reconnecting worker's journal is a continuation of the journal last recorded in `live`, the worker's existing session.
+/// Checks that a reconnecting worker's journal is a continuation of the journal last recorded in
+/// `live`, the worker's existing session.
 fn check_journal(live: &Session, opening: &Session, openings: &[u64]) -> Result<(), Rejection> {
-    let other = |problem: String| Err(Rejection::OtherJournal { worker: opening.worker.clone(), problem });
+    let other =
+        |problem: String| Err(Rejection::OtherJournal { worker: opening.worker.clone(), problem });
     match (live.position, opening.position) {
-        (Some(known), None) => return other(format!("had {} records and is missing", known.length)),
+        (Some(known), None) => {
+            return other(format!("had {} records and is missing", known.length));
+        }
         (Some(known), Some(reported)) => check_journal_growth(known, reported).or_else(other)?,
         (None, _) => {}
     }
@@ -183,20 +204,32 @@ pub fn decide_held_attempt_action(
         return HeldAttemptAction::Stale;
     };
     let is_current = run.state.current_attempt_and_session() == Some((token, session));
-    let own = run.attempts.iter().any(|attempt| attempt.token == token && attempt.journal == journal);
-    // If the run was marked as lost, but its worker has reconnected and still runs the attempt, let the worker finish and report.
-    let has_returned = own && matches!(run.state, RunState::Lost { token: lost, .. } if lost == token);
+    let own =
+        run.attempts.iter().any(|attempt| attempt.token == token && attempt.journal == journal);
+    // If the run was marked as lost, but its worker has reconnected and still runs the attempt, let
+    // the worker finish and report.
+    let has_returned =
+        own && matches!(run.state, RunState::Lost { token: lost, .. } if lost == token);
     if is_current || has_returned {
-        return if run.stopping.is_some() { HeldAttemptAction::Kill } else { HeldAttemptAction::Continue };
+        return if run.stopping.is_some() {
+            HeldAttemptAction::Kill
+        } else {
+            HeldAttemptAction::Continue
+        };
     }
-    if own && is_result_recorded(run, token) { HeldAttemptAction::Recorded } else { HeldAttemptAction::Stale }
+    if own && is_result_recorded(run, token) {
+        HeldAttemptAction::Recorded
+    } else {
+        HeldAttemptAction::Stale
+    }
 }
 
-/// Takes runs back from a worker that has lost contact. A run is taken back if it cannot have started, or if its lease has expired. One
-/// command examines a limited number of runs, and the next command continues with the rest. The session is deleted once it has no runs
-/// left.
+/// Takes runs back from a worker that has lost contact. A run is taken back if it cannot have
+/// started, or if its lease has expired. One command examines a limited number of runs, and the
+/// next command continues with the rest. The session is deleted once it has no runs left.
 ///
-/// If the session was reopened after the leader decided to expire it, the session is kept, because its worker was told to continue.
+/// If the session was reopened after the leader decided to expire it, the session is kept, because
+/// its worker was told to continue.
 pub(crate) fn expire(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
@@ -208,14 +241,15 @@ pub(crate) fn expire(
     end_leases(ctx, id, session, since, silent_ms)
 }
 
-/// Ends all leases of a session that was restored from a backup. Like `expire`, it handles a limited number of runs per call. The worker is
-/// treated as having been in contact until the backup was made.
+/// Ends all leases of a session that was restored from a backup. Like `expire`, it handles a
+/// limited number of runs per call. The worker is treated as having been in contact until the
+/// backup was made.
 pub(crate) fn abandon(ctx: &mut ApplyContext<'_>, id: SessionId) -> Result<Reply, HandlerError> {
     end_leases(ctx, id, (*load_session(ctx, id)?).clone(), ctx.now(), u64::MAX)
 }
 
-/// Ends the expired leases of a silent worker. The worker was last heard from at `since`, and has been silent for `silent_ms`. Every lease
-/// shorter than `silent_ms` has expired.
+/// Ends the expired leases of a silent worker. The worker was last heard from at `since`, and has
+/// been silent for `silent_ms`. Every lease shorter than `silent_ms` has expired.
 fn end_leases(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
@@ -223,14 +257,22 @@ fn end_leases(
     since: Timestamp,
     silent_ms: u64,
 ) -> Result<Reply, HandlerError> {
-    let mut silence = session.silence.unwrap_or(WorkerContactLoss { since, ms: 0, next_ms: u64::MAX, resume: None });
+    let mut silence = session.silence.unwrap_or(WorkerContactLoss {
+        since,
+        ms: 0,
+        next_ms: u64::MAX,
+        resume: None,
+    });
     silence.ms = silence.ms.max(silent_ms);
     let from = silence.resume.take();
     if from.is_none() {
         silence.next_ms = u64::MAX;
     }
     let mut count = 0;
-    for (seen, run) in held_run_ids(ctx, id, from, limits::RUNS_PER_SESSION_EXPIRY_MAX + 1)?.into_iter().enumerate() {
+    for (seen, run) in held_run_ids(ctx, id, from, limits::RUNS_PER_SESSION_EXPIRY_MAX + 1)?
+        .into_iter()
+        .enumerate()
+    {
         if seen == limits::RUNS_PER_SESSION_EXPIRY_MAX || ctx.is_command_change_limit_reached() {
             silence.resume = Some(run);
             break;
@@ -249,17 +291,19 @@ fn end_leases(
     }
     session.silence = Some(silence);
     let stays = close_or_remove(ctx, id, session)?;
-    // Another command is needed in two cases: some runs have not been examined yet, or a lease has expired since an earlier command
-    // examined it.
+    // Another command is needed in two cases: some runs have not been examined yet, or a lease has
+    // expired since an earlier command examined it.
     let more = stays && (silence.resume.is_some() || silence.next_ms <= silence.ms);
     Ok(Reply::Count { count, more })
 }
 
-/// Closes a session at its worker's request. The cluster takes back any runs that it assigned while the worker was shutting down. One
-/// command takes back only a limited number of runs. `kept` lists the runs that continue without the worker. If there are any, the session
-/// stays until the worker reconnects or the leases of these runs expire.
+/// Closes a session at its worker's request. The cluster takes back any runs that it assigned while
+/// the worker was shutting down. One command takes back only a limited number of runs. `kept` lists
+/// the runs that continue without the worker. If there are any, the session stays until the worker
+/// reconnects or the leases of these runs expire.
 ///
-/// If the session was reopened after the worker left, the request is outdated, and the session stays open.
+/// If the session was reopened after the worker left, the request is outdated, and the session
+/// stays open.
 pub(crate) fn close(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
@@ -267,7 +311,9 @@ pub(crate) fn close(
     kept: &BTreeSet<RunId>,
 ) -> Result<Reply, HandlerError> {
     let session = load_session_unless_reopened(ctx, id, opened_at_position)?;
-    let most = kept.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX) + limits::RUNS_PER_SESSION_EXPIRY_MAX + 1;
+    let most = kept.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX)
+        + limits::RUNS_PER_SESSION_EXPIRY_MAX
+        + 1;
     let mut others = held_run_ids(ctx, id, None, most)?;
     others.retain(|run| !kept.contains(run));
     let mut count = 0;
@@ -284,7 +330,8 @@ pub(crate) fn close(
     Ok(Reply::Count { count, more })
 }
 
-/// Returns the ids of up to `most` runs that are assigned to a session, starting at the run `first`.
+/// Returns the ids of up to `most` runs that are assigned to a session, starting at the run
+/// `first`.
 fn held_run_ids(
     ctx: &ApplyContext<'_>,
     id: SessionId,
@@ -299,13 +346,20 @@ fn held_run_ids(
 
 fn held_run(ctx: &ApplyContext<'_>, id: RunId) -> Result<(Run, AttemptToken), StorageFault> {
     let run = ctx.find_run(id)?;
-    let held = run.and_then(|run| run.state.current_attempt_and_session().map(|(token, _)| (run, token)));
-    held.ok_or_else(|| StorageFault::Inconsistent(format!("run {id} is in the running list but has no session")))
+    let held =
+        run.and_then(|run| run.state.current_attempt_and_session().map(|(token, _)| (run, token)));
+    held.ok_or_else(|| {
+        StorageFault::Inconsistent(format!("run {id} is in the running list but has no session"))
+    })
 }
 
-/// Deletes the session if it holds no runs. If it still holds runs, marks the session as closing instead. Returns whether the session still
-/// exists.
-fn close_or_remove(ctx: &mut ApplyContext<'_>, id: SessionId, mut session: Session) -> Result<bool, StorageFault> {
+/// Deletes the session if it holds no runs. If it still holds runs, marks the session as closing
+/// instead. Returns whether the session still exists.
+fn close_or_remove(
+    ctx: &mut ApplyContext<'_>,
+    id: SessionId,
+    mut session: Session,
+) -> Result<bool, StorageFault> {
     let stays = !held_run_ids(ctx, id, None, 1)?.is_empty();
     if stays {
         session.closing = true;
@@ -319,12 +373,16 @@ fn close_or_remove(ctx: &mut ApplyContext<'_>, id: SessionId, mut session: Sessi
 }
 
 /// Whether the lease of a session has expired.
-pub(crate) fn is_lease_expired(ctx: &ApplyContext<'_>, id: SessionId) -> Result<bool, StorageFault> {
+pub(crate) fn is_lease_expired(
+    ctx: &ApplyContext<'_>,
+    id: SessionId,
+) -> Result<bool, StorageFault> {
     let session: Option<Session> = ctx.get(&Key::Session(id))?;
     Ok(session.is_some_and(|session| session.silence.is_some()))
 }
 
-/// Loads a session. Rejects the command if the session was reopened after the log position `opened_at_position`.
+/// Loads a session. Rejects the command if the session was reopened after the log position
+/// `opened_at_position`.
 fn load_session_unless_reopened(
     ctx: &ApplyContext<'_>,
     id: SessionId,
@@ -334,10 +392,19 @@ fn load_session_unless_reopened(
     if session.opened_at_position == opened_at_position {
         return Ok(session);
     }
-    Err(Rejection::wrong_state(format!("session {id}"), "reopened", "the newer opening renewed its lease").into())
+    Err(Rejection::wrong_state(
+        format!("session {id}"),
+        "reopened",
+        "the newer opening renewed its lease",
+    )
+    .into())
 }
 
-fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, session: &Session) -> Result<(), StorageFault> {
+fn remove(
+    ctx: &mut ApplyContext<'_>,
+    id: SessionId,
+    session: &Session,
+) -> Result<(), StorageFault> {
     ctx.meta.sessions -= 1;
     ctx.meta.slots -= session.user_slots();
     ctx.delete(&Key::Session(id));
@@ -353,9 +420,13 @@ fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, session: &Session) -> Resul
     Ok(())
 }
 
-/// Deletes the entry that maps a worker name to session `id`, unless a newer session has taken the name. Returns whether the entry was
-/// deleted.
-fn delete_worker_name(ctx: &mut ApplyContext<'_>, id: SessionId, worker: &str) -> Result<bool, StorageFault> {
+/// Deletes the entry that maps a worker name to session `id`, unless a newer session has taken the
+/// name. Returns whether the entry was deleted.
+fn delete_worker_name(
+    ctx: &mut ApplyContext<'_>,
+    id: SessionId,
+    worker: &str,
+) -> Result<bool, StorageFault> {
     let worker = Key::Worker(worker);
     let is_own = ctx.get::<SessionId>(&worker)? == Some(id);
     if is_own {

@@ -1,5 +1,7 @@
-//! Handlers for `DrainWorker` and `UndrainWorker`, which stop and resume the assignment of runs to a worker, and for `ForgetWorker`, which
-//! deletes the record of an absent worker.
+//! Handlers for `DrainWorker` and `UndrainWorker`, which stop and resume the assignment of runs to
+//! a worker, and for `ForgetWorker`, which deletes the record of an absent worker.
+
+use std::rc::Rc;
 
 use crate::access::Principal;
 use crate::apply::ctx::{ApplyContext, HandlerError};
@@ -9,11 +11,15 @@ use crate::ids::SessionId;
 use crate::limits;
 use crate::tables::{Key, keys};
 use crate::workers::session::{AbsentWorker, DrainedWorker, JournalPosition, Session};
-use std::rc::Rc;
 
-/// Drains a worker: it gets no new runs, but finishes its current ones. This state is stored under the worker's name, so the worker stays
-/// drained when it reconnects. Draining a drained worker changes nothing.
-pub(crate) fn drain(ctx: &mut ApplyContext<'_>, worker: &str, note: &str) -> Result<Reply, HandlerError> {
+/// Drains a worker: it gets no new runs, but finishes its current ones. This state is stored under
+/// the worker's name, so the worker stays drained when it reconnects. Draining a drained worker
+/// changes nothing.
+pub(crate) fn drain(
+    ctx: &mut ApplyContext<'_>,
+    worker: &str,
+    note: &str,
+) -> Result<Reply, HandlerError> {
     if is_drained(ctx, worker)? {
         return Ok(Reply::Done);
     }
@@ -27,8 +33,12 @@ pub(crate) fn drain(ctx: &mut ApplyContext<'_>, worker: &str, note: &str) -> Res
             drained.len()
         ),
     )?;
-    let record =
-        DrainedWorker { worker: worker.to_owned(), since: ctx.now(), by: ctx.by.clone(), note: note.to_owned() };
+    let record = DrainedWorker {
+        worker: worker.to_owned(),
+        since: ctx.now(),
+        by: ctx.by.clone(),
+        note: note.to_owned(),
+    };
     ctx.put(&Key::Drained(worker), &record);
     if let Some(id) = ctx.get(&Key::Worker(worker))?
         && let Some(session) = ctx.get(&Key::Session(id))?
@@ -40,8 +50,8 @@ pub(crate) fn drain(ctx: &mut ApplyContext<'_>, worker: &str, note: &str) -> Res
     Ok(Reply::Done)
 }
 
-/// Ends a drain, so that the worker gets new runs again. Drains are stored by worker name, so a later worker with the same name is not
-/// drained either.
+/// Ends a drain, so that the worker gets new runs again. Drains are stored by worker name, so a
+/// later worker with the same name is not drained either.
 pub(crate) fn undrain(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply, HandlerError> {
     if !is_drained(ctx, worker)? {
         require_worker(ctx, worker)?;
@@ -53,34 +63,45 @@ pub(crate) fn undrain(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply,
     Ok(Reply::Done)
 }
 
-/// Deletes the record of an absent worker. Child runs that wait for this worker are skipped, and no new child runs are created for it. If
-/// the worker's name is drained, it stays drained.
+/// Deletes the record of an absent worker. Child runs that wait for this worker are skipped, and no
+/// new child runs are created for it. If the worker's name is drained, it stays drained.
 pub(crate) fn forget(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply, HandlerError> {
     require_worker(ctx, worker)?;
     if find_absent(ctx, worker)?.is_none() {
         let expected = "only a worker that is GONE can be forgotten; stop it first";
-        return Err(Rejection::wrong_state(format!("worker {worker:?}"), "in a session", expected).into());
+        return Err(
+            Rejection::wrong_state(format!("worker {worker:?}"), "in a session", expected).into()
+        );
     }
     delete_absent(ctx, worker)?;
     ctx.update_children_of_worker(worker)?;
     Ok(Reply::Done)
 }
 
-pub(crate) fn find_absent(ctx: &ApplyContext<'_>, worker: &str) -> Result<Option<AbsentWorker>, StorageFault> {
+pub(crate) fn find_absent(
+    ctx: &ApplyContext<'_>,
+    worker: &str,
+) -> Result<Option<AbsentWorker>, StorageFault> {
     ctx.get(&Key::Absent(worker))
 }
 
-/// Records a worker as absent after its session has ended. If too many absent workers use the same access token, the worker that has been
-/// absent longest is forgotten.
-pub(crate) fn remember_absent(ctx: &mut ApplyContext<'_>, absent: &AbsentWorker) -> Result<(), StorageFault> {
+/// Records a worker as absent after its session has ended. If too many absent workers use the same
+/// access token, the worker that has been absent longest is forgotten.
+pub(crate) fn remember_absent(
+    ctx: &mut ApplyContext<'_>,
+    absent: &AbsentWorker,
+) -> Result<(), StorageFault> {
     let worker = &absent.session.worker;
     ctx.put(&Key::Absent(worker), absent);
     let Principal::Token(token) = absent.session.principal else {
         return Ok(());
     };
     ctx.put_key(&Key::AbsentOfToken(token, absent.since, worker));
-    let names = keys::AbsentOfToken::with(token).scan(&ctx.staged, limits::ABSENT_WORKERS_PER_TOKEN_MAX + 1)?;
-    if let Some((key, _)) = names.first().filter(|_| names.len() > limits::ABSENT_WORKERS_PER_TOKEN_MAX) {
+    let names = keys::AbsentOfToken::with(token)
+        .scan(&ctx.staged, limits::ABSENT_WORKERS_PER_TOKEN_MAX + 1)?;
+    if let Some((key, _)) =
+        names.first().filter(|_| names.len() > limits::ABSENT_WORKERS_PER_TOKEN_MAX)
+    {
         let (_, _, oldest) = keys::AbsentOfToken::parts(key)?;
         delete_absent(ctx, oldest)?;
         ctx.update_children_of_worker(oldest)?;
@@ -88,7 +109,8 @@ pub(crate) fn remember_absent(ctx: &mut ApplyContext<'_>, absent: &AbsentWorker)
     Ok(())
 }
 
-/// Deletes the record of an absent worker, if the record exists. The caller must update the worker's child runs.
+/// Deletes the record of an absent worker, if the record exists. The caller must update the
+/// worker's child runs.
 pub(crate) fn delete_absent(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<(), StorageFault> {
     let Some(absent) = find_absent(ctx, worker)? else {
         return Ok(());
@@ -114,9 +136,10 @@ fn require_worker(ctx: &ApplyContext<'_>, worker: &str) -> Result<(), HandlerErr
     }
 }
 
-/// Loads the session that sent a report, and updates its journal position. A position consists of the journal's length and hash. The
-/// reported length may be less than the stored length, because reports can arrive out of order. If the lengths are equal but the hashes
-/// differ, the report is rejected.
+/// Loads the session that sent a report, and updates its journal position. A position consists of
+/// the journal's length and hash. The reported length may be less than the stored length, because
+/// reports can arrive out of order. If the lengths are equal but the hashes differ, the report is
+/// rejected.
 pub(crate) fn update_reporting_session(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
@@ -138,8 +161,12 @@ pub(crate) fn update_reporting_session(
     Ok(session)
 }
 
-/// Checks that a journal could have reached the position `reported` by appending records after the position `known`.
-pub(crate) fn check_journal_growth(known: JournalPosition, reported: JournalPosition) -> Result<(), String> {
+/// Checks that a journal could have reached the position `reported` by appending records after the
+/// position `known`.
+pub(crate) fn check_journal_growth(
+    known: JournalPosition,
+    reported: JournalPosition,
+) -> Result<(), String> {
     if reported.length < known.length {
         return Err(format!("has {} records, but had {} before", reported.length, known.length));
     }
@@ -149,10 +176,14 @@ pub(crate) fn check_journal_growth(known: JournalPosition, reported: JournalPosi
     Ok(())
 }
 
-pub(crate) fn load_session(ctx: &ApplyContext<'_>, id: SessionId) -> Result<Rc<Session>, HandlerError> {
+pub(crate) fn load_session(
+    ctx: &ApplyContext<'_>,
+    id: SessionId,
+) -> Result<Rc<Session>, HandlerError> {
     let session = ctx.last_session.read(&ctx.staged, Key::Session(id))?;
     let caller = ctx.caller.principal;
     // A worker can only act on its own session.
-    let own = session.filter(|session| !matches!(caller, Principal::Token(_)) || session.principal == caller);
+    let own = session
+        .filter(|session| !matches!(caller, Principal::Token(_)) || session.principal == caller);
     own.ok_or_else(|| Rejection::NoSession { session: id }.into())
 }

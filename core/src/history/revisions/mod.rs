@@ -1,7 +1,8 @@
-//! Revisions: the earlier definitions of a task. A revision is a [`Task`] record that a change has replaced, so a task that never changes
-//! has no revisions.
+//! Revisions: the earlier definitions of a task. A revision is a [`Task`] record that a change has
+//! replaced, so a task that never changes has no revisions.
 //!
-//! Revisions let people see who changed what. Runs never use them, and only the newest revisions are kept.
+//! Revisions let people see who changed what. Runs never use them, and only the newest revisions
+//! are kept.
 
 use crate::error::StorageFault;
 use crate::ids::TaskId;
@@ -13,12 +14,17 @@ use crate::task::Task;
 ///
 /// # Errors
 /// Fails if the tables cannot be read or a record cannot be decoded.
-pub fn read_revisions(view: &impl View, id: TaskId, task: &Task) -> Result<Vec<(Task, usize)>, StorageFault> {
+pub fn read_revisions(
+    view: &impl View,
+    id: TaskId,
+    task: &Task,
+) -> Result<Vec<(Task, usize)>, StorageFault> {
     let current = task.change.as_ref().map_or(1, |change| change.revision);
     let mut revisions = Vec::new();
     for number in (current.saturating_sub(REVISIONS_MAX).max(1)..current).rev() {
         let key = Key::Revision(id, number).encode();
-        // Stop at the first missing revision. Revisions are deleted oldest first, so no older revision exists.
+        // Stop at the first missing revision. Revisions are deleted oldest first, so no older
+        // revision exists.
         let Some(value) = view.get(Table::Revisions, &key)? else {
             break;
         };

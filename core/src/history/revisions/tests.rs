@@ -34,7 +34,8 @@ fn revisions_are_limited_in_number_and_size() {
         }
         let task: Option<Task> = read_record(&tables, &Key::Task(TaskId(1))).expect("readable");
         let earlier = read_revisions(&tables, TaskId(1), &task.expect("a task")).expect("readable");
-        let numbers: Vec<u64> = earlier.iter().map(|(task, _)| task.last_change().revision).collect();
+        let numbers: Vec<u64> =
+            earlier.iter().map(|(task, _)| task.last_change().revision).collect();
         assert_eq!(numbers, (30 - kept..30).rev().collect::<Vec<_>>(), "{bytes} bytes");
         assert_eq!(crate::check::check(&tables).expect("readable"), [""; 0]);
     }

@@ -1,7 +1,10 @@
 //! Encoding of the parts that make up a key, and ranges of keys that begin with the same parts.
 //!
-//! Encoded parts sort in the same order as their values, and no encoded value is a prefix of another value of the same type. Keys therefore
-//! sort part by part, and all keys with the same leading parts are adjacent.
+//! Encoded parts sort in the same order as their values, and no encoded value is a prefix of
+//! another value of the same type. Keys therefore sort part by part, and all keys with the same
+//! leading parts are adjacent.
+
+use std::marker::PhantomData;
 
 use crate::ids::{AttemptToken, RunId, SessionId, TaskId};
 use crate::jobs::CallStage;
@@ -9,7 +12,6 @@ use crate::run::RunOutcome;
 use crate::tables::Table;
 use crate::tables::audit::AuditLogPart;
 use crate::time::Timestamp;
-use std::marker::PhantomData;
 
 /// Buffer size for an encoded key. Every key that contains no string is shorter than this.
 pub(super) const KEY_CAPACITY: usize = 40;
@@ -31,8 +33,8 @@ pub enum WaitingEntry {
 pub struct ReadyPosition {
     /// See [`crate::run::Run::worker_requirements_key`].
     pub class: u64,
-    /// Priority of the run. Higher priorities sort first. A run that yields to other runs, such as a backfill run, gets a lower priority
-    /// than any task can have.
+    /// Priority of the run. Higher priorities sort first. A run that yields to other runs, such as
+    /// a backfill run, gets a lower priority than any task can have.
     pub priority: i8,
     /// Due time.
     pub due: Timestamp,
@@ -40,13 +42,16 @@ pub struct ReadyPosition {
     pub run: RunId,
 }
 
-/// Names one of the stored task lists, such as failing or paused tasks. Each list is sorted by a timestamp.
+/// Names one of the stored task lists, such as failing or paused tasks. Each list is sorted by a
+/// timestamp.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum TaskList {
-    /// Tasks that need attention, see [`TaskStatus::failing_since`](crate::task::TaskStatus::failing_since).
+    /// Tasks that need attention, see
+    /// [`TaskStatus::failing_since`](crate::task::TaskStatus::failing_since).
     Failing = 1,
-    /// Tasks that have unintentionally missed an occurrence, sorted by the time at which their latest miss was recorded.
+    /// Tasks that have unintentionally missed an occurrence, sorted by the time at which their
+    /// latest miss was recorded.
     Missed = 2,
     /// Paused tasks, sorted by the time at which their pause began.
     Paused = 3,
@@ -58,8 +63,13 @@ pub enum TaskList {
 
 impl TaskList {
     /// All lists.
-    pub const ALL: [TaskList; 5] =
-        [TaskList::Failing, TaskList::Missed, TaskList::Paused, TaskList::Failed, TaskList::Terminated];
+    pub const ALL: [TaskList; 5] = [
+        TaskList::Failing,
+        TaskList::Missed,
+        TaskList::Paused,
+        TaskList::Failed,
+        TaskList::Terminated,
+    ];
 }
 
 /// A value that can be part of a key.
@@ -140,7 +150,8 @@ enum_parts! {
     CallStage: Self::ALL;
 }
 
-/// An `i8` in a key is a priority. It is stored inverted, so that the highest priority sorts first: `-128..=127` becomes `255..=0`.
+/// An `i8` in a key is a priority. It is stored inverted, so that the highest priority sorts first:
+/// `-128..=127` becomes `255..=0`.
 impl KeyPart<'_> for i8 {
     fn write(self, key: &mut Vec<u8>) {
         key.push((127 - i16::from(self)) as u8);
@@ -162,8 +173,8 @@ impl KeyPart<'_> for Timestamp {
     }
 }
 
-/// A string is terminated by a zero byte. No name contains a zero byte, because names with control characters are rejected when they are
-/// submitted.
+/// A string is terminated by a zero byte. No name contains a zero byte, because names with control
+/// characters are rejected when they are submitted.
 impl<'a> KeyPart<'a> for &'a str {
     fn write(self, key: &mut Vec<u8>) {
         key.extend_from_slice(self.as_bytes());
@@ -211,7 +222,8 @@ impl KeyPart<'_> for WaitingEntry {
     }
 }
 
-/// The first parts of a key. `Rest` lists the types of the missing parts as nested pairs, so the compiler checks each part that is added.
+/// The first parts of a key. `Rest` lists the types of the missing parts as nested pairs, so the
+/// compiler checks each part that is added.
 #[derive(Debug)]
 pub struct KeyPrefix<Rest> {
     pub(crate) table: Table,
@@ -240,7 +252,8 @@ impl<'a, Next: KeyPart<'a>, Rest> KeyPrefix<(Next, Rest)> {
         KeyPrefix { table: self.table, bytes: self.bytes, rest: PhantomData }
     }
 
-    /// Returns the range of the keys whose next part equals `part`. If `part` is `None`, returns the range of all keys with this prefix.
+    /// Returns the range of the keys whose next part equals `part`. If `part` is `None`, returns
+    /// the range of all keys with this prefix.
     pub fn matching(self, part: Option<Next>) -> KeyRange {
         match part {
             Some(part) => self.with(part).all(),
@@ -260,7 +273,8 @@ impl<'a, Next: KeyPart<'a>, Rest> KeyPrefix<(Next, Rest)> {
     }
 }
 
-/// Returns the exclusive upper bound for a scan of all keys that start with `prefix`. For example, the bound for the prefix `ab` is `ac`.
+/// Returns the exclusive upper bound for a scan of all keys that start with `prefix`. For example,
+/// the bound for the prefix `ab` is `ac`.
 pub(super) fn end_of_prefix(mut prefix: Vec<u8>) -> Vec<u8> {
     while let Some(last) = prefix.pop() {
         if last < u8::MAX {

@@ -80,7 +80,10 @@ fn keys_round_trip() {
         let (from, to) = Key::needs_range(task.map(TaskId), at);
         assert_eq!((from..to).contains(&key), is_inside, "{task:?} {at:?}");
     }
-    assert_eq!(decode_trailing_task_id(&Key::NeededBy("n", "a", TaskId(4)).encode()), Some(TaskId(4)));
+    assert_eq!(
+        decode_trailing_task_id(&Key::NeededBy("n", "a", TaskId(4)).encode()),
+        Some(TaskId(4))
+    );
     let (from, to) = keys::Followed::all();
     assert!((from..to).contains(&Key::Followed(TaskId(3), 4).encode()));
     let key = Key::Dependent(TaskId(3), TaskId(4)).encode();
@@ -88,8 +91,14 @@ fn keys_round_trip() {
     let key = Key::Waiting(0, t, WaitingEntry::Run(run_id(3, 4))).encode();
     assert_eq!(decode_waiting_queue_key(&key), Some((t, WaitingEntry::Run(run_id(3, 4)))));
     let key = Key::Ended(RunOutcome::Failed, Timestamp::EPOCH, run_id(3, 4), t).encode();
-    assert_eq!(keys::Ended::decode(&key), Some((RunOutcome::Failed, Timestamp::EPOCH, run_id(3, 4), t)));
-    assert_eq!(keys::Unfinished::decode(&Key::Unfinished(t, run_id(3, 4)).encode()), Some((t, run_id(3, 4))));
+    assert_eq!(
+        keys::Ended::decode(&key),
+        Some((RunOutcome::Failed, Timestamp::EPOCH, run_id(3, 4), t))
+    );
+    assert_eq!(
+        keys::Unfinished::decode(&Key::Unfinished(t, run_id(3, 4)).encode()),
+        Some((t, run_id(3, 4)))
+    );
     for namespace in [None, Some("n")] {
         let key = Key::Listed(TaskList::Paused, namespace, t, TaskId(3)).encode();
         let (from, to) = keys::Listed::with(TaskList::Paused).with(namespace).all();
@@ -151,7 +160,8 @@ fn a_scan_of_the_waiting_queue_merges_its_priorities() {
 
 #[test]
 fn revisions_sort_by_task_and_number() {
-    let keys = [(1, 2), (1, 256), (2, 1)].map(|(task, number)| Key::Revision(TaskId(task), number).encode());
+    let keys = [(1, 2), (1, 256), (2, 1)]
+        .map(|(task, number)| Key::Revision(TaskId(task), number).encode());
     assert!(keys.is_sorted_by(|a, b| a < b));
 }
 
@@ -166,7 +176,8 @@ fn kinds_that_share_a_table_have_different_tags() {
 #[test]
 fn ranges_include_their_bounds_when_a_byte_overflows() {
     let numbers = |range: KeyRange| {
-        let is_inside = |number: &u64| (&range.0..&range.1).contains(&&Key::Notice(*number).encode());
+        let is_inside =
+            |number: &u64| (&range.0..&range.1).contains(&&Key::Notice(*number).encode());
         [254, 255, 256, u64::MAX].into_iter().filter(is_inside).collect::<Vec<_>>()
     };
     assert_eq!(numbers(keys::Notice::until(255)), [254, 255]);

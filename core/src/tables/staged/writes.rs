@@ -1,18 +1,21 @@
-//! The staged writes for one table. They are appended to a log, and a lookup index over the log is built lazily, when the table is read.
+//! The staged writes for one table. They are appended to a log, and a lookup index over the log is
+//! built lazily, when the table is read.
 //!
-//! Most writes go to tables that `apply` rarely reads. With a lazy index, these writes are never sorted or searched.
+//! Most writes go to tables that `apply` rarely reads. With a lazy index, these writes are never
+//! sorted or searched.
 
-use crate::tables::InlineKey;
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
+
+use crate::tables::InlineKey;
 
 /// A key and its new value. A value of `None` deletes the key.
 pub(super) type Write = (Vec<u8>, Option<Vec<u8>>);
 
 #[derive(Default)]
 pub(super) struct Writes {
-    /// The writes, oldest first. If a key is written twice, the older entry is set to `None`. This happens only once the newer write can no
-    /// longer be rolled back.
+    /// The writes, oldest first. If a key is written twice, the older entry is set to `None`. This
+    /// happens only once the newer write can no longer be rolled back.
     log: Vec<Option<Write>>,
     /// Length of `log` at the last [`savepoint`](Self::savepoint).
     kept: usize,
@@ -25,8 +28,9 @@ struct NewestWriteIndex {
     /// Number of writes that the index covers.
     len: usize,
     newest: BTreeMap<InlineKey, usize>,
-    /// Records which writes have replaced an older write to the same key. Each pair holds two positions in `Writes::log`: the newer write,
-    /// then the older write. The pairs are sorted by the newer write.
+    /// Records which writes have replaced an older write to the same key. Each pair holds two
+    /// positions in `Writes::log`: the newer write, then the older write. The pairs are sorted by
+    /// the newer write.
     replacements: Vec<(usize, usize)>,
 }
 
@@ -45,7 +49,8 @@ impl Writes {
         self.log[place].as_ref()
     }
 
-    /// Returns the newest writes of the keys with `from <= key < to`, in order. The range must not be empty.
+    /// Returns the newest writes of the keys with `from <= key < to`, in order. The range must not
+    /// be empty.
     pub(super) fn range(&self, from: &[u8], to: &[u8]) -> Vec<&Write> {
         let index = self.index();
         let places = index.newest.range(InlineKey::new(from)..InlineKey::new(to));
@@ -62,11 +67,11 @@ impl Writes {
         index
     }
 
-    /// Marks all existing writes as final, so that a rollback keeps them. Also frees old writes if the index shows that newer writes have
-    /// replaced them.
+    /// Marks all existing writes as final, so that a rollback keeps them. Also frees old writes if
+    /// the index shows that newer writes have replaced them.
     ///
-    /// At most two versions of a record remain in the log. This is because a record is read before it is rewritten, and each read brings
-    /// the index up to date.
+    /// At most two versions of a record remain in the log. This is because a record is read before
+    /// it is rewritten, and each read brings the index up to date.
     pub(super) fn savepoint(&mut self) {
         self.kept = self.log.len();
         while let Some((_, older)) = self.index.get_mut().replacements.pop() {
@@ -90,7 +95,8 @@ impl Writes {
         }
     }
 
-    /// Returns the writes in order. If a read has already built the lookup index, only the newest write for each key is returned.
+    /// Returns the writes in order. If a read has already built the lookup index, only the newest
+    /// write for each key is returned.
     pub(super) fn finish(mut self) -> impl Iterator<Item = Write> {
         if self.index.get_mut().len > 0 {
             drop(self.index());

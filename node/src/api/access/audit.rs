@@ -1,25 +1,28 @@
 //! Reads the audit log.
 
-use crate::api::CallerApi;
-use crate::api::lists::{check_at_most, page_size, parse_optional_instant};
-use crate::shared::StopOnFault;
-use crate::status::ApiError;
-use crate::{state, status};
+use std::time::Duration;
+
 use sched_core::access::{AuditLine, first_line_since};
 use sched_core::call::Call;
 use sched_core::tables::{AuditLogPart, Table, View, decode_record, keys};
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::access::audit_line_to_wire;
 use sched_proto::v1::{AuditPart, AuditReply, AuditRequest};
-use std::time::Duration;
 use tokio::time::{Instant, sleep};
+
+use crate::api::CallerApi;
+use crate::api::lists::{check_at_most, page_size, parse_optional_instant};
+use crate::shared::StopOnFault;
+use crate::status::ApiError;
+use crate::{state, status};
 
 /// Longest wait for new lines.
 const WAIT_MS_MAX: u32 = 60_000;
 /// How often to check for new lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// An audit line, with the part of the audit log that contains it and its sequence number in that part.
+/// An audit line, with the part of the audit log that contains it and its sequence number in that
+/// part.
 type NumberedLine = (AuditLogPart, u64, AuditLine);
 
 /// Selects the audit lines to read.
@@ -44,7 +47,8 @@ pub(super) async fn read(api: &CallerApi, call: AuditRequest) -> Result<AuditRep
             query.read_lines(&view).or_stop()
         };
         if !lines.is_empty() || Instant::now() >= until {
-            let lines = lines.iter().map(|(log, number, line)| audit_line_to_wire(*log, *number, line));
+            let lines =
+                lines.iter().map(|(log, number, line)| audit_line_to_wire(*log, *number, line));
             return Ok(AuditReply { lines: lines.collect(), next });
         }
         tokio::select! {
@@ -60,7 +64,11 @@ fn parse_query(call: &AuditRequest) -> Result<Query, ApiError> {
         Ok(AuditPart::Cluster) => vec![AuditLogPart::Cluster],
         Ok(AuditPart::Tasks) => vec![AuditLogPart::Tasks],
         Err(_) => {
-            return Err(Rejection::invalid("part", format!("{} is not a part of the audit log", call.part)).into());
+            return Err(Rejection::invalid(
+                "part",
+                format!("{} is not a part of the audit log", call.part),
+            )
+            .into());
         }
     };
     if logs.len() > 1 && call.from > 0 {
@@ -72,7 +80,8 @@ fn parse_query(call: &AuditRequest) -> Result<Query, ApiError> {
 }
 
 impl Query {
-    /// Returns the matching lines, oldest first, and the line number at which the next request should continue.
+    /// Returns the matching lines, oldest first, and the line number at which the next request
+    /// should continue.
     fn read_lines(&self, view: &impl View) -> Result<(Vec<NumberedLine>, u64), StorageFault> {
         let heads = state::read_counters_and_flags(view)?.audit;
         let (mut lines, mut next) = (Vec::new(), 0);
@@ -104,9 +113,10 @@ impl Query {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::command::{Command, CommandWithOrigin};
     use sched_core::tables::MemTables;
+
+    use super::*;
 
     /// A log with one line of each part for each second.
     fn tables() -> MemTables {
@@ -123,7 +133,8 @@ mod tests {
                 generation: None,
             };
             let message = String::new();
-            let switch = if index % 2 == 1 { Command::Shutdown { message } } else { Command::Start };
+            let switch =
+                if index % 2 == 1 { Command::Shutdown { message } } else { Command::Start };
             let now = Timestamp::from_millis(1000 * index as i64);
             let outcomes = tables.apply(index, now, vec![admin(set), admin(switch)]).unwrap();
             assert!(outcomes.iter().all(|outcome| outcome.reply.is_ok()), "{outcomes:?}");
@@ -139,7 +150,8 @@ mod tests {
     #[test]
     fn one_audit_log_is_read_in_pages_without_gaps() {
         let tables = tables();
-        let mut call = AuditRequest { part: AuditPart::Tasks.into(), limit: 2, ..AuditRequest::default() };
+        let mut call =
+            AuditRequest { part: AuditPart::Tasks.into(), limit: 2, ..AuditRequest::default() };
         let (mut lines, mut hash) = (Vec::new(), [0; 32]);
         loop {
             let (page, next) = parse_query(&call).unwrap().read_lines(&tables).unwrap();
@@ -156,7 +168,11 @@ mod tests {
             call.from = next;
         }
         assert_eq!(lines.len(), 5);
-        assert_eq!(hash, state::read_counters_and_flags(&tables).unwrap().audit[AuditLogPart::Tasks as usize].hash);
+        assert_eq!(
+            hash,
+            state::read_counters_and_flags(&tables).unwrap().audit[AuditLogPart::Tasks as usize]
+                .hash
+        );
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The gRPC service for access records: tokens, rules of namespaces, secrets, cluster keys and the audit log. Each call delegates to a
-//! function in a submodule.
+//! The gRPC service for access records: tokens, rules of namespaces, secrets, cluster keys and the
+//! audit log. Each call delegates to a function in a submodule.
 
 mod audit;
 mod namespaces;
@@ -8,15 +8,16 @@ pub(crate) mod secrets;
 mod tokens;
 mod trust;
 
-use super::CallerApi;
-use super::service::{Handlers, RpcFuture, RpcResult, serve};
-use crate::auth::reporter;
-use crate::status::ApiError;
 use sched_core::Rejection;
 use sched_core::access::Principal;
 use sched_proto::v1::access_server::Access;
 use sched_proto::v1::*;
 use tonic::{Request, Response};
+
+use super::CallerApi;
+use super::service::{Handlers, RpcFuture, RpcResult, serve};
+use crate::auth::reporter;
+use crate::status::ApiError;
 
 serve! {
     Access for Handlers {
@@ -48,9 +49,13 @@ serve! {
 }
 
 async fn record_report(api: &CallerApi, call: ReportRequest) -> Result<ReportReply, ApiError> {
-    // Only nodes may call `Report`. Without this check, any user with a token could forge lines of the audit log.
+    // Only nodes may call `Report`. Without this check, any user with a token could forge lines of
+    // the audit log.
     if !matches!(api.caller.principal, Principal::Key { .. }) {
-        return Err(Rejection::Denied { problem: "only nodes report, which have the cluster key".to_owned() }.into());
+        return Err(Rejection::Denied {
+            problem: "only nodes report, which have the cluster key".to_owned(),
+        }
+        .into());
     }
     reporter::record_node_report(api, &call).await?;
     Ok(ReportReply {})

@@ -1,8 +1,5 @@
 //! API calls that set, delete and list the rules of namespaces.
 
-use crate::api::CallerApi;
-use crate::shared::StopOnFault;
-use crate::status::ApiError;
 use sched_core::access::Namespace;
 use sched_core::call::Call;
 use sched_core::command::AccessChange;
@@ -11,7 +8,14 @@ use sched_core::tables::{Key, keys, read_record};
 use sched_proto::convert::access::{namespace_to_wire, rules_from_wire, rules_to_wire};
 use sched_proto::v1;
 
-pub(super) async fn set(api: &CallerApi, mut call: v1::SetNamespaceRequest) -> Result<v1::Namespace, ApiError> {
+use crate::api::CallerApi;
+use crate::shared::StopOnFault;
+use crate::status::ApiError;
+
+pub(super) async fn set(
+    api: &CallerApi,
+    mut call: v1::SetNamespaceRequest,
+) -> Result<v1::Namespace, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let rules = rules_from_wire(call.rules.unwrap_or_default())?;
     let set = AccessChange::SetNamespace {
@@ -39,11 +43,17 @@ pub(super) async fn delete(
     Ok(v1::DeleteNamespaceReply {})
 }
 
-pub(super) async fn list(api: &CallerApi, _: v1::ListNamespacesRequest) -> Result<v1::ListNamespacesReply, ApiError> {
+pub(super) async fn list(
+    api: &CallerApi,
+    _: v1::ListNamespacesRequest,
+) -> Result<v1::ListNamespacesReply, ApiError> {
     let (view, _) = api.read(Call::ListNamespaces).await?;
     let mut namespaces = Vec::new();
-    for (key, namespace) in keys::Namespace::prefix().records::<Namespace>(&view, NAMESPACES_MAX as usize).or_stop() {
-        namespaces.push(namespace_to_wire(keys::Namespace::decode(&key).unwrap_or_default(), &namespace));
+    for (key, namespace) in
+        keys::Namespace::prefix().records::<Namespace>(&view, NAMESPACES_MAX as usize).or_stop()
+    {
+        namespaces
+            .push(namespace_to_wire(keys::Namespace::decode(&key).unwrap_or_default(), &namespace));
     }
     Ok(v1::ListNamespacesReply { namespaces })
 }

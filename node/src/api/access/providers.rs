@@ -1,13 +1,6 @@
-//! Identity providers for sign-on. A client secret is encrypted before it is proposed, and no call returns it.
+//! Identity providers for sign-on. A client secret is encrypted before it is proposed, and no call
+//! returns it.
 
-use super::secrets::seal;
-use super::tokens::propose_new_token;
-use crate::api::{ApiContext, CallerApi};
-use crate::auth::oidc;
-use crate::keys::secrets::SecretId;
-use crate::shared::StopOnFault;
-use crate::status::ApiError;
-use crate::{state, status};
 use prost::Message;
 use sched_core::access::Person;
 use sched_core::call::Call;
@@ -18,16 +11,34 @@ use sched_proto::convert::access::{provider_from_wire, provider_to_wire, secret_
 use sched_proto::convert::from_wire;
 use sched_proto::v1;
 
-/// Maximum encoded size of an identity provider including its rules. The limit keeps access tokens small, because each token stores a copy
-/// of the permissions that the rules grant. Tokens must be small because every API call reads one.
+use super::secrets::seal;
+use super::tokens::propose_new_token;
+use crate::api::{ApiContext, CallerApi};
+use crate::auth::oidc;
+use crate::keys::secrets::SecretId;
+use crate::shared::StopOnFault;
+use crate::status::ApiError;
+use crate::{state, status};
+
+/// Maximum encoded size of an identity provider including its rules. The limit keeps access tokens
+/// small, because each token stores a copy of the permissions that the rules grant. Tokens must be
+/// small because every API call reads one.
 const PROVIDER_BYTES_MAX: usize = 64 * 1024;
 
-pub(super) async fn set(api: &CallerApi, mut call: v1::SetProviderRequest) -> Result<v1::Provider, ApiError> {
-    // Mix the client secret with the cluster key before it goes into the request's hash. That hash is stored, and could otherwise be used
-    // to check guesses of the secret.
+pub(super) async fn set(
+    api: &CallerApi,
+    mut call: v1::SetProviderRequest,
+) -> Result<v1::Provider, ApiError> {
+    // Mix the client secret with the cluster key before it goes into the request's hash. That hash
+    // is stored, and could otherwise be used to check guesses of the secret.
     let secret = std::mem::take(&mut call.client_secret);
     let mut context = api.take_request_key(&mut call)?;
-    let mixed = api.keys.newest_cluster_key().derive_secret_encryption_key(secret.as_bytes(), "", "", context.content);
+    let mixed = api.keys.newest_cluster_key().derive_secret_encryption_key(
+        secret.as_bytes(),
+        "",
+        "",
+        context.content,
+    );
     context.content = hash::stable_hash(&mixed[..]);
     check_size(&call)?;
     validate::validate_text("client_secret", &secret)?;
@@ -36,14 +47,18 @@ pub(super) async fn set(api: &CallerApi, mut call: v1::SetProviderRequest) -> Re
     api.read_barrier().await?;
     if context.reply_for_repeated_request(&api.replica.view(), Call::SetProvider)?.is_none() {
         let old = state::providers(&api.replica.view()).or_stop().remove(&name).unwrap_or_default();
-        // Contact the provider only if the issuer is new, so that rules can be changed while the provider is down.
+        // Contact the provider only if the issuer is new, so that rules can be changed while the
+        // provider is down.
         if old.issuer != provider.issuer {
-            oidc::discover(&provider.issuer).await.map_err(|problem| Rejection::invalid("issuer", problem))?;
+            oidc::discover(&provider.issuer)
+                .await
+                .map_err(|problem| Rejection::invalid("issuer", problem))?;
         }
         provider.generation = call.generation.unwrap_or(old.generation).saturating_add(1);
         let place = SecretId::of_provider(&name, provider.generation);
-        let secret =
-            (!secret.is_empty()).then(|| seal(api, &api.replica.view(), place, secret.as_bytes())).transpose()?;
+        let secret = (!secret.is_empty())
+            .then(|| seal(api, &api.replica.view(), place, secret.as_bytes()))
+            .transpose()?;
         let change = AccessChange::SetProvider { name: name.clone(), provider, secret };
         context.propose(api, change.into()).await?;
     }
@@ -54,7 +69,10 @@ pub(super) async fn set(api: &CallerApi, mut call: v1::SetProviderRequest) -> Re
 fn check_size(call: &impl Message) -> Result<(), Rejection> {
     match call.encoded_len() {
         ..=PROVIDER_BYTES_MAX => Ok(()),
-        bytes => Err(Rejection::invalid("provider", format!("has {bytes} bytes, at most {PROVIDER_BYTES_MAX}"))),
+        bytes => Err(Rejection::invalid(
+            "provider",
+            format!("has {bytes} bytes, at most {PROVIDER_BYTES_MAX}"),
+        )),
     }
 }
 
@@ -68,22 +86,29 @@ pub(super) async fn delete(
     Ok(v1::DeleteProviderReply {})
 }
 
-pub(super) async fn list(api: &CallerApi, _: v1::ListProvidersRequest) -> Result<v1::ListProvidersReply, ApiError> {
+pub(super) async fn list(
+    api: &CallerApi,
+    _: v1::ListProvidersRequest,
+) -> Result<v1::ListProvidersReply, ApiError> {
     api.read(Call::ListProviders).await?;
     Ok(v1::ListProvidersReply { providers: read_all(api) })
 }
 
 fn read_all(api: &ApiContext) -> Vec<v1::Provider> {
     let view = api.replica.view();
-    let shown = state::providers(&view).or_stop().into_iter().map(|(name, provider)| v1::Provider {
-        has_client_secret: state::client_secret(&view, &name).or_stop().is_some(),
-        redirect_url: sched_web::sign_on_url(&api.config.web_url, &api.config.advertise, &name),
-        ..provider_to_wire(name, provider)
-    });
+    let shown =
+        state::providers(&view).or_stop().into_iter().map(|(name, provider)| v1::Provider {
+            has_client_secret: state::client_secret(&view, &name).or_stop().is_some(),
+            redirect_url: sched_web::sign_on_url(&api.config.web_url, &api.config.advertise, &name),
+            ..provider_to_wire(name, provider)
+        });
     shown.collect()
 }
 
-pub(super) async fn sign_on(api: &CallerApi, mut call: v1::SignOnRequest) -> Result<v1::CreateTokenReply, ApiError> {
+pub(super) async fn sign_on(
+    api: &CallerApi,
+    mut call: v1::SignOnRequest,
+) -> Result<v1::CreateTokenReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     check_size(&call)?;
     let change = AccessChange::SignOn {

@@ -1,11 +1,5 @@
 //! Secrets. Their values are encrypted before they are proposed, and no call returns them.
 
-use crate::api::idempotency::RequestContext;
-use crate::api::{ApiContext, CallerApi};
-use crate::keys::secrets::{SecretId, encrypt, key_for_epoch, newest_key};
-use crate::shared::{StopOnFault, offload};
-use crate::status::ApiError;
-use crate::{state, status};
 use bytes::Bytes;
 use sched_core::access::{AllowList, EncryptedValue, Secret};
 use sched_core::call::Call;
@@ -20,6 +14,13 @@ use sched_proto::v1;
 use sched_raft::ProposeError;
 use sched_trust::ClusterKey;
 
+use crate::api::idempotency::RequestContext;
+use crate::api::{ApiContext, CallerApi};
+use crate::keys::secrets::{SecretId, encrypt, key_for_epoch, newest_key};
+use crate::shared::{StopOnFault, offload};
+use crate::status::ApiError;
+use crate::{state, status};
+
 /// Maximum number of tries to set a secret while concurrent changes cause conflicts.
 const TRIES_ON_CONFLICT_MAX: usize = 5;
 /// Bytes that encryption adds to a value.
@@ -29,9 +30,12 @@ pub(in crate::api) fn namespace_or_default(name: String) -> String {
     if name.is_empty() { DEFAULT_NAMESPACE.to_owned() } else { name }
 }
 
-pub(super) async fn set(api: &CallerApi, mut call: v1::SetSecretRequest) -> Result<v1::SetSecretReply, ApiError> {
-    // Remove the secret's value before the request is hashed. The hash is stored, so an attacker could otherwise use it to check guesses of
-    // the value.
+pub(super) async fn set(
+    api: &CallerApi,
+    mut call: v1::SetSecretRequest,
+) -> Result<v1::SetSecretReply, ApiError> {
+    // Remove the secret's value before the request is hashed. The hash is stored, so an attacker
+    // could otherwise use it to check guesses of the value.
     let value = std::mem::take(&mut call.value);
     let context = api.take_request_key(&mut call)?;
     let hosts = explicit_allow_list_from_wire("hosts", call.hosts)?;
@@ -40,10 +44,12 @@ pub(super) async fn set(api: &CallerApi, mut call: v1::SetSecretRequest) -> Resu
     }
     let new = NewSecret { namespace: namespace_or_default(call.namespace), name: call.name, value };
     api.caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
-    // If the call does not specify allowed hosts, the secret keeps its current list. Storing the secret may take several tries. Read the
-    // list again for each try, so that a concurrent change is not lost.
+    // If the call does not specify allowed hosts, the secret keeps its current list. Storing the
+    // secret may take several tries. Read the list again for each try, so that a concurrent change
+    // is not lost.
     let old_hosts = || {
-        let old = read_record(&api.replica.view(), &Key::Secret(&new.namespace, &new.name)).or_stop();
+        let old =
+            read_record(&api.replica.view(), &Key::Secret(&new.namespace, &new.name)).or_stop();
         old.map_or(AllowList::ANY, |old: Secret| old.hosts)
     };
     let change = |version, value| AccessChange::SetSecret {
@@ -57,7 +63,8 @@ pub(super) async fn set(api: &CallerApi, mut call: v1::SetSecretRequest) -> Resu
     Ok(v1::SetSecretReply { version })
 }
 
-/// Encrypts the next version of a secret, and proposes a command that stores it. Returns the new version number.
+/// Encrypts the next version of a secret, and proposes a command that stores it. Returns the new
+/// version number.
 pub(in crate::api) async fn store(
     api: &ApiContext,
     mut context: RequestContext,
@@ -71,8 +78,9 @@ pub(in crate::api) async fn store(
     for _ in 0..TRIES_ON_CONFLICT_MAX {
         let (version, value) = {
             let view = api.replica.view();
-            let stored =
-                read_record(&view, &Key::Secret(namespace, name)).or_stop().map_or(0, |old: Secret| old.version);
+            let stored = read_record(&view, &Key::Secret(namespace, name))
+                .or_stop()
+                .map_or(0, |old: Secret| old.version);
             if context.reply_for_repeated_request(&view, call)?.is_some() {
                 return Ok(stored);
             }
@@ -95,7 +103,8 @@ pub(in crate::api) struct NewSecret {
 }
 
 impl NewSecret {
-    /// Validates the name and the size of the value, so that the proposed command cannot be too large. `apply` does all other checks.
+    /// Validates the name and the size of the value, so that the proposed command cannot be too
+    /// large. `apply` does all other checks.
     fn check(&self) -> Result<(), Rejection> {
         validate::validate_name("name", &self.name)?;
         let (size, most) = (self.value.len(), SECRET_BYTES_MAX - ENCRYPTION_TAG_BYTES);
@@ -105,11 +114,11 @@ impl NewSecret {
         Err(Rejection::invalid("value", format!("has {size} bytes, at most {most}")))
     }
 
-    /// Combines the request's hash with the secret's value. The value is first mixed with the cluster key, so that nobody without the key
-    /// can use the hash to check a guessed value.
+    /// Combines the request's hash with the secret's value. The value is first mixed with the
+    /// cluster key, so that nobody without the key can use the hash to check a guessed value.
     fn content_hash(&self, key: &ClusterKey, request: u64) -> u64 {
-        // Pass version 0, so that the derived key is safe to hash. Real versions of a secret begin at 1, so this key never encrypts a
-        // secret.
+        // Pass version 0, so that the derived key is safe to hash. Real versions of a secret begin
+        // at 1, so this key never encrypts a secret.
         let mixed = key.derive_secret_encryption_key(&self.value, &self.namespace, &self.name, 0);
         hash::stable_hash(&[&request.to_be_bytes()[..], &mixed[..]].concat())
     }
@@ -120,12 +129,18 @@ pub(super) async fn delete(
     mut call: v1::DeleteSecretRequest,
 ) -> Result<v1::DeleteSecretReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
-    let delete = AccessChange::DeleteSecret { namespace: namespace_or_default(call.namespace), name: call.name };
+    let delete = AccessChange::DeleteSecret {
+        namespace: namespace_or_default(call.namespace),
+        name: call.name,
+    };
     context.propose(api, delete.into()).await?;
     Ok(v1::DeleteSecretReply {})
 }
 
-pub(super) async fn list(api: &CallerApi, call: v1::ListSecretsRequest) -> Result<v1::ListSecretsReply, ApiError> {
+pub(super) async fn list(
+    api: &CallerApi,
+    call: v1::ListSecretsRequest,
+) -> Result<v1::ListSecretsReply, ApiError> {
     let (view, access) = api.read(Call::ListSecrets).await?;
     let namespace = Some(call.namespace).filter(|namespace| !namespace.is_empty());
     if let Some(namespace) = &namespace {
@@ -135,14 +150,20 @@ pub(super) async fn list(api: &CallerApi, call: v1::ListSecretsRequest) -> Resul
     let own_keys = api.keys.clone();
     let secrets = offload(move || {
         let mut secrets = Vec::new();
-        state::for_each_secret(&view, keys::Secret::matching(namespace.as_deref()), |key, secret| {
-            let (namespace, name) = keys::Secret::parts(key)?;
-            if sched_core::text::is_valid_name(namespace) && access.can_access_namespace(namespace) {
-                let is_locked = key_for_epoch(&own_keys, &trust, secret.value.epoch).is_none();
-                secrets.push(secret_to_wire(namespace, name, &secret, is_locked));
-            }
-            Ok(())
-        })
+        state::for_each_secret(
+            &view,
+            keys::Secret::matching(namespace.as_deref()),
+            |key, secret| {
+                let (namespace, name) = keys::Secret::parts(key)?;
+                if sched_core::text::is_valid_name(namespace)
+                    && access.can_access_namespace(namespace)
+                {
+                    let is_locked = key_for_epoch(&own_keys, &trust, secret.value.epoch).is_none();
+                    secrets.push(secret_to_wire(namespace, name, &secret, is_locked));
+                }
+                Ok(())
+            },
+        )
         .or_stop();
         secrets
     });
@@ -157,7 +178,8 @@ pub(super) fn seal(
     value: &[u8],
 ) -> Result<EncryptedValue, ApiError> {
     let (epoch, key) = newest_key(&api.keys, &state::read_cluster_key_record(view).or_stop())?;
-    Ok(encrypt((epoch, &key), id, value).ok_or_else(|| status::internal_error("a secret could not be encrypted"))?)
+    Ok(encrypt((epoch, &key), id, value)
+        .ok_or_else(|| status::internal_error("a secret could not be encrypted"))?)
 }
 
 #[cfg(test)]

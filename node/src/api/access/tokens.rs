@@ -1,12 +1,5 @@
 //! Access tokens. The caller generates a token's secret, and sends only the hash of that secret.
 
-use crate::api::idempotency::RequestContext;
-use crate::api::lists::page_size;
-use crate::api::tasks::changes::key_reused_error;
-use crate::api::{ApiContext, CallerApi};
-use crate::shared::StopOnFault;
-use crate::status::ApiError;
-use crate::{state, status};
 use sched_core::Rejection;
 use sched_core::access::{AccessToken, Principal};
 use sched_core::call::Call;
@@ -14,6 +7,14 @@ use sched_core::command::{AccessChange, Reply};
 use sched_core::tables::{Table, View, decode_record, keys};
 use sched_proto::convert::access::{new_token_from_wire, secret_hash_from_wire, token_to_wire};
 use sched_proto::v1;
+
+use crate::api::idempotency::RequestContext;
+use crate::api::lists::page_size;
+use crate::api::tasks::changes::key_reused_error;
+use crate::api::{ApiContext, CallerApi};
+use crate::shared::StopOnFault;
+use crate::status::ApiError;
+use crate::{state, status};
 
 /// Proposes a change and returns the id of the token that it created.
 pub(super) async fn propose_new_token(
@@ -46,17 +47,29 @@ pub(super) async fn revoke(
     Ok(v1::RevokeTokenReply {})
 }
 
-pub(super) async fn login(api: &CallerApi, mut call: v1::LoginRequest) -> Result<v1::LoginReply, ApiError> {
+pub(super) async fn login(
+    api: &CallerApi,
+    mut call: v1::LoginRequest,
+) -> Result<v1::LoginReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let hash = secret_hash_from_wire(&call.secret_sha256)?;
-    let id = propose_new_token(api, &context, AccessChange::Login { hash, lifetime_ms: call.lifetime_ms }).await?;
+    let id = propose_new_token(
+        api,
+        &context,
+        AccessChange::Login { hash, lifetime_ms: call.lifetime_ms },
+    )
+    .await?;
     let token = state::access_token(&api.replica.view(), id).or_stop();
     let token = token.ok_or_else(|| status::not_found(format!("token {id}")))?;
     Ok(v1::LoginReply { token: Some(token_to_wire(id, &token)) })
 }
 
-/// Revokes the caller's own token. Fails if the caller authenticated with the cluster key, because such a caller has no token to revoke.
-pub(super) async fn logout(api: &CallerApi, mut call: v1::LogoutRequest) -> Result<v1::LogoutReply, ApiError> {
+/// Revokes the caller's own token. Fails if the caller authenticated with the cluster key, because
+/// such a caller has no token to revoke.
+pub(super) async fn logout(
+    api: &CallerApi,
+    mut call: v1::LogoutRequest,
+) -> Result<v1::LogoutReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let Principal::Token(id) = api.caller.principal else {
         return Ok(Err(Rejection::wrong_state(
@@ -69,7 +82,10 @@ pub(super) async fn logout(api: &CallerApi, mut call: v1::LogoutRequest) -> Resu
     Ok(v1::LogoutReply {})
 }
 
-pub(super) async fn list(api: &CallerApi, call: v1::ListTokensRequest) -> Result<v1::ListTokensReply, ApiError> {
+pub(super) async fn list(
+    api: &CallerApi,
+    call: v1::ListTokensRequest,
+) -> Result<v1::ListTokensReply, ApiError> {
     let limit = page_size(call.limit)?;
     let (view, _) = api.read(Call::ListTokens).await?;
     let (from, to) = keys::AccessToken::starting_at(call.after.saturating_add(1));

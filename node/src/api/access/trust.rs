@@ -2,23 +2,23 @@
 //!
 //! A rotation has these steps, and a repeated call continues where the previous call stopped:
 //!
-//! 1. The leader makes and stores a new key, then records its fingerprint. From now on it is the newest key.
-//! 2. The other members see the record, get the key from the leader over connections that their own keys protect, and report that they have
-//!    stored it.
+//! 1. The leader makes and stores a new key, then records its fingerprint. From now on it is the
+//!    newest key.
+//! 2. The other members see the record, get the key from the leader over connections that their own
+//!    keys protect, and report that they have stored it.
 //! 3. The leader encrypts all secrets again.
 //!
-//! Normally the old key signs the new key, so the fingerprints that clients know stay valid. With the option `now`, the new key is not
-//! signed, and the older keys are invalidated after the steps above. The invalidation waits until a majority has stored the new key.
-//! Otherwise, losing the leader could lose the only copy of that key.
+//! Normally the old key signs the new key, so the fingerprints that clients know stay valid. With
+//! the option `now`, the new key is not signed, and the older keys are invalidated after the steps
+//! above. The invalidation waits until a majority has stored the new key. Otherwise, losing the
+//! leader could lose the only copy of that key.
 //!
-//! With `revoke_tokens`, the rotation's first command revokes tokens, so that no token can be used to fetch the new key. Its last command
-//! revokes tokens again, because anyone who has the old key could have created new tokens during the rotation.
+//! With `revoke_tokens`, the rotation's first command revokes tokens, so that no token can be used
+//! to fetch the new key. Its last command revokes tokens again, because anyone who has the old key
+//! could have created new tokens during the rotation.
 
-use crate::api::{ApiContext, CallerApi};
-use crate::leader::reencrypt_secrets;
-use crate::shared::{StopOnFault, offload};
-use crate::status::ApiError;
-use crate::{state, status};
+use std::time::Duration;
+
 use sched_core::access::ClusterKeyRecord;
 use sched_core::call::Call;
 use sched_core::command::{AccessChange, Command};
@@ -27,16 +27,25 @@ use sched_core::tables::{View, keys};
 use sched_core::{NodeId, Rejection, StorageFault};
 use sched_proto::v1::{ClusterKeyInfo, GetTrustRequest, RotateKeyRequest, TrustReply};
 use sched_trust::{ClusterKey, Fingerprint};
-use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tower::BoxError;
 
-/// How long a call waits for a majority to store the new key. After this timeout the call fails, and the client retries it.
+use crate::api::{ApiContext, CallerApi};
+use crate::leader::reencrypt_secrets;
+use crate::shared::{StopOnFault, offload};
+use crate::status::ApiError;
+use crate::{state, status};
+
+/// How long a call waits for a majority to store the new key. After this timeout the call fails,
+/// and the client retries it.
 const KEY_REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to check which members have stored the new key.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) async fn get_key_status(api: &CallerApi, _: GetTrustRequest) -> Result<TrustReply, ApiError> {
+pub(super) async fn get_key_status(
+    api: &CallerApi,
+    _: GetTrustRequest,
+) -> Result<TrustReply, ApiError> {
     api.read(Call::GetTrust).await?;
     current_trust_reply(api).await
 }
@@ -67,16 +76,28 @@ fn build_trust_reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply,
     })
 }
 
-pub(super) async fn rotate_cluster_key(api: &CallerApi, mut call: RotateKeyRequest) -> Result<TrustReply, ApiError> {
+pub(super) async fn rotate_cluster_key(
+    api: &CallerApi,
+    mut call: RotateKeyRequest,
+) -> Result<TrustReply, ApiError> {
     let mut context = api.take_request_key(&mut call)?;
     let add_key = |Fingerprint(fingerprint), alone| {
-        Command::from(AccessChange::AddKey { fingerprint, alone, revoke_tokens: call.revoke_tokens })
+        Command::from(AccessChange::AddKey {
+            fingerprint,
+            alone,
+            revoke_tokens: call.revoke_tokens,
+        })
     };
     if context.reply_for_repeated_request(&api.replica.view(), Call::RotateKey)?.is_none() {
         let fingerprint = match unrecorded_key_fingerprint(api) {
-            // `now` must not reuse a key that an older key has signed. The leader records that key within seconds, then a retry succeeds.
+            // `now` must not reuse a key that an older key has signed. The leader records that key
+            // within seconds, then a retry succeeds.
             Some(_) if call.now && api.keys.newest_cluster_key().has_issuer() => {
-                return Err(status::overloaded("an earlier key rotation is not recorded yet", 1000).into());
+                return Err(status::overloaded(
+                    "an earlier key rotation is not recorded yet",
+                    1000,
+                )
+                .into());
             }
             Some(fingerprint) => fingerprint,
             None => create_cluster_key(api, call.now).await?,
@@ -90,12 +111,14 @@ pub(super) async fn rotate_cluster_key(api: &CallerApi, mut call: RotateKeyReque
         context.key = None;
         context.propose(api, add_key(api.keys.fingerprint(), true)).await?;
         tracing::warn!(by = api.caller.access.name, "the older cluster keys were invalidated");
-        // The caller's next connection trusts only the new key, so present it before the reply. The caller needs the new fingerprint even
-        // if that fails. `maintain_keys` then logs the error and tries again.
+        // The caller's next connection trusts only the new key, so present it before the reply. The
+        // caller needs the new fingerprint even if that fails. `maintain_keys` then logs the error
+        // and tries again.
         let (keys, valid) = (api.keys.clone(), api.key_record());
         let _ = offload(move || keys.sync_with_valid_keys_record(&valid)).await;
     }
-    // Do not authorize again: the caller's key may have just become invalid, and the caller still needs the new fingerprint.
+    // Do not authorize again: the caller's key may have just become invalid, and the caller still
+    // needs the new fingerprint.
     let mut reply = current_trust_reply(api).await?;
     if call.now {
         reply.valid_tokens = state::describe_valid_tokens(&api.replica.view()).or_stop();
@@ -103,7 +126,8 @@ pub(super) async fn rotate_cluster_key(api: &CallerApi, mut call: RotateKeyReque
     Ok(reply)
 }
 
-/// Returns the fingerprint of a new key that the leader has stored locally, but has not yet recorded in the replicated state.
+/// Returns the fingerprint of a new key that the leader has stored locally, but has not yet
+/// recorded in the replicated state.
 fn unrecorded_key_fingerprint(api: &ApiContext) -> Option<Fingerprint> {
     let trust = api.key_record();
     let own = api.keys.fingerprint();
@@ -111,7 +135,8 @@ fn unrecorded_key_fingerprint(api: &ApiContext) -> Option<Fingerprint> {
     (is_new && !trust.keys.is_empty()).then_some(own)
 }
 
-/// Generates and stores a new cluster key, and returns its fingerprint. The old key signs the new key, unless `alone` is true.
+/// Generates and stores a new cluster key, and returns its fingerprint. The old key signs the new
+/// key, unless `alone` is true.
 async fn create_cluster_key(api: &ApiContext, alone: bool) -> Result<Fingerprint, ApiError> {
     let trust = api.key_record();
     let keys = api.keys.clone();
@@ -134,12 +159,21 @@ async fn create_cluster_key(api: &ApiContext, alone: bool) -> Result<Fingerprint
     })?)
 }
 
-/// Checks that a cluster key can be added. Normally the leader must hold the newest existing key. `is_safe` says whether a majority of
-/// nodes has stored that key. If not, the key may be lost for good, so the leader is not required to hold it.
-fn check_can_add_key(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool, alone: bool) -> Result<(), Rejection> {
+/// Checks that a cluster key can be added. Normally the leader must hold the newest existing key.
+/// `is_safe` says whether a majority of nodes has stored that key. If not, the key may be lost for
+/// good, so the leader is not required to hold it.
+fn check_can_add_key(
+    trust: &ClusterKeyRecord,
+    own: Fingerprint,
+    is_safe: bool,
+    alone: bool,
+) -> Result<(), Rejection> {
     let newest = trust.keys.get(&trust.epoch());
     if newest != Some(&own.0) && (is_safe || newest.is_none()) {
-        return Err(Rejection::overloaded("the leader does not have the newest cluster key yet", 1000));
+        return Err(Rejection::overloaded(
+            "the leader does not have the newest cluster key yet",
+            1000,
+        ));
     }
     // The last place is kept for `--now`, which adds its key before it invalidates the others.
     if trust.keys.len() + usize::from(!alone) >= CLUSTER_KEYS_MAX {
@@ -170,7 +204,8 @@ async fn wait_for_majority_to_store_key(api: &ApiContext) -> Result<(), ApiError
         }
         if Instant::now() >= until {
             let text = format!(
-                "{stored} of {members} members have stored the new cluster key; the older ones stay valid until a majority has it"
+                "{stored} of {members} members have stored the new cluster key; the older ones \
+                 stay valid until a majority has it"
             );
             return Err(status::overloaded(&text, 1000).into());
         }
@@ -180,9 +215,10 @@ async fn wait_for_majority_to_store_key(api: &ApiContext) -> Result<(), ApiError
 
 #[cfg(test)]
 mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
     use super::*;
     use crate::testing::tables_with_secrets;
-    use std::collections::{BTreeMap, BTreeSet};
 
     #[test]
     fn trust_reply_lists_members_and_secrets_pending_rotation() {
@@ -208,16 +244,28 @@ mod tests {
 
     #[test]
     fn only_the_owner_of_the_newest_key_can_add_another() {
-        let mut trust =
-            ClusterKeyRecord { keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]), ..ClusterKeyRecord::default() };
+        let mut trust = ClusterKeyRecord {
+            keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]),
+            ..ClusterKeyRecord::default()
+        };
         assert_eq!(check_can_add_key(&trust, Fingerprint([1; 16]), true, false), Ok(()));
         assert!(check_can_add_key(&trust, Fingerprint([0; 16]), true, false).is_err());
-        assert_eq!(check_can_add_key(&trust, Fingerprint([0; 16]), false, false), Ok(()), "the newest is lost");
-        assert!(check_can_add_key(&ClusterKeyRecord::default(), Fingerprint([0; 16]), false, false).is_err());
+        assert_eq!(
+            check_can_add_key(&trust, Fingerprint([0; 16]), false, false),
+            Ok(()),
+            "the newest is lost"
+        );
+        assert!(
+            check_can_add_key(&ClusterKeyRecord::default(), Fingerprint([0; 16]), false, false)
+                .is_err()
+        );
         trust.keys = (0..CLUSTER_KEYS_MAX as u32).map(|epoch| (epoch, [epoch as u8; 16])).collect();
         let newest = Fingerprint([CLUSTER_KEYS_MAX as u8 - 1; 16]);
         assert!(
-            check_can_add_key(&trust, newest, true, false).unwrap_err().to_string().contains("which is the maximum")
+            check_can_add_key(&trust, newest, true, false)
+                .unwrap_err()
+                .to_string()
+                .contains("which is the maximum")
         );
     }
 }

@@ -1,10 +1,5 @@
 //! API calls for notification channels. No call ever returns a channel's address.
 
-use crate::api::access::secrets::{self, NewSecret};
-use crate::api::{ApiContext, CallerApi};
-use crate::leader::alerts::notify::{Endpoint, check_relay, prepare_resolving, send_test};
-use crate::shared::StopOnFault;
-use crate::status::{self, ApiError};
 use sched_core::Rejection;
 use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format, require_name};
 use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
@@ -15,15 +10,30 @@ use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::tables::View;
 use sched_proto::v1;
 
-pub(crate) async fn set(api: &CallerApi, mut call: v1::SetChannelRequest) -> Result<v1::Channel, ApiError> {
-    // Remove the URL before the request is hashed. The hash is stored, and anyone who reads it could use it to check guesses of the URL.
+use crate::api::access::secrets::{self, NewSecret};
+use crate::api::{ApiContext, CallerApi};
+use crate::leader::alerts::notify::{Endpoint, check_relay, prepare_resolving, send_test};
+use crate::shared::StopOnFault;
+use crate::status::{self, ApiError};
+
+pub(crate) async fn set(
+    api: &CallerApi,
+    mut call: v1::SetChannelRequest,
+) -> Result<v1::Channel, ApiError> {
+    // Remove the URL before the request is hashed. The hash is stored, and anyone who reads it
+    // could use it to check guesses of the URL.
     let address = std::mem::take(&mut call.address);
     let context = api.take_request_key(&mut call)?;
     api.caller.access.check_call(Call::SetChannel, None)?;
     let format = (!call.format.is_empty()).then(|| call.format.parse()).transpose();
     let format = format.map_err(|problem: String| Rejection::invalid("format", problem))?;
-    let endpoint = check_endpoint(api, &address, format).map_err(|problem| Rejection::invalid("address", problem))?;
-    let new = NewSecret { namespace: ADDRESS_NAMESPACE.to_owned(), name: call.name, value: address.into() };
+    let endpoint = check_endpoint(api, &address, format)
+        .map_err(|problem| Rejection::invalid("address", problem))?;
+    let new = NewSecret {
+        namespace: ADDRESS_NAMESPACE.to_owned(),
+        name: call.name,
+        value: address.into(),
+    };
     let change = |version, address| AccessChange::SetChannel {
         name: new.name.clone(),
         format: endpoint.format,
@@ -37,7 +47,11 @@ pub(crate) async fn set(api: &CallerApi, mut call: v1::SetChannelRequest) -> Res
 }
 
 /// Validates a channel's address as far as possible without sending a message to it.
-fn check_endpoint(api: &ApiContext, address: &str, format: Option<Format>) -> Result<Endpoint, String> {
+fn check_endpoint(
+    api: &ApiContext,
+    address: &str,
+    format: Option<Format>,
+) -> Result<Endpoint, String> {
     let endpoint = Endpoint::parse(address, format)?;
     if endpoint.format == Format::Mail {
         check_relay(&api.mail_options())?;
@@ -51,8 +65,12 @@ pub(crate) async fn delete(
 ) -> Result<v1::DeleteChannelReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     require_name(&call.name)?;
-    let resolving =
-        api.caller.access.check_call(Call::DeleteChannel, None).ok().and_then(|()| prepare_resolving(api, &call.name));
+    let resolving = api
+        .caller
+        .access
+        .check_call(Call::DeleteChannel, None)
+        .ok()
+        .and_then(|()| prepare_resolving(api, &call.name));
     context.propose(api, AccessChange::DeleteChannel { name: call.name }.into()).await?;
     if let Some(resolving) = resolving {
         tokio::spawn(resolving);
@@ -60,27 +78,41 @@ pub(crate) async fn delete(
     Ok(v1::DeleteChannelReply {})
 }
 
-pub(crate) async fn test(api: &CallerApi, call: v1::TestChannelRequest) -> Result<v1::TestChannelReply, ApiError> {
+pub(crate) async fn test(
+    api: &CallerApi,
+    call: v1::TestChannelRequest,
+) -> Result<v1::TestChannelReply, ApiError> {
     api.read_barrier().await?;
     let access = api.caller.authorize(&api.replica.view(), Call::TestChannel)?;
     let channel = find(&api.replica.view(), &call.name)?;
     let answer = send_test(api, &channel, &access.name).await;
-    Ok(v1::TestChannelReply { accepted: answer.is_ok(), answer: answer.unwrap_or_else(|refusal| refusal.to_string()) })
+    Ok(v1::TestChannelReply {
+        accepted: answer.is_ok(),
+        answer: answer.unwrap_or_else(|refusal| refusal.to_string()),
+    })
 }
 
-pub(crate) async fn list(api: &CallerApi, _: v1::ListChannelsRequest) -> Result<v1::ListChannelsReply, ApiError> {
+pub(crate) async fn list(
+    api: &CallerApi,
+    _: v1::ListChannelsRequest,
+) -> Result<v1::ListChannelsReply, ApiError> {
     let (view, _) = api.read(Call::ListChannels).await?;
     let channels = Channel::read_all(&view).or_stop().into_iter();
-    Ok(v1::ListChannelsReply { channels: channels.map(|channel| to_wire(&view, channel)).collect() })
+    Ok(v1::ListChannelsReply {
+        channels: channels.map(|channel| to_wire(&view, channel)).collect(),
+    })
 }
 
 fn find(view: &impl View, name: &str) -> Result<Channel, ApiError> {
     require_name(name)?;
-    Ok(Channel::read(view, name).or_stop().ok_or_else(|| status::not_found(format!("channel {name:?}")))?)
+    Ok(Channel::read(view, name)
+        .or_stop()
+        .ok_or_else(|| status::not_found(format!("channel {name:?}")))?)
 }
 
 fn to_wire(view: &impl View, channel: Channel) -> v1::Channel {
-    let problem = Problem::read(view, &ProblemId::new(ProblemKind::Undelivered, "", &channel.name)).or_stop();
+    let problem =
+        Problem::read(view, &ProblemId::new(ProblemKind::Undelivered, "", &channel.name)).or_stop();
     v1::Channel {
         is_default: Config::read(view).or_stop().default_channels().contains(&channel.name),
         problem: problem.map(|problem| problem.report.message()).unwrap_or_default(),

@@ -1,15 +1,8 @@
-//! Checks the cluster for problems and says how to fix them. It combines the findings of [`crate::health`] with table scans that are too
-//! expensive to run regularly.
+//! Checks the cluster for problems and says how to fix them. It combines the findings of
+//! [`crate::health`] with table scans that are too expensive to run regularly.
 
-use super::members::wait_for_member_contact;
-use super::overview::{forwarded_request, remote_leader_client};
-use super::problems;
-use crate::api::{ApiContext, CallerApi};
-use crate::health::{self, Snapshot};
-use crate::leader::cluster::{clocks, health_snapshot};
-use crate::shared::{StopOnFault, offload};
-use crate::state::{self, END_KEY};
-use crate::status;
+use std::time::Duration;
+
 use sched_core::access::Access;
 use sched_core::alerts::problem::ProblemKind;
 use sched_core::calendar::{CALENDAR_END_WARNING_MS, Calendar};
@@ -21,32 +14,52 @@ use sched_core::task::NextRun;
 use sched_core::{StorageFault, Timestamp};
 use sched_proto::metadata::is_forwarded;
 use sched_proto::v1::{CheckReply, CheckRequest, Finding, Severity};
-use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
 
-/// Timeout for a check that is forwarded to the leader. It is long because the leader has to scan its tables.
+use super::members::wait_for_member_contact;
+use super::overview::{forwarded_request, remote_leader_client};
+use super::problems;
+use crate::api::{ApiContext, CallerApi};
+use crate::health::{self, Snapshot};
+use crate::leader::cluster::{clocks, health_snapshot};
+use crate::shared::{StopOnFault, offload};
+use crate::state::{self, END_KEY};
+use crate::status;
+
+/// Timeout for a check that is forwarded to the leader. It is long because the leader has to scan
+/// its tables.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum number of records that a check reads. Reading more would use too much of the leader's processor and memory.
+/// Maximum number of records that a check reads. Reading more would use too much of the leader's
+/// processor and memory.
 const CHECKED_RECORDS_MAX: u64 = 200_000;
 /// Maximum number of records read by a quick check, which the dashboard repeats after each change.
 const QUICK_CHECK_RECORDS_MAX: u64 = 4_000;
-/// Maximum number of similar findings to list for an area, such as `runs`. Further findings are only counted.
+/// Maximum number of similar findings to list for an area, such as `runs`. Further findings are
+/// only counted.
 const FINDINGS_PER_AREA_MAX: usize = 20;
 const DAY_MS: i64 = 86_400_000;
 
 /// Free space below which a warning is given.
 const DISK_WARNING_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 
-pub(crate) async fn check_cluster(api: &CallerApi, call: CheckRequest) -> Result<CheckReply, Status> {
+pub(crate) async fn check_cluster(
+    api: &CallerApi,
+    call: CheckRequest,
+) -> Result<CheckReply, Status> {
     let mut findings = Findings::default();
     if let Some(mut leader) = remote_leader_client(api) {
         let request = forwarded_request(api, call);
         if let Ok(Ok(reply)) = timeout(LEADER_TIMEOUT, leader.check(request)).await {
             let reply = reply.into_inner();
-            // Add the findings about this node's own health, because the leader's reply may lack some of them.
+            // Add the findings about this node's own health, because the leader's reply may lack
+            // some of them.
             let own = health::examine_member(&health_snapshot::this_node(api));
-            findings.0.extend(own.iter().map(health::Finding::for_check).filter(|own| !reply.findings.contains(own)));
+            findings.0.extend(
+                own.iter()
+                    .map(health::Finding::for_check)
+                    .filter(|own| !reply.findings.contains(own)),
+            );
             findings.0.extend(reply.findings);
             check_disk(api, &mut findings);
             return Ok(CheckReply { findings: findings.worst_first(), ..reply });
@@ -63,9 +76,17 @@ pub(crate) async fn check_cluster(api: &CallerApi, call: CheckRequest) -> Result
     let sees_all = access.rights.namespaces.is_any();
     let meta = state::read_counters_and_flags(&view).or_stop();
     report_problems(api, &snapshot, &access, &mut findings);
-    let counts =
-        format!("{} tasks, {} runs, {} operations in the spool, ", meta.tasks, count_runs(&meta), meta.spool_len());
-    let summary = format!("{}{} nodes", if sees_all { counts.as_str() } else { "" }, api.replica.members().len());
+    let counts = format!(
+        "{} tasks, {} runs, {} operations in the spool, ",
+        meta.tasks,
+        count_runs(&meta),
+        meta.spool_len()
+    );
+    let summary = format!(
+        "{}{} nodes",
+        if sees_all { counts.as_str() } else { "" },
+        api.replica.members().len()
+    );
     offload(move || {
         if sees_all {
             check_runs(&meta, &mut findings);
@@ -74,8 +95,10 @@ pub(crate) async fn check_cluster(api: &CallerApi, call: CheckRequest) -> Result
             check_schedule_searches(&view, &access, &meta, &mut findings).or_stop();
         }
         check_calendars(&view, &access, snapshot.now, &mut findings).or_stop();
-        // Check the invariants only if the caller may see all namespaces, because the invariants cover the whole state.
-        let complete = !call.quick && (!sees_all || check_invariants(&view, &meta, &mut findings).or_stop());
+        // Check the invariants only if the caller may see all namespaces, because the invariants
+        // cover the whole state.
+        let complete =
+            !call.quick && (!sees_all || check_invariants(&view, &meta, &mut findings).or_stop());
         CheckReply { findings: findings.worst_first(), summary, complete }
     })
     .await
@@ -90,12 +113,23 @@ struct Findings(Vec<Finding>);
 
 impl Findings {
     fn add(&mut self, severity: Severity, area: &str, text: String, advice: &str) {
-        self.0.push(Finding { severity: severity.into(), area: area.into(), text, advice: advice.into() });
+        self.0.push(Finding {
+            severity: severity.into(),
+            area: area.into(),
+            text,
+            advice: advice.into(),
+        });
     }
 
-    /// Adds a finding for each of the first `FINDINGS_PER_AREA_MAX` texts. If there are more texts, one extra finding says how many were
-    /// left out.
-    fn add_first(&mut self, severity: Severity, area: &str, texts: impl IntoIterator<Item = String>, advice: &str) {
+    /// Adds a finding for each of the first `FINDINGS_PER_AREA_MAX` texts. If there are more texts,
+    /// one extra finding says how many were left out.
+    fn add_first(
+        &mut self,
+        severity: Severity,
+        area: &str,
+        texts: impl IntoIterator<Item = String>,
+        advice: &str,
+    ) {
         let mut texts = texts.into_iter();
         for text in texts.by_ref().take(FINDINGS_PER_AREA_MAX) {
             self.add(severity, area, text, advice);
@@ -120,16 +154,24 @@ async fn take_full_snapshot(api: &ApiContext) -> Snapshot {
     let is_overdue = health_snapshot::is_overdue(api).await;
     let mut snapshot = health_snapshot::take(api, api.leadership.term().as_deref());
     for health in &mut snapshot.members {
-        health.clock_ahead_ms = skews.iter().find(|skew| skew.node == health.member.node.0).map(|skew| skew.ahead_ms);
+        health.clock_ahead_ms =
+            skews.iter().find(|skew| skew.node == health.member.node.0).map(|skew| skew.ahead_ms);
     }
     Snapshot { quorum_error, is_overdue, ..snapshot }
 }
 
-/// Adds the cluster's health findings and its open problems to `findings`. Problems of tasks are reported as warnings rather than errors,
-/// because they are no reason to stop a cluster upgrade.
-fn report_problems(api: &ApiContext, snapshot: &Snapshot, access: &Access, findings: &mut Findings) {
+/// Adds the cluster's health findings and its open problems to `findings`. Problems of tasks are
+/// reported as warnings rather than errors, because they are no reason to stop a cluster upgrade.
+fn report_problems(
+    api: &ApiContext,
+    snapshot: &Snapshot,
+    access: &Access,
+    findings: &mut Findings,
+) {
     let faults = health::examine(snapshot);
-    findings.0.extend(faults.iter().filter(|fault| fault.is_visible_to(access)).map(health::Finding::for_check));
+    findings.0.extend(
+        faults.iter().filter(|fault| fault.is_visible_to(access)).map(health::Finding::for_check),
+    );
     let (open, omitted) = problems::read_visible(&api.replica.view(), access).or_stop();
     for problem in open.iter().filter(|problem| !problems::is_superseded(api, problem, &faults)) {
         let severity = match problem.id.kind {
@@ -137,14 +179,25 @@ fn report_problems(api: &ApiContext, snapshot: &Snapshot, access: &Access, findi
             _ if problem.id.namespace.is_empty() => Severity::Error,
             _ => Severity::Warning,
         };
-        findings.add(severity, problem.id.kind.as_str(), problem.report.sentence(), &problem.report.advice());
+        findings.add(
+            severity,
+            problem.id.kind.as_str(),
+            problem.report.sentence(),
+            &problem.report.advice(),
+        );
     }
     if omitted > 0 {
-        findings.add(Severity::Warning, "problems", format!("{omitted} more problems are open"), "");
+        findings.add(
+            Severity::Warning,
+            "problems",
+            format!("{omitted} more problems are open"),
+            "",
+        );
     }
 }
 
-/// Warns if this node's disk is running out of space or inodes. The warning includes the exact numbers, which only this node knows.
+/// Warns if this node's disk is running out of space or inodes. The warning includes the exact
+/// numbers, which only this node knows.
 fn check_disk(api: &ApiContext, findings: &mut Findings) {
     let folder = &api.config.data_dir;
     let path = folder.display();
@@ -152,38 +205,55 @@ fn check_disk(api: &ApiContext, findings: &mut Findings) {
         Ok(stat) => {
             let free = stat.f_bavail.saturating_mul(stat.f_frsize);
             let (text, advice) = (
-                format!("{path}: {} MiB free, the reserve is {} MiB", free >> 20, api.disk.reserve_bytes() >> 20),
-                "free disk space: a full disk stops the node, and new work is rejected unless a majority of the voters has its reserve",
+                format!(
+                    "{path}: {} MiB free, the reserve is {} MiB",
+                    free >> 20,
+                    api.disk.reserve_bytes() >> 20
+                ),
+                "free disk space: a full disk stops the node, and new work is rejected unless a \
+                 majority of the voters has its reserve",
             );
             if free < DISK_WARNING_BYTES.max(api.disk.reserve_bytes()) {
                 findings.add(Severity::Warning, "disk", text, advice);
             }
             if stat.f_files > 0 && stat.f_favail < 1000 {
-                findings.add(Severity::Warning, "disk", format!("{path}: {} inodes free", stat.f_favail), advice);
+                findings.add(
+                    Severity::Warning,
+                    "disk",
+                    format!("{path}: {} inodes free", stat.f_favail),
+                    advice,
+                );
             }
         }
-        Err(e) => {
-            findings.add(Severity::Warning, "disk", format!("{path}: free space unknown: {e}"), "check the data folder")
-        }
+        Err(e) => findings.add(
+            Severity::Warning,
+            "disk",
+            format!("{path}: free space unknown: {e}"),
+            "check the data folder",
+        ),
     }
 }
 
-/// Reports lost runs and stale reports. Runs that wait or take too long are among the open problems.
+/// Reports lost runs and stale reports. Runs that wait or take too long are among the open
+/// problems.
 fn check_runs(meta: &SchedulerMetadata, findings: &mut Findings) {
     if meta.lost > 0 {
-        let text = format!("{} runs are LOST: their workers disappeared after the start", meta.lost);
-        let advice =
-            "find out the outcome of each (`schedcli runs --state lost`), then record it with `schedcli resolve`";
+        let text =
+            format!("{} runs are LOST: their workers disappeared after the start", meta.lost);
+        let advice = "find out the outcome of each (`schedcli runs --state lost`), then record \
+                      it with `schedcli resolve`";
         findings.add(Severity::Warning, "runs", text, advice);
     }
     if meta.stale_reports > 0 {
         let text = format!("{} reports in total had a stale token", meta.stale_reports);
-        let advice = "these attempts may have overlapped with others; see stale_reports of the runs";
+        let advice =
+            "these attempts may have overlapped with others; see stale_reports of the runs";
         findings.add(Severity::Note, "runs", text, advice);
     }
 }
 
-/// Reports tasks for which the scheduler gave up searching for the next run time. These tasks do not run until a later search succeeds.
+/// Reports tasks for which the scheduler gave up searching for the next run time. These tasks do
+/// not run until a later search succeeds.
 fn check_schedule_searches(
     view: &impl View,
     access: &Access,
@@ -191,8 +261,8 @@ fn check_schedule_searches(
     findings: &mut Findings,
 ) -> Result<(), StorageFault> {
     if meta.waiting > CHECKED_RECORDS_MAX {
-        // Skip this check, because there are too many records. No finding is added here, since `check_invariants` reports that the limit
-        // was exceeded.
+        // Skip this check, because there are too many records. No finding is added here, since
+        // `check_invariants` reports that the limit was exceeded.
         return Ok(());
     }
     let mut given_up = Vec::new();
@@ -200,12 +270,14 @@ fn check_schedule_searches(
         let Some((_, WaitingEntry::Task(id))) = decode_waiting_queue_key(&key) else {
             continue;
         };
-        let status = state::read_task_status(view, id)?.filter(|status| access.can_access_namespace(&status.namespace));
+        let status = state::read_task_status(view, id)?
+            .filter(|status| access.can_access_namespace(&status.namespace));
         let Some(NextRun::GaveUp { retry_at, .. }) = status.map(|status| status.next) else {
             continue;
         };
         given_up.push(format!(
-            "the search for the next run time of task {id} reached its limit; it will be repeated at {retry_at}"
+            "the search for the next run time of task {id} reached its limit; it will be \
+             repeated at {retry_at}"
         ));
     }
     let advice = "the task does not run until then; give it a simpler schedule";
@@ -213,8 +285,8 @@ fn check_schedule_searches(
     Ok(())
 }
 
-/// Reports calendars that are in use and have no future closed days, or will soon have none. The usual cause is that nobody has added the
-/// next year yet.
+/// Reports calendars that are in use and have no future closed days, or will soon have none. The
+/// usual cause is that nobody has added the next year yet.
 fn check_calendars(
     view: &impl View,
     access: &Access,
@@ -223,11 +295,14 @@ fn check_calendars(
 ) -> Result<(), StorageFault> {
     let (mut from, to) = keys::CalendarUse::all();
     while let Some((key, _)) = view.scan(Table::Calendars, &from, &to, 1)?.pop() {
-        // Skip ahead to the next calendar, because one task per calendar is enough to show that it is in use.
+        // Skip ahead to the next calendar, because one task per calendar is enough to show that it
+        // is in use.
         let (namespace, name, _) = keys::CalendarUse::parts(&key)?;
         (_, from) = keys::CalendarUse::with(namespace).with(name).all();
         let calendar: Option<Calendar> = read_record(view, &Key::Calendar(namespace, name))?;
-        let Some(spec) = calendar.map(|calendar| calendar.spec).filter(|_| access.can_access_namespace(namespace))
+        let Some(spec) = calendar
+            .map(|calendar| calendar.spec)
+            .filter(|_| access.can_access_namespace(namespace))
         else {
             continue;
         };
@@ -238,15 +313,21 @@ fn check_calendars(
             continue;
         };
         let advice = if spec.source.is_some() {
-            "its source has no later ones: add them there; without them, tasks run on days that should be closed"
+            "its source has no later ones: add them there; without them, tasks run on days that \
+             should be closed"
         } else {
-            "add future days with `schedcli calendar`; without them, tasks run on days that should be closed"
+            "add future days with `schedcli calendar`; without them, tasks run on days that \
+             should be closed"
         };
         if end < now {
-            let text = format!("calendar {name:?} in namespace {namespace:?} has had no closed days since {end}");
+            let text = format!(
+                "calendar {name:?} in namespace {namespace:?} has had no closed days since {end}"
+            );
             findings.add(Severity::Error, "calendars", text, advice);
         } else if end.millis_since(now) < CALENDAR_END_WARNING_MS {
-            let text = format!("calendar {name:?} in namespace {namespace:?} has no closed days after {end}");
+            let text = format!(
+                "calendar {name:?} in namespace {namespace:?} has no closed days after {end}"
+            );
             findings.add(Severity::Warning, "calendars", text, advice);
         }
     }
@@ -254,32 +335,46 @@ fn check_calendars(
 }
 
 /// Checks the invariants of the state. Returns false if there are too many records to check.
-fn check_invariants(view: &impl View, meta: &SchedulerMetadata, findings: &mut Findings) -> Result<bool, StorageFault> {
+fn check_invariants(
+    view: &impl View,
+    meta: &SchedulerMetadata,
+    findings: &mut Findings,
+) -> Result<bool, StorageFault> {
     if meta.tasks + count_runs(meta) > CHECKED_RECORDS_MAX {
-        let text = format!("the invariants were not checked: more than {CHECKED_RECORDS_MAX} records");
+        let text =
+            format!("the invariants were not checked: more than {CHECKED_RECORDS_MAX} records");
         let advice = "stop a follower and run `schednode check` on its data folder";
         findings.add(Severity::Note, "invariant", text, advice);
         return Ok(false);
     }
     let broken = sched_core::check::check(view)?;
-    findings.add_first(Severity::Error, "invariant", broken, "this is a bug: keep the data folder and report it");
+    findings.add_first(
+        Severity::Error,
+        "invariant",
+        broken,
+        "this is a bug: keep the data folder and report it",
+    );
     Ok(true)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::testing::{TestState, submit_command};
     use sched_core::access::Principal;
     use sched_core::schedule::Schedule;
     use sched_core::task::{EncodedAction, TaskSpec};
+
+    use super::*;
+    use crate::testing::{TestState, submit_command};
 
     #[test]
     fn abandoned_next_run_search_is_reported_as_an_error() {
         let mut cluster = TestState::default();
         let every = Schedule::Every { every_ms: 1000, anchor: Timestamp::EPOCH };
         let spec = TaskSpec::new(every, EncodedAction::default());
-        let gave_up = NextRun::GaveUp { retry_at: Timestamp::from_millis(3_600_000), searched_until: Timestamp::EPOCH };
+        let gave_up = NextRun::GaveUp {
+            retry_at: Timestamp::from_millis(3_600_000),
+            searched_until: Timestamp::EPOCH,
+        };
         for first in [NextRun::At(Timestamp::from_millis(1000)), gave_up, NextRun::Never] {
             cluster.apply(0, submit_command(spec.clone(), Default::default(), first));
         }
@@ -293,6 +388,9 @@ mod tests {
             panic!("{:?}", findings.0);
         };
         assert_eq!(finding.severity(), Severity::Error);
-        assert!(finding.text.contains("task 2 ") && finding.text.contains("01:00:00"), "{finding:?}");
+        assert!(
+            finding.text.contains("task 2 ") && finding.text.contains("01:00:00"),
+            "{finding:?}"
+        );
     }
 }

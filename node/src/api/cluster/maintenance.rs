@@ -1,13 +1,5 @@
 //! The gRPC service for backups and upgrades.
 
-use super::overview::forwarded_request;
-use crate::api::CallerApi;
-use crate::api::service::{Handlers, RpcFuture, RpcResult, serve};
-use crate::auth::end_stream_on_revocation;
-use crate::backup::{self, ChunkStream};
-use crate::leader::cluster::upgrade::highest_common_feature_level;
-use crate::status;
-use crate::status::ApiError;
 use futures::StreamExt;
 use sched_core::Rejection;
 use sched_core::call::Call;
@@ -18,6 +10,15 @@ use sched_proto::v1::maintenance_server::Maintenance;
 use sched_proto::v1::{BackupRequest, UpgradeReply, UpgradeRequest};
 use sched_raft::ProposeError;
 use tonic::{Request, Response};
+
+use super::overview::forwarded_request;
+use crate::api::CallerApi;
+use crate::api::service::{Handlers, RpcFuture, RpcResult, serve};
+use crate::auth::end_stream_on_revocation;
+use crate::backup::{self, ChunkStream};
+use crate::leader::cluster::upgrade::highest_common_feature_level;
+use crate::status;
+use crate::status::ApiError;
 
 serve! {
     Maintenance for Handlers {
@@ -38,22 +39,28 @@ serve! {
         let chunks = backup::open_backup_stream(&api.shared, caller.clone(), call, is_forwarded(&api.headers)).await?;
         let chunks = end_stream_on_revocation(api.shared.clone(), caller.principal, Call::Backup, chunks);
         Ok(Response::new(Box::pin(chunks.map(move |chunk| {
-            // Move both permits into the closure, so that they are held until the last chunk is sent.
+            // Move both permits into the closure, so that they are held until the last chunk is
+            // sent.
             let _ = (&permit, &only);
             chunk
         }))))
     }
 }
 
-/// Raises the cluster's feature level to the highest level that all members support. Does nothing if the cluster is already at that level.
-async fn raise_feature_level(api: &CallerApi, mut call: UpgradeRequest) -> Result<UpgradeReply, ApiError> {
+/// Raises the cluster's feature level to the highest level that all members support. Does nothing
+/// if the cluster is already at that level.
+async fn raise_feature_level(
+    api: &CallerApi,
+    mut call: UpgradeRequest,
+) -> Result<UpgradeReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let Some(term) = api.leadership.term() else {
         return Err(ProposeError::NotLeader { leader: None }.into());
     };
     let current = api.metadata().level;
     let already = UpgradeReply { level: current, raised: false };
-    // Do not check the other members, because the cluster is already at the highest level that this node supports.
+    // Do not check the other members, because the cluster is already at the highest level that this
+    // node supports.
     if current >= SUPPORTED_FEATURE_LEVEL_MAX {
         return Ok(already);
     }

@@ -1,24 +1,27 @@
-//! Membership changes by operators: promote, demote, remove, replace, and transfer of leadership. Changes that would leave the cluster
-//! without a quorum are rejected.
+//! Membership changes by operators: promote, demote, remove, replace, and transfer of leadership.
+//! Changes that would leave the cluster without a quorum are rejected.
 
-use crate::api::{ApiContext, CallerApi};
-use crate::status;
-use crate::status::ApiError;
-use crate::voters::{HAND_OVER_TIMEOUT, check_can_vote, check_quorum};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use sched_core::call::Call;
 use sched_core::{NodeId, Rejection};
 use sched_proto::v1::change_members_request::Change;
 use sched_proto::v1::{ChangeMembersRequest, HandOver, ReplaceMember};
 use sched_raft::Member;
-use std::collections::BTreeSet;
-use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a new leader may need to hear from every running member. It is twice the longest election timeout, and shorter than the time
-/// that clients wait for a reply.
+use crate::api::{ApiContext, CallerApi};
+use crate::status;
+use crate::status::ApiError;
+use crate::voters::{HAND_OVER_TIMEOUT, check_can_vote, check_quorum};
+
+/// How long a new leader may need to hear from every running member. It is twice the longest
+/// election timeout, and shorter than the time that clients wait for a reply.
 const MEMBER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a change waits for a silent member that it needs, before it is refused. A busy machine
-/// can keep a healthy member from replying for seconds. Shorter than the default deadline of a call.
+/// can keep a healthy member from replying for seconds. Shorter than the default deadline of a
+/// call.
 const SILENT_MEMBER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often to check whether members have replied.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -37,13 +40,19 @@ struct MembershipPlan {
 /// Applies one membership change.
 ///
 /// # Errors
-/// Fails if the change is invalid or would leave the cluster without a quorum. Also fails if this node is no longer the leader. In that
-/// case the client repeats the call at the new leader.
-pub(super) async fn change_membership(api: &CallerApi, call: ChangeMembersRequest) -> Result<(), ApiError> {
+/// Fails if the change is invalid or would leave the cluster without a quorum. Also fails if this
+/// node is no longer the leader. In that case the client repeats the call at the new leader.
+pub(super) async fn change_membership(
+    api: &CallerApi,
+    call: ChangeMembersRequest,
+) -> Result<(), ApiError> {
     // Authorize here: a membership change is not a command, so `apply` never checks it.
     api.caller.authorize(&api.replica.view(), Call::ChangeMembers)?;
     let change = call.change.ok_or_else(|| {
-        status::invalid_field("change", "none; expected promote, demote, remove, replace or hand_over")
+        status::invalid_field(
+            "change",
+            "none; expected promote, demote, remove, replace or hand_over",
+        )
     })?;
     let replica = &api.replica;
     wait_for_member_contact(api).await;
@@ -55,8 +64,9 @@ pub(super) async fn change_membership(api: &CallerApi, call: ChangeMembersReques
         return Err(status::not_leader(leader.as_deref()).into());
     }
 
-    // Skip the role check during joint consensus. In that phase, a replacement is half done, and both the old and the new node are voters.
-    // A repeated call must still be able to complete the replacement.
+    // Skip the role check during joint consensus. In that phase, a replacement is half done, and
+    // both the old and the new node are voters. A repeated call must still be able to complete the
+    // replacement.
     if let Change::Replace(nodes) = change
         && !replica.is_joint_consensus()
     {
@@ -69,15 +79,17 @@ pub(super) async fn change_membership(api: &CallerApi, call: ChangeMembersReques
         if matches!(change, Change::HandOver(_)) {
             return Ok(());
         }
-        // Redirect the client, so that it repeats the call at the new leader, which carries out the remaining steps.
+        // Redirect the client, so that it repeats the call at the new leader, which carries out the
+        // remaining steps.
         let leader = api.remote_leader_address();
         return Err(status::not_leader(leader.as_deref()).into());
     }
     if let Some(voters) = steps.voters {
         let voters = voters.into_iter().collect();
         if matches!(change, Change::Replace(_)) {
-            // Add the new voter and remove the old node in a single change. With two separate steps, the call could be interrupted halfway.
-            // A retry would then be rejected, because it would look as if the operator had mixed up the old and the new node.
+            // Add the new voter and remove the old node in a single change. With two separate
+            // steps, the call could be interrupted halfway. A retry would then be rejected, because
+            // it would look as if the operator had mixed up the old and the new node.
             return Ok(replica.replace_voters(voters).await?);
         }
         replica.change_voters(voters).await?;
@@ -88,20 +100,28 @@ pub(super) async fn change_membership(api: &CallerApi, call: ChangeMembersReques
     Ok(())
 }
 
-/// If this node was just elected leader, waits briefly until it has heard from all members. Before that, it does not know which members are
-/// reachable or how far their logs lag behind.
+/// If this node was just elected leader, waits briefly until it has heard from all members. Before
+/// that, it does not know which members are reachable or how far their logs lag behind.
 pub(crate) async fn wait_for_member_contact(api: &ApiContext) {
     let (until, this) = (Instant::now() + MEMBER_CONTACT_TIMEOUT, api.replica.node());
-    let is_silent =
-        |member: &Member| member.reachable != Some(true) || (member.lag_entries.is_none() && member.node != this);
-    while is_new_leader(api) && Instant::now() < until && api.replica.members().iter().any(is_silent) {
+    let is_silent = |member: &Member| {
+        member.reachable != Some(true) || (member.lag_entries.is_none() && member.node != this)
+    };
+    while is_new_leader(api)
+        && Instant::now() < until
+        && api.replica.members().iter().any(is_silent)
+    {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the leader's view of the members as soon as no silent member stands in the way of
 /// `change`, or after [`SILENT_MEMBER_TIMEOUT`].
-async fn wait_for_needed_members(read_members: impl Fn() -> Vec<Member>, this: NodeId, change: Change) -> Vec<Member> {
+async fn wait_for_needed_members(
+    read_members: impl Fn() -> Vec<Member>,
+    this: NodeId,
+    change: Change,
+) -> Vec<Member> {
     let deadline = Instant::now() + SILENT_MEMBER_TIMEOUT;
     loop {
         let members = read_members();
@@ -119,17 +139,24 @@ fn needs_silent_member(members: &[Member], this: NodeId, change: Change) -> bool
     plan_change(members, this, change).is_err() && plan_change(&all_reachable, this, change).is_ok()
 }
 
-/// Whether this node became leader so recently that it may not have heard from all running members yet.
+/// Whether this node became leader so recently that it may not have heard from all running members
+/// yet.
 fn is_new_leader(api: &ApiContext) -> bool {
     match api.leadership.term() {
         Some(term) => term.began.elapsed() < MEMBER_CONTACT_TIMEOUT,
-        // This node is not running the leader's duties. If Raft nevertheless names this node as leader, the node was only just elected.
+        // This node is not running the leader's duties. If Raft nevertheless names this node as
+        // leader, the node was only just elected.
         None => api.role().leader.is_some_and(|leader| leader.node == api.replica.node()),
     }
 }
 
-/// Plans the steps of a membership change. `this` is the leader's id, and `members` is the leader's view of the cluster.
-fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<MembershipPlan, Rejection> {
+/// Plans the steps of a membership change. `this` is the leader's id, and `members` is the leader's
+/// view of the cluster.
+fn plan_change(
+    members: &[Member],
+    this: NodeId,
+    change: Change,
+) -> Result<MembershipPlan, Rejection> {
     let voters: BTreeSet<NodeId> = members.iter().filter(|m| m.voter).map(|m| m.node).collect();
     let mut after = voters.clone();
     let mut leaves = None;
@@ -154,20 +181,24 @@ fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<Membe
         Change::Replace(ReplaceMember { old, new }) => {
             check_can_vote(find_member(members, new)?)?;
             after.insert(NodeId(new));
-            // It is not an error if the old node is already gone. In that case, this call is a retry of an earlier call whose reply was
-            // lost.
+            // It is not an error if the old node is already gone. In that case, this call is a
+            // retry of an earlier call whose reply was lost.
             if find_member(members, old).is_ok() {
                 after.remove(&NodeId(old));
                 leaves = Some(NodeId(old));
             }
         }
-        // Require the id of the current leader. Without it, a repeated call would transfer the leadership a second time.
+        // Require the id of the current leader. Without it, a repeated call would transfer the
+        // leadership a second time.
         Change::HandOver(HandOver { from: 0 }) => {
             let problem = "is missing; expected the number of the node that leads now";
             return Err(Rejection::invalid("from", problem));
         }
         Change::HandOver(HandOver { from }) => {
-            return Ok(MembershipPlan { hand_over: NodeId(from) == this, ..MembershipPlan::default() });
+            return Ok(MembershipPlan {
+                hand_over: NodeId(from) == this,
+                ..MembershipPlan::default()
+            });
         }
     }
     check_quorum(members, this, &after)?;
@@ -179,25 +210,33 @@ fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<Membe
     })
 }
 
-/// Checks that `old` is a voter and `new` is a learner. Without this check, an operator who swapped the two arguments would remove the
-/// healthy node permanently.
-fn check_roles(members: &[Member], ReplaceMember { old, new }: ReplaceMember) -> Result<(), Rejection> {
+/// Checks that `old` is a voter and `new` is a learner. Without this check, an operator who swapped
+/// the two arguments would remove the healthy node permanently.
+fn check_roles(
+    members: &[Member],
+    ReplaceMember { old, new }: ReplaceMember,
+) -> Result<(), Rejection> {
     let new = find_member(members, new)?;
     let old = match find_member(members, old) {
         Ok(old) if old.node != new.node => old,
         Err(unknown) if !new.voter => return Err(unknown),
-        // Two cases remain. If the old node is gone and the new node is a voter, this call repeats a completed replacement. If both ids are
-        // equal, `plan_change` rejects the call later.
+        // Two cases remain. If the old node is gone and the new node is a voter, this call repeats
+        // a completed replacement. If both ids are equal, `plan_change` rejects the call later.
         _ => return Ok(()),
     };
     let (leaves, votes) = (&old.name, &new.name);
     let problem = match (old.voter, new.voter) {
         (true, false) => return Ok(()),
         (false, true) => format!(
-            "{votes} votes and {leaves} does not; name the node that leaves first: `schedcli cluster replace {votes} {leaves}`"
+            "{votes} votes and {leaves} does not; name the node that leaves first: `schedcli \
+             cluster replace {votes} {leaves}`"
         ),
-        (true, true) => format!("{votes} votes already; for one voter less, use `schedcli cluster remove {leaves}`"),
-        (false, false) => format!("{leaves} has no vote to pass on; use `schedcli cluster remove` or `promote`"),
+        (true, true) => format!(
+            "{votes} votes already; for one voter less, use `schedcli cluster remove {leaves}`"
+        ),
+        (false, false) => {
+            format!("{leaves} has no vote to pass on; use `schedcli cluster remove` or `promote`")
+        }
     };
     Err(Rejection::invalid("change", problem))
 }
@@ -258,7 +297,11 @@ mod tests {
             (Change::HandOver(HandOver { from: 2 }), None, None, false),
         ];
         for (change, voters, leaves, hand_over) in table {
-            let expected = MembershipPlan { voters: voters.clone(), leaves: leaves.map(NodeId), hand_over: *hand_over };
+            let expected = MembershipPlan {
+                voters: voters.clone(),
+                leaves: leaves.map(NodeId),
+                hand_over: *hand_over,
+            };
             assert_eq!(plan_change(&members(), NodeId(1), *change), Ok(expected), "{change:?}");
         }
     }
@@ -268,7 +311,8 @@ mod tests {
         let soon = Duration::from_secs(2);
         let never = Duration::MAX;
 
-        // The change, how long node 3 is silent, how long the call waits, and whether it is accepted.
+        // The change, how long node 3 is silent, how long the call waits, and whether it is
+        // accepted.
         for (change, silence, wait, is_accepted) in [
             (Change::Remove(1), soon, soon, true),
             (Change::Demote(2), soon, soon, true),

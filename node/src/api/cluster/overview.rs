@@ -1,6 +1,27 @@
-//! Reports the status of the cluster and its nodes. The call is forwarded to the leader. If the leader does not reply, this node replies
-//! from its own state. The reply says whether a quorum confirmed the status. A forwarded call carries the caller's token, so the leader
-//! decides what the caller may see.
+//! Reports the status of the cluster and its nodes. The call is forwarded to the leader. If the
+//! leader does not reply, this node replies from its own state. The reply says whether a quorum
+//! confirmed the status. A forwarded call carries the caller's token, so the leader decides what
+//! the caller may see.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sched_core::access::Access;
+use sched_core::call::Call;
+use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
+use sched_core::tables::{self, View};
+use sched_core::workers::session::serves_users;
+use sched_proto::metadata::{
+    CLIENT_ADDRESS_KEY, FORWARDED_FOR, UNCONFIRMED_READ, is_forwarded, set_forwarded_for,
+};
+use sched_proto::v1::scheduler_client::SchedulerClient;
+use sched_proto::v1::{
+    ChangeMembersRequest, ComparePoint, LatenessBucket, Node, NodeRole, NodesReply, NodesRequest,
+    ReplicaState, SchedulerState, StatusReply, StatusRequest,
+};
+use sched_raft::Role;
+use tokio::time::timeout;
+use tonic::{Request, Status};
 
 use super::members::{change_membership, wait_for_member_contact};
 use super::problems;
@@ -11,30 +32,16 @@ use crate::shared::StopOnFault;
 use crate::shared::connection_pool::Channel;
 use crate::state;
 use crate::status::ApiError;
-use sched_core::access::Access;
-use sched_core::call::Call;
-use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
-use sched_core::tables::{self, View};
-use sched_core::workers::session::serves_users;
-use sched_proto::metadata::{CLIENT_ADDRESS_KEY, FORWARDED_FOR, UNCONFIRMED_READ, is_forwarded, set_forwarded_for};
-use sched_proto::v1::scheduler_client::SchedulerClient;
-use sched_proto::v1::{
-    ChangeMembersRequest, ComparePoint, LatenessBucket, Node, NodeRole, NodesReply, NodesRequest, ReplicaState,
-    SchedulerState, StatusReply, StatusRequest,
-};
-use sched_raft::Role;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::timeout;
-use tonic::{Request, Status};
 
-/// The gRPC metadata keys that carry the caller's token and address. They are copied into forwarded calls.
+/// The gRPC metadata keys that carry the caller's token and address. They are copied into forwarded
+/// calls.
 const CALLER_METADATA_KEYS: [&str; 2] = ["authorization", CLIENT_ADDRESS_KEY];
-/// How long to wait for the leader's reply, or for a quorum to confirm a read. The wait is short, so that this node still has time to reply
-/// from its own state if the wait fails.
+/// How long to wait for the leader's reply, or for a quorum to confirm a read. The wait is short,
+/// so that this node still has time to reply from its own state if the wait fails.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Returns a client for the leader. Returns `None` if no other node is known to be the leader, or if this call was already forwarded.
+/// Returns a client for the leader. Returns `None` if no other node is known to be the leader, or
+/// if this call was already forwarded.
 pub(crate) fn remote_leader_client(api: &CallerApi) -> Option<SchedulerClient<Channel>> {
     if is_forwarded(&api.headers) {
         return None;
@@ -43,8 +50,8 @@ pub(crate) fn remote_leader_client(api: &CallerApi) -> Option<SchedulerClient<Ch
     Some(SchedulerClient::new(api.channels.get(&leader)?))
 }
 
-/// Builds a request to forward to another node. It copies the caller's token and address from the incoming call, and marks the
-/// request as forwarded.
+/// Builds a request to forward to another node. It copies the caller's token and address from the
+/// incoming call, and marks the request as forwarded.
 pub(crate) fn forwarded_request<T>(api: &CallerApi, message: T) -> Request<T> {
     let mut request = Request::new(message);
     for name in CALLER_METADATA_KEYS {
@@ -61,7 +68,8 @@ pub(crate) async fn status(api: &CallerApi, _: StatusRequest) -> Result<StatusRe
     read_status(api, true).await
 }
 
-/// Returns the leader's status, or else this node's own. This node collects its problems, which takes long, only if `with_problems` is set.
+/// Returns the leader's status, or else this node's own. This node collects its problems, which
+/// takes long, only if `with_problems` is set.
 async fn read_status(api: &CallerApi, with_problems: bool) -> Result<StatusReply, Status> {
     let (mut is_for_client, mut confirmed) = (true, false);
     if !api.headers.contains_key(UNCONFIRMED_READ) {
@@ -71,10 +79,11 @@ async fn read_status(api: &CallerApi, with_problems: bool) -> Result<StatusReply
                 return Ok(add_local_node_data(api, reply.into_inner()));
             }
         }
-        // If another node forwarded the call to this follower, skip the quorum check, because the forwarding node wants this follower's own
-        // view.
+        // If another node forwarded the call to this follower, skip the quorum check, because the
+        // forwarding node wants this follower's own view.
         is_for_client = !is_forwarded(&api.headers) || api.is_leading();
-        confirmed = is_for_client && matches!(timeout(ANSWER_TIMEOUT, api.replica.read_barrier()).await, Ok(Ok(())));
+        confirmed = is_for_client
+            && matches!(timeout(ANSWER_TIMEOUT, api.replica.read_barrier()).await, Ok(Ok(())));
         wait_for_member_contact(api).await;
     }
     let view = api.replica.view();
@@ -99,10 +108,13 @@ fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply 
         node.zone_data = api.zones.version().to_string();
     }
     let own = health::examine_member(&health_snapshot::this_node(api));
-    // If no quorum confirmed the reply, make sure that the reply lists the missing quorum as a problem. This is needed because a node that
-    // has just lost leadership sends an unconfirmed reply without listing any problem.
-    let quorum =
-        health::examine_quorum(&Snapshot { quorum_error: problems::quorum_error(&reply), ..Snapshot::default() });
+    // If no quorum confirmed the reply, make sure that the reply lists the missing quorum as a
+    // problem. This is needed because a node that has just lost leadership sends an unconfirmed
+    // reply without listing any problem.
+    let quorum = health::examine_quorum(&Snapshot {
+        quorum_error: problems::quorum_error(&reply),
+        ..Snapshot::default()
+    });
     for problem in own.iter().chain(&quorum).filter_map(Finding::for_status) {
         if reply.problems.iter().all(|known| known.id != problem.id) {
             reply.problems.insert(0, problem);
@@ -111,20 +123,29 @@ fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply 
     reply
 }
 
-fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: bool) -> StatusReply {
+fn local_status(
+    api: &ApiContext,
+    view: &impl View,
+    access: &Access,
+    confirmed: bool,
+) -> StatusReply {
     let role = api.role();
     let meta = state::read_counters_and_flags(view).or_stop();
     // The leader asks each node for its status all the time, so this must not read all sessions.
     let only_makes_backups = |member: &sched_raft::Member| {
-        let id = tables::read_record(view, &tables::Key::Worker(&format!("{}.node", member.name))).or_stop();
-        id.and_then(|id| state::session(view, id).or_stop()).is_some_and(|session| !serves_users(&session.queues))
+        let id = tables::read_record(view, &tables::Key::Worker(&format!("{}.node", member.name)))
+            .or_stop();
+        id.and_then(|id| state::session(view, id).or_stop())
+            .is_some_and(|session| !serves_users(&session.queues))
     };
     let hidden = api.replica.members().into_iter().filter(only_makes_backups).count() as u64;
-    let state = if meta.shutdown.is_some() { SchedulerState::Shutdown } else { SchedulerState::Running };
+    let state =
+        if meta.shutdown.is_some() { SchedulerState::Shutdown } else { SchedulerState::Running };
     let term = api.leadership.term();
     let members = health_snapshot::members(api, term.as_deref());
     let points = meta.compare.iter().filter(|point| point.index > 0);
-    let compare = points.map(|point| ComparePoint { log_index: point.index, hash: point.hash }).collect();
+    let compare =
+        points.map(|point| ComparePoint { log_index: point.index, hash: point.hash }).collect();
     let reply = StatusReply {
         state: state.into(),
         shutdown_message: meta.shutdown.clone().unwrap_or_default(),
@@ -142,7 +163,11 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
         refuses_work: term.as_ref().is_some_and(|term| term.refuses_work()),
         clocks_apart: term.as_ref().is_some_and(|term| term.has_clock_skew()),
         state_unix_ms: meta.now.as_millis(),
-        replica: Some(ReplicaState { level: meta.level, supported_level: SUPPORTED_FEATURE_LEVEL_MAX, compare }),
+        replica: Some(ReplicaState {
+            level: meta.level,
+            supported_level: SUPPORTED_FEATURE_LEVEL_MAX,
+            compare,
+        }),
         counts_hidden: !access.rights.namespaces.is_any(),
         ..StatusReply::default()
     };
@@ -181,10 +206,14 @@ pub(crate) async fn list_nodes(api: &CallerApi, _: NodesRequest) -> Result<Nodes
 }
 
 /// Handles `ChangeMembers`.
-pub(crate) async fn change_and_list(api: &CallerApi, call: ChangeMembersRequest) -> Result<NodesReply, ApiError> {
+pub(crate) async fn change_and_list(
+    api: &CallerApi,
+    call: ChangeMembersRequest,
+) -> Result<NodesReply, ApiError> {
     change_membership(api, call).await?;
-    // Remove the forwarding marker, so that `list_nodes` can ask the leader even if this call was already forwarded once. The leader has
-    // the best information about the nodes, and after the membership change another node may be the leader.
+    // Remove the forwarding marker, so that `list_nodes` can ask the leader even if this call was
+    // already forwarded once. The leader has the best information about the nodes, and after the
+    // membership change another node may be the leader.
     let mut api = api.clone();
     Arc::make_mut(&mut api.headers).remove(FORWARDED_FOR);
     Ok(list_nodes(&api, NodesRequest {}).await?)

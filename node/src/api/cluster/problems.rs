@@ -1,14 +1,11 @@
 //! The list of problems that `status`, `check` and the dashboard show.
 //!
-//! The list combines the stored [open problems](sched_core::alerts::problem) with the current health [findings](crate::health). The stored
-//! problems alone are not enough, because a finding is stored as an alarm only after a delay, and only if there is a quorum.
+//! The list combines the stored [open problems](sched_core::alerts::problem) with the current
+//! health [findings](crate::health). The stored problems alone are not enough, because a finding is
+//! stored as an alarm only after a delay, and only if there is a quorum.
 
-use crate::api::access::secrets::namespace_or_default;
-use crate::api::{ApiContext, CallerApi};
-use crate::health::{self, Finding};
-use crate::leader::cluster::health_snapshot;
-use crate::state;
-use crate::status::ApiError;
+use std::cmp::Reverse;
+
 use sched_core::access::Access;
 use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::alerts::report::Incident;
@@ -21,16 +18,26 @@ use sched_core::text::truncate_for_message;
 use sched_core::{Rejection, StorageFault};
 use sched_proto::convert::to_wire;
 use sched_proto::v1::{self, StatusReply};
-use std::cmp::Reverse;
+
+use crate::api::access::secrets::namespace_or_default;
+use crate::api::{ApiContext, CallerApi};
+use crate::health::{self, Finding};
+use crate::leader::cluster::health_snapshot;
+use crate::state;
+use crate::status::ApiError;
 
 /// Maximum number of listed problems of each kind.
 const LISTED_PER_KIND_MAX: usize = 100;
-/// Maximum number of problems to scan per kind and namespace. The table is not ordered by time, so the list has the newest
-/// of the scanned problems.
+/// Maximum number of problems to scan per kind and namespace. The table is not ordered by time, so
+/// the list has the newest of the scanned problems.
 const SCANNED_PER_KIND_MAX: usize = 1000;
 
-/// Returns the open problems that the caller may see, and the number of problems that were omitted because of `LISTED_PER_KIND_MAX`.
-pub(crate) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Problem>, u64), StorageFault> {
+/// Returns the open problems that the caller may see, and the number of problems that were omitted
+/// because of `LISTED_PER_KIND_MAX`.
+pub(crate) fn read_visible(
+    view: &impl View,
+    access: &Access,
+) -> Result<(Vec<Problem>, u64), StorageFault> {
     let counts = state::read_counters_and_flags(view)?.problems;
     let reached = access.rights.all_namespaces();
     let namespaces: Vec<Option<&str>> = match reached.names() {
@@ -41,15 +48,18 @@ pub(crate) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Pro
     for (kind, count) in ProblemKind::ALL.into_iter().zip(counts).filter(|(_, count)| *count > 0) {
         let mut found = Vec::new();
         for namespace in &namespaces {
-            for mut problem in
-                Problem::scan(view, keys::Problem::with(kind as u8).matching(*namespace), SCANNED_PER_KIND_MAX)?
-            {
-                // The report is that of the newest failure. Calls may have been retried or dismissed since.
+            for mut problem in Problem::scan(
+                view,
+                keys::Problem::with(kind as u8).matching(*namespace),
+                SCANNED_PER_KIND_MAX,
+            )? {
+                // The report is that of the newest failure. Calls may have been retried or
+                // dismissed since.
                 if let (Some(task), Incident::CallsFailed { cause, count, .. }) =
                     (problem.report.task, &mut problem.report.incident)
                 {
-                    *count =
-                        read_record(view, &Key::FailureCause(task, *cause))?.map_or(0, |now: FailureCause| now.count);
+                    *count = read_record(view, &Key::FailureCause(task, *cause))?
+                        .map_or(0, |now: FailureCause| now.count);
                 }
                 let is_visible = match problem.report.task {
                     Some(task) => access.can_access_task(view, &problem.id.namespace, task)?,
@@ -66,11 +76,13 @@ pub(crate) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Pro
     Ok((listed, omitted))
 }
 
-/// Whether to hide a stored cluster alarm because the current health findings replace it. The leader detects every fault itself, so it
-/// always hides such alarms. Any other node detects fewer faults, so it hides an alarm only if its own findings include the same fault.
+/// Whether to hide a stored cluster alarm because the current health findings replace it. The
+/// leader detects every fault itself, so it always hides such alarms. Any other node detects fewer
+/// faults, so it hides an alarm only if its own findings include the same fault.
 pub(crate) fn is_superseded(api: &ApiContext, problem: &Problem, findings: &[Finding]) -> bool {
     problem.id.kind == ProblemKind::Cluster
-        && (api.leadership.term().is_some() || findings.iter().any(|finding| finding.id() == problem.id))
+        && (api.leadership.term().is_some()
+            || findings.iter().any(|finding| finding.id() == problem.id))
 }
 
 /// Returns the error text for a missing quorum, or `None` if a quorum confirmed the status.
@@ -92,8 +104,11 @@ pub(crate) fn add_to_status(
     status.problems_omitted = omitted;
     for finding in findings.iter().filter(|finding| finding.is_visible_to(access)) {
         let id = finding.id();
-        let since_unix_ms = problems.iter().find(|alarm| alarm.id == id).map(|alarm| alarm.since.as_millis());
-        status.problems.extend(finding.for_status().map(|problem| v1::Problem { since_unix_ms, ..problem }));
+        let since_unix_ms =
+            problems.iter().find(|alarm| alarm.id == id).map(|alarm| alarm.since.as_millis());
+        status
+            .problems
+            .extend(finding.for_status().map(|problem| v1::Problem { since_unix_ms, ..problem }));
     }
     for Problem { id, report, since, .. } in
         problems.into_iter().filter(|problem| !is_superseded(api, problem, &findings))
@@ -114,9 +129,14 @@ pub(crate) fn add_to_status(
             output: report.last_lines(),
             since_unix_ms: Some(since.as_millis()),
             task: report.task.map(|task| task.0),
-            can_retry: cause.is_none() && run.as_ref().is_some_and(|run| run.state == RunState::Failed),
+            can_retry: cause.is_none()
+                && run.as_ref().is_some_and(|run| run.state == RunState::Failed),
             cause,
-            step: if let Incident::Asks { step, .. } = &report.incident { Some(step.clone()) } else { None },
+            step: if let Incident::Asks { step, .. } = &report.incident {
+                Some(step.clone())
+            } else {
+                None
+            },
             run: run.map(|run| to_wire::run_id(run.id)),
             first_missed_unix_ms: report.backfill_range().map(|(first, _)| first.as_millis()),
             last_missed_unix_ms: report.backfill_range().map(|(_, last)| last.as_millis()),

@@ -1,10 +1,7 @@
 //! The list of workers, from the tables and the leader's session registry.
 
-use crate::api::lists::{Page, bad_cursor, page_size};
-use crate::api::{ApiContext, CallerApi};
-use crate::leader::workers::registry::SessionContact;
-use crate::shared::StopOnFault;
-use crate::state;
+use std::collections::{BTreeMap, BTreeSet};
+
 use sched_core::call::Call;
 use sched_core::ids::SessionId;
 use sched_core::run::queue::NODE_QUEUE;
@@ -12,11 +9,16 @@ use sched_core::workers::fleet::absent_workers;
 use sched_core::workers::session::{ANY_QUEUE, Session};
 use sched_proto::limits::CURSOR_BYTES_MAX;
 use sched_proto::v1::{Drain, Worker, WorkerFault, WorkerState, WorkersReply, WorkersRequest};
-use std::collections::{BTreeMap, BTreeSet};
 use tonic::Status;
 
-/// Lists the workers that serve any of the caller's namespaces, sorted by name. A cluster has few enough workers to sort them on every
-/// call. The reply is still paged.
+use crate::api::lists::{Page, bad_cursor, page_size};
+use crate::api::{ApiContext, CallerApi};
+use crate::leader::workers::registry::SessionContact;
+use crate::shared::StopOnFault;
+use crate::state;
+
+/// Lists the workers that serve any of the caller's namespaces, sorted by name. A cluster has few
+/// enough workers to sort them on every call. The reply is still paged.
 pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<WorkersReply, Status> {
     let limit = page_size(call.limit)?;
     if call.cursor.len() > CURSOR_BYTES_MAX {
@@ -27,7 +29,9 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
     let is_visible = |session: &Session| session.namespaces.overlap(&namespaces).is_some();
     let mut found: BTreeMap<String, Worker> = BTreeMap::new();
     let mut sessions: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for absent in absent_workers(&view).or_stop().into_iter().filter(|absent| is_visible(&absent.session)) {
+    for absent in
+        absent_workers(&view).or_stop().into_iter().filter(|absent| is_visible(&absent.session))
+    {
         let worker = Worker {
             state: WorkerState::Gone.into(),
             session: String::new(),
@@ -37,10 +41,14 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
         };
         found.insert(worker.name.clone(), worker);
     }
-    for (id, session) in state::sessions(&view).or_stop().into_iter().filter(|(_, session)| is_visible(session)) {
-        let contact = api.leadership.term().and_then(|term| term.registry.session_contact_state(id));
+    for (id, session) in
+        state::sessions(&view).or_stop().into_iter().filter(|(_, session)| is_visible(session))
+    {
+        let contact =
+            api.leadership.term().and_then(|term| term.registry.session_contact_state(id));
         sessions.entry(session.worker.clone()).or_default().push(id);
-        // If two sessions have the same worker name, the newer session overwrites the older, because it comes later in this loop.
+        // If two sessions have the same worker name, the newer session overwrites the older,
+        // because it comes later in this loop.
         let worker = session_to_worker(id, session, contact);
         found.insert(worker.name.clone(), worker);
     }
@@ -48,17 +56,24 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
         if !namespaces.is_any() && !found.contains_key(&drained.worker) {
             continue;
         }
-        let gone = || Worker { name: drained.worker.clone(), state: WorkerState::Gone.into(), ..Worker::default() };
+        let gone = || Worker {
+            name: drained.worker.clone(),
+            state: WorkerState::Gone.into(),
+            ..Worker::default()
+        };
         let worker = found.entry(drained.worker.clone()).or_insert_with(gone);
-        worker.drain =
-            Some(Drain { since_unix_ms: drained.since.as_millis(), principal: drained.by, note: drained.note });
+        worker.drain = Some(Drain {
+            since_unix_ms: drained.since.as_millis(),
+            principal: drained.by,
+            note: drained.note,
+        });
     }
     for (node, fault) in worker_faults(api) {
         let named = || Worker { name: fault.worker.clone(), node: Some(node), ..Worker::default() };
         let worker = found.entry(fault.worker.clone()).or_insert_with(named);
-        // The entry was found by name, so it may belong to a healthy worker on another node. Do not attach the fault to such a worker. If
-        // the faulty worker is connected, leave its state as `Connected`: a worker that cannot write its journal may still report finished
-        // runs.
+        // The entry was found by name, so it may belong to a healthy worker on another node. Do not
+        // attach the fault to such a worker. If the faulty worker is connected, leave its state as
+        // `Connected`: a worker that cannot write its journal may still report finished runs.
         if worker.node != Some(node) && worker.state() != WorkerState::Gone {
             continue;
         }
@@ -73,7 +88,8 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
         if page.is_full() {
             return Ok(WorkersReply { workers: page.items, cursor });
         }
-        // Count the runs of all sessions of a worker, because the runs of an older session may still be running on its machine.
+        // Count the runs of all sessions of a worker, because the runs of an older session may
+        // still be running on its machine.
         for id in sessions.remove(&worker.name).unwrap_or_default() {
             worker.running += state::runs_held_by(&view, id).or_stop().len() as u32;
         }
@@ -109,15 +125,17 @@ fn session_to_worker(id: SessionId, session: Session, contact: Option<SessionCon
         labels: session.labels.into_iter().collect(),
         dedicated: session.dedicated,
         temporary: session.temporary,
-        last_contact_ms: contact.map(|contact| u64::try_from(contact.ago.as_millis()).unwrap_or(u64::MAX)),
+        last_contact_ms: contact
+            .map(|contact| u64::try_from(contact.ago.as_millis()).unwrap_or(u64::MAX)),
         drain: None,
         fault: String::new(),
         queues: shown_queues(session.queues),
     }
 }
 
-/// Returns the queues to display for a worker. `NODE_QUEUE` is omitted unless it is the worker's only queue. The result is empty if the
-/// worker has exactly the two queues `NODE_QUEUE` and `ANY_QUEUE`.
+/// Returns the queues to display for a worker. `NODE_QUEUE` is omitted unless it is the worker's
+/// only queue. The result is empty if the worker has exactly the two queues `NODE_QUEUE` and
+/// `ANY_QUEUE`.
 fn shown_queues(mut queues: BTreeSet<String>) -> Vec<String> {
     if queues.len() > 1 && queues.remove(NODE_QUEUE) && queues.iter().eq([ANY_QUEUE]) {
         queues.clear();

@@ -1,15 +1,10 @@
 //! Handles `Enqueue`, which stores calls of jobs.
 //!
-//! A command has one request key. So each call with a `request_id` gets a command of its own, and all other calls share one.
+//! A command has one request key. So each call with a `request_id` gets a command of its own, and
+//! all other calls share one.
 
-use crate::api::CallerApi;
-use crate::api::access::secrets::namespace_or_default;
-use crate::api::tasks::changes::key_reused_error;
-use crate::auth::origin;
-use crate::leader::LeaderTerm;
-use crate::shared::StopOnFault;
-use crate::state;
-use crate::status::ApiError;
+use std::collections::BTreeSet;
+
 use prost::Message;
 use sched_core::access::{ActionSummary, NamespaceRules};
 use sched_core::call::Call;
@@ -29,7 +24,15 @@ use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use sched_proto::v1::new_call::{Expiry, Start};
 use sched_proto::v1::{self, EnqueueReply, EnqueueRequest};
-use std::collections::BTreeSet;
+
+use crate::api::CallerApi;
+use crate::api::access::secrets::namespace_or_default;
+use crate::api::tasks::changes::key_reused_error;
+use crate::auth::origin;
+use crate::leader::LeaderTerm;
+use crate::shared::StopOnFault;
+use crate::state;
+use crate::status::ApiError;
 
 /// Larger requests are hashed and copied on another thread, so that they do not delay small ones.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
@@ -38,12 +41,18 @@ const DELAYS_PER_WAIT_MAX: u64 = 10;
 /// Headers that describe the request which made a call, and not the call.
 const TRACE_HEADERS: [&str; 4] = ["traceparent", "tracestate", "baggage", "sentry-trace"];
 
-pub(crate) async fn enqueue(api: &CallerApi, request: EnqueueRequest) -> Result<EnqueueReply, ApiError> {
+pub(crate) async fn enqueue(
+    api: &CallerApi,
+    request: EnqueueRequest,
+) -> Result<EnqueueReply, ApiError> {
     let count = request.calls.len();
     if !(1..=SUBMIT_MANY_ITEMS_MAX).contains(&count) {
-        return Err(Rejection::invalid("calls", format!("expected 1 to {SUBMIT_MANY_ITEMS_MAX}")).into());
+        return Err(
+            Rejection::invalid("calls", format!("expected 1 to {SUBMIT_MANY_ITEMS_MAX}")).into()
+        );
     }
-    let depends_on_time = request.calls.iter().any(|call| call.start.is_some() || call.expiry.is_some());
+    let depends_on_time =
+        request.calls.iter().any(|call| call.start.is_some() || call.expiry.is_some());
     let now = if depends_on_time { api.leader_time().await? } else { api.clock.now() };
     let is_small = request.encoded_len() <= INLINE_BYTES_MAX;
     let (mut items, positions) = if is_small {
@@ -54,13 +63,17 @@ pub(crate) async fn enqueue(api: &CallerApi, request: EnqueueRequest) -> Result<
     };
     items.iter().try_for_each(|item| api.check_disk_space(item.request.as_ref()))?;
     let commands = items.len();
-    // A large call may fill its log entry, and `AssignSubmitted` would then follow the command of another caller.
+    // A large call may fill its log entry, and `AssignSubmitted` would then follow the command of
+    // another caller.
     let term = api.leadership.term().filter(|_| count == 1 && is_small);
-    let reservation = term
-        .as_ref()
-        .and_then(|term| term.registry.reserve(&immediate_run_requirements(term, &items.first()?.command)?));
+    let reservation = term.as_ref().and_then(|term| {
+        term.registry.reserve(&immediate_run_requirements(term, &items.first()?.command)?)
+    });
     let sessions = reservation.iter().map(|reservation| reservation.session);
-    items.extend(sessions.map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })));
+    items.extend(
+        sessions
+            .map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })),
+    );
     let (mut runs, mut positions) = (vec![v1::RunId::default(); count], positions.into_iter());
     for reply in api.propose(origin::current(), items).await.into_iter().take(commands) {
         let Reply::Runs(stored) = reply? else { return Err(key_reused_error()) };
@@ -72,7 +85,8 @@ pub(crate) async fn enqueue(api: &CallerApi, request: EnqueueRequest) -> Result<
     Ok(EnqueueReply { runs })
 }
 
-/// Validates all calls, and returns their commands. For each call in these commands, it also returns its position in the request.
+/// Validates all calls, and returns their commands. For each call in these commands, it also
+/// returns its position in the request.
 fn prepare(
     api: &CallerApi,
     mut request: EnqueueRequest,
@@ -90,7 +104,8 @@ fn prepare(
     numbered.sort_by_key(|(_, call)| call.request_id.is_some());
     let mut items = Vec::new();
     for batch in numbered.chunk_by(|_, (_, next)| next.request_id.is_none()) {
-        let (mut context, mut calls, mut new_jobs, mut seen) = (shared.clone(), vec![], vec![], BTreeSet::new());
+        let (mut context, mut calls, mut new_jobs, mut seen) =
+            (shared.clone(), vec![], vec![], BTreeSet::new());
         for (index, call) in batch {
             let at_index = |error: Rejection| error.at_index(*index);
             calls.push(read_call(call, now).map_err(at_index)?);
@@ -106,7 +121,12 @@ fn prepare(
             }
         }
         let namespace = namespace.clone();
-        items.push(context.to_proposal_item(Command::Enqueue { namespace, calls, new_jobs, default_quota }));
+        items.push(context.to_proposal_item(Command::Enqueue {
+            namespace,
+            calls,
+            new_jobs,
+            default_quota,
+        }));
     }
     Ok((items, numbered.into_iter().map(|(index, _)| index).collect()))
 }
@@ -114,7 +134,8 @@ fn prepare(
 /// Validates a call, and resolves its relative times.
 pub(super) fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, Rejection> {
     wire.request_id.as_ref().map_or(Ok(()), |id| validate_name("request_id", id))?;
-    let after = |field, ms: u64| validate_duration(field, ms).map(|()| now.plus_millis(ms.cast_signed()));
+    let after =
+        |field, ms: u64| validate_duration(field, ms).map(|()| now.plus_millis(ms.cast_signed()));
     let (due, delay_ms) = match wire.start {
         Some(Start::AtUnixMs(ms)) => (Some(from_wire::instant("at", ms)?), None),
         Some(Start::DelayMs(0)) | None => (None, None),
@@ -124,7 +145,8 @@ pub(super) fn read_call(wire: &v1::NewCall, now: Timestamp) -> Result<NewCall, R
         Expiry::ExpiresAtUnixMs(ms) => from_wire::instant("expires", ms),
         Expiry::ExpiresInMs(ms) => after("expires", ms),
     });
-    let default_wait = delay_ms.filter(|_| wire.replace).map(|ms| DURATION_MS_MAX.min(ms * DELAYS_PER_WAIT_MAX));
+    let default_wait =
+        delay_ms.filter(|_| wire.replace).map(|ms| DURATION_MS_MAX.min(ms * DELAYS_PER_WAIT_MAX));
     let call = NewCall {
         job: wire.job.clone(),
         arguments: wire.args.to_vec(),
@@ -158,32 +180,45 @@ pub(super) fn default_definition(
 ) -> Result<(TaskSpec, Policy), Rejection> {
     let define = || {
         let (app, _) = name.split_once('.').filter(|(_, function)| !function.is_empty())?;
-        let action = Action::Worker(v1::WorkerAction { queue: app.to_owned(), job: true, ..Default::default() });
+        let action = Action::Worker(v1::WorkerAction {
+            queue: app.to_owned(),
+            job: true,
+            ..Default::default()
+        });
         let spec = TaskSpec {
             namespace: namespace.to_owned(),
             name: Some(name.to_owned()),
             labels: [(APP_LABEL.to_owned(), app.to_owned())].into(),
             ..TaskSpec::new(Schedule::Manual, action.check_and_encode().ok()?)
         };
-        let policy = validate_task_spec(&spec, &Config::read(view).or_stop().policy_defaults()).ok()?;
+        let policy =
+            validate_task_spec(&spec, &Config::read(view).or_stop().policy_defaults()).ok()?;
         Some((spec, policy))
     };
-    define().ok_or_else(|| Rejection::invalid("job", format!("{name:?} is not APP.FUNCTION, for example shop.send")))
+    define().ok_or_else(|| {
+        Rejection::invalid("job", format!("{name:?} is not APP.FUNCTION, for example shop.send"))
+    })
 }
 
-/// Returns what the command's first call requires of a worker, if it can start at once without passing other calls of its job.
+/// Returns what the command's first call requires of a worker, if it can start at once without
+/// passing other calls of its job.
 fn immediate_run_requirements(term: &LeaderTerm, command: &Command) -> Option<WorkerRequirements> {
     let Command::Enqueue { namespace, calls, .. } = command else { return None };
     let call = calls.first().filter(|call| call.due.is_none() && call.options.queue.is_none())?;
     let view = &term.replica.shared_view();
     let job = find_job(view, namespace, &call.job)?;
     let status = state::read_task_status(view, job).or_stop()?;
-    // Calls whose assignment is on its way do not count. Otherwise, once a call has needed a second entry, so would all that follow it
-    // within two commits of each other.
-    let assigning = Vec::from_iter(term.registry.slots().assigning().iter().filter(|run| run.task == job).copied());
-    let is_ready = |run: &&RunId| state::read_run(view, **run).or_stop().is_some_and(|run| run.state.is_ready());
+    // Calls whose assignment is on its way do not count. Otherwise, once a call has needed a second
+    // entry, so would all that follow it within two commits of each other.
+    let assigning = Vec::from_iter(
+        term.registry.slots().assigning().iter().filter(|run| run.task == job).copied(),
+    );
+    let is_ready = |run: &&RunId| {
+        state::read_run(view, **run).or_stop().is_some_and(|run| run.state.is_ready())
+    };
     let waiting = usize::try_from(status.job.as_ref()?.count(&CallStage::WAITING)).ok()?;
-    let is_first = waiting <= assigning.len() && assigning.iter().filter(is_ready).take(waiting).count() == waiting;
+    let is_first = waiting <= assigning.len()
+        && assigning.iter().filter(is_ready).take(waiting).count() == waiting;
     (is_first && status.pause.is_none() && status.policy.run.group.is_none())
         .then(|| WorkerRequirements::for_task(&status))
 }
@@ -203,7 +238,11 @@ mod tests {
         ] {
             let (job, key, start) = ("a.b".to_owned(), Some("k".to_owned()), Some(start));
             let wire = v1::NewCall { job, key, start, replace, max_wait_ms, ..Default::default() };
-            assert_eq!(read_call(&wire, Timestamp::EPOCH).unwrap().wait_ms_max, expected, "{wire:?}");
+            assert_eq!(
+                read_call(&wire, Timestamp::EPOCH).unwrap().wait_ms_max,
+                expected,
+                "{wire:?}"
+            );
         }
     }
 }

@@ -1,19 +1,13 @@
 //! `ApplyApp` publishes the jobs that one release of an application declares in its code.
 //!
-//! The cluster cannot simply prefer the newest release, because a rollback brings back an old one. Instead, a job's definition changes only
-//! when all releases that know the job and have workers agree on it. Workers keep repeating the call. A repeated call completes an
-//! interrupted change, and undoes an outdated change that arrived late. If nothing has to change, it proposes nothing.
+//! The cluster cannot simply prefer the newest release, because a rollback brings back an old one.
+//! Instead, a job's definition changes only when all releases that know the job and have workers
+//! agree on it. Workers keep repeating the call. A repeated call completes an interrupted change,
+//! and undoes an outdated change that arrived late. If nothing has to change, it proposes nothing.
 
-use crate::api::access::secrets::namespace_or_default;
-use crate::api::idempotency::RequestContext;
-use crate::api::tasks::apply::{submit_command, update_command};
-use crate::api::tasks::changes::{TRIES_ON_CONFLICT_MAX, apply_to_staged_tables, load_task};
-use crate::api::{CallerApi, HeldBackPublication, SettledPublication};
-use crate::auth::origin;
-use crate::leader::cluster::disk_guard;
-use crate::shared::StopOnFault;
-use crate::state;
-use crate::status::ApiError;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
 use prost::Message;
 use sched_core::access::Access;
 use sched_core::alerts::problem::{Problem, ProblemId};
@@ -32,48 +26,75 @@ use sched_proto::action::Action;
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use sched_proto::v1::schedule::Form;
 use sched_proto::v1::{self, ApplyAppReply, ApplyAppRequest};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use tonic::Code;
 
-/// Maximum number of task names to scan under the application's prefix. The limit leaves room for its old and new jobs, and for unrelated
-/// tasks with the same prefix.
+use crate::api::access::secrets::namespace_or_default;
+use crate::api::idempotency::RequestContext;
+use crate::api::tasks::apply::{submit_command, update_command};
+use crate::api::tasks::changes::{TRIES_ON_CONFLICT_MAX, apply_to_staged_tables, load_task};
+use crate::api::{CallerApi, HeldBackPublication, SettledPublication};
+use crate::auth::origin;
+use crate::leader::cluster::disk_guard;
+use crate::shared::StopOnFault;
+use crate::state;
+use crate::status::ApiError;
+
+/// Maximum number of task names to scan under the application's prefix. The limit leaves room for
+/// its old and new jobs, and for unrelated tasks with the same prefix.
 const NAMES_MAX: usize = 10 * SUBMIT_MANY_ITEMS_MAX;
 /// Maximum number of workers that a reply lists as holding up a change.
 const NAMED_WORKERS_MAX: usize = 10;
 /// Maximum number of publications that the leader remembers as held back, and as settled.
 const REMEMBERED_MAX: usize = 16;
 
-pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Result<ApplyAppReply, ApiError> {
+pub(crate) async fn apply_app(
+    api: &CallerApi,
+    mut call: ApplyAppRequest,
+) -> Result<ApplyAppReply, ApiError> {
     call.namespace = namespace_or_default(call.namespace);
     check_and_label_jobs(&mut call)?;
-    // All workers of a release repeat the same call. They need no quorum for this reply, because a deposed leader can only delay a change
-    // until their next call.
-    let (own, applied_index) =
-        (ReleaseId::new(&call.namespace, &call.app, &call.version), api.replica.metrics().applied_index);
-    if let Some(settled) =
-        api.settled.lock().get(&own).filter(|it| it.applied_index == applied_index && *it.call == call)
+    // All workers of a release repeat the same call. They need no quorum for this reply, because a
+    // deposed leader can only delay a change until their next call.
+    let (own, applied_index) = (
+        ReleaseId::new(&call.namespace, &call.app, &call.version),
+        api.replica.metrics().applied_index,
+    );
+    if let Some(settled) = api
+        .settled
+        .lock()
+        .get(&own)
+        .filter(|it| it.applied_index == applied_index && *it.call == call)
     {
         api.caller.access.check_namespace(&call.namespace)?;
         return Ok(settled.reply.clone());
     }
     api.read(Call::ApplyApp).await?.1.check_namespace(&call.namespace)?;
-    // Another release must not see a new definition before it is published, or it would take the new policies for an operator's.
-    let _lock = api.publishing[stable_hash(call.namespace.as_bytes()) as usize % api.publishing.len()].lock().await;
+    // Another release must not see a new definition before it is published, or it would take the
+    // new policies for an operator's.
+    let _lock = api.publishing
+        [stable_hash(call.namespace.as_bytes()) as usize % api.publishing.len()]
+    .lock()
+    .await;
     let (call, mut tries) = (Arc::new(call), 1..TRIES_ON_CONFLICT_MAX);
     loop {
         let (now, owned, sent) = (api.leader_time().await?, api.clone(), call.clone());
         let Plan { mut reply, changes, retirements, may_create, .. } =
             api.compute(move || Plan::new(&owned, &sent, now)).await??;
-        if may_create && changes.is_empty() && retirements.iter().all(|(_, changes)| changes.is_empty()) {
-            let settled = SettledPublication { applied_index, call: call.clone(), reply: reply.clone() };
+        if may_create
+            && changes.is_empty()
+            && retirements.iter().all(|(_, changes)| changes.is_empty())
+        {
+            let settled =
+                SettledPublication { applied_index, call: call.clone(), reply: reply.clone() };
             remember(&mut api.settled.lock(), own, settled);
         }
         match changes.propose(api, now).await {
             // An operator has just changed one of the jobs, or a call has created it.
             Err(ApiError(status))
-                if matches!(status.code(), Code::Aborted | Code::AlreadyExists | Code::FailedPrecondition)
-                    && tries.next().is_some() =>
+                if matches!(
+                    status.code(),
+                    Code::Aborted | Code::AlreadyExists | Code::FailedPrecondition
+                ) && tries.next().is_some() =>
             {
                 continue;
             }
@@ -81,18 +102,25 @@ pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Res
         }
         for (name, changes) in retirements {
             let loses_schedule = !changes.definitions.is_empty();
-            // An old job that has to stay, for example because another task needs it, must not keep the new release from working.
+            // An old job that has to stay, for example because another task needs it, must not keep
+            // the new release from working.
             if changes.propose(api, now).await.is_err() {
                 reply.dequeued.retain(|dequeued| *dequeued != name);
             } else if loses_schedule {
-                reply.warnings.push(format!("{name} is no longer in the code, so its schedule was removed."));
+                reply
+                    .warnings
+                    .push(format!("{name} is no longer in the code, so its schedule was removed."));
             }
         }
         let mut held_back = api.held_back.lock();
         held_back.remove(&own);
         if !reply.waiting_for.is_empty() {
             let (caller, waiting_for) = (api.caller.clone(), reply.waiting_for.clone());
-            remember(&mut held_back, own, Arc::new(HeldBackPublication { caller, call, waiting_for }));
+            remember(
+                &mut held_back,
+                own,
+                Arc::new(HeldBackPublication { caller, call, waiting_for }),
+            );
         }
         return Ok(reply);
     }
@@ -105,15 +133,20 @@ fn remember<T>(publications: &mut BTreeMap<ReleaseId, T>, release: ReleaseId, pu
     publications.insert(release, publication);
 }
 
-/// Repeats the publications that no old worker holds back any more. The new workers would do so within seconds, but an operator who
-/// stops the old workers and resumes or retries at once must not get the old options.
+/// Repeats the publications that no old worker holds back any more. The new workers would do so
+/// within seconds, but an operator who stops the old workers and resumes or retries at once must
+/// not get the old options.
 pub(crate) async fn complete_deployments(api: &CallerApi) {
     let held_back = api.held_back.lock().clone();
     for (own, publication) in held_back {
         let mut workers = find_workers(&api.replica.view(), &publication.call, own);
         if workers.remove(&own).is_none_or(|sessions| sessions.is_empty()) {
             api.held_back.lock().remove(&own);
-        } else if !workers.values().flatten().any(|session| publication.waiting_for.contains(&session.worker)) {
+        } else if !workers
+            .values()
+            .flatten()
+            .any(|session| publication.waiting_for.contains(&session.worker))
+        {
             let publisher = CallerApi { caller: publication.caller.clone(), ..api.clone() };
             // The worker gets the error when it repeats its request.
             let _ = Box::pin(apply_app(&publisher, (*publication.call).clone())).await;
@@ -127,7 +160,10 @@ fn check_and_label_jobs(call: &mut ApplyAppRequest) -> Result<(), Rejection> {
     validate::validate_name("app", &call.app)?;
     validate::validate_name("version", &call.version)?;
     if call.tasks.len() > SUBMIT_MANY_ITEMS_MAX {
-        return Err(Rejection::invalid("tasks", format!("expected at most {SUBMIT_MANY_ITEMS_MAX}")));
+        return Err(Rejection::invalid(
+            "tasks",
+            format!("expected at most {SUBMIT_MANY_ITEMS_MAX}"),
+        ));
     }
     let (prefix, mut names) = (format!("{}.", call.app), BTreeSet::new());
     for (index, task) in call.tasks.iter_mut().enumerate() {
@@ -141,7 +177,8 @@ fn check_and_label_jobs(call: &mut ApplyAppRequest) -> Result<(), Rejection> {
             return invalid("namespace", &format!("{:?}, as in the call", call.namespace));
         }
         let form = task.schedule.as_ref().and_then(|schedule| schedule.form.as_ref());
-        if !matches!(form, Some(Form::Cron(_) | Form::Every(_) | Form::Rrule(_) | Form::Manual(_))) {
+        if !matches!(form, Some(Form::Cron(_) | Form::Every(_) | Form::Rrule(_) | Form::Manual(_)))
+        {
             return invalid("schedule", "cron, every, rrule or manual");
         }
         let Some(v1::Action { kind: Some(Action::Worker(action)) }) = &mut task.action else {
@@ -166,11 +203,16 @@ struct StoredJob {
 
 impl StoredJob {
     /// Returns the tasks by name.
-    fn read_all(view: &impl View, call: &ApplyAppRequest) -> Result<BTreeMap<String, Self>, Rejection> {
+    fn read_all(
+        view: &impl View,
+        call: &ApplyAppRequest,
+    ) -> Result<BTreeMap<String, Self>, Rejection> {
         let (from, to) = Key::task_names_range(&call.namespace, &format!("{}.", call.app));
         let entries = view.scan(Table::Names, &from, &to, NAMES_MAX + 1).or_stop();
         if entries.len() > NAMES_MAX {
-            let problem = format!("more than {NAMES_MAX} names begin with it and a dot; rename the other tasks");
+            let problem = format!(
+                "more than {NAMES_MAX} names begin with it and a dot; rename the other tasks"
+            );
             return Err(Rejection::invalid("app", problem));
         }
         let jobs = entries.into_iter().filter_map(|(key, value)| {
@@ -189,7 +231,9 @@ impl StoredJob {
     }
 
     fn is_served_by(&self, workers: &[Session]) -> bool {
-        workers.iter().any(|session| serves_queue(&session.queues, self.task.spec.action.queue.as_deref()))
+        workers
+            .iter()
+            .any(|session| serves_queue(&session.queues, self.task.spec.action.queue.as_deref()))
     }
 
     /// Returns the policies that an operator has set.
@@ -212,10 +256,12 @@ struct Plan {
     own: ReleaseId,
     /// The workers of each release that has any. The caller's release is always listed.
     workers: BTreeMap<ReleaseId, Vec<Session>>,
-    /// The releases of the jobs whose queues the caller does not serve. They keep the [`FAILURE_JOB`] while they have no workers, because
-    /// their calls can expire or become LOST meanwhile.
+    /// The releases of the jobs whose queues the caller does not serve. They keep the
+    /// [`FAILURE_JOB`] while they have no workers, because their calls can expire or become LOST
+    /// meanwhile.
     other_programs: BTreeSet<ReleaseId>,
-    /// False while the disks are full. New jobs are then left to a later call, so that workers can still start and work off a backlog.
+    /// False while the disks are full. New jobs are then left to a later call, so that workers can
+    /// still start and work off a backlog.
     may_create: bool,
     reply: ApplyAppReply,
     /// Changes of the jobs that the caller defines.
@@ -226,29 +272,39 @@ struct Plan {
 
 impl Plan {
     fn new(api: &CallerApi, call: &ApplyAppRequest, now: Timestamp) -> Result<Self, Rejection> {
-        let (view, own) = (api.replica.view(), ReleaseId::new(&call.namespace, &call.app, &call.version));
+        let (view, own) =
+            (api.replica.view(), ReleaseId::new(&call.namespace, &call.app, &call.version));
         let workers = find_workers(&view, call, own);
         let mut stored = StoredJob::read_all(&view, call)?;
         let defined = BTreeSet::from_iter(call.tasks.iter().map(v1::TaskSpec::name));
         let others = stored.iter().filter(|(name, old)| {
-            !defined.contains(name.as_str()) && !is_failure_job(name) && !old.is_served_by(&workers[&own])
+            !defined.contains(name.as_str())
+                && !is_failure_job(name)
+                && !old.is_served_by(&workers[&own])
         });
-        let releases = BTreeSet::from_iter(others.flat_map(|(_, old)| &old.job.releases).map(|release| release.id));
+        let releases = BTreeSet::from_iter(
+            others.flat_map(|(_, old)| &old.job.releases).map(|release| release.id),
+        );
         // Programs that are gone for good must leave room for new releases.
         let other_programs = releases.into_iter().take(RELEASES_MAX / 2).collect();
         let (reply, changes, retirements) = Default::default();
         let may_create = disk_guard::reject_if_disks_low(&api.leadership).is_ok();
-        let mut plan = Self { own, workers, other_programs, may_create, reply, changes, retirements };
+        let mut plan =
+            Self { own, workers, other_programs, may_create, reply, changes, retirements };
         for (index, sent) in call.tasks.iter().enumerate() {
             let old = stored.remove(sent.name());
             if old.is_some() || may_create {
                 plan.publish(sent, old, now).map_err(|error| error.at_index(index))?;
             }
         }
-        for (name, old) in stored.into_iter().filter(|(_, old)| old.task.spec.labels.get(APP_LABEL) == Some(&call.app))
+        for (name, old) in stored
+            .into_iter()
+            .filter(|(_, old)| old.task.spec.labels.get(APP_LABEL) == Some(&call.app))
         {
             let has_problem =
-                Problem::read(&view, &ProblemId::for_lost_schedule(&call.namespace, &name)).or_stop().is_some();
+                Problem::read(&view, &ProblemId::for_lost_schedule(&call.namespace, &name))
+                    .or_stop()
+                    .is_some();
             plan.retire_if_forgotten(name, old, has_problem);
         }
         Ok(plan)
@@ -256,11 +312,17 @@ impl Plan {
 
     /// Whether a release that has published the job with this name stays among the job's releases.
     fn keeps(&self, name: &str, release: ReleaseId) -> bool {
-        self.workers.contains_key(&release) || (is_failure_job(name) && self.other_programs.contains(&release))
+        self.workers.contains_key(&release)
+            || (is_failure_job(name) && self.other_programs.contains(&release))
     }
 
     /// Plans the changes for a job that the caller defines.
-    fn publish(&mut self, sent: &v1::TaskSpec, old: Option<StoredJob>, now: Timestamp) -> Result<(), Rejection> {
+    fn publish(
+        &mut self,
+        sent: &v1::TaskSpec,
+        old: Option<StoredJob>,
+        now: Timestamp,
+    ) -> Result<(), Rejection> {
         let (mut wanted, name) = (Task::from_message(sent.clone(), now)?, sent.name().to_owned());
         let (task, mut policy) = (task_ref(&wanted.spec), Some(wanted.spec.policy.clone()));
         // Hash the message, because `wanted` can contain the current time.
@@ -268,10 +330,16 @@ impl Plan {
         let (mut add, mut remove, mut opposed) =
             (Some(Release { id: self.own, definition, since: now }), vec![], vec![]);
         for release in old.iter().flat_map(|old| &old.job.releases) {
-            match (self.workers.get(&release.id), release.id == self.own, release.definition == definition) {
+            match (
+                self.workers.get(&release.id),
+                release.id == self.own,
+                release.definition == definition,
+            ) {
                 _ if !self.keeps(&name, release.id) => remove.push(release.id),
                 (_, true, true) => add = None,
-                (Some(workers), false, false) => opposed.extend(workers.iter().map(|session| &session.worker)),
+                (Some(workers), false, false) => {
+                    opposed.extend(workers.iter().map(|session| &session.worker))
+                }
                 _ => {}
             }
         }
@@ -281,32 +349,46 @@ impl Plan {
             wanted.spec.policy.merge(&old.overrides());
             wanted.spec.resolve_policy(&Policy::default()).map_err(|error| {
                 let advice = format!("remove that with `schedcli update {name} --unset POLICY`");
-                Rejection::invalid("policy", format!("contradicts what an operator has set ({error}); {advice}"))
+                Rejection::invalid(
+                    "policy",
+                    format!("contradicts what an operator has set ({error}); {advice}"),
+                )
             })?;
             let set_at = old.task.last_change().schedule_set_at;
-            if !differences(&wanted.spec, wanted.starts_when_accepted, &old.task.spec, set_at).is_empty() {
+            if !differences(&wanted.spec, wanted.starts_when_accepted, &old.task.spec, set_at)
+                .is_empty()
+            {
                 if opposed.is_empty() {
                     self.reply.updated.push(name);
                     self.changes.definitions.push((wanted, Some(old.generation)));
                 }
                 let named = BTreeSet::from_iter(self.reply.waiting_for.iter().chain(opposed));
-                self.reply.waiting_for = named.into_iter().take(NAMED_WORKERS_MAX).cloned().collect();
+                self.reply.waiting_for =
+                    named.into_iter().take(NAMED_WORKERS_MAX).cloned().collect();
             }
         } else {
             self.reply.created.push(name);
             self.changes.definitions.push((wanted, None));
         }
         if add.is_some() || policy.is_some() || !remove.is_empty() {
-            self.changes.publications.push(Command::Publish { task, add, remove, policy, retires: false });
+            self.changes.publications.push(Command::Publish {
+                task,
+                add,
+                remove,
+                policy,
+                retires: false,
+            });
         }
         Ok(())
     }
 
-    /// Plans the changes for a job that the caller does not define. An application can have several kinds of workers that each know some of
-    /// its jobs, so only a release that serves the job's queue can tell that the job has left the code.
+    /// Plans the changes for a job that the caller does not define. An application can have several
+    /// kinds of workers that each know some of its jobs, so only a release that serves the job's
+    /// queue can tell that the job has left the code.
     fn retire_if_forgotten(&mut self, name: String, old: StoredJob, has_problem: bool) {
         let remove = Vec::from_iter(old.job.releases.iter().map(|release| release.id));
-        // The calls of the job for failures go to the queues of other jobs, so its own queue may have no worker.
+        // The calls of the job for failures go to the queues of other jobs, so its own queue may
+        // have no worker.
         let is_served = is_failure_job(&name) || old.is_served_by(&self.workers[&self.own]);
         let is_known = remove.iter().any(|release| self.keeps(&name, *release));
         if is_known || old.job.count(&CallStage::WAITING) > 0 {
@@ -315,8 +397,9 @@ impl Plan {
         if old.published.is_none() || is_known || !is_served {
             return;
         }
-        // Keep a job that an operator has paused or changed, so that a rollback finds it that way. Keep a periodic job until its problem is
-        // dismissed, because a new task would not know which occurrences have run, and a backfill would repeat them.
+        // Keep a job that an operator has paused or changed, so that a rollback finds it that way.
+        // Keep a periodic job until its problem is dismissed, because a new task would not know
+        // which occurrences have run, and a backfill would repeat them.
         let is_periodic = old.task.spec.schedule != Schedule::Manual;
         let retires = old.job.count(&CallStage::ALL) == old.job.count(&CallStage::HISTORY)
             && !(old.is_paused || is_periodic || has_problem)
@@ -325,23 +408,39 @@ impl Plan {
         if retires {
             self.reply.dequeued.push(name.clone());
         } else if is_periodic {
-            let mut spec =
-                TaskSpec { schedule: Schedule::Manual, bounds: Default::default(), zone: None, ..old.task.spec };
+            let mut spec = TaskSpec {
+                schedule: Schedule::Manual,
+                bounds: Default::default(),
+                zone: None,
+                ..old.task.spec
+            };
             spec.policy.unset("needs");
-            let manual = Task { spec, late_ok: false, request_id: None, starts_when_accepted: false };
+            let manual =
+                Task { spec, late_ok: false, request_id: None, starts_when_accepted: false };
             changes.definitions.push((manual, Some(old.generation)));
         }
         if retires || !remove.is_empty() {
-            changes.publications.push(Command::Publish { task, add: None, remove, policy: None, retires });
+            changes.publications.push(Command::Publish {
+                task,
+                add: None,
+                remove,
+                policy: None,
+                retires,
+            });
         }
         self.retirements.push((name, changes));
     }
 }
 
-/// Returns the application's workers by release. It reads the stored sessions instead of the live connections, because after an election
-/// some workers may not have reconnected yet. It ignores workers that lack permission to publish, because any worker can give itself the
-/// application's labels.
-fn find_workers(view: &impl View, call: &ApplyAppRequest, own: ReleaseId) -> BTreeMap<ReleaseId, Vec<Session>> {
+/// Returns the application's workers by release. It reads the stored sessions instead of the live
+/// connections, because after an election some workers may not have reconnected yet. It ignores
+/// workers that lack permission to publish, because any worker can give itself the application's
+/// labels.
+fn find_workers(
+    view: &impl View,
+    call: &ApplyAppRequest,
+    own: ReleaseId,
+) -> BTreeMap<ReleaseId, Vec<Session>> {
     let mut workers = BTreeMap::from([(own, Vec::new())]);
     for (_, session) in state::sessions(view).or_stop() {
         if !session.closing
@@ -369,7 +468,8 @@ impl Changes {
         self.definitions.is_empty() && self.publications.is_empty()
     }
 
-    /// Tries the commands on a copy of the tables, and proposes them only if they all succeed. If one job is invalid, no job is changed.
+    /// Tries the commands on a copy of the tables, and proposes them only if they all succeed. If
+    /// one job is invalid, no job is changed.
     async fn propose(self, api: &CallerApi, now: Timestamp) -> Result<(), ApiError> {
         let (context, mut definitions) = (RequestContext::without_key(&api.caller), Vec::new());
         for (wanted, generation) in self.definitions {
@@ -377,15 +477,21 @@ impl Changes {
                 None => submit_command(api, &context, wanted, now).await?,
                 Some(generation) => {
                     let mut stored = load_task(api, &task_ref(&wanted.spec))?;
-                    // The update must fail if the job has changed since the plan, and must inherit no policy from the old code.
-                    (stored.status.generation, stored.published) = (generation, PolicySpec::default());
+                    // The update must fail if the job has changed since the plan, and must inherit
+                    // no policy from the old code.
+                    (stored.status.generation, stored.published) =
+                        (generation, PolicySpec::default());
                     update_command(api, &context, wanted, stored, now).await?.0
                 }
             }));
         }
-        // Publish only after the definitions are stored. Within one log entry, `Publish` would also take effect after a rejected `Update`.
-        // Calls would then start with the old policies, and those would count as an operator's from then on.
-        let steps = [definitions, self.publications.into_iter().map(|it| context.to_proposal_item(it)).collect()];
+        // Publish only after the definitions are stored. Within one log entry, `Publish` would also
+        // take effect after a rejected `Update`. Calls would then start with the old policies, and
+        // those would count as an operator's from then on.
+        let steps = [
+            definitions,
+            self.publications.into_iter().map(|it| context.to_proposal_item(it)).collect(),
+        ];
         let copies = steps.concat();
         if copies.is_empty() {
             return Ok(());
@@ -393,11 +499,16 @@ impl Changes {
         let view = api.replica.view();
         let rehearse = move || {
             let mut tables = StagedView::new(&view);
-            copies.into_iter().try_for_each(|item| apply_to_staged_tables(&mut tables, now, vec![item]).map(drop))
+            copies
+                .into_iter()
+                .try_for_each(|item| apply_to_staged_tables(&mut tables, now, vec![item]).map(drop))
         };
         api.compute(rehearse).await??;
         for items in steps {
-            api.propose(origin::current(), items).await.into_iter().try_for_each(|outcome| outcome.map(drop))?;
+            api.propose(origin::current(), items)
+                .await
+                .into_iter()
+                .try_for_each(|outcome| outcome.map(drop))?;
         }
         Ok(())
     }

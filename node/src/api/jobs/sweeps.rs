@@ -1,11 +1,6 @@
-//! Handlers that retry, cancel or dismiss many calls. They only start a [sweep](sched_core::jobs::Sweep), which the leader continues.
+//! Handlers that retry, cancel or dismiss many calls. They only start a
+//! [sweep](sched_core::jobs::Sweep), which the leader continues.
 
-use crate::api::CallerApi;
-use crate::api::access::secrets::namespace_or_default;
-use crate::api::tasks::changes::{key_reused_error, propose_in_steps};
-use crate::shared::StopOnFault;
-use crate::state;
-use crate::status::ApiError;
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::jobs::{CallStage, SweepAction};
 use sched_core::tables::keys;
@@ -14,31 +9,51 @@ use sched_core::{Command, Rejection, Reply};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::v1;
 
-/// Maximum number of jobs that are read for one queue. One application can publish a hundredth of that.
+use crate::api::CallerApi;
+use crate::api::access::secrets::namespace_or_default;
+use crate::api::tasks::changes::{key_reused_error, propose_in_steps};
+use crate::shared::StopOnFault;
+use crate::state;
+use crate::status::ApiError;
+
+/// Maximum number of jobs that are read for one queue. One application can publish a hundredth of
+/// that.
 const JOBS_MAX: usize = 100_000;
 
-pub(crate) async fn change_calls(api: &CallerApi, mut call: v1::ChangeCallsRequest) -> Result<v1::Sweep, ApiError> {
+pub(crate) async fn change_calls(
+    api: &CallerApi,
+    mut call: v1::ChangeCallsRequest,
+) -> Result<v1::Sweep, ApiError> {
     let (context, change) = (api.take_request_key(&mut call)?, call.change());
     let mut filter = from_wire::call_filter(call.filter, vec![CallStage::Failed])?;
     match change {
         v1::CallChange::Retry | v1::CallChange::Dismiss => {}
         // Only failed calls have a cause, so the sweep need not read the backlog.
         v1::CallChange::Cancel if filter.cause.is_some() => {}
-        v1::CallChange::Cancel if filter.error.is_some() => filter.stages.extend(CallStage::UNFINISHED),
+        v1::CallChange::Cancel if filter.error.is_some() => {
+            filter.stages.extend(CallStage::UNFINISHED)
+        }
         v1::CallChange::Cancel => filter.stages = CallStage::UNFINISHED.into(),
         v1::CallChange::Unspecified => {
             return Err(Rejection::invalid("change", "expected retry, cancel or dismiss").into());
         }
     }
-    let action = if change == v1::CallChange::Retry { SweepAction::Retry } else { SweepAction::Cancel };
-    match context.propose(api, Command::ChangeCalls { task: from_wire::task_ref(call.task)?, action, filter }).await? {
+    let action =
+        if change == v1::CallChange::Retry { SweepAction::Retry } else { SweepAction::Cancel };
+    match context
+        .propose(
+            api,
+            Command::ChangeCalls { task: from_wire::task_ref(call.task)?, action, filter },
+        )
+        .await?
+    {
         Reply::Sweep(sweep) => Ok(to_wire::sweep(&sweep)),
         _ => Err(key_reused_error()),
     }
 }
 
-/// Retries or dismisses the failed tasks in a queue, and the failed calls of its jobs. Each job gets a request key of its own, so a
-/// repeated request continues where the first one has stopped.
+/// Retries or dismisses the failed tasks in a queue, and the failed calls of its jobs. Each job
+/// gets a request key of its own, so a repeated request continues where the first one has stopped.
 pub(crate) async fn settle_queue(
     api: &CallerApi,
     mut call: v1::SettleQueueRequest,
@@ -49,14 +64,20 @@ pub(crate) async fn settle_queue(
     validate::validate_name("namespace", &namespace)?;
     validate::validate_name("queue", &queue)?;
     let until = api.leader_time().await?;
-    let command = Command::SettleQueue { namespace: namespace.clone(), queue: queue.clone(), retry, until };
+    let command =
+        Command::SettleQueue { namespace: namespace.clone(), queue: queue.clone(), retry, until };
     let mut count = propose_in_steps(api, context, command).await?;
     let view = api.replica.view();
     let find_failing_jobs = move || {
-        let mut jobs: Vec<TaskId> = keys::Job::with(&namespace).with(&queue).ids(&view, JOBS_MAX).or_stop();
+        let mut jobs: Vec<TaskId> =
+            keys::Job::with(&namespace).with(&queue).ids(&view, JOBS_MAX).or_stop();
         jobs.retain(|id| {
-            let status = state::read_task_status(&view, *id).or_stop().filter(|it| it.state != TaskState::Terminated);
-            status.and_then(|status| status.job).is_some_and(|job| job.count(&[CallStage::Failed]) > 0)
+            let status = state::read_task_status(&view, *id)
+                .or_stop()
+                .filter(|it| it.state != TaskState::Terminated);
+            status
+                .and_then(|status| status.job)
+                .is_some_and(|job| job.count(&[CallStage::Failed]) > 0)
         });
         jobs
     };

@@ -1,19 +1,10 @@
-//! `Apply`: creates a task, changes it, or leaves it alone. Task files, `PUT`, `PATCH` and the dashboard's editor all use this call.
+//! `Apply`: creates a task, changes it, or leaves it alone. Task files, `PUT`, `PATCH` and the
+//! dashboard's editor all use this call.
 //!
-//! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry run applies the same commands to a
-//! temporary copy of the tables, so it fails in the same cases as the real call.
+//! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry
+//! run applies the same commands to a temporary copy of the tables, so it fails in the same cases
+//! as the real call.
 
-use super::changes::{TRIES_ON_CONFLICT_MAX, TaskSnapshot, apply_to_staged_tables, key_reused_error, load_task};
-use super::{definitions, submit, warnings};
-use crate::api::idempotency::RequestContext;
-use crate::api::reads::optional_task;
-use crate::api::{CallerApi, reads};
-use crate::auth::origin;
-use crate::leader::cluster::disk_guard;
-use crate::schedules::calendars::CalendarCache;
-use crate::shared::StopOnFault;
-use crate::status;
-use crate::status::ApiError;
 use sched_core::call::Call;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
@@ -26,6 +17,20 @@ use sched_proto::v1::apply_request::Definition;
 use sched_proto::v1::{self, ApplyReply, ApplyRequest, ApplyResult, FailureKind};
 use sched_raft::ProposeError;
 
+use super::changes::{
+    TRIES_ON_CONFLICT_MAX, TaskSnapshot, apply_to_staged_tables, key_reused_error, load_task,
+};
+use super::{definitions, submit, warnings};
+use crate::api::idempotency::RequestContext;
+use crate::api::reads::optional_task;
+use crate::api::{CallerApi, reads};
+use crate::auth::origin;
+use crate::leader::cluster::disk_guard;
+use crate::schedules::calendars::CalendarCache;
+use crate::shared::StopOnFault;
+use crate::status;
+use crate::status::ApiError;
+
 /// The commands that an `Apply` call needs, and its expected result.
 struct ApplyPlan {
     is_created: bool,
@@ -35,16 +40,21 @@ struct ApplyPlan {
     items: Vec<CommandWithOrigin>,
 }
 
-pub(crate) async fn apply_task_definition(api: &CallerApi, mut call: ApplyRequest) -> Result<ApplyReply, ApiError> {
+pub(crate) async fn apply_task_definition(
+    api: &CallerApi,
+    mut call: ApplyRequest,
+) -> Result<ApplyReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let reply_to = |reply: Reply, is_created, changed| {
         let owned = api.clone();
-        api.compute(move || build_apply_reply(&owned, &owned.replica.view(), &reply, is_created, changed))
+        api.compute(move || {
+            build_apply_reply(&owned, &owned.replica.view(), &reply, is_created, changed)
+        })
     };
     for _ in 0..TRIES_ON_CONFLICT_MAX {
         api.read_barrier().await?;
-        // Recognize a repeated request before checking its preconditions. The original request has changed the task, so the preconditions
-        // would now fail.
+        // Recognize a repeated request before checking its preconditions. The original request has
+        // changed the task, so the preconditions would now fail.
         if let Some(stored) = context.stored_reply(&api.replica.view()).filter(|_| !call.dry_run) {
             let first_call = stored.call;
             let reply = stored.into_matching_reply(first_call, context.content)?;
@@ -62,9 +72,9 @@ pub(crate) async fn apply_task_definition(api: &CallerApi, mut call: ApplyReques
             Ok(reply) => {
                 let mut reply = reply_to(reply, is_created, plan.changed).await??;
                 let changed = reply.task.as_ref().filter(|_| !reply.changed.is_empty());
-                reply
-                    .warnings
-                    .extend(changed.and_then(|task| warnings::check_local_copies(&api.leadership, &before, task.id)));
+                reply.warnings.extend(changed.and_then(|task| {
+                    warnings::check_local_copies(&api.leadership, &before, task.id)
+                }));
                 return Ok(reply);
             }
             // Another request changed the task concurrently, so compute the plan again.
@@ -85,7 +95,8 @@ async fn plan_definition_change(
     let (wanted, stored) = load_requested_and_stored_task(api, call, now).await?;
     check_preconditions(call, stored.as_ref())?;
     let is_parent_alive = |parent: &TaskRef| {
-        is_created_before(call, parent) || load_task(api, parent).is_ok_and(|parent| !parent.status.state.is_ended())
+        is_created_before(call, parent)
+            || load_task(api, parent).is_ok_and(|parent| !parent.status.state.is_ended())
     };
     let (mut items, stored) = match stored {
         Some(ended) if has_ended_but_has_live_parents(&ended, &wanted.spec, is_parent_alive) => {
@@ -100,7 +111,8 @@ async fn plan_definition_change(
         None => (submit_command(api, context, wanted, now).await?, Vec::new()),
     };
     let is_created = matches!(command, Command::Submit { .. });
-    if let Command::Submit { spec, .. } | Command::Update { spec, next: Some(_), .. } = &mut command {
+    if let Command::Submit { spec, .. } | Command::Update { spec, next: Some(_), .. } = &mut command
+    {
         drop_parents_not_yet_created(spec, call);
     }
     if let Command::Submit { policy, .. } | Command::Update { policy, .. } = &mut command {
@@ -110,21 +122,24 @@ async fn plan_definition_change(
     Ok(ApplyPlan { is_created, changed, items })
 }
 
-/// Returns the requested definition and, if it exists, the stored task that the definition applies to.
+/// Returns the requested definition and, if it exists, the stored task that the definition applies
+/// to.
 async fn load_requested_and_stored_task(
     api: &CallerApi,
     call: &ApplyRequest,
     now: Timestamp,
 ) -> Result<(Task, Option<TaskSnapshot>), ApiError> {
     let definition = call.definition.clone();
-    let definition =
-        definition.ok_or_else(|| status::invalid_field("definition", "is absent; expected a spec or a patch"))?;
+    let definition = definition.ok_or_else(|| {
+        status::invalid_field("definition", "is absent; expected a spec or a patch")
+    })?;
     let target = optional_task(call.task.clone())?;
     let patched_task = match (&definition, &target) {
         (Definition::Patch(_), Some(target)) => Some(load_task(api, target)?),
         _ => None,
     };
-    let (zones, base) = (api.zones.clone(), patched_task.as_ref().map(|seen| seen.task.spec.clone()));
+    let (zones, base) =
+        (api.zones.clone(), patched_task.as_ref().map(|seen| seen.task.spec.clone()));
     let read = move || match (definition, base) {
         (Definition::Spec(spec), _) => Task::from_message(spec, now),
         (Definition::Patch(patch), Some(base)) => apply_merge_patch(
@@ -132,33 +147,41 @@ async fn load_requested_and_stored_task(
             &parse_field("patch", &patch)?,
             &Context::for_network_document(&*zones, now, &base.namespace),
         ),
-        (Definition::Patch(_), None) => Err(Rejection::invalid("task", "is absent; a patch needs one")),
+        (Definition::Patch(_), None) => {
+            Err(Rejection::invalid("task", "is absent; a patch needs one"))
+        }
     };
     let mut wanted = api.compute(read).await??;
     wanted.late_ok |= call.late_ok;
     let namespace = wanted.spec.namespace.clone();
-    let stored = match target.or(wanted.spec.name.clone().map(|name| TaskRef::Name { namespace, name })) {
-        _ if patched_task.is_some() => patched_task,
-        Some(target) => match load_task(api, &target) {
-            Err(ApiError(status))
-                if status.code() == tonic::Code::NotFound && matches!(target, TaskRef::Name { .. }) =>
-            {
-                None
-            }
-            stored => Some(stored?),
-        },
-        None => None,
-    };
+    let stored =
+        match target.or(wanted.spec.name.clone().map(|name| TaskRef::Name { namespace, name })) {
+            _ if patched_task.is_some() => patched_task,
+            Some(target) => match load_task(api, &target) {
+                Err(ApiError(status))
+                    if status.code() == tonic::Code::NotFound
+                        && matches!(target, TaskRef::Name { .. }) =>
+                {
+                    None
+                }
+                stored => Some(stored?),
+            },
+            None => None,
+        };
     Ok((wanted, stored))
 }
 
 fn check_preconditions(call: &ApplyRequest, stored: Option<&TaskSnapshot>) -> Result<(), ApiError> {
     let generation = stored.map_or(0, |stored| stored.status.generation);
-    if call.generation.is_none_or(|expected| expected == generation) && (stored.is_some() || !call.must_exist) {
+    if call.generation.is_none_or(|expected| expected == generation)
+        && (stored.is_some() || !call.must_exist)
+    {
         return Ok(());
     }
     let problem = match stored {
-        Some(stored) => format!("task {} has generation {generation} now; read it again", stored.id),
+        Some(stored) => {
+            format!("task {} has generation {generation} now; read it again", stored.id)
+        }
         None => "the task does not exist".to_owned(),
     };
     Err(convert::status_from_failure(&v1::Failure {
@@ -168,8 +191,9 @@ fn check_preconditions(call: &ApplyRequest, stored: Option<&TaskSnapshot>) -> Re
     .into())
 }
 
-/// Whether the stored task has ended, but has an upstream task that can still run. Upstream tasks count only if the new definition
-/// (`wanted`) lists them in an `after_each` schedule. Always false for a terminated task.
+/// Whether the stored task has ended, but has an upstream task that can still run. Upstream tasks
+/// count only if the new definition (`wanted`) lists them in an `after_each` schedule. Always false
+/// for a terminated task.
 fn has_ended_but_has_live_parents(
     stored: &TaskSnapshot,
     wanted: &TaskSpec,
@@ -186,7 +210,8 @@ fn is_created_before(call: &ApplyRequest, task: &TaskRef) -> bool {
     call.dry_run && matches!(task, TaskRef::Name { name, .. } if call.created_before.contains(name))
 }
 
-/// Removes an upstream task from the schedule if a dry run has only simulated creating it. Such a task does not exist yet.
+/// Removes an upstream task from the schedule if a dry run has only simulated creating it. Such a
+/// task does not exist yet.
 fn drop_parents_not_yet_created(spec: &mut TaskSpec, call: &ApplyRequest) {
     if let Schedule::After { parents, .. } = &mut spec.schedule {
         parents.retain(|parent| !is_created_before(call, parent));
@@ -203,15 +228,20 @@ pub(crate) async fn submit_command(
     now: Timestamp,
 ) -> Result<Command, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let (basis, context) = (submit::SubmitContext::new(api, api.replica.view(), now), context.clone());
-    let request = v1::SubmitRequest { task: Some(wanted.to_message()), late_ok: wanted.late_ok, ..Default::default() };
+    let (basis, context) =
+        (submit::SubmitContext::new(api, api.replica.view(), now), context.clone());
+    let request = v1::SubmitRequest {
+        task: Some(wanted.to_message()),
+        late_ok: wanted.late_ok,
+        ..Default::default()
+    };
     let work = move || basis.build_submit_command(&mut CalendarCache::default(), &context, request);
     Ok(api.compute(work).await??)
 }
 
-/// Returns the `Update` command for a task, and the names of the parts that change. A command is returned even if nothing changes, so that
-/// the reply is stored under the request key. Without a stored reply, a repeated request could undo changes that other callers made
-/// meanwhile.
+/// Returns the `Update` command for a task, and the names of the parts that change. A command is
+/// returned even if nothing changes, so that the reply is stored under the request key. Without a
+/// stored reply, a repeated request could undo changes that other callers made meanwhile.
 pub(crate) async fn update_command(
     api: &CallerApi,
     context: &RequestContext,
@@ -224,11 +254,14 @@ pub(crate) async fn update_command(
     let schedule_set_at = stored.task.last_change().schedule_set_at;
     let changed = differences(&wanted.spec, wanted.starts_when_accepted, spec, schedule_set_at);
     if state.is_ended() && !changed.is_empty() {
-        let advice = format!("only a task that can still run can be changed; `schedcli dequeue {id}` frees its name");
+        let advice = format!(
+            "only a task that can still run can be changed; `schedcli dequeue {id}` frees its name"
+        );
         return Err(Rejection::wrong_state(format!("task {id}"), state.as_str(), advice).into());
     }
     if !changed.contains(&"schedule") {
-        // Keep the stored schedule, in which a relative delay is already resolved to a fixed time. Otherwise the delay would start again.
+        // Keep the stored schedule, in which a relative delay is already resolved to a fixed time.
+        // Otherwise the delay would start again.
         wanted.spec.schedule = spec.schedule.clone();
     }
     let request = v1::UpdateRequest {
@@ -264,7 +297,8 @@ fn build_apply_reply(
     if result != ApplyResult::Unchanged {
         warnings.extend(warnings::advise(&api.leadership, view, id));
     }
-    // Report success even if the task has been deleted meanwhile, because the change itself was made.
+    // Report success even if the task has been deleted meanwhile, because the change itself was
+    // made.
     let task = reads::read_task_with_next_occurrence(api, view, id).unwrap_or_else(|_| v1::Task {
         id: id.0,
         generation,

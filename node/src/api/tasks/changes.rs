@@ -1,5 +1,24 @@
-//! Handlers that change tasks, runs and the scheduler. The leader validates each request, computes the command, and proposes it under the
-//! caller's request key.
+//! Handlers that change tasks, runs and the scheduler. The leader validates each request, computes
+//! the command, and proposes it under the caller's request key.
+
+use sched_core::apply::{LogPosition, apply_entry};
+use sched_core::call::Call;
+use sched_core::command::{Command, DueOccurrences, Reply};
+use sched_core::history::outcomes::outcome_at;
+use sched_core::ids::{TaskId, TaskRef};
+use sched_core::plan::{
+    due_before_reschedule, first_run, missed_during_pause, plan_backfill, run_time_on_resume,
+};
+use sched_core::schedule::{Calendars, Occurrences, Schedule};
+use sched_core::tables::{Key, StagedView, View, read_record};
+use sched_core::task::{
+    NextRun, OccurrenceOutcome, Policy, PolicySpec, Task, TaskStatus, compile_schedule, validate,
+};
+use sched_core::{CommandWithOrigin, Entry, Rejection, Timestamp};
+use sched_proto::convert::{from_wire, to_wire};
+use sched_proto::redact::check_params_not_redacted;
+use sched_proto::v1;
+use sched_raft::ProposeError;
 
 use super::warnings;
 use crate::api::idempotency::RequestContext;
@@ -10,20 +29,6 @@ use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::zones::SystemZones;
 use crate::{state, status};
-use sched_core::apply::{LogPosition, apply_entry};
-use sched_core::call::Call;
-use sched_core::command::{Command, DueOccurrences, Reply};
-use sched_core::history::outcomes::outcome_at;
-use sched_core::ids::{TaskId, TaskRef};
-use sched_core::plan::{due_before_reschedule, first_run, missed_during_pause, plan_backfill, run_time_on_resume};
-use sched_core::schedule::{Calendars, Occurrences, Schedule};
-use sched_core::tables::{Key, StagedView, View, read_record};
-use sched_core::task::{NextRun, OccurrenceOutcome, Policy, PolicySpec, Task, TaskStatus, compile_schedule, validate};
-use sched_core::{CommandWithOrigin, Entry, Rejection, Timestamp};
-use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::redact::check_params_not_redacted;
-use sched_proto::v1;
-use sched_raft::ProposeError;
 
 /// Maximum number of tries for a change that conflicts with concurrent changes to the same task.
 pub(crate) const TRIES_ON_CONFLICT_MAX: usize = 5;
@@ -38,25 +43,44 @@ pub(crate) fn run_reply(reply: &Reply) -> Result<v1::RunReply, ApiError> {
 
 /// Returns the error for a request key whose stored reply belongs to another call.
 pub(crate) fn key_reused_error() -> ApiError {
-    Rejection::invalid("request", "this request key was used for another call; use a new one").into()
+    Rejection::invalid("request", "this request key was used for another call; use a new one")
+        .into()
 }
 
-pub(crate) async fn dequeue(api: &CallerApi, mut call: v1::DequeueRequest) -> Result<v1::TaskReply, ApiError> {
+pub(crate) async fn dequeue(
+    api: &CallerApi,
+    mut call: v1::DequeueRequest,
+) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    let reply = stopped_task_reply(api, &context.propose(api, Command::Dequeue { task, kill: call.kill }).await?)?;
+    let reply = stopped_task_reply(
+        api,
+        &context.propose(api, Command::Dequeue { task, kill: call.kill }).await?,
+    )?;
     // A task lives on while its dequeue is in the spool.
-    Ok(if reply.state() == v1::TaskState::Terminated { reply } else { complete_task_reply(api, reply).await })
+    Ok(if reply.state() == v1::TaskState::Terminated {
+        reply
+    } else {
+        complete_task_reply(api, reply).await
+    })
 }
 
-/// Builds the reply for a task that was paused or dequeued. Neither changes which workers have a copy of it.
+/// Builds the reply for a task that was paused or dequeued. Neither changes which workers have a
+/// copy of it.
 fn stopped_task_reply(api: &CallerApi, reply: &Reply) -> Result<v1::TaskReply, ApiError> {
     let mut reply = task_reply(reply)?;
-    reply.warnings.extend(warnings::check_local_copies(&api.leadership, &api.replica.view(), reply.id));
+    reply.warnings.extend(warnings::check_local_copies(
+        &api.leadership,
+        &api.replica.view(),
+        reply.id,
+    ));
     Ok(reply)
 }
 
-pub(crate) async fn trigger(api: &CallerApi, mut call: v1::TriggerRequest) -> Result<v1::RunReply, ApiError> {
+pub(crate) async fn trigger(
+    api: &CallerApi,
+    mut call: v1::TriggerRequest,
+) -> Result<v1::RunReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     api.check_disk_space(context.key.as_ref())?;
     let task = from_wire::task_ref(call.task)?;
@@ -66,19 +90,25 @@ pub(crate) async fn trigger(api: &CallerApi, mut call: v1::TriggerRequest) -> Re
         return run_reply(&reply);
     }
     if check_params(api, &task, &params).await.is_err() {
-        // Catch up with the log and check again, because a new leader may not have applied the task's newest definition yet.
+        // Catch up with the log and check again, because a new leader may not have applied the
+        // task's newest definition yet.
         api.read_barrier().await?;
         check_params(api, &task, &params).await?;
     }
     let mut reply = run_reply(&context.propose(api, Command::Trigger { task, params }).await?)?;
-    if let Some(status) = state::read_task_status(&api.replica.view(), TaskId(reply.task)).or_stop() {
+    if let Some(status) = state::read_task_status(&api.replica.view(), TaskId(reply.task)).or_stop()
+    {
         reply.warnings.extend(warnings::check_workers(&api.leadership, &status));
     }
     Ok(reply)
 }
 
 /// Checks parameter values against the parameters that the task declares.
-async fn check_params(api: &CallerApi, task: &TaskRef, values: &[(String, String)]) -> Result<(), ApiError> {
+async fn check_params(
+    api: &CallerApi,
+    task: &TaskRef,
+    values: &[(String, String)],
+) -> Result<(), ApiError> {
     let view = api.replica.view();
     let (task, _) = task_and_status(&view, reads::resolve_task(&view, &api.caller.access, task)?)?;
     if task.spec.params.is_empty() && values.is_empty() {
@@ -89,7 +119,10 @@ async fn check_params(api: &CallerApi, task: &TaskRef, values: &[(String, String
     Ok(api.compute(check).await??)
 }
 
-pub(crate) async fn retry(api: &CallerApi, mut call: v1::RetryRequest) -> Result<v1::RunReply, ApiError> {
+pub(crate) async fn retry(
+    api: &CallerApi,
+    mut call: v1::RetryRequest,
+) -> Result<v1::RunReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     api.check_disk_space(context.key.as_ref())?;
     let run = from_wire::run_id(call.run)?;
@@ -97,7 +130,10 @@ pub(crate) async fn retry(api: &CallerApi, mut call: v1::RetryRequest) -> Result
     run_reply(&context.propose(api, Command::Retry { run, from: call.from }).await?)
 }
 
-pub(crate) async fn resolve_lost_run(api: &CallerApi, mut call: v1::ResolveRequest) -> Result<v1::RunReply, ApiError> {
+pub(crate) async fn resolve_lost_run(
+    api: &CallerApi,
+    mut call: v1::ResolveRequest,
+) -> Result<v1::RunReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let run = from_wire::run_id(call.run)?;
     let resolution = from_wire::lost_run_outcome(call.resolution)?;
@@ -105,8 +141,8 @@ pub(crate) async fn resolve_lost_run(api: &CallerApi, mut call: v1::ResolveReque
     run_reply(&context.propose(api, Command::Resolve { run, resolution }).await?)
 }
 
-/// Moves the time in the replicated state backwards, so that it matches the leader's clock. This works only if the clocks of a majority of
-/// nodes agree with the leader's clock.
+/// Moves the time in the replicated state backwards, so that it matches the leader's clock. This
+/// works only if the clocks of a majority of nodes agree with the leader's clock.
 pub(crate) async fn reset_clock(
     api: &CallerApi,
     mut call: v1::ResetClockRequest,
@@ -125,7 +161,10 @@ pub(crate) async fn reset_clock(
     Ok(v1::ResetClockReply { now_unix_ms: to.as_millis() })
 }
 
-pub(crate) async fn cancel(api: &CallerApi, mut call: v1::CancelRequest) -> Result<v1::RunReply, ApiError> {
+pub(crate) async fn cancel(
+    api: &CallerApi,
+    mut call: v1::CancelRequest,
+) -> Result<v1::RunReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let run = from_wire::run_id(call.run)?;
     run_reply(&context.propose(api, Command::Cancel { run }).await?)
@@ -138,14 +177,19 @@ pub(crate) async fn cancel_all(
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let only_backfills = call.backfills;
-    let Reply::Runs(runs) = context.propose(api, Command::CancelAll { task, only_backfills }).await? else {
+    let Reply::Runs(runs) =
+        context.propose(api, Command::CancelAll { task, only_backfills }).await?
+    else {
         return Err(key_reused_error());
     };
     let runs = runs.into_iter().map(to_wire::run_id).collect();
     Ok(v1::CancelAllReply { runs })
 }
 
-pub(crate) async fn pause(api: &CallerApi, mut call: v1::PauseRequest) -> Result<v1::TaskReply, ApiError> {
+pub(crate) async fn pause(
+    api: &CallerApi,
+    mut call: v1::PauseRequest,
+) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let until = call.until_unix_ms.map(|ms| from_wire::instant("until", ms)).transpose()?;
@@ -164,7 +208,10 @@ pub(crate) async fn shut_down_scheduler(
     Ok(v1::ShutdownReply {})
 }
 
-pub(crate) async fn start_scheduler(api: &CallerApi, mut call: v1::StartRequest) -> Result<v1::StartReply, ApiError> {
+pub(crate) async fn start_scheduler(
+    api: &CallerApi,
+    mut call: v1::StartRequest,
+) -> Result<v1::StartReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     context.propose(api, Command::Start).await?;
     Ok(v1::StartReply {})
@@ -201,19 +248,23 @@ pub(crate) async fn forget_worker(
     Ok(v1::ForgetWorkerReply {})
 }
 
-/// Clears the spool in steps of bounded size. Only the first step uses the caller's request key. A repeated call gets the stored reply for
-/// that step, then continues where the original call stopped.
+/// Clears the spool in steps of bounded size. Only the first step uses the caller's request key. A
+/// repeated call gets the stored reply for that step, then continues where the original call
+/// stopped.
 pub(crate) async fn clear_spool(
     api: &CallerApi,
     mut call: v1::ClearSpoolRequest,
 ) -> Result<v1::ClearSpoolReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let upto = api.metadata().spool_tail;
-    Ok(v1::ClearSpoolReply { removed: propose_in_steps(api, context, Command::ClearSpool { upto }).await? })
+    Ok(v1::ClearSpoolReply {
+        removed: propose_in_steps(api, context, Command::ClearSpool { upto }).await?,
+    })
 }
 
-/// Proposes `command` repeatedly until its reply says that no work is left, and returns the total number of records handled. Each proposal
-/// handles a limited number of records. Only the first proposal carries the request key.
+/// Proposes `command` repeatedly until its reply says that no work is left, and returns the total
+/// number of records handled. Each proposal handles a limited number of records. Only the first
+/// proposal carries the request key.
 pub(crate) async fn propose_in_steps(
     api: &ApiContext,
     mut context: RequestContext,
@@ -244,21 +295,33 @@ pub(crate) struct TaskSnapshot {
 }
 
 impl TaskSnapshot {
-    /// Adds the published policies that `policy` lacks. An operator who unsets a policy of a job thus returns to the value in the code.
+    /// Adds the published policies that `policy` lacks. An operator who unsets a policy of a job
+    /// thus returns to the value in the code.
     pub(crate) fn fill_in_published(&self, policy: &mut PolicySpec) {
         let stated = std::mem::replace(policy, self.published.clone());
         policy.merge(&stated);
     }
 
-    /// Returns the occurrences that are already due and would be dropped if the schedule were replaced. `next` is the first run time of the
-    /// new schedule.
-    pub(crate) fn due_occurrences(&self, zones: &SystemZones, next: NextRun, now: Timestamp) -> Option<DueOccurrences> {
+    /// Returns the occurrences that are already due and would be dropped if the schedule were
+    /// replaced. `next` is the first run time of the new schedule.
+    pub(crate) fn due_occurrences(
+        &self,
+        zones: &SystemZones,
+        next: NextRun,
+        now: Timestamp,
+    ) -> Option<DueOccurrences> {
         let recurrence = compile_schedule(&self.task.spec, zones).ok()?;
-        due_before_reschedule(&self.status, &mut Occurrences::new(&recurrence, &self.calendars), next, now)
+        due_before_reschedule(
+            &self.status,
+            &mut Occurrences::new(&recurrence, &self.calendars),
+            next,
+            now,
+        )
     }
 }
 
-/// Reads a task with its status and calendars. Fails if the task does not exist or the caller may not see it.
+/// Reads a task with its status and calendars. Fails if the task does not exist or the caller may
+/// not see it.
 pub(crate) fn load_task(api: &CallerApi, task: &TaskRef) -> Result<TaskSnapshot, ApiError> {
     let view = &api.replica.view();
     let id = reads::resolve_task(view, &api.caller.access, task)?;
@@ -268,15 +331,18 @@ pub(crate) fn load_task(api: &CallerApi, task: &TaskRef) -> Result<TaskSnapshot,
     Ok(TaskSnapshot { id, task, status, calendars, published })
 }
 
-/// Computes and proposes a change. Retries if the task changed meanwhile. If the request key was already used, returns the stored reply
-/// instead.
+/// Computes and proposes a change. Retries if the task changed meanwhile. If the request key was
+/// already used, returns the stored reply instead.
 pub(crate) async fn propose_with_retry(
     api: &CallerApi,
     context: &RequestContext,
     task: TaskRef,
     call: Call,
     pinned: bool,
-    compute: impl Fn(&CallerApi, TaskSnapshot, Timestamp) -> Result<Command, Rejection> + Clone + Send + 'static,
+    compute: impl Fn(&CallerApi, TaskSnapshot, Timestamp) -> Result<Command, Rejection>
+    + Clone
+    + Send
+    + 'static,
 ) -> Result<Reply, ApiError> {
     for _ in 0..TRIES_ON_CONFLICT_MAX {
         if let Some(reply) = context.reply_for_repeated_request(&api.replica.view(), call)? {
@@ -294,19 +360,30 @@ pub(crate) async fn propose_with_retry(
     Err(status::overloaded("the task changes too often", 100).into())
 }
 
-pub(crate) async fn reschedule_task(api: &CallerApi, mut call: v1::MoveRequest) -> Result<v1::TaskReply, ApiError> {
+pub(crate) async fn reschedule_task(
+    api: &CallerApi,
+    mut call: v1::MoveRequest,
+) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    let start =
-        call.start.ok_or_else(|| status::invalid_field("start", "is absent; expected an instant or a delay"))?;
+    let start = call.start.ok_or_else(|| {
+        status::invalid_field("start", "is absent; expected an instant or a delay")
+    })?;
     let (late_ok, pinned) = (call.late_ok, call.generation);
-    let reply = propose_with_retry(api, &context, task, Call::Move, pinned.is_some(), move |api, seen, now| {
-        let at = match start {
-            v1::move_request::Start::AtUnixMs(ms) => from_wire::instant("start.at", ms)?,
-            v1::move_request::Start::InMs(ms) => now.later_by(ms),
-        };
-        build_move_command(&api.zones, seen, pinned, at, late_ok, now)
-    })
+    let reply = propose_with_retry(
+        api,
+        &context,
+        task,
+        Call::Move,
+        pinned.is_some(),
+        move |api, seen, now| {
+            let at = match start {
+                v1::move_request::Start::AtUnixMs(ms) => from_wire::instant("start.at", ms)?,
+                v1::move_request::Start::InMs(ms) => now.later_by(ms),
+            };
+            build_move_command(&api.zones, seen, pinned, at, late_ok, now)
+        },
+    )
     .await?;
     Ok(complete_task_reply(api, task_reply(&reply)?).await)
 }
@@ -322,7 +399,10 @@ fn build_move_command(
 ) -> Result<Command, Rejection> {
     let TaskSnapshot { id, mut task, status, calendars, .. } = seen.clone();
     let schedule = match task.spec.schedule {
-        Schedule::Now | Schedule::At(_) | Schedule::In { .. } | Schedule::After { each: false, .. } => Schedule::At(at),
+        Schedule::Now
+        | Schedule::At(_)
+        | Schedule::In { .. }
+        | Schedule::After { each: false, .. } => Schedule::At(at),
         Schedule::Before { before_ms, .. } => Schedule::Before { event: at, before_ms },
         Schedule::Every { every_ms, .. } => Schedule::Every { every_ms, anchor: at },
         Schedule::Rrule { rules, rdates, exdates, zone, dst, .. } => {
@@ -337,18 +417,28 @@ fn build_move_command(
         }
     };
     task.spec.schedule = schedule.clone();
-    // Validate against empty defaults. If the task's own policy served as the defaults, each entry in the policy's lists would appear
-    // twice.
+    // Validate against empty defaults. If the task's own policy served as the defaults, each entry
+    // in the policy's lists would appear twice.
     validate::validate_task_spec(&task.spec, &Policy::default())?;
     let recurrence = compile_schedule(&task.spec, zones)?;
-    // The task's state is not checked here, because `apply` rejects the command if the task has ended or changed meanwhile.
+    // The task's state is not checked here, because `apply` rejects the command if the task has
+    // ended or changed meanwhile.
     let occurrences = Occurrences::new(&recurrence, &calendars);
     let next = first_run(&schedule, &occurrences, &status.policy, late_ok, now)?;
     let generation = pinned.unwrap_or(status.generation);
-    Ok(Command::Move { task: TaskRef::Id(id), generation, schedule, next, due: seen.due_occurrences(zones, next, now) })
+    Ok(Command::Move {
+        task: TaskRef::Id(id),
+        generation,
+        schedule,
+        next,
+        due: seen.due_occurrences(zones, next, now),
+    })
 }
 
-pub(crate) async fn resume(api: &CallerApi, mut call: v1::ResumeRequest) -> Result<v1::TaskReply, ApiError> {
+pub(crate) async fn resume(
+    api: &CallerApi,
+    mut call: v1::ResumeRequest,
+) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let reply = propose_with_retry(api, &context, task, Call::Resume, false, |api, seen, now| {
@@ -358,20 +448,28 @@ pub(crate) async fn resume(api: &CallerApi, mut call: v1::ResumeRequest) -> Resu
                 let next = run_time_on_resume(&due, now);
                 (next, missed_during_pause(&seen.status, &mut due, now))
             }
-            // The schedule does not compile on this node, for example because its time zone is missing. Leave the search for the next run
-            // time to the ticker.
+            // The schedule does not compile on this node, for example because its time zone is
+            // missing. Leave the search for the next run time to the ticker.
             Err(_) => {
                 let gave_up = NextRun::GaveUp { retry_at: now, searched_until: now };
                 (gave_up, None)
             }
         };
-        Ok(Command::Resume { task: TaskRef::Id(seen.id), generation: seen.status.generation, next, paused })
+        Ok(Command::Resume {
+            task: TaskRef::Id(seen.id),
+            generation: seen.status.generation,
+            next,
+            paused,
+        })
     })
     .await?;
     Ok(complete_task_reply(api, task_reply(&reply)?).await)
 }
 
-pub(crate) async fn backfill(api: &CallerApi, mut call: v1::BackfillRequest) -> Result<v1::BackfillReply, ApiError> {
+pub(crate) async fn backfill(
+    api: &CallerApi,
+    mut call: v1::BackfillRequest,
+) -> Result<v1::BackfillReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     api.check_disk_space(context.key.as_ref())?;
     let task = from_wire::task_ref(call.task)?;
@@ -379,16 +477,26 @@ pub(crate) async fn backfill(api: &CallerApi, mut call: v1::BackfillRequest) -> 
     let to = from_wire::instant("to", call.to_unix_ms)?;
     let (at_once, repeat) = (call.at_once, call.repeat);
     let on_wire = |reply: &Reply| to_wire::backfill_reply(reply).ok_or_else(key_reused_error);
-    let compute = move |api: &CallerApi, seen: TaskSnapshot, now: Timestamp| -> Result<Command, Rejection> {
-        let recurrence = compile_schedule(&seen.task.spec, &*api.zones)?;
-        let times = plan_backfill(&Occurrences::new(&recurrence, &seen.calendars), from, to, now)?;
-        if !repeat {
-            reject_if_run_by_predecessor(api, seen.task, &times)?;
-        }
-        Ok(Command::Backfill { task: TaskRef::Id(seen.id), generation: seen.status.generation, times, at_once, repeat })
-    };
+    let compute =
+        move |api: &CallerApi, seen: TaskSnapshot, now: Timestamp| -> Result<Command, Rejection> {
+            let recurrence = compile_schedule(&seen.task.spec, &*api.zones)?;
+            let times =
+                plan_backfill(&Occurrences::new(&recurrence, &seen.calendars), from, to, now)?;
+            if !repeat {
+                reject_if_run_by_predecessor(api, seen.task, &times)?;
+            }
+            Ok(Command::Backfill {
+                task: TaskRef::Id(seen.id),
+                generation: seen.status.generation,
+                times,
+                at_once,
+                repeat,
+            })
+        };
     if !call.dry_run {
-        return on_wire(&propose_with_retry(api, &context, task, Call::Backfill, false, compute).await?);
+        return on_wire(
+            &propose_with_retry(api, &context, task, Call::Backfill, false, compute).await?,
+        );
     }
     api.read_barrier().await?;
     let now = api.leader_time().await?;
@@ -405,22 +513,32 @@ pub(crate) async fn backfill(api: &CallerApi, mut call: v1::BackfillRequest) -> 
     Ok(reply)
 }
 
-/// Refuses occurrences that a dequeued task of the same name has finished. A task that is removed and created again has none of the old
-/// outcomes, so `apply` would not leave these occurrences out.
-fn reject_if_run_by_predecessor(api: &CallerApi, task: Task, times: &[Timestamp]) -> Result<(), Rejection> {
+/// Refuses occurrences that a dequeued task of the same name has finished. A task that is removed
+/// and created again has none of the old outcomes, so `apply` would not leave these occurrences
+/// out.
+fn reject_if_run_by_predecessor(
+    api: &CallerApi,
+    task: Task,
+    times: &[Timestamp],
+) -> Result<(), Rejection> {
     let view = api.replica.view();
-    let name = TaskRef::Name { namespace: task.spec.namespace, name: task.spec.name.unwrap_or_default() };
+    let name =
+        TaskRef::Name { namespace: task.spec.namespace, name: task.spec.name.unwrap_or_default() };
     if let Some(old) = reads::find_dequeued(&view, &api.caller.access, &name)
-        && let Some(at) =
-            times.iter().rfind(|at| outcome_at(&view, old, **at).or_stop() == Some(OccurrenceOutcome::Finished))
+        && let Some(at) = times
+            .iter()
+            .rfind(|at| outcome_at(&view, old, **at).or_stop() == Some(OccurrenceOutcome::Finished))
     {
-        let problem = format!("the dequeued task {old} of this name has run for {at}; begin later, or add --repeat");
+        let problem = format!(
+            "the dequeued task {old} of this name has run for {at}; begin later, or add --repeat"
+        );
         return Err(Rejection::invalid("from", problem));
     }
     Ok(())
 }
 
-/// Applies commands to staged tables for a dry run, ignoring their request keys. Returns the reply to the last command.
+/// Applies commands to staged tables for a dry run, ignoring their request keys. Returns the reply
+/// to the last command.
 pub(crate) fn apply_to_staged_tables(
     tables: &mut StagedView<impl View>,
     now: Timestamp,
@@ -428,7 +546,8 @@ pub(crate) fn apply_to_staged_tables(
 ) -> Result<Reply, ApiError> {
     let items = items.into_iter().map(|item| CommandWithOrigin { request: None, ..item }).collect();
     // Any log position will do: it is only used to name attempts and lines of the audit log.
-    let outcomes = apply_entry(tables, LogPosition { index: 1, term: 0 }, &Entry { term: 0, now, items });
+    let outcomes =
+        apply_entry(tables, LogPosition { index: 1, term: 0 }, &Entry { term: 0, now, items });
     match outcomes.or_stop().pop().map(|outcome| outcome.reply) {
         Some(reply) => Ok(reply?),
         None => Err(status::internal_error("a dry run without a command").into()),

@@ -1,15 +1,5 @@
 //! Updates and revisions of task definitions, deletion of history, and cluster settings.
 
-use super::changes::{TaskSnapshot, key_reused_error, propose_with_retry, task_reply};
-use super::submit::jitter_seed;
-use super::warnings;
-use crate::api::idempotency::RequestContext;
-use crate::api::{CallerApi, reads, redact};
-use crate::auth::rules::check_task;
-use crate::schedules::calendars::CalendarCache;
-use crate::shared::{StopOnFault, offload};
-use crate::state;
-use crate::status::ApiError;
 use sched_core::access::NamespaceRules;
 use sched_core::call::Call;
 use sched_core::command::{Command, Reply};
@@ -29,7 +19,21 @@ use sched_document::differences;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::v1;
 
-pub(crate) async fn update(api: &CallerApi, mut call: v1::UpdateRequest) -> Result<v1::TaskReply, ApiError> {
+use super::changes::{TaskSnapshot, key_reused_error, propose_with_retry, task_reply};
+use super::submit::jitter_seed;
+use super::warnings;
+use crate::api::idempotency::RequestContext;
+use crate::api::{CallerApi, reads, redact};
+use crate::auth::rules::check_task;
+use crate::schedules::calendars::CalendarCache;
+use crate::shared::{StopOnFault, offload};
+use crate::state;
+use crate::status::ApiError;
+
+pub(crate) async fn update(
+    api: &CallerApi,
+    mut call: v1::UpdateRequest,
+) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task.clone())?;
     if call.generation == 0 {
@@ -37,10 +41,11 @@ pub(crate) async fn update(api: &CallerApi, mut call: v1::UpdateRequest) -> Resu
         return Err(Rejection::invalid("generation", problem).into());
     }
     let (by, before) = (context.clone(), api.replica.view());
-    let reply = propose_with_retry(api, &context, task, Call::Update, true, move |api, seen, now| {
-        build_update_command(api, seen, &call, &by, now)
-    })
-    .await?;
+    let reply =
+        propose_with_retry(api, &context, task, Call::Update, true, move |api, seen, now| {
+            build_update_command(api, seen, &call, &by, now)
+        })
+        .await?;
     let reply = task_reply(&reply)?;
     let mut warnings = warnings::for_task(api, &api.replica.view(), TaskId(reply.id)).or_stop();
     warnings.extend(warnings::check_local_copies(&api.leadership, &before, reply.id));
@@ -56,7 +61,10 @@ pub(crate) fn build_update_command(
     now: Timestamp,
 ) -> Result<Command, Rejection> {
     let stored = &seen.task.spec;
-    let mut spec = from_wire::task_spec(keep_stored_dtstart(call.spec.clone().unwrap_or_default(), stored), now)?;
+    let mut spec = from_wire::task_spec(
+        keep_stored_dtstart(call.spec.clone().unwrap_or_default(), stored),
+        now,
+    )?;
     api.caller.access.check_call(Call::Update, Some(&spec.namespace))?;
     seen.fill_in_published(&mut spec.policy);
     if let Some(jitter) = &mut spec.bounds.jitter {
@@ -75,22 +83,28 @@ pub(crate) fn build_update_command(
         due,
     };
     if spec == *stored {
-        // The definition is unchanged. Propose it anyway, so that the state machine stores the reply in case the request is repeated.
+        // The definition is unchanged. Propose it anyway, so that the state machine stores the
+        // reply in case the request is repeated.
         return Ok(update(spec, seen.status.policy.clone(), None, None));
     }
     let (view, zones) = (api.replica.view(), &*api.zones);
     let defaults = Config::read(&view).or_stop().policy_defaults();
-    let policy = validate::validate_task_spec(&spec, &stored.defaults_for_update(&seen.status.policy, &defaults))?;
+    let policy = validate::validate_task_spec(
+        &spec,
+        &stored.defaults_for_update(&seen.status.policy, &defaults),
+    )?;
     check_task(&NamespaceRules::read(&view, &spec.namespace).or_stop(), &spec, &policy)?;
-    // Renaming a cron task can change its run times, because `H` in a cron expression is a hash of the task's name.
+    // Renaming a cron task can change its run times, because `H` in a cron expression is a hash of
+    // the task's name.
     let is_renamed = spec.name != stored.name && matches!(spec.schedule, Schedule::Cron { .. });
     if spec.schedule == stored.schedule && spec.bounds == stored.bounds && !is_renamed {
         return Ok(update(spec, policy, None, None));
     }
     let recurrence = compile_schedule(&spec, zones)?;
     spec.schedule = spec.schedule.resolve_delay(now);
-    let calendars =
-        CalendarCache::default().get_or_compile(&view, zones, &spec.namespace, &spec.bounds.calendars).or_stop();
+    let calendars = CalendarCache::default()
+        .get_or_compile(&view, zones, &spec.namespace, &spec.bounds.calendars)
+        .or_stop();
     let occurrences = Occurrences::new(&recurrence, &calendars);
     let first = first_run(&spec.schedule, &occurrences, &policy, call.late_ok, now)?;
     Ok(if keeps_due_cursor(&seen.status, (stored, &spec), &occurrences, now) {
@@ -100,7 +114,8 @@ pub(crate) fn build_update_command(
     })
 }
 
-/// If the new definition has recurrence rules without a start time, copies the start time from the stored definition.
+/// If the new definition has recurrence rules without a start time, copies the start time from the
+/// stored definition.
 fn keep_stored_dtstart(mut wire: v1::TaskSpec, stored: &TaskSpec) -> v1::TaskSpec {
     if let (Some(v1::schedule::Form::Rrule(rule)), Schedule::Rrule { dtstart, .. }) =
         (wire.schedule.as_mut().and_then(|schedule| schedule.form.as_mut()), &stored.schedule)
@@ -137,8 +152,9 @@ pub(crate) async fn list_revisions(
     Ok(v1::ListRevisionsReply { revisions })
 }
 
-/// Deletes a task's history in steps of bounded size. Only the first step uses the caller's request key. If the caller repeats the call,
-/// the first step returns its stored reply, and the later steps delete the remaining history.
+/// Deletes a task's history in steps of bounded size. Only the first step uses the caller's request
+/// key. If the caller repeats the call, the first step returns its stored reply, and the later
+/// steps delete the remaining history.
 pub(crate) async fn delete_history(
     api: &CallerApi,
     mut call: v1::DeleteHistoryRequest,
@@ -148,19 +164,25 @@ pub(crate) async fn delete_history(
     let before = call.before_unix_ms.map(|ms| from_wire::instant("before", ms)).transpose()?;
     let outcomes = outcomes_for_state(call.state)?;
     let before = before.unwrap_or(Timestamp::MAX);
-    // Delete ledger lines only if the request does not filter by outcome, because lines about missed and skipped occurrences have no
-    // outcome.
+    // Delete ledger lines only if the request does not filter by outcome, because lines about
+    // missed and skipped occurrences have no outcome.
     let mut lines_before = (outcomes.len() == 2).then_some(before);
     let id = reads::resolve_task(&api.replica.view(), &api.caller.access, &task)?;
-    let mut scan = HistoryScan { task: id, outcomes, before, from: None, calls_end: Some((before, 0)) };
+    let mut scan =
+        HistoryScan { task: id, outcomes, before, from: None, calls_end: Some((before, 0)) };
     let mut reply = v1::DeleteHistoryReply::default();
     loop {
         let view = api.replica.view();
-        let (runs, kept) = offload(move || scan.next_batch(&view).map(|runs| (runs, scan))).await?.or_stop();
+        let (runs, kept) =
+            offload(move || scan.next_batch(&view).map(|runs| (runs, scan))).await?.or_stop();
         scan = kept;
         let is_last = scan.outcomes.is_empty();
         if !runs.is_empty() || context.key.is_some() {
-            let command = Command::DeleteHistory { task: TaskRef::Id(id), runs, lines_before: lines_before.take() };
+            let command = Command::DeleteHistory {
+                task: TaskRef::Id(id),
+                runs,
+                lines_before: lines_before.take(),
+            };
             let Reply::History { runs, lines } = context.propose(api, command).await? else {
                 return Err(key_reused_error());
             };
@@ -169,7 +191,12 @@ pub(crate) async fn delete_history(
             reply.ledger_lines += lines;
         }
         if is_last {
-            tracing::info!(task = %id, runs = reply.runs, ledger_lines = reply.ledger_lines, "history deleted");
+            tracing::info!(
+                task = %id,
+                runs = reply.runs,
+                ledger_lines = reply.ledger_lines,
+                "history deleted"
+            );
             return Ok(reply);
         }
     }
@@ -182,7 +209,10 @@ fn outcomes_for_state(state: i32) -> Result<Vec<RunOutcome>, ApiError> {
         Ok(v1::RunState::Failed) => Ok(vec![RunOutcome::Failed]),
         _ => Err(Rejection::invalid(
             "state",
-            format!("{state} is not an end state; expected FINISHED, or FAILED, which includes TERMINATED"),
+            format!(
+                "{state} is not an end state; expected FINISHED, or FAILED, which includes \
+                 TERMINATED"
+            ),
         )
         .into()),
     }
@@ -194,9 +224,11 @@ struct HistoryScan {
     /// Outcomes whose indexes remain to be scanned. The last element is scanned first.
     outcomes: Vec<RunOutcome>,
     before: Timestamp,
-    /// Key at which the scan of the current outcome's index continues. The current outcome is the last element of `outcomes`.
+    /// Key at which the scan of the current outcome's index continues. The current outcome is the
+    /// last element of `outcomes`.
     from: Option<Vec<u8>>,
-    /// Position before which calls remain to be scanned. Calls come first, from the newest back, so that new ones cannot prolong the scan.
+    /// Position before which calls remain to be scanned. Calls come first, from the newest back, so
+    /// that new ones cannot prolong the scan.
     calls_end: Option<CallPosition>,
 }
 
@@ -210,7 +242,14 @@ impl HistoryScan {
                 _ => &CallStage::ENDED,
             };
             let range = ALL_POSITIONS.start..end;
-            let page = scan_calls(view, self.task, stages, range, Order::NewestFirst, ITEMS_PER_COMMAND_MAX)?;
+            let page = scan_calls(
+                view,
+                self.task,
+                stages,
+                range,
+                Order::NewestFirst,
+                ITEMS_PER_COMMAND_MAX,
+            )?;
             self.calls_end = page.last().copied();
             if !page.is_empty() {
                 return Ok(page.into_iter().map(|(_, number)| number).collect());
@@ -240,16 +279,23 @@ impl HistoryScan {
     }
 }
 
-pub(crate) async fn get_config(api: &CallerApi, _: v1::GetConfigRequest) -> Result<v1::ConfigReply, ApiError> {
+pub(crate) async fn get_config(
+    api: &CallerApi,
+    _: v1::GetConfigRequest,
+) -> Result<v1::ConfigReply, ApiError> {
     let (view, _) = api.read(Call::GetConfig).await?;
     Ok(to_wire::config(&Config::read(&view).or_stop()))
 }
 
-pub(crate) async fn set_config(api: &CallerApi, mut call: v1::SetConfigRequest) -> Result<v1::ConfigReply, ApiError> {
+pub(crate) async fn set_config(
+    api: &CallerApi,
+    mut call: v1::SetConfigRequest,
+) -> Result<v1::ConfigReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let (set, unset) = from_wire::config_change(&call.set, &call.unset)?;
     let command = Command::Configure { set: Box::new(set), unset };
-    let reply = to_wire::config_reply(&context.propose(api, command).await?).ok_or_else(key_reused_error)?;
+    let reply = to_wire::config_reply(&context.propose(api, command).await?)
+        .ok_or_else(key_reused_error)?;
     for param in &call.set {
         tracing::info!(setting = param.key, value = param.value, "setting changed");
     }

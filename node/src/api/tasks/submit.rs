@@ -1,15 +1,7 @@
 //! Handlers that submit one task or a batch of tasks.
 
-use super::warnings;
-use crate::api::CallerApi;
-use crate::api::idempotency::RequestContext;
-use crate::auth::rules::check_task;
-use crate::auth::{Caller, origin};
-use crate::schedules::calendars::CalendarCache;
-use crate::shared::StopOnFault;
-use crate::status;
-use crate::status::ApiError;
-use crate::zones::SystemZones;
+use std::sync::Arc;
+
 use sched_core::access::NamespaceRules;
 use sched_core::call::Call;
 use sched_core::command::{Command, CommandWithOrigin};
@@ -23,15 +15,28 @@ use sched_core::{Rejection, TaskId, Timestamp};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::{SUBMIT_MANY_ITEMS_MAX, check_count};
 use sched_proto::v1::{
-    SubmitManyReply, SubmitManyRequest, SubmitRequest, SubmitResult, TaskReply, action::Kind, schedule::Form,
-    submit_result,
+    SubmitManyReply, SubmitManyRequest, SubmitRequest, SubmitResult, TaskReply, action::Kind,
+    schedule::Form, submit_result,
 };
 use sched_raft::ProposeError;
-use std::sync::Arc;
 use tonic::Status;
 
+use super::warnings;
+use crate::api::CallerApi;
+use crate::api::idempotency::RequestContext;
+use crate::auth::rules::check_task;
+use crate::auth::{Caller, origin};
+use crate::schedules::calendars::CalendarCache;
+use crate::shared::StopOnFault;
+use crate::status;
+use crate::status::ApiError;
+use crate::zones::SystemZones;
+
 /// Submits one task.
-pub(crate) async fn submit_one(api: &CallerApi, request: SubmitRequest) -> Result<TaskReply, Status> {
+pub(crate) async fn submit_one(
+    api: &CallerApi,
+    request: SubmitRequest,
+) -> Result<TaskReply, Status> {
     match submit_batch(api, vec![request]).await?.pop() {
         Some(result) => result.map_err(|error| status::from_propose_error(&error)),
         None => Err(status::internal_error("a submit without a result")),
@@ -39,7 +44,10 @@ pub(crate) async fn submit_one(api: &CallerApi, request: SubmitRequest) -> Resul
 }
 
 /// Submits several tasks, each of which is accepted or rejected separately.
-pub(crate) async fn submit_many(api: &CallerApi, request: SubmitManyRequest) -> Result<SubmitManyReply, ApiError> {
+pub(crate) async fn submit_many(
+    api: &CallerApi,
+    request: SubmitManyRequest,
+) -> Result<SubmitManyReply, ApiError> {
     check_count("items", request.items.len(), SUBMIT_MANY_ITEMS_MAX)?;
     let results = submit_batch(api, request.items).await?.into_iter().map(|result| SubmitResult {
         result: Some(match result {
@@ -57,7 +65,11 @@ async fn submit_batch(
 ) -> Result<Vec<Result<TaskReply, ProposeError>>, ApiError> {
     let count = requests.len();
     let advised: Vec<usize> = (0..count).filter(|index| requests[*index].advise).collect();
-    let now = if requests.iter().any(depends_on_time) { api.leader_time().await? } else { api.clock.now() };
+    let now = if requests.iter().any(depends_on_time) {
+        api.leader_time().await?
+    } else {
+        api.clock.now()
+    };
     // No read barrier is needed, because the leader's tables contain every acknowledged change.
     let basis = SubmitContext::new(api, api.replica.shared_view(), now);
     let is_expensive = requests.iter().any(is_expensive_to_prepare);
@@ -86,20 +98,30 @@ async fn submit_batch(
             warnings
         }));
     }
-    // The run of a single task is assigned in the same log entry. For many tasks, the dispatcher needs only one more entry.
+    // The run of a single task is assigned in the same log entry. For many tasks, the dispatcher
+    // needs only one more entry.
     let term = api.leadership.term().filter(|_| count == 1);
-    let reservation =
-        term.as_ref().and_then(|term| term.registry.reserve(&immediate_run_requirements(items.first()?)?));
+    let reservation = term
+        .as_ref()
+        .and_then(|term| term.registry.reserve(&immediate_run_requirements(items.first()?)?));
     let sessions = reservation.iter().map(|reservation| reservation.session);
-    items.extend(sessions.map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })));
+    items.extend(
+        sessions
+            .map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })),
+    );
     let mut results =
-        if items.is_empty() { Vec::new() } else { api.propose(origin::current(), items).await }.into_iter();
+        if items.is_empty() { Vec::new() } else { api.propose(origin::current(), items).await }
+            .into_iter();
     let to_reply = |answer: Result<Vec<String>, Rejection>| -> Result<TaskReply, ProposeError> {
         let warnings = answer.map_err(ProposeError::Reject)?;
         let reply = results.next().unwrap_or(Err(ProposeError::Stopped))?;
         api.counters.submitted.add(1);
-        let reused =
-            || ProposeError::Reject(Rejection::invalid("request", "the request key was used for another call"));
+        let reused = || {
+            ProposeError::Reject(Rejection::invalid(
+                "request",
+                "the request key was used for another call",
+            ))
+        };
         Ok(TaskReply { warnings, ..to_wire::task_reply(&reply).ok_or_else(reused)? })
     };
     let mut replies: Vec<_> = answers.into_iter().map(to_reply).collect();
@@ -109,28 +131,44 @@ async fn submit_batch(
     Ok(replies)
 }
 
-/// Computes the expensive warnings, and adds them to the replies at `positions`. The tasks are already accepted, so a failure here only
-/// loses warnings.
-async fn add_advice(api: &CallerApi, positions: Vec<usize>, replies: &mut [Result<TaskReply, ProposeError>]) {
-    let tasks =
-        positions.into_iter().filter_map(|index| Some((index, TaskId(replies[index].as_ref().ok()?.id)))).collect();
+/// Computes the expensive warnings, and adds them to the replies at `positions`. The tasks are
+/// already accepted, so a failure here only loses warnings.
+async fn add_advice(
+    api: &CallerApi,
+    positions: Vec<usize>,
+    replies: &mut [Result<TaskReply, ProposeError>],
+) {
+    let tasks = positions
+        .into_iter()
+        .filter_map(|index| Some((index, TaskId(replies[index].as_ref().ok()?.id))))
+        .collect();
     let (leadership, view) = (api.leadership.clone(), api.replica.view());
-    let advise = move |(index, id): (usize, TaskId)| (index, warnings::advise(&leadership, &view, id));
-    for (index, warnings) in api.auth.effort.run_each(api.caller.principal, tasks, advise).await.unwrap_or_default() {
+    let advise =
+        move |(index, id): (usize, TaskId)| (index, warnings::advise(&leadership, &view, id));
+    for (index, warnings) in
+        api.auth.effort.run_each(api.caller.principal, tasks, advise).await.unwrap_or_default()
+    {
         if let Ok(reply) = &mut replies[index] {
             reply.warnings.extend(warnings);
         }
     }
 }
 
-/// Returns what a submitted task requires of a worker, if its run can start as soon as the task is accepted. Otherwise returns `None`.
+/// Returns what a submitted task requires of a worker, if its run can start as soon as the task is
+/// accepted. Otherwise returns `None`.
 fn immediate_run_requirements(item: &CommandWithOrigin) -> Option<WorkerRequirements> {
     let Command::Submit { spec, policy, .. } = &item.command else {
         return None;
     };
-    let is_ready = spec.schedule == Schedule::Now && policy.run.group.is_none() && !policy.run.each_worker;
-    is_ready
-        .then(|| WorkerRequirements::for_new_run(&spec.namespace, spec.action.queue.as_deref(), &policy.run.placement))
+    let is_ready =
+        spec.schedule == Schedule::Now && policy.run.group.is_none() && !policy.run.each_worker;
+    is_ready.then(|| {
+        WorkerRequirements::for_new_run(
+            &spec.namespace,
+            spec.action.queue.as_deref(),
+            &policy.run.placement,
+        )
+    })
 }
 
 /// Whether a wrong clock could change the task's first run time, or cause the task to be rejected.
@@ -138,11 +176,14 @@ fn depends_on_time(request: &SubmitRequest) -> bool {
     !matches!(schedule_form(request), None | Some(Form::Now(_) | Form::Manual(_)))
 }
 
-/// Whether preparing the task takes more than simple arithmetic. This is true if finding the first run time requires searching rules or
-/// calendars, or if the action has regular expressions or a template to check.
+/// Whether preparing the task takes more than simple arithmetic. This is true if finding the first
+/// run time requires searching rules or calendars, or if the action has regular expressions or a
+/// template to check.
 fn is_expensive_to_prepare(request: &SubmitRequest) -> bool {
     match request.task.as_ref().and_then(|task| task.action.as_ref()?.kind.as_ref()) {
-        Some(Kind::Http(http)) if http.expect.is_some() || !http.expect_headers.is_empty() => return true,
+        Some(Kind::Http(http)) if http.expect.is_some() || !http.expect_headers.is_empty() => {
+            return true;
+        }
         Some(Kind::Kubernetes(_)) => return true,
         _ => {}
     }
@@ -181,13 +222,15 @@ impl<V: View> SubmitContext<V> {
         calendars: &mut CalendarCache,
         mut request: SubmitRequest,
     ) -> Result<CommandWithOrigin, Rejection> {
-        // Leave `advise` out of the request's hash, so that the request can be repeated through a front end that sets the flag differently.
+        // Leave `advise` out of the request's hash, so that the request can be repeated through a
+        // front end that sets the flag differently.
         request.advise = false;
         let context = RequestContext::from_request(&self.caller, &mut request)?;
         Ok(context.to_proposal_item(self.build_submit_command(calendars, &context, request)?))
     }
 
-    /// Converts a request into a command: validates it, resolves relative times, and computes the first run time.
+    /// Converts a request into a command: validates it, resolves relative times, and computes the
+    /// first run time.
     pub(crate) fn build_submit_command(
         &self,
         calendars: &mut CalendarCache,
@@ -204,10 +247,15 @@ impl<V: View> SubmitContext<V> {
             jitter.seed = jitter_seed(spec.name.as_deref(), context);
         }
         let recurrence = compile_schedule(&spec, &*self.zones)?;
-        // Convert a `Schedule::In` delay to a fixed time. `Schedule::Now` needs no fixed time, because such a task becomes ready in the log
-        // entry that accepts it.
+        // Convert a `Schedule::In` delay to a fixed time. `Schedule::Now` needs no fixed time,
+        // because such a task becomes ready in the log entry that accepts it.
         spec.schedule = spec.schedule.resolve_delay(self.now);
-        let calendars = calendars.get_or_compile(&self.view, &*self.zones, &spec.namespace, &spec.bounds.calendars);
+        let calendars = calendars.get_or_compile(
+            &self.view,
+            &*self.zones,
+            &spec.namespace,
+            &spec.bounds.calendars,
+        );
         let calendars = calendars.or_stop();
         let occurrences = Occurrences::new(&recurrence, &calendars);
         let first = first_run(&spec.schedule, &occurrences, &policy, request.late_ok, self.now)?;
@@ -215,8 +263,8 @@ impl<V: View> SubmitContext<V> {
     }
 }
 
-/// Returns the seed for a task's jitter. The seed is a hash of the task's name, so a resubmitted task keeps its run times. If the task has
-/// no name, the request key is hashed instead.
+/// Returns the seed for a task's jitter. The seed is a hash of the task's name, so a resubmitted
+/// task keeps its run times. If the task has no name, the request key is hashed instead.
 pub(crate) fn jitter_seed(name: Option<&str>, context: &RequestContext) -> u64 {
     let bytes = match (name, &context.key) {
         (Some(name), _) => name.as_bytes().to_vec(),
@@ -233,18 +281,23 @@ fn schedule_form(request: &SubmitRequest) -> Option<&Form> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::access::{Access, Principal};
     use sched_core::tables::MemTables;
     use sched_core::task::NextRun;
     use sched_proto::v1::{
-        Action, AtSchedule, CallerKey, CronSchedule, InSchedule, NowSchedule, RequestKey, SampleAction, TaskSpec,
-        action, request_key,
+        Action, AtSchedule, CallerKey, CronSchedule, InSchedule, NowSchedule, RequestKey,
+        SampleAction, TaskSpec, action, request_key,
     };
+
+    use super::*;
 
     fn request(form: Form) -> SubmitRequest {
         let key = request_key::Key::Caller(CallerKey { namespace: String::new(), key: "k".into() });
-        let sample = action::Kind::Sample(SampleAction { succeed: true, duration_ms: 0, payload: Default::default() });
+        let sample = action::Kind::Sample(SampleAction {
+            succeed: true,
+            duration_ms: 0,
+            payload: Default::default(),
+        });
         SubmitRequest {
             request: Some(RequestKey { key: Some(key) }),
             task: Some(TaskSpec {

@@ -1,13 +1,16 @@
-//! Filters tasks by namespace, labels and name. The timeline, watchers, and the lists of tasks, runs and queues all use this filter.
+//! Filters tasks by namespace, labels and name. The timeline, watchers, and the lists of tasks,
+//! runs and queues all use this filter.
 
-use crate::status;
-use crate::status::ApiError;
+use std::collections::BTreeMap;
+
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::task::Task;
-use std::collections::BTreeMap;
 use tonic::Status;
+
+use crate::status;
+use crate::status::ApiError;
 
 /// A task passes this filter if it matches every field. The default filter selects every task.
 #[derive(Default)]
@@ -23,12 +26,20 @@ impl Filter {
     ///
     /// # Errors
     /// Fails if `text` is longer than a task name can be.
-    pub(crate) fn new(namespace: Option<String>, labels: BTreeMap<String, String>, text: &str) -> Result<Self, Status> {
+    pub(crate) fn new(
+        namespace: Option<String>,
+        labels: BTreeMap<String, String>,
+        text: &str,
+    ) -> Result<Self, Status> {
         if text.len() > NAME_BYTES_MAX {
             let problem = format!("has {} bytes; names have at most {NAME_BYTES_MAX}", text.len());
             return Err(status::invalid_field("text", problem));
         }
-        Ok(Self { namespace: namespace.filter(|namespace| !namespace.is_empty()), labels, text: text.to_lowercase() })
+        Ok(Self {
+            namespace: namespace.filter(|namespace| !namespace.is_empty()),
+            labels,
+            text: text.to_lowercase(),
+        })
     }
 
     /// Whether the filter lets every task through.
@@ -54,10 +65,13 @@ impl Filter {
     /// # Errors
     /// Fails if the caller has no access to that namespace.
     pub(crate) fn check_access(&self, access: &Access, call: Call) -> Result<(), ApiError> {
-        self.namespace.iter().try_for_each(|namespace| Ok(access.check_call(call, Some(namespace))?))
+        self.namespace
+            .iter()
+            .try_for_each(|namespace| Ok(access.check_call(call, Some(namespace))?))
     }
 
-    /// Returns the namespaces to scan, in order. A single `None` means one scan across all namespaces.
+    /// Returns the namespaces to scan, in order. A single `None` means one scan across all
+    /// namespaces.
     pub(crate) fn namespaces_to_read(&self, access: &Access) -> Vec<Option<String>> {
         match (&self.namespace, access.rights.all_namespaces().names()) {
             (Some(namespace), _) => vec![Some(namespace.clone())],

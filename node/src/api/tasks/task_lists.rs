@@ -1,5 +1,24 @@
-//! Lists of tasks. Each sort order and each state has an index, so the cost of a page does not depend on the number of tasks. Only the
-//! state QUEUED has no index, because most tasks are in that state.
+//! Lists of tasks. Each sort order and each state has an index, so the cost of a page does not
+//! depend on the number of tasks. Only the state QUEUED has no index, because most tasks are in
+//! that state.
+
+use data_encoding::BASE64URL_NOPAD;
+use sched_core::access::Access;
+use sched_core::call::Call;
+use sched_core::command::{SpoolAction, SpoolOp};
+use sched_core::ids::TaskId;
+use sched_core::plan::missed_during_pause;
+use sched_core::schedule::Occurrences;
+use sched_core::tables::{
+    Key, Pair, Table, TaskList, View, WaitingEntry, decode_record, decode_trailing_task_id,
+    decode_waiting_queue_key, keys, scan_waiting_queue,
+};
+use sched_core::task::{NextRun, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
+use sched_core::{StorageFault, Timestamp};
+use sched_proto::convert::{from_wire, to_wire};
+use sched_proto::limits::CURSOR_BYTES_MAX;
+use sched_proto::v1::{self, ListTasksReply, ListTasksRequest, TaskOrder};
+use tonic::Status;
 
 use super::task_filter::Filter;
 use crate::api::CallerApi;
@@ -12,25 +31,9 @@ use crate::state::{END_KEY, decode_run_id};
 use crate::status;
 use crate::status::ApiError;
 use crate::zones::SystemZones;
-use data_encoding::BASE64URL_NOPAD;
-use sched_core::access::Access;
-use sched_core::call::Call;
-use sched_core::command::{SpoolAction, SpoolOp};
-use sched_core::ids::TaskId;
-use sched_core::plan::missed_during_pause;
-use sched_core::schedule::Occurrences;
-use sched_core::tables::{
-    Key, Pair, Table, TaskList, View, WaitingEntry, decode_record, decode_trailing_task_id, decode_waiting_queue_key,
-    keys, scan_waiting_queue,
-};
-use sched_core::task::{NextRun, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
-use sched_core::{StorageFault, Timestamp};
-use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::limits::CURSOR_BYTES_MAX;
-use sched_proto::v1::{self, ListTasksReply, ListTasksRequest, TaskOrder};
-use tonic::Status;
 
-/// Maximum number of index entries examined per page. The limit is high, because each entry is only a short key.
+/// Maximum number of index entries examined per page. The limit is high, because each entry is only
+/// a short key.
 const NAMES_READ_MAX: usize = 50_000;
 /// Index entries read at once.
 pub(crate) const INDEX_PAGE_SIZE: usize = 1024;
@@ -76,9 +79,12 @@ impl Index {
         matches!(self, Index::List | Index::Unfinished | Index::Ended)
     }
 
-    /// Decodes the task that an index entry refers to. Returns `None` if the entry does not represent a task.
+    /// Decodes the task that an index entry refers to. Returns `None` if the entry does not
+    /// represent a task.
     fn decode_entry(self, key: &[u8], value: &[u8]) -> Result<Option<Entry>, StorageFault> {
-        let damaged = || StorageFault::Inconsistent(format!("key of a task in table {}", self.table().name()));
+        let damaged = || {
+            StorageFault::Inconsistent(format!("key of a task in table {}", self.table().name()))
+        };
         let task = match self {
             Index::Tasks => keys::Task::decode(key).ok_or_else(damaged)?,
             Index::Labels | Index::Ended | Index::List | Index::Jobs => {
@@ -120,12 +126,14 @@ impl IndexScan {
         Self { state: Some(state), ..self }
     }
 
-    /// Returns the index entries that follow the key `after`. For the first batch, `after` is empty.
+    /// Returns the index entries that follow the key `after`. For the first batch, `after` is
+    /// empty.
     fn next_entries(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, StorageFault> {
         if !self.prefix.is_empty() {
             return self.next_names(view, after);
         }
-        let (from, to, table) = (self.range.0.as_slice(), self.range.1.as_slice(), self.index.table());
+        let (from, to, table) =
+            (self.range.0.as_slice(), self.range.1.as_slice(), self.index.table());
         if self.index.is_newest_first() {
             let end = if after.is_empty() { to } else { to.min(after) };
             return view.scan_back(table, from, end, INDEX_PAGE_SIZE);
@@ -138,8 +146,9 @@ impl IndexScan {
         }
     }
 
-    /// Returns the next entries in the name index that match the prefix, one namespace after another. The result also includes each
-    /// namespace's first entry, even if it does not match. The scan has to read that entry to learn which namespace comes next.
+    /// Returns the next entries in the name index that match the prefix, one namespace after
+    /// another. The result also includes each namespace's first entry, even if it does not match.
+    /// The scan has to read that entry to learn which namespace comes next.
     fn next_names(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, StorageFault> {
         let (mut found, mut after) = (Vec::new(), after.to_vec());
         while found.len() < INDEX_PAGE_SIZE {
@@ -150,7 +159,12 @@ impl IndexScan {
                 let (first, end) = Key::task_names_range(namespace, &self.prefix);
                 let next = first.max([after.as_slice(), &[0]].concat());
                 if next < end {
-                    found.extend(view.scan(Table::Names, &next, &end, INDEX_PAGE_SIZE - found.len())?);
+                    found.extend(view.scan(
+                        Table::Names,
+                        &next,
+                        &end,
+                        INDEX_PAGE_SIZE - found.len(),
+                    )?);
                 }
                 (_, from) = Key::task_names_range(namespace, "");
             }
@@ -166,11 +180,13 @@ impl IndexScan {
         Ok(found)
     }
 
-    /// Whether to list the task that this index entry refers to. If a task has entries for several runs, only the entry for the newest run
-    /// counts. The entries of calls never count, because the status of a job does not list its calls.
+    /// Whether to list the task that this index entry refers to. If a task has entries for several
+    /// runs, only the entry for the newest run counts. The entries of calls never count, because
+    /// the status of a job does not list its calls.
     fn includes(&self, entry: &Entry, status: &TaskStatus) -> bool {
         let newest = status.live.iter().chain(&status.deferred).max();
-        self.state.is_none_or(|state| state == status.state) && (entry.run.is_none() || entry.run.as_ref() == newest)
+        self.state.is_none_or(|state| state == status.state)
+            && (entry.run.is_none() || entry.run.as_ref() == newest)
     }
 }
 
@@ -179,7 +195,8 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
     let (filter, states) = (&wanted.filter, &wanted.states);
     let scopes = filter.namespaces_to_read(access);
     let list = |list: TaskList| {
-        let range = |namespace: &Option<String>| keys::Listed::with(list).with(namespace.as_deref()).all();
+        let range =
+            |namespace: &Option<String>| keys::Listed::with(list).with(namespace.as_deref()).all();
         let walk = |namespace| IndexScan::new(Index::List, range(namespace));
         scopes.iter().map(walk).collect::<Vec<IndexScan>>()
     };
@@ -187,7 +204,9 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
     match wanted.order() {
         TaskOrder::Name => {
             let walk = |namespace: &Option<String>| match namespace {
-                Some(namespace) => IndexScan::new(Index::Names, Key::task_names_range(namespace, &wanted.prefix)),
+                Some(namespace) => {
+                    IndexScan::new(Index::Names, Key::task_names_range(namespace, &wanted.prefix))
+                }
                 None => IndexScan {
                     prefix: wanted.prefix.clone(),
                     ..IndexScan::new(Index::Names, (Vec::new(), END_KEY.to_vec()))
@@ -210,8 +229,13 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
         }
         TaskOrder::Unspecified => {}
     }
-    if let (Some(namespace), Some((label, value))) = (&filter.namespace, filter.labels.iter().next()) {
-        return vec![IndexScan::new(Index::Labels, keys::Label::with(namespace).with(label).with(value).all())];
+    if let (Some(namespace), Some((label, value))) =
+        (&filter.namespace, filter.labels.iter().next())
+    {
+        return vec![IndexScan::new(
+            Index::Labels,
+            keys::Label::with(namespace).with(label).with(value).all(),
+        )];
     }
     if states.is_empty() {
         return vec![all()];
@@ -219,9 +243,12 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
     let mut scans = Vec::new();
     for &state in states {
         let walks = match state {
-            TaskState::Spooled => vec![IndexScan::new(Index::Spool, (Vec::new(), END_KEY.to_vec()))],
-            // This state has no index, so one scan of all tasks serves all wanted states. With a separate scan for RUNNING, a recurring task
-            // would be listed twice, or not at all, if its state changed between two pages.
+            TaskState::Spooled => {
+                vec![IndexScan::new(Index::Spool, (Vec::new(), END_KEY.to_vec()))]
+            }
+            // This state has no index, so one scan of all tasks serves all wanted states. With a
+            // separate scan for RUNNING, a recurring task would be listed twice, or not at all, if
+            // its state changed between two pages.
             TaskState::Queued => return vec![all()],
             TaskState::Running => vec![IndexScan::new(Index::Unfinished, keys::Unfinished::all())],
             TaskState::Failed => list(TaskList::Failed),
@@ -236,8 +263,8 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
     scans
 }
 
-/// A position in a task list, which is read by a series of index scans. It holds the number of the current scan, and the last key that this
-/// scan has read.
+/// A position in a task list, which is read by a series of index scans. It holds the number of the
+/// current scan, and the last key that this scan has read.
 pub(crate) type Position = (usize, Vec<u8>);
 
 /// Decodes a cursor. An empty cursor means the start of the list.
@@ -261,11 +288,18 @@ pub(crate) fn encode_cursor((walk, key): &Position) -> String {
 }
 
 /// Handles `ListTasks`.
-pub(crate) async fn list(api: &CallerApi, call: ListTasksRequest) -> Result<ListTasksReply, ApiError> {
+pub(crate) async fn list(
+    api: &CallerApi,
+    call: ListTasksRequest,
+) -> Result<ListTasksReply, ApiError> {
     let limit = page_size(call.limit)?;
     let position = decode_cursor(&call.cursor)?;
-    let order = TaskOrder::try_from(call.order)
-        .map_err(|_| status::invalid_field("order", format!("{} is not an order that this node knows", call.order)))?;
+    let order = TaskOrder::try_from(call.order).map_err(|_| {
+        status::invalid_field(
+            "order",
+            format!("{} is not an order that this node knows", call.order),
+        )
+    })?;
     let states = call.states.into_iter().map(from_wire::task_state);
     let mut states: Vec<TaskState> = states.collect::<Result<_, _>>()?;
     states.sort_unstable();
@@ -287,7 +321,10 @@ pub(crate) async fn list(api: &CallerApi, call: ListTasksRequest) -> Result<List
         now: api.clock.now(),
     };
     let search = SearchLimit::new(api.clock.clone());
-    Ok(offload(move || read_page((&view, &access), &zones, &wanted, position, limit, &search).or_stop()).await?)
+    Ok(offload(move || {
+        read_page((&view, &access), &zones, &wanted, position, limit, &search).or_stop()
+    })
+    .await?)
 }
 
 /// The filters and the sort order of a request to list tasks.
@@ -308,8 +345,8 @@ struct TaskQuery {
 }
 
 impl TaskQuery {
-    /// Returns the sort order of the list. If the request specifies no order but uses a filter that has an index, the list follows the
-    /// order of that index.
+    /// Returns the sort order of the list. If the request specifies no order but uses a filter that
+    /// has an index, the list follows the order of that index.
     fn order(&self) -> TaskOrder {
         match self.order {
             TaskOrder::Unspecified if self.failing => TaskOrder::Failing,
@@ -353,10 +390,15 @@ fn read_page(
         let entries = walk.next_entries(view, &after)?;
         let is_last = entries.len() < INDEX_PAGE_SIZE;
         for (key, value) in entries {
-            if page.is_full() || names == NAMES_READ_MAX || search.is_exceeded(names - shown_count) {
-                return Ok(ListTasksReply { tasks: page.items, cursor: encode_cursor(&(number, after)) });
+            if page.is_full() || names == NAMES_READ_MAX || search.is_exceeded(names - shown_count)
+            {
+                return Ok(ListTasksReply {
+                    tasks: page.items,
+                    cursor: encode_cursor(&(number, after)),
+                });
             }
-            let is_other = walk.index == Index::Names && !wanted.matches_name(keys::Name::parts(&key)?.1);
+            let is_other =
+                walk.index == Index::Names && !wanted.matches_name(keys::Name::parts(&key)?.1);
             let entry = walk.index.decode_entry(&key, &value)?.filter(|_| !is_other);
             after = key;
             names += 1;
@@ -370,10 +412,19 @@ fn read_page(
                 && wanted.matches(&task, &status)
             {
                 let ahead = compute_next_occurrence(view, zones, &mut calendars, &task, &status)?;
-                let mut shown = with_next_occurrence(task_to_wire(view, access, entry.task, &task, &status)?, ahead);
+                let mut shown = with_next_occurrence(
+                    task_to_wire(view, access, entry.task, &task, &status)?,
+                    ahead,
+                );
                 if let Some(pause) = shown.pause.as_mut().filter(|_| order == TaskOrder::Paused) {
-                    pause.missed =
-                        occurrences_missed_during_pause(view, zones, &mut calendars, &task, &status, wanted.now)?;
+                    pause.missed = occurrences_missed_during_pause(
+                        view,
+                        zones,
+                        &mut calendars,
+                        &task,
+                        &status,
+                        wanted.now,
+                    )?;
                 }
                 shown.job = jobs.read(view, access, entry.task, &task, &status)?;
                 page.push(shown);
@@ -435,24 +486,36 @@ fn occurrences_missed_during_pause(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::api::lists::tests::{access, apply, expired_search_limit, paused_job, submit};
-    use crate::testing::miss_command;
+    use std::collections::BTreeMap;
+
     use sched_core::access::AllowList;
     use sched_core::command::Command;
     use sched_core::ids::TaskRef;
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, TaskSpec};
-    use std::collections::BTreeMap;
 
-    fn list_page(seen: (&MemTables, &Access), wanted: &TaskQuery, position: Position, limit: usize) -> ListTasksReply {
+    use super::*;
+    use crate::api::lists::tests::{access, apply, expired_search_limit, paused_job, submit};
+    use crate::testing::miss_command;
+
+    fn list_page(
+        seen: (&MemTables, &Access),
+        wanted: &TaskQuery,
+        position: Position,
+        limit: usize,
+    ) -> ListTasksReply {
         let (zones, search) = (SystemZones::open(), expired_search_limit());
         read_page(seen, &zones, wanted, position, limit, &search).unwrap()
     }
 
     /// Returns the ids on all pages of a list.
-    fn list_all_pages(tables: &MemTables, access: &Access, wanted: &TaskQuery, limit: usize) -> Vec<u64> {
+    fn list_all_pages(
+        tables: &MemTables,
+        access: &Access,
+        wanted: &TaskQuery,
+        limit: usize,
+    ) -> Vec<u64> {
         let (mut ids, mut cursor) = (Vec::new(), String::new());
         loop {
             let position = decode_cursor(&cursor).unwrap();
@@ -474,7 +537,8 @@ mod tests {
         }
     }
 
-    /// Tasks 1 to 6: one that is due, one that failed, one that was dequeued, two that run, and one that is paused.
+    /// Tasks 1 to 6: one that is due, one that failed, one that was dequeued, two that run, and one
+    /// that is paused.
     fn tables() -> MemTables {
         let mut tables = MemTables::new();
         let at = |second: i64| Schedule::At(Timestamp::from_millis(second * 1000));
@@ -523,7 +587,8 @@ mod tests {
             (TaskOrder::Due, &[], "", &[1]),
         ] {
             for limit in [1, 2, 100] {
-                let listed = list_all_pages(&tables, &everywhere, &task_query(order, states, name), limit);
+                let listed =
+                    list_all_pages(&tables, &everywhere, &task_query(order, states, name), limit);
                 assert_eq!(listed, expected, "{order:?} {states:?} {name:?}, {limit} a page");
             }
         }
@@ -534,7 +599,11 @@ mod tests {
             (TaskOrder::Failing, &[2]),
             (TaskOrder::Paused, &[]),
         ] {
-            assert_eq!(list_all_pages(&tables, &shop, &task_query(order, &[], ""), 1), expected, "{order:?}");
+            assert_eq!(
+                list_all_pages(&tables, &shop, &task_query(order, &[], ""), 1),
+                expected,
+                "{order:?}"
+            );
         }
     }
 
@@ -544,13 +613,21 @@ mod tests {
         apply(&mut tables, 9, 9, submit(TaskSpec::new(Schedule::Now, EncodedAction::default())));
         let running = task_query(TaskOrder::Unspecified, &[TaskState::Running], "");
         assert_eq!(list_all_pages(&tables, &viewer, &running, 1), [2, 1]);
-        // The job was created at second 1. After a day, the ring of minutes has come round to the same record.
+        // The job was created at second 1. After a day, the ring of minutes has come round to the
+        // same record.
         for (second, rates) in [(11, (1800, 0)), (61, (300, 0)), (121, (0, 0)), (86_411, (0, 0))] {
-            let jobs = TaskQuery { jobs: true, now: Timestamp::from_millis(second * 1000), ..TaskQuery::default() };
+            let jobs = TaskQuery {
+                jobs: true,
+                now: Timestamp::from_millis(second * 1000),
+                ..TaskQuery::default()
+            };
             let page = list_page((&tables, &viewer), &jobs, (0, Vec::new()), 9);
             let [v1::Task { job: Some(job), .. }] = &page.tasks[..] else { panic!("{page:?}") };
             assert_eq!((job.arrivals_per_minute, job.ends_per_minute), rates);
-            assert_eq!((job.waiting, job.failed, job.oldest_unix_ms, job.drained_in_ms), (295, 2, Some(2000), None));
+            assert_eq!(
+                (job.waiting, job.failed, job.oldest_unix_ms, job.drained_in_ms),
+                (295, 2, Some(2000), None)
+            );
             assert!(job.overrides.len() == 2 && !format!("{job:?}").contains("canary"), "{job:?}");
         }
     }

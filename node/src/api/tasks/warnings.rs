@@ -1,8 +1,23 @@
-//! Warnings about a task whose runs or notifications would fail. The task is still accepted, because the cause can be fixed later, for
-//! example by setting a secret.
+//! Warnings about a task whose runs or notifications would fail. The task is still accepted,
+//! because the cause can be fixed later, for example by setting a secret.
 //!
-//! [`advise`] adds the warnings that depend on workers and on the schedule. Computing these extra warnings requires a search, so a `Submit`
-//! call returns them only on request.
+//! [`advise`] adds the warnings that depend on workers and on the schedule. Computing these extra
+//! warnings requires a search, so a `Submit` call returns them only on request.
+
+use sched_core::access::{NamespaceRules, Secret};
+use sched_core::alerts::channel::{Channel, Format};
+use sched_core::alerts::problem::{Problem, ProblemId, find_receivers};
+use sched_core::plan::WorkerRequirements;
+use sched_core::schedule::{Schedule, Zones, describe_skipped_months};
+use sched_core::tables::View;
+use sched_core::task::{
+    NextRun, NotifyRule, NotifyTarget, Policy, Task, TaskSpec, TaskStatus, signing_secrets,
+};
+use sched_core::text::{format_pairs, truncate_for_message};
+use sched_core::{StorageFault, TaskId, Timestamp};
+use sched_proto::action::{
+    Action, CONTAINER_QUEUE, KUBERNETES_QUEUE, secret_names, with_action_summary,
+};
 
 use crate::api::reads::task_and_status;
 use crate::keys::secrets::may_send_to;
@@ -10,20 +25,14 @@ use crate::leader::alerts::notify::{Endpoint, check_relay};
 use crate::leader::{Leadership, find_secret, may_use_secret};
 use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
 use crate::shared::{SharedNodeState, StopOnFault};
-use sched_core::access::{NamespaceRules, Secret};
-use sched_core::alerts::channel::{Channel, Format};
-use sched_core::alerts::problem::{Problem, ProblemId, find_receivers};
-use sched_core::plan::WorkerRequirements;
-use sched_core::schedule::{Schedule, Zones, describe_skipped_months};
-use sched_core::tables::View;
-use sched_core::task::{NextRun, NotifyRule, NotifyTarget, Policy, Task, TaskSpec, TaskStatus, signing_secrets};
-use sched_core::text::{format_pairs, truncate_for_message};
-use sched_core::{StorageFault, TaskId, Timestamp};
-use sched_proto::action::{Action, CONTAINER_QUEUE, KUBERNETES_QUEUE, secret_names, with_action_summary};
 
-/// Returns the warnings about a stored task. Also checks the task against its namespace's rules, because the rules may have changed since
-/// the task was accepted.
-pub(crate) fn for_task(shared: &SharedNodeState, view: &impl View, id: TaskId) -> Result<Vec<String>, StorageFault> {
+/// Returns the warnings about a stored task. Also checks the task against its namespace's rules,
+/// because the rules may have changed since the task was accepted.
+pub(crate) fn for_task(
+    shared: &SharedNodeState,
+    view: &impl View,
+    id: TaskId,
+) -> Result<Vec<String>, StorageFault> {
     let Ok((task, status)) = task_and_status(view, id) else {
         return Ok(Vec::new());
     };
@@ -35,14 +44,16 @@ pub(crate) fn for_task(shared: &SharedNodeState, view: &impl View, id: TaskId) -
     let namespace = &task.spec.namespace;
     let rules = NamespaceRules::read(view, namespace)?;
     if let Ok(action) = Action::decode(&task.spec.action.bytes)
-        && let Err(refusal) = with_action_summary(&action, |activity| rules.check(namespace, activity))
+        && let Err(refusal) =
+            with_action_summary(&action, |activity| rules.check(namespace, activity))
     {
         warnings.push(refusal.to_string());
     }
     Ok(warnings)
 }
 
-/// Returns the warnings about a task definition. The warnings reveal nothing about secrets in other namespaces.
+/// Returns the warnings about a task definition. The warnings reveal nothing about secrets in other
+/// namespaces.
 pub(crate) fn for_definition(
     shared: &SharedNodeState,
     view: &impl View,
@@ -54,13 +65,14 @@ pub(crate) fn for_definition(
     };
     let mut warnings = Vec::from_iter(check_program(&action));
     warnings.extend(policy.notify.iter().filter_map(|rule| check_address(shared, rule).err()));
-    let mut check_secret = |name: &str, may_get: &dyn Fn(&Secret) -> bool| -> Result<(), StorageFault> {
-        let problem = find_secret(view, spec.namespace.as_str(), name, may_get)?.err();
-        let warning = problem.map(|problem| format!("secret {name:?} {problem}"));
-        let warning = warning.filter(|warning| !warnings.contains(warning));
-        warnings.extend(warning);
-        Ok(())
-    };
+    let mut check_secret =
+        |name: &str, may_get: &dyn Fn(&Secret) -> bool| -> Result<(), StorageFault> {
+            let problem = find_secret(view, spec.namespace.as_str(), name, may_get)?.err();
+            let warning = problem.map(|problem| format!("secret {name:?} {problem}"));
+            let warning = warning.filter(|warning| !warnings.contains(warning));
+            warnings.extend(warning);
+            Ok(())
+        };
     for name in secret_names(&action) {
         check_secret(name, &|secret: &Secret| may_use_secret(secret, &action))?;
     }
@@ -88,16 +100,27 @@ pub(crate) fn advise(leadership: &Leadership, view: &impl View, id: TaskId) -> V
 }
 
 /// Returns a warning if the task's next occurrence falls in a period that a calendar excludes.
-fn check_next_run(shared: &SharedNodeState, view: &impl View, task: &Task, status: &TaskStatus) -> Option<String> {
+fn check_next_run(
+    shared: &SharedNodeState,
+    view: &impl View,
+    task: &Task,
+    status: &TaskStatus,
+) -> Option<String> {
     if task.spec.bounds.calendars.is_empty() {
         return None;
     }
-    let ahead = compute_next_occurrence(view, &shared.zones, &mut CalendarCache::default(), task, status).or_stop();
+    let ahead =
+        compute_next_occurrence(view, &shared.zones, &mut CalendarCache::default(), task, status)
+            .or_stop();
     let (calendar, _) = ahead.closed?;
     let NextRun::At(next) = ahead.after_pause.unwrap_or(status.next) else {
         return None;
     };
-    let zone = task.spec.time_zone().and_then(|zone| shared.zones.zone(zone)).unwrap_or(jiff::tz::TimeZone::UTC);
+    let zone = task
+        .spec
+        .time_zone()
+        .and_then(|zone| shared.zones.zone(zone))
+        .unwrap_or(jiff::tz::TimeZone::UTC);
     let clock = |at: Timestamp| {
         let zoned = jiff::Timestamp::from_millisecond(at.as_millis()).ok()?.to_zoned(zone.clone());
         Some(zoned.strftime("%a %Y-%m-%d %H:%M %Z").to_string())
@@ -107,58 +130,101 @@ fn check_next_run(shared: &SharedNodeState, view: &impl View, task: &Task, statu
         _ => "there is no later run".to_owned(),
     };
     let next = clock(next)?;
-    Some(format!("{next} is closed by calendar {calendar:?}; {open}. --on-closed before or after moves such a run"))
+    Some(format!(
+        "{next} is closed by calendar {calendar:?}; {open}. --on-closed before or after moves \
+         such a run"
+    ))
 }
 
-/// Returns a warning if the schedule names a day that some months or years do not have, such as the 31st. The schedule skips those months
-/// or years.
+/// Returns a warning if the schedule names a day that some months or years do not have, such as the
+/// 31st. The schedule skips those months or years.
 fn check_months(shared: &SharedNodeState, spec: &TaskSpec) -> Option<String> {
-    let skipped = describe_skipped_months(&spec.schedule, spec.name.as_deref().unwrap_or_default(), &*shared.zones)?;
-    let last_day = if matches!(spec.schedule, Schedule::Cron { .. }) { "L" } else { "BYMONTHDAY=-1" };
+    let skipped = describe_skipped_months(
+        &spec.schedule,
+        spec.name.as_deref().unwrap_or_default(),
+        &*shared.zones,
+    )?;
+    let last_day =
+        if matches!(spec.schedule, Schedule::Cron { .. }) { "L" } else { "BYMONTHDAY=-1" };
     Some(format!("{skipped}; {last_day} stands for the last day of a month"))
 }
 
-/// Returns a warning if a change of a local task has not reached all its workers. `before` is a view from before the change.
-pub(crate) fn check_local_copies(leadership: &Leadership, before: &impl View, task: u64) -> Option<String> {
-    crate::leader::workers::local_tasks::warn_of_absent_workers(&*leadership.term()?, before, TaskId(task))
+/// Returns a warning if a change of a local task has not reached all its workers. `before` is a
+/// view from before the change.
+pub(crate) fn check_local_copies(
+    leadership: &Leadership,
+    before: &impl View,
+    task: u64,
+) -> Option<String> {
+    crate::leader::workers::local_tasks::warn_of_absent_workers(
+        &*leadership.term()?,
+        before,
+        TaskId(task),
+    )
 }
 
-/// Returns a warning if no worker serves the task's queue and has the labels that the task requires.
+/// Returns a warning if no worker serves the task's queue and has the labels that the task
+/// requires.
 pub(crate) fn check_workers(leadership: &Leadership, status: &TaskStatus) -> Option<String> {
     let (queue, placement) = (status.queue.as_deref(), &status.policy.run.placement);
     let wanted = WorkerRequirements::for_task(status);
-    if (queue.is_none() && placement.require.is_empty()) || leadership.term()?.registry.has_matching_worker(&wanted) {
+    if (queue.is_none() && placement.require.is_empty())
+        || leadership.term()?.registry.has_matching_worker(&wanted)
+    {
         return None;
     }
     let labels = format_pairs(&placement.require).join(" ");
     Some(match queue {
         None => format!("no worker has {labels} now"),
-        Some(queue) if status.job.is_some() => format!("no worker of queue {queue:?} can run this job now"),
-        Some(queue) if !labels.is_empty() => format!("no worker of queue {queue:?} has {labels} now"),
-        Some(CONTAINER_QUEUE) => "no worker runs containers now; start one with --containers auto".into(),
-        Some(KUBERNETES_QUEUE) => "no worker runs Jobs of Kubernetes now; start one with --kubernetes NAMESPACE".into(),
+        Some(queue) if status.job.is_some() => {
+            format!("no worker of queue {queue:?} can run this job now")
+        }
+        Some(queue) if !labels.is_empty() => {
+            format!("no worker of queue {queue:?} has {labels} now")
+        }
+        Some(CONTAINER_QUEUE) => {
+            "no worker runs containers now; start one with --containers auto".into()
+        }
+        Some(KUBERNETES_QUEUE) => {
+            "no worker runs Jobs of Kubernetes now; start one with --kubernetes NAMESPACE".into()
+        }
         Some(queue) => format!("no worker serves queue {queue:?} now"),
     })
 }
 
-/// Checks that this node can send notifications to the rule's address. If it cannot, the error holds the text of a warning.
+/// Checks that this node can send notifications to the rule's address. If it cannot, the error
+/// holds the text of a warning.
 fn check_address(shared: &SharedNodeState, rule: &NotifyRule) -> Result<(), String> {
     let Some(NotifyTarget::Address(address)) = rule.target() else {
         return Ok(());
     };
-    match Endpoint::parse_own(address).map_err(|problem| format!("policy.notify: {problem}"))?.format {
+    match Endpoint::parse_own(address)
+        .map_err(|problem| format!("policy.notify: {problem}"))?
+        .format
+    {
         Format::Mail => check_relay(&shared.mail_options()),
         _ => Ok(()),
     }
 }
 
-/// Returns a warning for each notification receiver that was deleted or does not accept notifications.
-fn check_receivers(view: &impl View, namespace: &str, rules: &[NotifyRule]) -> Result<Vec<String>, StorageFault> {
+/// Returns a warning for each notification receiver that was deleted or does not accept
+/// notifications.
+fn check_receivers(
+    view: &impl View,
+    namespace: &str,
+    rules: &[NotifyRule],
+) -> Result<Vec<String>, StorageFault> {
     let mut warnings = Vec::new();
-    for to in find_receivers(view, namespace, rules)?.iter().chain(rules.iter().filter_map(NotifyRule::target)) {
+    for to in find_receivers(view, namespace, rules)?
+        .iter()
+        .chain(rules.iter().filter_map(NotifyRule::target))
+    {
         let warning = match to.channel() {
-            Some(name) if Channel::read(view, name)?.is_none() => Some(format!("channel {name:?} was deleted")),
-            _ => Problem::read(view, &ProblemId::for_receiver(namespace, to))?.map(|problem| problem.report.sentence()),
+            Some(name) if Channel::read(view, name)?.is_none() => {
+                Some(format!("channel {name:?} was deleted"))
+            }
+            _ => Problem::read(view, &ProblemId::for_receiver(namespace, to))?
+                .map(|problem| problem.report.sentence()),
         };
         let warning = warning.filter(|warning| !warnings.contains(warning));
         warnings.extend(warning);
@@ -166,8 +232,8 @@ fn check_receivers(view: &impl View, namespace: &str, rules: &[NotifyRule]) -> R
     Ok(warnings)
 }
 
-/// Returns a warning if the program name looks like a whole command line. A command line would not work as a program name, because programs
-/// are started without a shell.
+/// Returns a warning if the program name looks like a whole command line. A command line would not
+/// work as a program name, because programs are started without a shell.
 fn check_program(action: &Action) -> Option<String> {
     let program = match action {
         Action::Command(command) => command.argv.first()?,
@@ -175,7 +241,9 @@ fn check_program(action: &Action) -> Option<String> {
         _ => return None,
     };
     // Do not warn about a single path that contains spaces, such as `/opt/My App/run`.
-    let continues_path = |word: &str| program.starts_with('/') && word.contains('/') && !word.starts_with(['/', '-']);
+    let continues_path = |word: &str| {
+        program.starts_with('/') && word.contains('/') && !word.starts_with(['/', '-'])
+    };
     let advice = if program.contains(['|', '&', ';', '<', '>', '$', '`', '*', '\n']) {
         "for the syntax of a shell, use: /bin/sh -c '…'"
     } else if program.split_whitespace().skip(1).all(continues_path) {

@@ -1,12 +1,15 @@
-//! Verifies ID tokens. The crate `jsonwebtoken` parses tokens and keys, and checks the issuer and the audience. We supply `ring` as its
-//! cryptography backend, because its built-in backends would add the crate `rsa` or a second C library. This module checks the token's
-//! timestamps itself, against the node's clock.
+//! Verifies ID tokens. The crate `jsonwebtoken` parses tokens and keys, and checks the issuer and
+//! the audience. We supply `ring` as its cryptography backend, because its built-in backends would
+//! add the crate `rsa` or a second C library. This module checks the token's timestamps itself,
+//! against the node's clock.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind, Validation, signature};
-use ring::signature::{ECDSA_P256_SHA256_FIXED, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey};
+use ring::signature::{
+    ECDSA_P256_SHA256_FIXED, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey,
+};
 use sched_core::Timestamp;
 use sched_core::access::Provider;
 use serde::Deserialize;
@@ -17,13 +20,15 @@ const CLOCK_SKEW_MS_MAX: i64 = 60_000;
 /// Maximum number of signing keys to try if the token has no key id.
 const KEYS_TRIED_MAX: usize = 16;
 
-/// A provider's public keys. They are kept as raw JSON, so that a key of an unknown type does not make the whole set unreadable.
+/// A provider's public keys. They are kept as raw JSON, so that a key of an unknown type does not
+/// make the whole set unreadable.
 #[derive(Deserialize)]
 pub(super) struct KeySet {
     keys: Vec<Value>,
 }
 
-/// Verifies an ID token and returns its claims. Error messages are phrased to follow the words "the ID token", for example "has no expiry".
+/// Verifies an ID token and returns its claims. Error messages are phrased to follow the words "the
+/// ID token", for example "has no expiry".
 pub(super) fn verify(
     token: &str,
     keys: &KeySet,
@@ -39,7 +44,10 @@ pub(super) fn verify(
         return Err(format!("was issued to another party than {:?}", provider.client_id));
     }
     let time = |name: &str| {
-        Some(Timestamp::from_millis((claims[name].as_f64()? * 1000.0) as i64).clamp(Timestamp::MIN, Timestamp::MAX))
+        Some(
+            Timestamp::from_millis((claims[name].as_f64()? * 1000.0) as i64)
+                .clamp(Timestamp::MIN, Timestamp::MAX),
+        )
     };
     let expiry = time("exp").ok_or("has no expiry")?;
     if now.millis_since(expiry) > CLOCK_SKEW_MS_MAX {
@@ -57,7 +65,8 @@ pub(super) fn verify(
 fn decode(token: &str, keys: &KeySet, provider: &Provider) -> Result<Value, String> {
     // Ignore the error, which only means that the cryptography provider is already installed.
     let _ = RING.install_default();
-    let header = jsonwebtoken::decode_header(token).map_err(|error| format!("cannot be read: {error}"))?;
+    let header =
+        jsonwebtoken::decode_header(token).map_err(|error| format!("cannot be read: {error}"))?;
     let key_type = match header.alg {
         Algorithm::RS256 => "RSA",
         Algorithm::ES256 => "EC",
@@ -69,7 +78,9 @@ fn decode(token: &str, keys: &KeySet, provider: &Provider) -> Result<Value, Stri
     validation.set_issuer(&[&provider.issuer]);
     validation.set_audience(&[&provider.client_id]);
     let fits = |key: &&Value| {
-        key["kty"] == key_type && key["use"] != "enc" && header.kid.as_ref().is_none_or(|id| key["kid"] == **id)
+        key["kty"] == key_type
+            && key["use"] != "enc"
+            && header.kid.as_ref().is_none_or(|id| key["kid"] == **id)
     };
     let keys = keys.keys.iter().filter(fits).take(KEYS_TRIED_MAX);
     for key in keys.filter_map(|key| DecodingKey::from_jwk(&Jwk::deserialize(key).ok()?).ok()) {
@@ -80,7 +91,9 @@ fn decode(token: &str, keys: &KeySet, provider: &Provider) -> Result<Value, Stri
         return Err(match error.kind() {
             ErrorKind::InvalidSignature => continue,
             ErrorKind::InvalidIssuer => format!("has another issuer than {:?}", provider.issuer),
-            ErrorKind::InvalidAudience => format!("has another audience than {:?}", provider.client_id),
+            ErrorKind::InvalidAudience => {
+                format!("has another audience than {:?}", provider.client_id)
+            }
             _ => format!("is invalid: {error}"),
         });
     }
@@ -106,9 +119,14 @@ impl signature::Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
         let verified = match (self.0, self.1.kind()) {
             (Algorithm::RS256, DecodingKeyKind::RsaModulusExponent { n, e }) => {
-                // Strip a leading zero from the modulus. Some libraries add it as a sign byte (RFC 7518, 6.3.1.1), and `ring` rejects it.
+                // Strip a leading zero from the modulus. Some libraries add it as a sign byte (RFC
+                // 7518, 6.3.1.1), and `ring` rejects it.
                 let (n, e) = (n.strip_prefix(&[0]).unwrap_or(n), e.as_slice());
-                RsaPublicKeyComponents { n, e }.verify(&RSA_PKCS1_2048_8192_SHA256, message, signature)
+                RsaPublicKeyComponents { n, e }.verify(
+                    &RSA_PKCS1_2048_8192_SHA256,
+                    message,
+                    signature,
+                )
             }
             (Algorithm::ES256, DecodingKeyKind::SecretOrDer(point)) => {
                 UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point).verify(message, signature)

@@ -1,11 +1,14 @@
 //! Queue for outgoing requests: notifications, and monitoring pings about runs.
 //!
-//! Each namespace may use only a [share](crate::shared::shares) of the limits on waiting and in-flight requests. Cluster alarms are sent
-//! first and need no share. If a request hangs, it delays only the requests that have the same namespace and the same host.
+//! Each namespace may use only a [share](crate::shared::shares) of the limits on waiting and
+//! in-flight requests. Cluster alarms are sent first and need no share. If a request hangs, it
+//! delays only the requests that have the same namespace and the same host.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use reqwest::Url;
 
 use crate::shared::shares::{Permit, QuotaKey, Shares};
-use reqwest::Url;
-use std::collections::{BTreeMap, VecDeque};
 
 /// The limits that a namespace has while no other namespace uses the outbox.
 #[derive(Clone, Copy)]
@@ -20,14 +23,14 @@ pub(crate) struct OutboxLimits {
 pub(crate) struct Route {
     /// The sending namespace; `None` for an alarm of the cluster.
     namespace: Option<QuotaKey>,
-    /// Quota key for the target host and port. It includes the namespace, so that namespaces that use the same chat service have separate
-    /// limits.
+    /// Quota key for the target host and port. It includes the namespace, so that namespaces that
+    /// use the same chat service have separate limits.
     host: QuotaKey,
 }
 
 impl Route {
-    /// Returns the route from a namespace to a URL. For a cluster alarm, `namespace` is empty. All mail addresses are treated as the same
-    /// host, because every mail goes through the same relay.
+    /// Returns the route from a namespace to a URL. For a cluster alarm, `namespace` is empty. All
+    /// mail addresses are treated as the same host, because every mail goes through the same relay.
     pub(crate) fn new(namespace: &str, url: &str) -> Self {
         let origin = Url::parse(url).map(|url| url.origin().ascii_serialization());
         Self {
@@ -63,8 +66,8 @@ impl<T> Outbox<T> {
         }
     }
 
-    /// Queues a request. If the request's namespace has used up its share of the outbox, removes and returns that namespace's oldest
-    /// request.
+    /// Queues a request. If the request's namespace has used up its share of the outbox, removes
+    /// and returns that namespace's oldest request.
     pub(crate) fn push(&mut self, route: Route, request: T) -> Option<T> {
         let line = self.lines.entry(route.namespace).or_default();
         let has_room = match route.namespace {
@@ -77,8 +80,8 @@ impl<T> Outbox<T> {
         dropped.map(|(_, request, _)| request)
     }
 
-    /// Removes and returns the next request that is due and within the in-flight limits. The request counts as in flight until the caller
-    /// drops the returned permits.
+    /// Removes and returns the next request that is due and within the in-flight limits. The
+    /// request counts as in flight until the caller drops the returned permits.
     pub(crate) fn take(&mut self, is_due: impl Fn(&T) -> bool) -> Option<(T, InFlight)> {
         let first_due = |namespace: &Option<QuotaKey>| {
             let (index, _) = self.sendable_in(*namespace).find(|(_, request)| is_due(request))?;
@@ -95,19 +98,22 @@ impl<T> Outbox<T> {
         Some((request, (self.hosts.take(host), permit)))
     }
 
-    /// Returns the requests that could be sent now without exceeding the in-flight limits, including requests that are not due yet.
+    /// Returns the requests that could be sent now without exceeding the in-flight limits,
+    /// including requests that are not due yet.
     pub(crate) fn sendable(&self) -> impl Iterator<Item = &T> {
         let found = self.lines.keys().flat_map(|namespace| self.sendable_in(*namespace));
         found.map(|(_, request)| request)
     }
 
-    /// Returns a namespace's requests that can be sent now without exceeding the outbox's limits, each with its position in the namespace's
-    /// queue.
+    /// Returns a namespace's requests that can be sent now without exceeding the outbox's limits,
+    /// each with its position in the namespace's queue.
     fn sendable_in(&self, namespace: Option<QuotaKey>) -> impl Iterator<Item = (usize, &T)> {
-        let has_room = namespace.is_none_or(|namespace| self.in_flight.has_room_for(namespace, self.limits.in_flight));
+        let has_room = namespace
+            .is_none_or(|namespace| self.in_flight.has_room_for(namespace, self.limits.in_flight));
         let line = self.lines.get(&namespace).filter(|_| has_room);
         let all = line.into_iter().flatten().enumerate();
-        // Remember the last host that was at its limit. This saves lookups, because most requests in a long queue wait for the same host.
+        // Remember the last host that was at its limit. This saves lookups, because most requests
+        // in a long queue wait for the same host.
         let mut full = None;
         all.filter_map(move |(index, (host, request, _))| {
             if full == Some(*host) || self.hosts.held_by(*host) >= self.limits.in_flight_per_host {
@@ -123,9 +129,11 @@ impl<T> Outbox<T> {
 mod tests {
     use super::*;
 
-    /// Returns an outbox of these requests, which are numbered from 0, and the numbers that it has dropped.
+    /// Returns an outbox of these requests, which are numbered from 0, and the numbers that it has
+    /// dropped.
     fn outbox_of(requests: &[(&str, &str)]) -> (Outbox<usize>, Vec<usize>) {
-        let mut outbox = Outbox::new(OutboxLimits { waiting: 8, in_flight: 4, in_flight_per_host: 2 });
+        let mut outbox =
+            Outbox::new(OutboxLimits { waiting: 8, in_flight: 4, in_flight_per_host: 2 });
         let routes = requests.iter().map(|(namespace, url)| Route::new(namespace, url));
         let numbered = routes.enumerate();
         let dropped = numbered.filter_map(|(n, route)| outbox.push(route, n)).collect();

@@ -1,11 +1,14 @@
-//! Sends an alarm if this node cannot reach a majority of the nodes. Without a majority the cluster cannot store the alarm, so the node
-//! sends it directly.
+//! Sends an alarm if this node cannot reach a majority of the nodes. Without a majority the cluster
+//! cannot store the alarm, so the node sends it directly.
 //!
-//! If several nodes in a minority can still reach each other, only the node with the lowest id sends the alarm.
+//! If several nodes in a minority can still reach each other, only the node with the lowest id
+//! sends the alarm.
 
-use super::notify;
-use crate::leader::cluster::clocks;
-use crate::shared::{SharedNodeState, StopOnFault};
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
+
 use futures::future::join_all;
 use sched_core::alerts::channel::{Channel, Format};
 use sched_core::alerts::notice::Stage;
@@ -13,28 +16,33 @@ use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::alerts::report::Report;
 use sched_core::config::Config;
 use sched_raft::BootstrapState;
-use std::collections::BTreeMap;
-use std::mem::take;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::notify;
+use crate::leader::cluster::clocks;
+use crate::shared::{SharedNodeState, StopOnFault};
+
 /// How often to check for a quorum.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the quorum must be missing before the alarm is sent. This leaves time for many election attempts.
+/// How long the quorum must be missing before the alarm is sent. This leaves time for many election
+/// attempts.
 const ALARM_DELAY: Duration = Duration::from_secs(30);
-/// Maximum number of attempts to tell a channel that the alarm is over. At one attempt per minute, this is an hour.
+/// Maximum number of attempts to tell a channel that the alarm is over. At one attempt per minute,
+/// this is an hour.
 const CLOSING_TRIES_MAX: u32 = 60;
 
-/// Checks for a quorum regularly, and sends an alarm while there is no quorum. Runs until the tokio task is aborted.
+/// Checks for a quorum regularly, and sends an alarm while there is no quorum. Runs until the tokio
+/// task is aborted.
 pub(crate) async fn run(shared: Arc<SharedNodeState>) {
     let mut closings = BTreeMap::<String, AbortOnDropHandle<()>>::new();
     // Let the tables catch up with the log, which may hold the channels.
     sleep(CHECK_INTERVAL).await;
-    // The channels that may have the alarm, and whether each has accepted it. This node may have opened an incident before it restarted.
-    // PagerDuty ignores the end of an incident that it does not have, so the node need not store whether it did.
-    let pagers = alarm_channels(&shared).into_iter().filter(|channel| channel.format == Format::PagerDuty);
+    // The channels that may have the alarm, and whether each has accepted it. This node may have
+    // opened an incident before it restarted. PagerDuty ignores the end of an incident that it does
+    // not have, so the node need not store whether it did.
+    let pagers =
+        alarm_channels(&shared).into_iter().filter(|channel| channel.format == Format::PagerDuty);
     let mut told = BTreeMap::from_iter(pagers.map(|channel| (channel.name, false)));
     loop {
         let alarm = no_quorum_alarm(&shared);
@@ -42,14 +50,19 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
         while !has_quorum(&shared).await {
             if Instant::now() >= next_try && should_send_alarm(&shared).await {
                 next_try = Instant::now() + notify::REPEAT_INTERVAL;
-                // Cancel pending "alarm is over" messages for an earlier alarm, so that they do not arrive after this new alarm.
-                // Their channels still show the earlier alarm, so they get the end of the new alarm in any case.
+                // Cancel pending "alarm is over" messages for an earlier alarm, so that they do not
+                // arrive after this new alarm. Their channels still show the earlier alarm, so they
+                // get the end of the new alarm in any case.
                 for (channel, closing) in take(&mut closings) {
                     if !closing.is_finished() {
                         told.insert(channel, false);
                     }
                 }
-                tracing::error!(text = alarm.report.message(), advice = alarm.report.advice(), "alarm");
+                tracing::error!(
+                    text = alarm.report.message(),
+                    advice = alarm.report.advice(),
+                    "alarm"
+                );
                 send_alarm(&shared, &alarm, &mut told).await;
             }
             sleep(CHECK_INTERVAL).await;
@@ -63,30 +76,38 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
 }
 
 async fn has_quorum(shared: &SharedNodeState) -> bool {
-    let belongs = matches!(&*shared.replica.watch_bootstrap_state().borrow(), BootstrapState::Done { .. });
+    let belongs =
+        matches!(&*shared.replica.watch_bootstrap_state().borrow(), BootstrapState::Done { .. });
     !belongs || shared.replica.read_barrier().await.is_ok()
 }
 
-/// Returns the default channels. A cluster that was restored from a backup sends nothing until its scheduler is started.
+/// Returns the default channels. A cluster that was restored from a backup sends nothing until its
+/// scheduler is started.
 fn alarm_channels(shared: &SharedNodeState) -> Vec<Channel> {
     let config = Config::read(&shared.replica.view()).or_stop();
     let mut channels = Channel::read_all(&shared.replica.view()).or_stop();
     channels.retain(|channel| {
-        config.default_channels().contains(&channel.name) && shared.metadata().restored_from.is_none()
+        config.default_channels().contains(&channel.name)
+            && shared.metadata().restored_from.is_none()
     });
     channels
 }
 
-/// Sends the alarm to the default channels that have not accepted it yet. Alertmanager channels get the alarm again even if they have
-/// accepted it.
+/// Sends the alarm to the default channels that have not accepted it yet. Alertmanager channels get
+/// the alarm again even if they have accepted it.
 async fn send_alarm(shared: &SharedNodeState, alarm: &Problem, told: &mut BTreeMap<String, bool>) {
     let mut channels = alarm_channels(shared);
-    channels.retain(|Channel { name, format, .. }| told.get(name) != Some(&true) || *format == Format::Alertmanager);
-    let sent = channels.iter().map(|channel| notify::send_directly(shared, &channel.name, alarm, Stage::Opened));
+    channels.retain(|Channel { name, format, .. }| {
+        told.get(name) != Some(&true) || *format == Format::Alertmanager
+    });
+    let sent = channels
+        .iter()
+        .map(|channel| notify::send_directly(shared, &channel.name, alarm, Stage::Opened));
     for (answer, channel) in join_all(sent).await.into_iter().zip(channels) {
         if let Err(problem) = &answer {
             tracing::warn!(channel = channel.name, %problem, "alarm not sent");
-            // A chat that never got the alarm must not get its end. Resolving an unknown incident disturbs nobody.
+            // A chat that never got the alarm must not get its end. Resolving an unknown incident
+            // disturbs nobody.
             if !problem.is_in_doubt && !channel.format.tracks_incidents() {
                 continue;
             }
@@ -98,7 +119,8 @@ async fn send_alarm(shared: &SharedNodeState, alarm: &Problem, told: &mut BTreeM
 async fn send_end(shared: Arc<SharedNodeState>, channel: String, mut alarm: Problem) {
     alarm.report = alarm.report.into_closing(None);
     for _ in 0..CLOSING_TRIES_MAX {
-        let Err(problem) = notify::send_directly(&shared, &channel, &alarm, Stage::Closed).await else {
+        let Err(problem) = notify::send_directly(&shared, &channel, &alarm, Stage::Closed).await
+        else {
             return;
         };
         tracing::warn!(channel, %problem, "end of an alarm not sent");
@@ -110,14 +132,21 @@ fn no_quorum_alarm(shared: &SharedNodeState) -> Problem {
     let name = &shared.config.name;
     let report = Report::observed(
         format!(
-            "no quorum: node {name} reaches no majority of the nodes; without one, only the local tasks of each server start"
+            "no quorum: node {name} reaches no majority of the nodes; without one, only the \
+             local tasks of each server start"
         ),
-        "start the other nodes, or check the network between them; `schedcli cluster nodes` shows who answers",
+        "start the other nodes, or check the network between them; `schedcli cluster nodes` \
+         shows who answers",
     );
-    Problem::new(ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{name}")), report, shared.clock.now())
+    Problem::new(
+        ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{name}")),
+        report,
+        shared.clock.now(),
+    )
 }
 
-/// Whether this node should send the alarm, which is the case if no reachable member has a lower id.
+/// Whether this node should send the alarm, which is the case if no reachable member has a lower
+/// id.
 async fn should_send_alarm(shared: &SharedNodeState) -> bool {
     if alarm_channels(shared).is_empty() {
         return false;

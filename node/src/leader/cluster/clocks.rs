@@ -1,19 +1,20 @@
 //! Compares leader time (the time that this node uses as the leader) with the other voters' clocks.
 //!
-//! Leader time slowly follows the median of the voters' clocks. No due task is started while leader time differs too much from the
-//! majority's time, or while the time in the replicated state is too far ahead. If a majority agrees on another time, this node tries to
-//! hand over leadership. If no majority agrees on any time (for example, one of three nodes is down and one is wrong), the leader hands
-//! over only if another voter's clock is closer than its own to the time in the replicated state. This keeps leadership from passing back
-//! and forth.
+//! Leader time slowly follows the median of the voters' clocks. No due task is started while leader
+//! time differs too much from the majority's time, or while the time in the replicated state is too
+//! far ahead. If a majority agrees on another time, this node tries to hand over leadership. If no
+//! majority agrees on any time (for example, one of three nodes is down and one is wrong), the
+//! leader hands over only if another voter's clock is closer than its own to the time in the
+//! replicated state. This keeps leadership from passing back and forth.
 //!
-//! Clocks may be set while nodes run: a machine without a battery boots with an arbitrary time, and NTP corrects it later. A single voter
-//! has no clock to compare with and follows its own. If every voter's clock shows that the state's time is ahead, the leader sets the
-//! state's time back.
+//! Clocks may be set while nodes run: a machine without a battery boots with an arbitrary time, and
+//! NTP corrects it later. A single voter has no clock to compare with and follows its own. If every
+//! voter's clock shows that the state's time is ahead, the leader sets the state's time back.
 
-use crate::auth::internal_request;
-use crate::health::SKEW_MS_MAX;
-use crate::leader::{LeaderTerm, propose_one};
-use crate::shared::SharedNodeState;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use sched_core::command::Command;
@@ -22,23 +23,26 @@ use sched_proto::metadata;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{StatusReply, StatusRequest};
 use sched_raft::Member;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 use tokio::time::{sleep, timeout};
+
+use crate::auth::internal_request;
+use crate::health::SKEW_MS_MAX;
+use crate::leader::{LeaderTerm, propose_one};
+use crate::shared::SharedNodeState;
 
 /// Interval between comparisons.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the leader checks its own clock if it is the only voter in the cluster.
 const SINGLE_VOTER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Delay between the first and the second clock comparison of a term. The first comparison needs replies from only a majority of the
-/// voters. If it got them, the second comparison includes all voters. Otherwise the leader tries again to reach a majority.
+/// Delay between the first and the second clock comparison of a term. The first comparison needs
+/// replies from only a majority of the voters. If it got them, the second comparison includes all
+/// voters. Otherwise the leader tries again to reach a majority.
 const FIRST_COMPARE_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Delay before the leader retries a voter that did not reply to the first clock comparison of the term. It is short, because no due task
-/// starts until that comparison is complete.
+/// Delay before the leader retries a voter that did not reply to the first clock comparison of the
+/// term. It is short, because no due task starts until that comparison is complete.
 const VOTER_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Timeout for a term's first clock comparison. The set of voters may change during the comparison, so without a timeout the leader could
-/// keep waiting for nodes that are no longer voters.
+/// Timeout for a term's first clock comparison. The set of voters may change during the comparison,
+/// so without a timeout the leader could keep waiting for nodes that are no longer voters.
 const FIRST_COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for one voter's reply. A slower reply would give too imprecise a clock measurement.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,8 +60,8 @@ pub(crate) struct ClockSkew {
     pub(crate) ahead_ms: i64,
 }
 
-/// Compares clocks until the term ends. No due task is started until the first comparison is complete, which happens as soon as a majority
-/// has replied.
+/// Compares clocks until the term ends. No due task is started until the first comparison is
+/// complete, which happens as soon as a majority has replied.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut first = true;
     let mut own = ClockJumpDetector::new(&term);
@@ -70,7 +74,11 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             term.clock.detach_from_wall_clock();
         }
         if first {
-            verdict = evaluate_voter_skews(&term, voters, &collect_first_answers(&term, voters / 2).await);
+            verdict = evaluate_voter_skews(
+                &term,
+                voters,
+                &collect_first_answers(&term, voters / 2).await,
+            );
         }
         // If the first replies are inconclusive, ask all voters.
         if !first || !matches!(verdict, ClockCheckResult::Fine { .. } | ClockCheckResult::Unknown) {
@@ -88,34 +96,47 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             }
             ClockCheckResult::Apart { ms } => {
                 term.clock.set_confirmed(false);
-                suspend_starting_due_tasks(&term, "this leader's clock differs from the majority's", ms);
+                suspend_starting_due_tasks(
+                    &term,
+                    "this leader's clock differs from the majority's",
+                    ms,
+                );
                 term.hand_over().await;
                 COMPARE_INTERVAL
             }
             ClockCheckResult::Unsettled { ms, make_way } => {
                 term.clock.set_confirmed(false);
-                suspend_starting_due_tasks(&term, "no majority of the voters' clocks agrees on any time", ms);
+                suspend_starting_due_tasks(
+                    &term,
+                    "no majority of the voters' clocks agrees on any time",
+                    ms,
+                );
                 if make_way {
                     term.hand_over().await;
                 }
                 COMPARE_INTERVAL
             }
             ClockCheckResult::StateAhead { ms } => {
-                // Do not hand over leadership, because that would not help. The time in the replicated state would also be ahead of the new
-                // leader's clock.
+                // Do not hand over leadership, because that would not help. The time in the
+                // replicated state would also be ahead of the new leader's clock.
                 term.clock.set_confirmed(true);
                 term.state_ahead.store(true, Ordering::Relaxed);
-                suspend_starting_due_tasks(&term, "the state's time is ahead of the majority's clocks", ms);
-                // Set back the time in the replicated state only if all voters have replied and their clocks agree. Otherwise wait until
-                // the clocks catch up or an operator resets the time.
+                suspend_starting_due_tasks(
+                    &term,
+                    "the state's time is ahead of the majority's clocks",
+                    ms,
+                );
+                // Set back the time in the replicated state only if all voters have replied and
+                // their clocks agree. Otherwise wait until the clocks catch up or an operator
+                // resets the time.
                 if !first && all_clocks_agree(&term, voters) {
                     rewind_clock(&term, ms).await;
                 }
                 period
             }
         };
-        // The first clock comparison may have included only a majority of the voters. Repeat it soon with all voters, to find any wrong
-        // clock.
+        // The first clock comparison may have included only a majority of the voters. Repeat it
+        // soon with all voters, to find any wrong clock.
         let pause = if first { FIRST_COMPARE_RETRY_DELAY } else { pause };
         first &= verdict == ClockCheckResult::Unknown;
         sleep(pause).await;
@@ -133,7 +154,8 @@ impl ClockJumpDetector {
         Self { last: (shared.clock.since_boot(), shared.clock.now()) }
     }
 
-    /// Makes leader time follow the wall clock. If the wall clock has jumped, no due task is started until the new time is confirmed.
+    /// Makes leader time follow the wall clock. If the wall clock has jumped, no due task is
+    /// started until the new time is confirmed.
     fn follow_wall_clock(&mut self, term: &LeaderTerm) {
         term.clock.follow_wall_clock();
         let (boot, wall) = std::mem::replace(self, Self::new(term)).last;
@@ -152,35 +174,50 @@ fn all_clocks_agree(term: &LeaderTerm, voters: usize) -> bool {
     known.len() == voters && !known.iter().any(ClockSkew::exceeds_limit)
 }
 
-/// Rewinds the time in the replicated state to match the leader's clock. Occurrences that were already started or skipped are not handled
-/// again, so no occurrence runs twice.
+/// Rewinds the time in the replicated state to match the leader's clock. Occurrences that were
+/// already started or skipped are not handled again, so no occurrence runs twice.
 async fn rewind_clock(term: &LeaderTerm, ms: i64) {
     let to = term.clock.now();
-    tracing::warn!(ms, %to, term = term.number, "all voters' clocks were set back, setting back the state's time");
+    tracing::warn!(
+        ms,
+        %to,
+        term = term.number,
+        "all voters' clocks were set back, setting back the state's time"
+    );
     if let Err(e) = propose_one(term, Command::ResetClock { to }).await {
         tracing::warn!(error = %e, term = term.number, "state's time not set back");
     }
 }
 
-fn evaluate_voter_skews(shared: &SharedNodeState, voters: usize, differences: &[ClockSkew]) -> ClockCheckResult {
+fn evaluate_voter_skews(
+    shared: &SharedNodeState,
+    voters: usize,
+    differences: &[ClockSkew],
+) -> ClockCheckResult {
     // This node votes with leader time, so its wall clock must not count as a second vote.
-    let ahead_ms = differences.iter().filter(|d| d.node != shared.replica.node().0).map(|d| d.ahead_ms).collect();
+    let ahead_ms = differences
+        .iter()
+        .filter(|d| d.node != shared.replica.node().0)
+        .map(|d| d.ahead_ms)
+        .collect();
     evaluate_clocks(voters, ahead_ms, shared.metadata().now.millis_since(shared.clock.now()))
 }
 
-/// Asks the other voters for their clocks until `enough` have replied. Each voter is retried independently, so a slow voter does not delay
-/// the other voters. Retries are needed during a rolling restart, when a voter may not be listening yet and the old leader may stop in the
-/// middle of its reply.
+/// Asks the other voters for their clocks until `enough` have replied. Each voter is retried
+/// independently, so a slow voter does not delay the other voters. Retries are needed during a
+/// rolling restart, when a voter may not be listening yet and the old leader may stop in the middle
+/// of its reply.
 async fn collect_first_answers(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
     let voters = other_voters(shared).into_iter();
-    let asked: FuturesUnordered<_> = voters.map(|member| measure_skew_with_retry(shared, member.node)).collect();
-    // On a timeout, return the replies received so far. Although there are fewer than `enough`, they may still form a majority, because the
-    // set of voters may have changed in the meantime.
+    let asked: FuturesUnordered<_> =
+        voters.map(|member| measure_skew_with_retry(shared, member.node)).collect();
+    // On a timeout, return the replies received so far. Although there are fewer than `enough`,
+    // they may still form a majority, because the set of voters may have changed in the meantime.
     asked.take(enough).take_until(sleep(FIRST_COMPARE_TIMEOUT)).collect().await
 }
 
-/// Asks a voter for its current time, and retries until the voter replies. Each try looks up the voter's address again, because the address
-/// may have changed.
+/// Asks a voter for its current time, and retries until the voter replies. Each try looks up the
+/// voter's address again, because the address may have changed.
 async fn measure_skew_with_retry(shared: &SharedNodeState, node: NodeId) -> ClockSkew {
     loop {
         let member = other_voters(shared).into_iter().find(|member| member.node == node);
@@ -200,8 +237,8 @@ fn other_voters(shared: &SharedNodeState) -> Vec<Member> {
     members
 }
 
-/// Stores the measured clock differences. Logs one message when a voter's clock exceeds the allowed difference, and another when it is
-/// within the limit again.
+/// Stores the measured clock differences. Logs one message when a voter's clock exceeds the allowed
+/// difference, and another when it is within the limit again.
 fn record_skews(term: &LeaderTerm, found: Vec<ClockSkew>) {
     let mut known = term.clocks.lock();
     for new in &found {
@@ -215,7 +252,9 @@ fn record_skews(term: &LeaderTerm, found: Vec<ClockSkew>) {
                 term = term.number,
                 "a voter's clock differs from leader time, check its NTP"
             ),
-            (true, false) => tracing::info!(node, address, term = term.number, "a voter's clock is right again"),
+            (true, false) => {
+                tracing::info!(node, address, term = term.number, "a voter's clock is right again")
+            }
             _ => {}
         }
     }
@@ -230,8 +269,8 @@ impl ClockSkew {
 
 fn confirm_leader_time(term: &LeaderTerm, ahead_ms: i64, first: bool) {
     term.clock.set_confirmed(true);
-    // Do not adjust leader time if this is the term's first clock comparison. The second comparison follows almost immediately, and can
-    // make the adjustment.
+    // Do not adjust leader time if this is the term's first clock comparison. The second comparison
+    // follows almost immediately, and can make the adjustment.
     if !first && ahead_ms.abs() > IGNORED_SKEW_MS_MAX {
         term.clock.slew(ahead_ms, COMPARE_INTERVAL);
     }
@@ -245,40 +284,56 @@ fn confirm_leader_time(term: &LeaderTerm, ahead_ms: i64, first: bool) {
 
 fn suspend_starting_due_tasks(term: &LeaderTerm, what: &str, ms: i64) {
     term.clock_apart.store(true, Ordering::Relaxed);
-    tracing::error!(term = term.number, ms, "{what}: no tasks are fired; check the clocks (NTP) of all nodes");
+    tracing::error!(
+        term = term.number,
+        ms,
+        "{what}: no tasks are fired; check the clocks (NTP) of all nodes"
+    );
 }
 
 impl LeaderTerm {
-    /// If the clock in the replicated state is too far ahead, returns the time to set it back to: the current leader time. This also
-    /// requires that a majority of the nodes' clocks agree with leader time. In all other cases, returns `None`.
+    /// If the clock in the replicated state is too far ahead, returns the time to set it back to:
+    /// the current leader time. This also requires that a majority of the nodes' clocks agree with
+    /// leader time. In all other cases, returns `None`.
     pub(crate) fn rewind_target(&self) -> Option<Timestamp> {
         self.state_ahead.load(Ordering::Relaxed).then(|| self.clock.now())
     }
 }
 
-/// Asks the other voters for their current time, and waits until `enough` voters have replied. Voters that time out are left out.
-/// The result includes this node's wall clock, because leader time does not follow its jumps.
+/// Asks the other voters for their current time, and waits until `enough` voters have replied.
+/// Voters that time out are left out. The result includes this node's wall clock, because leader
+/// time does not follow its jumps.
 pub(crate) async fn measure_skews(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
     let others = other_voters(shared).into_iter();
     let asked: FuturesUnordered<_> = others.map(|member| measure_skew(shared, member)).collect();
     let mut skews: Vec<_> = asked.filter_map(std::future::ready).take(enough).collect().await;
     let address = shared.config.advertise.clone();
-    skews.push(ClockSkew { node: shared.replica.node().0, address, ahead_ms: shared.clock.wall_ahead_ms() });
+    skews.push(ClockSkew {
+        node: shared.replica.node().0,
+        address,
+        ahead_ms: shared.clock.wall_ahead_ms(),
+    });
     skews
 }
 
 async fn measure_skew(shared: &SharedNodeState, member: Member) -> Option<ClockSkew> {
     let (reply, way_ms) = fetch_member_status(shared, &member).await?;
-    let ahead_ms = reply.now_unix_ms.saturating_add(way_ms).saturating_sub(shared.clock.now().as_millis());
+    let ahead_ms =
+        reply.now_unix_ms.saturating_add(way_ms).saturating_sub(shared.clock.now().as_millis());
     Some(ClockSkew { node: member.node.0, address: member.client_address, ahead_ms })
 }
 
-/// Fetches a member's status. Also returns the reply's estimated age in milliseconds, which is half the round trip. The reply is ignored if
-/// it comes from a different node or cluster that now uses the member's address.
-pub(crate) async fn fetch_member_status(shared: &SharedNodeState, member: &Member) -> Option<(StatusReply, i64)> {
+/// Fetches a member's status. Also returns the reply's estimated age in milliseconds, which is half
+/// the round trip. The reply is ignored if it comes from a different node or cluster that now uses
+/// the member's address.
+pub(crate) async fn fetch_member_status(
+    shared: &SharedNodeState,
+    member: &Member,
+) -> Option<(StatusReply, i64)> {
     let mut client = SchedulerClient::new(shared.channels.get(&member.client_address)?);
     let mut request = internal_request(shared, StatusRequest {});
-    // Mark the call as forwarded, so that the member replies with its own status instead of asking its leader.
+    // Mark the call as forwarded, so that the member replies with its own status instead of asking
+    // its leader.
     metadata::set_forwarded_for(request.metadata_mut(), shared.replica.node().0, 0);
     let sent = shared.clock.since_boot();
     let reply = timeout(ANSWER_TIMEOUT, client.status(request)).await.ok()?.ok()?.into_inner();
@@ -297,16 +352,19 @@ enum ClockCheckResult {
     Fine {
         ahead_ms: i64,
     },
-    /// A majority of voters agrees on a different time. This node's clock is `ms` milliseconds ahead of that time.
+    /// A majority of voters agrees on a different time. This node's clock is `ms` milliseconds
+    /// ahead of that time.
     Apart {
         ms: i64,
     },
-    /// No majority agrees on any time. `ms` is the largest difference between this node's clock and another clock. It is positive if this
-    /// node is ahead.
+    /// No majority agrees on any time. `ms` is the largest difference between this node's clock and
+    /// another clock. It is positive if this node is ahead.
     ///
-    /// `make_way` tells this leader to hand over leadership. To decide this, the leader compares each clock with the time in the replicated
-    /// state, which is the newest time that a majority has confirmed. It hands over if another voter's clock is closer to that time than
-    /// its own clock. This comparison does not prove which clock is right, but it stops leadership from moving back and forth.
+    /// `make_way` tells this leader to hand over leadership. To decide this, the leader compares
+    /// each clock with the time in the replicated state, which is the newest time that a majority
+    /// has confirmed. It hands over if another voter's clock is closer to that time than its own
+    /// clock. This comparison does not prove which clock is right, but it stops leadership from
+    /// moving back and forth.
     Unsettled {
         ms: i64,
         make_way: bool,
@@ -317,9 +375,10 @@ enum ClockCheckResult {
     },
 }
 
-/// Evaluates the clocks of this node and of the voters that replied. Returns `Unknown` if these nodes do not form a majority. Leader time
-/// is accepted only if it is close to the clocks of a majority of all voters. A majority is needed because comparing just two clocks cannot
-/// show which clock is wrong.
+/// Evaluates the clocks of this node and of the voters that replied. Returns `Unknown` if these
+/// nodes do not form a majority. Leader time is accepted only if it is close to the clocks of a
+/// majority of all voters. A majority is needed because comparing just two clocks cannot show which
+/// clock is wrong.
 fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -> ClockCheckResult {
     ahead_ms.push(0);
     if ahead_ms.len() <= voters / 2 {
@@ -327,9 +386,11 @@ fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -
     }
     ahead_ms.sort_unstable();
     let near = |a: i64, b: i64| a.saturating_sub(b).saturating_abs();
-    let majority_at =
-        |middle: i64| ahead_ms.iter().filter(|ahead| near(**ahead, middle) <= SKEW_MS_MAX).count() > voters / 2;
-    // An even number of clocks has two middle values. Use the value closer to this node's clock as the median.
+    let majority_at = |middle: i64| {
+        ahead_ms.iter().filter(|ahead| near(**ahead, middle) <= SKEW_MS_MAX).count() > voters / 2
+    };
+    // An even number of clocks has two middle values. Use the value closer to this node's clock as
+    // the median.
     let (lower, upper) = (ahead_ms[(ahead_ms.len() - 1) / 2], ahead_ms[ahead_ms.len() / 2]);
     let median = if near(lower, 0) <= near(upper, 0) { lower } else { upper };
     if !majority_at(0) {

@@ -1,30 +1,38 @@
 //! Collects the facts that [`crate::health`] examines.
 //!
-//! The leader's duties poll the other members anyway, and store the results in the `LeaderTerm`. A snapshot only copies these results and
-//! sends no request. A follower has no `LeaderTerm`, so it knows only its own condition and its tables.
+//! The leader's duties poll the other members anyway, and store the results in the `LeaderTerm`. A
+//! snapshot only copies these results and sends no request. A follower has no `LeaderTerm`, so it
+//! knows only its own condition and its tables.
+
+use std::collections::BTreeMap;
+
+use sched_core::config::Config;
+use sched_core::tables::{Key, scan_waiting_queue};
+use sched_proto::v1::ComparePoint;
+use sched_raft::Member;
 
 use crate::health::{MemberHealth, OVERDUE_MS, Snapshot};
 use crate::leader::LeaderTerm;
 use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
-use sched_core::config::Config;
-use sched_core::tables::{Key, scan_waiting_queue};
-use sched_proto::v1::ComparePoint;
-use sched_raft::Member;
-use std::collections::BTreeMap;
 
-/// Builds a health snapshot from the data that this node already has, without contacting other nodes.
+/// Builds a health snapshot from the data that this node already has, without contacting other
+/// nodes.
 pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snapshot {
     let view = shared.replica.view();
     let meta = state::read_counters_and_flags(&view).or_stop();
-    let own_hashes = meta.compare.map(|point| ComparePoint { log_index: point.index, hash: point.hash });
+    let own_hashes =
+        meta.compare.map(|point| ComparePoint { log_index: point.index, hash: point.hash });
     let mut replica_hashes = BTreeMap::from([(0, own_hashes.into())]);
     if let Some(term) = term {
-        replica_hashes.extend(term.replicas.lock().iter().map(|(node, replica)| (*node, replica.compare.clone())));
+        replica_hashes.extend(
+            term.replicas.lock().iter().map(|(node, replica)| (*node, replica.compare.clone())),
+        );
     }
     let bootstrap = Some(shared.replica.watch_bootstrap_state().borrow().clone());
     let links = term.into_iter().flat_map(|term| term.registry.links_by_name());
-    let originals = links.filter_map(|(worker, link)| Some((worker, link.machine.lock().clone()?.active_originals)));
+    let originals = links
+        .filter_map(|(worker, link)| Some((worker, link.machine.lock().clone()?.active_originals)));
     Snapshot {
         active_originals: originals.filter(|(_, places)| !places.is_empty()).collect(),
         now: shared.clock.now(),
@@ -34,7 +42,9 @@ pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snaps
         is_overdue: false,
         clocks_disagree: term.is_some_and(LeaderTerm::has_clock_skew),
         rejects_work: term.is_some_and(LeaderTerm::refuses_work),
-        are_slots_full: term.map(|term| term.registry.capacity()).is_some_and(|(.., free)| free == 0),
+        are_slots_full: term
+            .map(|term| term.registry.capacity())
+            .is_some_and(|(.., free)| free == 0),
         members: members(shared, term),
         replica_hashes,
         calendar_sources: state::calendar_sources(&view).or_stop(),
@@ -43,14 +53,18 @@ pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snaps
     }
 }
 
-/// Whether a task has been due for too long. The scan runs on another thread, because recently deleted entries can make it slow.
+/// Whether a task has been due for too long. The scan runs on another thread, because recently
+/// deleted entries can make it slow.
 pub(crate) async fn is_overdue(shared: &SharedNodeState) -> bool {
     let view = shared.replica.view();
     let (from, to) = Key::waiting_range_until(shared.clock.now().plus_millis(-OVERDUE_MS));
-    offload(move || !scan_waiting_queue(&view, &from, &to, 1).or_stop().is_empty()).await.unwrap_or(true)
+    offload(move || !scan_waiting_queue(&view, &from, &to, 1).or_stop().is_empty())
+        .await
+        .unwrap_or(true)
 }
 
-/// Returns the health of each member as this node sees it. If this node has not joined a cluster yet, the list contains only this node.
+/// Returns the health of each member as this node sees it. If this node has not joined a cluster
+/// yet, the list contains only this node.
 pub(crate) fn members(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Vec<MemberHealth> {
     let members = shared.replica.members();
     if members.is_empty() {
@@ -58,8 +72,9 @@ pub(crate) fn members(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Ve
     }
     let health = |member: Member| {
         let id = member.node.0;
-        let clock_ahead_ms =
-            term.and_then(|term| Some(term.clocks.lock().iter().find(|skew| skew.node == id)?.ahead_ms));
+        let clock_ahead_ms = term.and_then(|term| {
+            Some(term.clocks.lock().iter().find(|skew| skew.node == id)?.ahead_ms)
+        });
         if member.node == shared.replica.node() {
             return MemberHealth { member, clock_ahead_ms, ..this_node(shared) };
         }
@@ -74,7 +89,8 @@ pub(crate) fn members(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Ve
     members.into_iter().map(health).collect()
 }
 
-/// Returns this node's own health. Membership fields such as `voter` and `lag_entries` hold placeholder values.
+/// Returns this node's own health. Membership fields such as `voter` and `lag_entries` hold
+/// placeholder values.
 pub(crate) fn this_node(shared: &SharedNodeState) -> MemberHealth {
     MemberHealth {
         member: Member {

@@ -1,26 +1,30 @@
-//! The leader's duty for cluster keys. It records the current key's fingerprint in the replicated state, and re-encrypts secrets after a
-//! key rotation.
+//! The leader's duty for cluster keys. It records the current key's fingerprint in the replicated
+//! state, and re-encrypts secrets after a key rotation.
 //!
-//! It also completes these steps if an earlier leader left them unfinished. The keys themselves are never in the log. Members fetch a new
-//! key from the leader. If a node becomes leader before it has the newest key, it fetches that key from the other members.
+//! It also completes these steps if an earlier leader left them unfinished. The keys themselves are
+//! never in the log. Members fetch a new key from the leader. If a node becomes leader before it
+//! has the newest key, it fetches that key from the other members.
 
-use crate::keys::Keys;
-use crate::keys::secrets::{SecretId, decrypt, encrypt, key_for_epoch, newest_key};
-use crate::leader::{LeaderTerm, propose_one};
-use crate::shared::{SharedNodeState, StopOnFault, offload};
-use crate::state;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
 use sched_core::StorageFault;
 use sched_core::access::{EncryptedValue, Secret};
 use sched_core::command::{AccessChange, Command, CommandWithOrigin};
 use sched_core::tables::{Table, View, decode_record, keys};
 use sched_raft::{ProposeError, enroll};
 use sched_trust::{ClusterKey, TrustAnchor};
-use std::io;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::timeout;
 
-/// How often to check the replicated record of valid cluster keys. A change to that record triggers a check at once.
+use crate::keys::Keys;
+use crate::keys::secrets::{SecretId, decrypt, encrypt, key_for_epoch, newest_key};
+use crate::leader::{LeaderTerm, propose_one};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::state;
+
+/// How often to check the replicated record of valid cluster keys. A change to that record triggers
+/// a check at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of secrets re-encrypted per batch. A secret can be up to 32 KiB.
 const SECRETS_PER_REENCRYPTION_BATCH: usize = 50;
@@ -40,7 +44,11 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             match reencrypt_secrets(&term).await {
                 Ok(()) => sealed_for = Some(epoch),
                 Err(e) => {
-                    tracing::info!(error = %e, term = term.number, "secrets not encrypted with the newest key, retrying");
+                    tracing::info!(
+                        error = %e,
+                        term = term.number,
+                        "secrets not encrypted with the newest key, retrying"
+                    );
                 }
             }
         }
@@ -75,9 +83,14 @@ async fn fetch_newest_key(shared: &SharedNodeState) {
     }
 }
 
-/// Looks for the key with the fingerprint `newest` among the `keys` received from a member, and adds it to `own`. Returns whether the key
-/// was found.
-fn add_newest_key(own: &Keys, keys: &[(u32, String)], epoch: u32, newest: [u8; 16]) -> io::Result<bool> {
+/// Looks for the key with the fingerprint `newest` among the `keys` received from a member, and
+/// adds it to `own`. Returns whether the key was found.
+fn add_newest_key(
+    own: &Keys,
+    keys: &[(u32, String)],
+    epoch: u32,
+    newest: [u8; 16],
+) -> io::Result<bool> {
     let mut keys = keys.iter().filter_map(|(_, pem)| ClusterKey::from_pem(pem).ok());
     match keys.find(|key| key.fingerprint().0 == newest) {
         Some(key) => own.add(epoch, key).map(|()| true),
@@ -85,23 +98,28 @@ fn add_newest_key(own: &Keys, keys: &[(u32, String)], epoch: u32, newest: [u8; 1
     }
 }
 
-/// Records the leader's cluster key in the replicated state if it is not there yet. This happens for a cluster's first key, and for a
-/// replacement key after all copies of the old key were lost.
+/// Records the leader's cluster key in the replicated state if it is not there yet. This happens
+/// for a cluster's first key, and for a replacement key after all copies of the old key were lost.
 async fn record_key(term: &LeaderTerm) {
     let trust = term.key_record();
     let fingerprint = term.keys.fingerprint();
-    // Never record an invalidated key again. A node that was down during a rotation still has such a key until it fetches the newest key.
+    // Never record an invalidated key again. A node that was down during a rotation still has such
+    // a key until it fetches the newest key.
     if trust.find_epoch(&fingerprint.0).is_some() || trust.invalid.contains(&fingerprint.0) {
         return;
     }
-    let change = AccessChange::AddKey { fingerprint: fingerprint.0, alone: false, revoke_tokens: false };
+    let change =
+        AccessChange::AddKey { fingerprint: fingerprint.0, alone: false, revoke_tokens: false };
     match propose_one(term, change.into()).await {
         Ok(_) => tracing::info!(%fingerprint, term = term.number, "cluster key recorded"),
-        Err(e) => tracing::info!(error = %e, term = term.number, "cluster key not recorded, retrying"),
+        Err(e) => {
+            tracing::info!(error = %e, term = term.number, "cluster key not recorded, retrying")
+        }
     }
 }
 
-/// Re-encrypts with the newest cluster key every secret that still uses an older key. A secret is left unchanged if its old key is lost.
+/// Re-encrypts with the newest cluster key every secret that still uses an older key. A secret is
+/// left unchanged if its old key is lost.
 ///
 /// # Errors
 /// Fails if the leader does not have the newest key yet, or if a change was not committed.
@@ -132,8 +150,8 @@ pub(crate) async fn reencrypt_secrets(shared: &SharedNodeState) -> Result<(), Pr
     }
 }
 
-/// Returns the commands that re-encrypt one page of secrets, and the start key of the next page. `seal_anew` returns a secret's
-/// re-encrypted value.
+/// Returns the commands that re-encrypt one page of secrets, and the start key of the next page.
+/// `seal_anew` returns a secret's re-encrypted value.
 fn reencrypt_page(
     view: &impl View,
     from: &[u8],
@@ -151,12 +169,14 @@ fn reencrypt_page(
         if secret.value.epoch != newest
             && let Some(value) = seal_anew(place, &secret)
         {
-            items.push(CommandWithOrigin::from_leader(Command::Access(Box::new(AccessChange::SealAgain {
-                namespace: namespace.to_owned(),
-                name: name.to_owned(),
-                version,
-                value,
-            }))));
+            items.push(CommandWithOrigin::from_leader(Command::Access(Box::new(
+                AccessChange::SealAgain {
+                    namespace: namespace.to_owned(),
+                    name: name.to_owned(),
+                    version,
+                    value,
+                },
+            ))));
         }
     }
     let last = pairs.last().filter(|_| pairs.len() == SECRETS_PER_REENCRYPTION_BATCH);
@@ -165,21 +185,26 @@ fn reencrypt_page(
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use sched_core::access::ClusterKeyRecord;
+
     use super::*;
     use crate::testing::{sealed_value, tables_with_secrets};
-    use sched_core::access::ClusterKeyRecord;
-    use std::collections::BTreeMap;
 
     #[test]
     fn only_secrets_of_older_keys_are_encrypted_again() {
-        let trust =
-            ClusterKeyRecord { keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]), ..ClusterKeyRecord::default() };
+        let trust = ClusterKeyRecord {
+            keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]),
+            ..ClusterKeyRecord::default()
+        };
         let count = SECRETS_PER_REENCRYPTION_BATCH + 10;
         let tables = tables_with_secrets(&trust, (0..count).map(|n| u32::from(n % 2 == 0)));
         let (mut from, _) = keys::Secret::all();
         let mut names = Vec::new();
         loop {
-            let (items, next) = reencrypt_page(&tables, &from, |_, _| Some(sealed_value(1))).unwrap();
+            let (items, next) =
+                reencrypt_page(&tables, &from, |_, _| Some(sealed_value(1))).unwrap();
             names.extend(items.into_iter().map(|item| match item.command {
                 Command::Access(change) => match *change {
                     AccessChange::SealAgain { name, version: 3, .. } => name,

@@ -1,21 +1,23 @@
 //! Automatic changes to the cluster membership.
 //!
-//! - If a node with an empty data folder joins with a member's name and address, it replaces that member. This happens when a pod loses its
-//!   volume. The old member cannot come back, because the new node now uses its address.
-//! - In a [StatefulSet](crate::stateful_set), each pod becomes a voter, and members whose pods were scaled away are removed. Members that
-//!   are not named after a pod are left alone.
+//! - If a node with an empty data folder joins with a member's name and address, it replaces that
+//!   member. This happens when a pod loses its volume. The old member cannot come back, because the
+//!   new node now uses its address.
+//! - In a [StatefulSet](crate::stateful_set), each pod becomes a voter, and members whose pods were
+//!   scaled away are removed. Members that are not named after a pod are left alone.
 //!
 //! A change is postponed until the leader can reach a majority of the new set of voters.
 
-use crate::config::ordinal;
-use crate::leader::LeaderTerm;
-
-use crate::voters::{HAND_OVER_TIMEOUT, VOTERS_MAX, check_can_vote, check_quorum};
-use sched_core::NodeId;
-use sched_raft::Member;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+
+use sched_core::NodeId;
+use sched_raft::Member;
+
+use crate::config::ordinal;
+use crate::leader::LeaderTerm;
+use crate::voters::{HAND_OVER_TIMEOUT, VOTERS_MAX, check_can_vote, check_quorum};
 
 /// How often to check whether the members must change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,7 +54,10 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             if let Err(error) = &replicas
                 && logged.as_ref() != Some(error)
             {
-                tracing::warn!(error, "size of the StatefulSet not read; the members stay as they are");
+                tracing::warn!(
+                    error,
+                    "size of the StatefulSet not read; the members stay as they are"
+                );
             }
             set = replicas.as_ref().ok().map(|replicas| (own.name.as_str(), *replicas));
             logged = replicas.err();
@@ -68,7 +73,9 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         };
         tracing::info!(?step, term = term.number, "changing the membership");
         let done = match step {
-            MembershipStep::Voters(voters) => replica.replace_voters(voters.into_iter().collect()).await,
+            MembershipStep::Voters(voters) => {
+                replica.replace_voters(voters.into_iter().collect()).await
+            }
             MembershipStep::Remove(node) => replica.remove(node).await,
             MembershipStep::HandOver => replica.transfer_leadership(HAND_OVER_TIMEOUT).await,
         };
@@ -95,9 +102,13 @@ impl MembershipState<'_> {
                 after.remove(&member.node);
             }
         }
-        for member in self.members.iter().filter(|member| self.has_pod_in_set(member) == Some(true)) {
+        for member in self.members.iter().filter(|member| self.has_pod_in_set(member) == Some(true))
+        {
             let is_rival = |other: &Member| other.voter && other.name == member.name;
-            if !self.members.iter().any(is_rival) && is_ready_to_vote(member) && after.len() < VOTERS_MAX {
+            if !self.members.iter().any(is_rival)
+                && is_ready_to_vote(member)
+                && after.len() < VOTERS_MAX
+            {
                 after.insert(member.node);
             }
         }
@@ -105,29 +116,31 @@ impl MembershipState<'_> {
             let has_quorum = check_quorum(self.members, self.leader, &after).is_ok();
             return has_quorum.then_some(MembershipStep::Voters(after));
         }
-        let mut leaving = self
-            .members
-            .iter()
-            .filter(|member| self.has_pod_in_set(member) == Some(false) || self.find_replacement(member).is_some());
+        let mut leaving = self.members.iter().filter(|member| {
+            self.has_pod_in_set(member) == Some(false) || self.find_replacement(member).is_some()
+        });
         if let Some(learner) = leaving.clone().find(|member| !member.voter) {
             return Some(MembershipStep::Remove(learner.node));
         }
         after.remove(&self.leader);
         let may_leave = check_quorum(self.members, self.leader, &after).is_ok();
-        (may_leave && leaving.any(|member| member.node == self.leader)).then_some(MembershipStep::HandOver)
+        (may_leave && leaving.any(|member| member.node == self.leader))
+            .then_some(MembershipStep::HandOver)
     }
 
-    /// Whether the member's pod ordinal is within the StatefulSet's current size. Returns `None` if no StatefulSet is known, or if the
-    /// member is not named after one of the set's pods.
+    /// Whether the member's pod ordinal is within the StatefulSet's current size. Returns `None` if
+    /// no StatefulSet is known, or if the member is not named after one of the set's pods.
     fn has_pod_in_set(&self, member: &Member) -> Option<bool> {
         let (set, replicas) = self.set?;
         Some(ordinal(set, &member.name)? < replicas)
     }
 
-    /// If the member `old` is lost, returns the new member that has taken over its name and address.
+    /// If the member `old` is lost, returns the new member that has taken over its name and
+    /// address.
     ///
-    /// `old` counts as lost only if the node at its address rejects messages meant for `old`. It is not enough that `old` is marked as
-    /// unreachable, because that mark can be briefly out of date.
+    /// `old` counts as lost only if the node at its address rejects messages meant for `old`. It is
+    /// not enough that `old` is marked as unreachable, because that mark can be briefly out of
+    /// date.
     fn find_replacement(&self, old: &Member) -> Option<&Member> {
         let is_lost = old.reachable == Some(false) && old.refuses.is_some() && !old.name.is_empty();
         let is_there = |new: &&Member| new.name == old.name && new.peer_address == old.peer_address;
@@ -146,7 +159,8 @@ mod tests {
     use super::*;
     use crate::testing::healthy_voter;
 
-    /// Parses `ID:NAME:FLAGS`. The flags are `v` for a voter, `d` for down, `r` for refusing, and `b` for far behind.
+    /// Parses `ID:NAME:FLAGS`. The flags are `v` for a voter, `d` for down, `r` for refusing, and
+    /// `b` for far behind.
     fn member(text: &str) -> Member {
         let [node, name, flags] = text.split(':').collect::<Vec<_>>()[..] else {
             panic!("{text}");

@@ -1,14 +1,17 @@
-//! Raises the cluster's feature level once all members support a higher level. The leader first waits for a day, unless an operator
-//! requests the upgrade earlier. Until the level is raised, every member can be rolled back to the previous release.
+//! Raises the cluster's feature level once all members support a higher level. The leader first
+//! waits for a day, unless an operator requests the upgrade earlier. Until the level is raised,
+//! every member can be rolled back to the previous release.
 
-use crate::leader::LeaderTerm;
+use std::sync::Arc;
+use std::time::Duration;
+
 use sched_core::Timestamp;
 use sched_core::command::Command;
 use sched_core::limits::UPGRADE_AFTER_MS;
 use sched_core::tables::SchedulerMetadata;
 use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
-use std::sync::Arc;
-use std::time::Duration;
+
+use crate::leader::LeaderTerm;
 
 /// How often to check which feature level the members support.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -24,7 +27,12 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         let Some(command) = plan_feature_level_upgrade(&meta, supported, term.clock.now()) else {
             continue;
         };
-        tracing::info!(level = meta.level, supported, term = term.number, "changing the feature level");
+        tracing::info!(
+            level = meta.level,
+            supported,
+            term = term.number,
+            "changing the feature level"
+        );
         term.try_propose(vec![command], "feature level not changed, retrying").await;
     }
 }
@@ -32,23 +40,31 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
 /// Returns the highest feature level that all members support.
 ///
 /// # Errors
-/// Fails if any members are unreachable or have not reported their level. The error lists these members.
+/// Fails if any members are unreachable or have not reported their level. The error lists these
+/// members.
 pub(crate) fn highest_common_feature_level(term: &LeaderTerm) -> Result<u32, Vec<String>> {
     let (replicas, this) = (term.replicas.lock(), term.replica.node());
     let (mut lowest, mut silent) = (SUPPORTED_FEATURE_LEVEL_MAX, Vec::new());
     for member in term.replica.members().into_iter().filter(|member| member.node != this) {
         match replicas.get(&member.node.0) {
-            Some(replica) if member.reachable == Some(true) => lowest = lowest.min(replica.supported_level),
+            Some(replica) if member.reachable == Some(true) => {
+                lowest = lowest.min(replica.supported_level)
+            }
             _ => silent.push(format!("{} ({})", member.name, member.node)),
         }
     }
     if silent.is_empty() { Ok(lowest) } else { Err(silent) }
 }
 
-fn plan_feature_level_upgrade(meta: &SchedulerMetadata, supported: u32, now: Timestamp) -> Option<Command> {
+fn plan_feature_level_upgrade(
+    meta: &SchedulerMetadata,
+    supported: u32,
+    now: Timestamp,
+) -> Option<Command> {
     let planned = meta.next_level.filter(|(level, _)| *level == supported);
     let is_due = planned.is_some_and(|(_, since)| now.millis_since(since) >= UPGRADE_AFTER_MS);
-    // A new cluster is upgraded at once, because it has no data that an older release would have to read.
+    // A new cluster is upgraded at once, because it has no data that an older release would have to
+    // read.
     let is_new = meta.level == 0;
     if supported > meta.level && (is_new || is_due) {
         return Some(Command::Upgrade { level: supported, now: true });
@@ -65,7 +81,11 @@ mod tests {
     #[test]
     fn feature_level_rises_a_day_after_all_members_support_it() {
         let day = Timestamp::from_millis(UPGRADE_AFTER_MS);
-        let meta = |level, next_level| SchedulerMetadata { level, next_level, ..SchedulerMetadata::default() };
+        let meta = |level, next_level| SchedulerMetadata {
+            level,
+            next_level,
+            ..SchedulerMetadata::default()
+        };
         let soon = Some((2, Timestamp::from_millis(1)));
         let since = Some((2, Timestamp::EPOCH));
         for (meta, supported, expected) in [
@@ -79,10 +99,11 @@ mod tests {
             // This leader has an older release than the cluster once had.
             (meta(2, None), 1, None),
         ] {
-            let found = plan_feature_level_upgrade(&meta, supported, day).map(|command| match command {
-                Command::Upgrade { level, now } => (level, now),
-                other => panic!("{other:?}"),
-            });
+            let found =
+                plan_feature_level_upgrade(&meta, supported, day).map(|command| match command {
+                    Command::Upgrade { level, now } => (level, now),
+                    other => panic!("{other:?}"),
+                });
             assert_eq!(found, expected, "{meta:?} {supported}");
         }
     }

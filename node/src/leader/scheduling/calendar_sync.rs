@@ -1,17 +1,17 @@
-//! Keeps imported calendars up to date. Each calendar's source is fetched once a day, and sooner after a failure.
+//! Keeps imported calendars up to date. Each calendar's source is fetched once a day, and sooner
+//! after a failure.
 //!
-//! The time of the next fetch is stored in the replicated state (`SourceStatus`), so a new leader keeps the same timing. New contents are
-//! proposed like a client's change, and apply only if the calendar's generation is unchanged. A concurrent edit therefore wins. A failed
-//! fetch leaves the calendar unchanged, and repeated failures raise an alarm ([`crate::health`]).
+//! The time of the next fetch is stored in the replicated state (`SourceStatus`), so a new leader
+//! keeps the same timing. New contents are proposed like a client's change, and apply only if the
+//! calendar's generation is unchanged. A concurrent edit therefore wins. A failed fetch leaves the
+//! calendar unchanged, and repeated failures raise an alarm ([`crate::health`]).
 //!
-//! Sources are fetched one at a time, because no fetch is urgent. A source that hangs delays the other sources until it times out.
-//! Namespaces take turns.
+//! Sources are fetched one at a time, because no fetch is urgent. A source that hangs delays the
+//! other sources until it times out. Namespaces take turns.
 
-use crate::leader::LeaderTerm;
-use crate::schedules::calendar_fetch;
-use crate::shared::StopOnFault;
-use crate::shared::shares::{QuotaKey, Shares};
-use crate::state;
+use std::sync::Arc;
+use std::time::Duration;
+
 use sched_core::access::NamespaceRules;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec};
 use sched_core::command::Command;
@@ -19,8 +19,12 @@ use sched_core::limits::SOURCE_PROBLEM_CHARS_MAX;
 use sched_core::tables::{Key, View, read_record};
 use sched_core::{StorageFault, Timestamp};
 use sched_worker::executors::on_behalf_of;
-use std::sync::Arc;
-use std::time::Duration;
+
+use crate::leader::LeaderTerm;
+use crate::schedules::calendar_fetch;
+use crate::shared::StopOnFault;
+use crate::shared::shares::{QuotaKey, Shares};
+use crate::state;
 
 /// How often to check for sources that are due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,16 +50,19 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             let Some(due) = due else { break };
             let _permit = turns.take(QuotaKey::from_name(&due.namespace));
             let (source, description) = (due.source.clone(), due.calendar.spec.description.clone());
-            let found = calendar_fetch::read(&term.zones, &due.rules, (description, source), due.now);
+            let found =
+                calendar_fetch::read(&term.zones, &due.rules, (description, source), due.now);
             let found = on_behalf_of(&due.namespace, found).await;
             if let Ok(reading) = &found
                 && !reading.warnings.is_empty()
             {
-                let (namespace, name, warnings) = (&due.namespace, &due.name, reading.warnings.join("; "));
+                let (namespace, name, warnings) =
+                    (&due.namespace, &due.name, reading.warnings.join("; "));
                 tracing::info!(namespace, name, warnings, "calendar read with warnings");
             }
             let command = command_after_fetch(due, found.map(|reading| reading.calendar));
-            if !term.try_propose(vec![command], "reading of a calendar's source not recorded").await {
+            if !term.try_propose(vec![command], "reading of a calendar's source not recorded").await
+            {
                 // The calendar was changed meanwhile, or this node no longer leads.
                 break;
             }
@@ -63,20 +70,25 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     }
 }
 
-/// Returns the next calendar whose source must be fetched. Namespaces take turns, and within a namespace the most overdue calendar comes
-/// first. After a restore from a backup, it returns `None` until the scheduler is started, because the original cluster may still be
-/// running.
-fn next_due_calendar(view: &impl View, turns: &Shares) -> Result<Option<DueCalendar>, StorageFault> {
+/// Returns the next calendar whose source must be fetched. Namespaces take turns, and within a
+/// namespace the most overdue calendar comes first. After a restore from a backup, it returns
+/// `None` until the scheduler is started, because the original cluster may still be running.
+fn next_due_calendar(
+    view: &impl View,
+    turns: &Shares,
+) -> Result<Option<DueCalendar>, StorageFault> {
     let meta = state::read_counters_and_flags(view)?;
     if meta.restored_from.is_some() {
         return Ok(None);
     }
-    // Use the state machine's time instead of this node's clock, because the state machine makes its own comparisons with that time. The
-    // two can differ: the state machine's time stands still while the leader's clock is unconfirmed.
+    // Use the state machine's time instead of this node's clock, because the state machine makes
+    // its own comparisons with that time. The two can differ: the state machine's time stands still
+    // while the leader's clock is unconfirmed.
     let now = meta.now;
     let due = state::calendar_sources(view)?.into_iter().filter(|(.., status)| status.is_due(now));
-    let first =
-        due.min_by_key(|(namespace, _, status)| (turns.standing(QuotaKey::from_name(namespace)), status.next_at));
+    let first = due.min_by_key(|(namespace, _, status)| {
+        (turns.standing(QuotaKey::from_name(namespace)), status.next_at)
+    });
     let Some((namespace, name, _)) = first else {
         return Ok(None);
     };
@@ -85,7 +97,14 @@ fn next_due_calendar(view: &impl View, turns: &Shares) -> Result<Option<DueCalen
     let Some((source, calendar)) = source.cloned().zip(calendar) else {
         return Err(StorageFault::Inconsistent(format!("calendar {name:?} has no source")));
     };
-    Ok(Some(DueCalendar { rules: NamespaceRules::read(view, &namespace)?, namespace, name, calendar, source, now }))
+    Ok(Some(DueCalendar {
+        rules: NamespaceRules::read(view, &namespace)?,
+        namespace,
+        name,
+        calendar,
+        source,
+        now,
+    }))
 }
 
 /// Returns the command that records the result of fetching a calendar's source.
@@ -103,8 +122,14 @@ fn command_after_fetch(due: DueCalendar, found: Result<CalendarSpec, String>) ->
         }
         Ok(_) => None,
         Err(problem) => {
-            tracing::warn!(namespace, name, problem, "the source of a calendar cannot be read, will retry");
-            // Truncate the message, because it can contain an arbitrarily long quote from the calendar's source file.
+            tracing::warn!(
+                namespace,
+                name,
+                problem,
+                "the source of a calendar cannot be read, will retry"
+            );
+            // Truncate the message, because it can contain an arbitrarily long quote from the
+            // calendar's source file.
             Some(problem.chars().take(SOURCE_PROBLEM_CHARS_MAX).collect())
         }
     };
@@ -113,10 +138,11 @@ fn command_after_fetch(due: DueCalendar, found: Result<CalendarSpec, String>) ->
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::testing::TestState;
     use sched_core::calendar::SOURCE_REFRESH_INTERVAL_MS;
     use sched_core::command::Reply;
+
+    use super::*;
+    use crate::testing::TestState;
 
     #[derive(Default)]
     struct Log {
@@ -140,7 +166,9 @@ mod tests {
 
         /// Lets the leader read what is due.
         fn read(&mut self, at_ms: i64, found: Result<CalendarSpec, String>) -> Option<u64> {
-            let due = next_due_calendar(&self.state.tables, &Shares::default()).unwrap().expect("a calendar is due");
+            let due = next_due_calendar(&self.state.tables, &Shares::default())
+                .unwrap()
+                .expect("a calendar is due");
             self.apply(at_ms, command_after_fetch(due, found))
         }
 
@@ -161,7 +189,10 @@ mod tests {
 
     fn spec_with_source(days: &[i32]) -> CalendarSpec {
         CalendarSpec {
-            source: Some(Box::new(CalendarSource { url: "https://x".to_owned(), ..CalendarSource::default() })),
+            source: Some(Box::new(CalendarSource {
+                url: "https://x".to_owned(),
+                ..CalendarSource::default()
+            })),
             ..fixed_spec(days)
         }
     }
@@ -188,7 +219,9 @@ mod tests {
         assert_eq!(log.read(2 * DAY + 20, Err("x".repeat(9999))), None);
         assert_eq!(log.read(2 * DAY + 20, Err("no answer".to_owned())), None);
         let statuses = state::calendar_sources(&log.state.tables).unwrap();
-        assert!(statuses.iter().all(|(.., status)| status.failures == 1 && status.problem.len() <= 500));
+        assert!(
+            statuses.iter().all(|(.., status)| status.failures == 1 && status.problem.len() <= 500)
+        );
         assert_eq!(log.due_calendar_name(2 * DAY + 20 + 5 * MINUTE - 1), None);
         assert!(log.due_calendar_name(2 * DAY + 20 + 5 * MINUTE).is_some());
     }
@@ -201,7 +234,9 @@ mod tests {
         let due = next_due_calendar(&log.state.tables, &Shares::default()).unwrap().unwrap();
         let by_hand = fixed_spec(&[9]);
         log.set(SOURCE_REFRESH_INTERVAL_MS, "a", by_hand);
-        let Command::SetCalendar { generation, .. } = command_after_fetch(due, Ok(spec_with_source(&[2]))) else {
+        let Command::SetCalendar { generation, .. } =
+            command_after_fetch(due, Ok(spec_with_source(&[2])))
+        else {
             panic!("not a change");
         };
         assert_eq!(generation, Some(1), "the calendar is at 2, so it is refused");

@@ -1,19 +1,23 @@
-//! The expander handles runs that must execute on each matching worker. It selects the workers for each ready parent run, and proposes one
-//! child run per worker ([`sched_core::run::children`]). It also forgets workers that have been absent for a long time.
+//! The expander handles runs that must execute on each matching worker. It selects the workers for
+//! each ready parent run, and proposes one child run per worker ([`sched_core::run::children`]). It
+//! also forgets workers that have been absent for a long time.
 
-use crate::leader::{LeaderTerm, RETRY_DELAY};
-use crate::state;
+use std::sync::Arc;
+use std::time::Duration;
+
 use sched_core::command::Command;
 use sched_core::limits::ABSENT_WORKER_AGE_MS_MAX;
 use sched_core::run::PARENT_CLASS;
 use sched_core::tables::{Key, Table, View};
 use sched_core::workers::fleet::{absent_workers, select_workers};
 use sched_core::{StorageFault, Timestamp};
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Maximum number of parent runs expanded per round. It is low because a parent can get a thousand child runs.
+use crate::leader::{LeaderTerm, RETRY_DELAY};
+use crate::state;
+
+/// Maximum number of parent runs expanded per round. It is low because a parent can get a thousand
+/// child runs.
 const PARENTS_PER_ROUND_MAX: usize = 8;
 /// Interval between checks for workers that have been absent long enough to be forgotten.
 const FORGET_INTERVAL: Duration = Duration::from_secs(3600);
@@ -46,17 +50,24 @@ fn plan_expansions(view: &impl View) -> Result<Vec<Command>, StorageFault> {
     for (key, _) in view.scan(Table::Ready, &from, &to, PARENTS_PER_ROUND_MAX)? {
         let run = state::decode_run_id(&key)?;
         let parent = state::read_run(view, run)?;
-        let parent = parent.ok_or_else(|| StorageFault::Inconsistent(format!("ready run {run} has no record")))?;
+        let parent = parent
+            .ok_or_else(|| StorageFault::Inconsistent(format!("ready run {run} has no record")))?;
         let status = state::read_task_status(view, run.task)?;
-        let status = status.ok_or_else(|| StorageFault::Inconsistent(format!("ready run {run} has no task")))?;
-        commands.push(Command::Expand { run, generation: status.generation, workers: select_workers(view, &parent)? });
+        let status = status
+            .ok_or_else(|| StorageFault::Inconsistent(format!("ready run {run} has no task")))?;
+        commands.push(Command::Expand {
+            run,
+            generation: status.generation,
+            workers: select_workers(view, &parent)?,
+        });
     }
     Ok(commands)
 }
 
 fn plan_forgetting(view: &impl View, now: Timestamp) -> Result<Vec<Command>, StorageFault> {
-    // After a restore, keep all absent workers until the scheduler is started. In an old backup, workers appear to have been absent for a
-    // long time, although they have had no chance to reconnect.
+    // After a restore, keep all absent workers until the scheduler is started. In an old backup,
+    // workers appear to have been absent for a long time, although they have had no chance to
+    // reconnect.
     if state::read_counters_and_flags(view)?.restored_from.is_some() {
         return Ok(Vec::new());
     }

@@ -1,4 +1,5 @@
-//! The leader's scheduling duties: moving tasks out of the spool, creating runs, assigning runs to workers, and deleting old runs.
+//! The leader's scheduling duties: moving tasks out of the spool, creating runs, assigning runs to
+//! workers, and deleting old runs.
 
 pub(crate) mod calendar_sync;
 pub(crate) mod dispatcher;

@@ -1,13 +1,14 @@
-//! Recomputes run times after a change to the time zone data, or to a calendar that shifts a task's occurrences.
+//! Recomputes run times after a change to the time zone data, or to a calendar that shifts a task's
+//! occurrences.
 //!
-//! Each leader records the version of its time zone data in the replicated state. If its data is newer than the version recorded before, it
-//! checks all tasks once. If its data is older, it checks nothing. It still records its version, so that the next leader with newer data
-//! checks again.
+//! Each leader records the version of its time zone data in the replicated state. If its data is
+//! newer than the version recorded before, it checks all tasks once. If its data is older, it
+//! checks nothing. It still records its version, so that the next leader with newer data checks
+//! again.
 
-use crate::leader::{LeaderTerm, propose_until_complete};
-use crate::schedules::calendars::CalendarCache;
-use crate::state::{self, END_KEY};
-use crate::zones::SystemZones;
+use std::sync::Arc;
+use std::time::Duration;
+
 use sched_core::StorageFault;
 use sched_core::command::Command;
 use sched_core::ids::{RunId, TaskId, TaskRef};
@@ -15,14 +16,18 @@ use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::plan::{next_run_after_clock_reset, recompute_next_run};
 use sched_core::schedule::{ClosedTimePolicy, Occurrences, Schedule};
 use sched_core::tables::{
-    Table, View, WaitingEntry, decode_trailing_task_id, decode_waiting_queue_key, keys, scan_waiting_queue,
+    Table, View, WaitingEntry, decode_trailing_task_id, decode_waiting_queue_key, keys,
+    scan_waiting_queue,
 };
 use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
-use std::sync::Arc;
-use std::time::Duration;
 
-/// Interval between checks for changed time zone data or calendars. A delay of seconds is harmless, because time zone updates describe
-/// clock changes that are weeks away.
+use crate::leader::{LeaderTerm, propose_until_complete};
+use crate::schedules::calendars::CalendarCache;
+use crate::state::{self, END_KEY};
+use crate::zones::SystemZones;
+
+/// Interval between checks for changed time zone data or calendars. A delay of seconds is harmless,
+/// because time zone updates describe clock changes that are weeks away.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of checks after which the leader rereads the version of the system's time zone data.
 const CHECKS_PER_ZONE_DATA_REFRESH: u32 = 12;
@@ -36,22 +41,31 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut calendars = None;
     for look in 0u32.. {
         let meta = term.metadata();
-        let own = if look % CHECKS_PER_ZONE_DATA_REFRESH == 0 { term.zones.refresh() } else { term.zones.version() };
+        let own = if look % CHECKS_PER_ZONE_DATA_REFRESH == 0 {
+            term.zones.refresh()
+        } else {
+            term.zones.version()
+        };
         if own.version != meta.zone_data {
             if meta.zone_data.is_empty() {
-                // The stored version of the time zone data is cleared when the cluster's time is set back, so all run times must now be
-                // recomputed. The version is also empty in a new cluster, but a new cluster has no tasks to recompute.
+                // The stored version of the time zone data is cleared when the cluster's time is
+                // set back, so all run times must now be recomputed. The version is also empty in a
+                // new cluster, but a new cluster has no tasks to recompute.
                 recompute_run_times(&term, TaskSelection::All).await;
                 release_runs_delayed_by_clock_reset(&term).await;
             } else if own.version > meta.zone_data {
-                tracing::info!(from = meta.zone_data, to = own.version, "newer time zone data, recomputing run times");
+                tracing::info!(
+                    from = meta.zone_data,
+                    to = own.version,
+                    "newer time zone data, recomputing run times"
+                );
                 recompute_run_times(&term, TaskSelection::Zoned).await;
             }
             let command = Command::SetZoneData { version: own.version };
             term.try_propose(vec![command], "time zone data version not recorded, retrying").await;
         }
-        // Recompute run times if a calendar has changed. Also do so at the first check of a term, because the previous leader may not have
-        // finished recomputing.
+        // Recompute run times if a calendar has changed. Also do so at the first check of a term,
+        // because the previous leader may not have finished recomputing.
         if calendars.replace(meta.calendar_generation) != Some(meta.calendar_generation) {
             recompute_run_times(&term, TaskSelection::Moving).await;
         }
@@ -73,7 +87,8 @@ enum TaskSelection {
 async fn recompute_run_times(term: &LeaderTerm, which: TaskSelection) {
     let mut from = Vec::new();
     loop {
-        let Some((changes, last)) = term.plan(move |view, node| recompute_page(view, &node.zones, which, &from)).await
+        let Some((changes, last)) =
+            term.plan(move |view, node| recompute_page(view, &node.zones, which, &from)).await
         else {
             return;
         };
@@ -89,10 +104,24 @@ async fn recompute_run_times(term: &LeaderTerm, which: TaskSelection) {
             };
             match propose_until_complete(term, command).await {
                 Ok(()) => {
-                    tracing::info!(task = %id, name, from = ?status.next, to = ?next, "next run time moved")
+                    tracing::info!(
+                        task = %id,
+                        name,
+                        from = ?status.next,
+                        to = ?next,
+                        "next run time moved"
+                    )
                 }
-                // No retry is needed. The task was changed meanwhile, and that change also set its run time.
-                Err(e) => tracing::info!(task = %id, error = %e, term = term.number, "next run time not moved"),
+                // No retry is needed. The task was changed meanwhile, and that change also set its
+                // run time.
+                Err(e) => {
+                    tracing::info!(
+                        task = %id,
+                        error = %e,
+                        term = term.number,
+                        "next run time not moved"
+                    )
+                }
             }
         }
         let Some(last) = last else { return };
@@ -101,17 +130,24 @@ async fn recompute_run_times(term: &LeaderTerm, which: TaskSelection) {
     }
 }
 
-/// Makes delayed runs ready if their delay began before the clock was set back. Without this step, such runs would wait too long.
+/// Makes delayed runs ready if their delay began before the clock was set back. Without this step,
+/// such runs would wait too long.
 async fn release_runs_delayed_by_clock_reset(term: &LeaderTerm) {
     let mut from = Vec::new();
     loop {
-        let Some((runs, last)) = term.plan(move |view, _| find_runs_delayed_by_reset(view, &from)).await else {
+        let Some((runs, last)) =
+            term.plan(move |view, _| find_runs_delayed_by_reset(view, &from)).await
+        else {
             return;
         };
         if !runs.is_empty()
             && let Err(e) = propose_until_complete(term, Command::Due { runs }).await
         {
-            tracing::info!(error = %e, term = term.number, "delays were not ended after the clock was set back");
+            tracing::info!(
+                error = %e,
+                term = term.number,
+                "delays were not ended after the clock was set back"
+            );
         }
         let Some(last) = last else { return };
         from = last;
@@ -119,9 +155,12 @@ async fn release_runs_delayed_by_clock_reset(term: &LeaderTerm) {
     }
 }
 
-/// Finds delayed runs whose last attempt has an end time in the future, because the clock was set back. Reads one page, and also returns
-/// the start key of the next page, if any.
-fn find_runs_delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunId>, Option<Vec<u8>>), StorageFault> {
+/// Finds delayed runs whose last attempt has an end time in the future, because the clock was set
+/// back. Reads one page, and also returns the start key of the next page, if any.
+fn find_runs_delayed_by_reset(
+    view: &impl View,
+    from: &[u8],
+) -> Result<(Vec<RunId>, Option<Vec<u8>>), StorageFault> {
     let now = state::read_counters_and_flags(view)?.now;
     let keys = scan_waiting_queue(view, from, &END_KEY, TASKS_PER_RECOMPUTE_BATCH)?;
     let mut runs = Vec::new();
@@ -135,7 +174,8 @@ fn find_runs_delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunI
     Ok((runs, next_page_key(&keys)))
 }
 
-/// Returns the start key of the next page, or `None` if this page is not full and is therefore the last.
+/// Returns the start key of the next page, or `None` if this page is not full and is therefore the
+/// last.
 fn next_page_key(keys: &[(Vec<u8>, Vec<u8>)]) -> Option<Vec<u8>> {
     let last = keys.last().filter(|_| keys.len() == TASKS_PER_RECOMPUTE_BATCH)?;
     Some([last.0.as_slice(), &[0]].concat())
@@ -157,7 +197,9 @@ fn recompute_page(
     from: &[u8],
 ) -> Result<(Vec<RunTimeChange>, Option<Vec<u8>>), StorageFault> {
     let (table, (first, end)) = match which {
-        TaskSelection::All | TaskSelection::Zoned => (Table::Status, (Vec::new(), END_KEY.to_vec())),
+        TaskSelection::All | TaskSelection::Zoned => {
+            (Table::Status, (Vec::new(), END_KEY.to_vec()))
+        }
         TaskSelection::Moving => (Table::Calendars, keys::CalendarUse::all()),
     };
     let from = if from.is_empty() { &first } else { from };
@@ -175,7 +217,8 @@ fn recompute_page(
             continue;
         };
         let is_one_shot = status.kind != ScheduleKind::Periodic;
-        let concerned = which != TaskSelection::Moving || status.bounds.on_closed != ClosedTimePolicy::Skip;
+        let concerned =
+            which != TaskSelection::Moving || status.bounds.on_closed != ClosedTimePolicy::Skip;
         if !concerned || is_one_shot && which != TaskSelection::All || status.state.is_ended() {
             continue;
         }
@@ -184,8 +227,9 @@ fn recompute_page(
             continue;
         }
         if is_one_shot {
-            // A creation time in the future means that the clock was ahead when the task was created. The task's run time is then too late
-            // as well, so count its delay again from now.
+            // A creation time in the future means that the clock was ahead when the task was
+            // created. The task's run time is then too late as well, so count its delay again from
+            // now.
             if let (Schedule::In { delay_ms }, NextRun::At(_)) = (&task.spec.schedule, status.next)
                 && task.created_at > now
             {
@@ -213,22 +257,27 @@ fn recompute_page(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::testing::submit_command;
     use sched_core::command::CommandWithOrigin;
     use sched_core::schedule::DstPolicy;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, TaskSpec};
 
+    use super::*;
+    use crate::testing::submit_command;
+
     fn at(text: &str) -> NextRun {
         NextRun::At(text.parse().unwrap())
     }
 
-    /// Vancouver stays on summer time since 2026. A cluster that began with older data has 09:00 as 17:00 UTC.
+    /// Vancouver stays on summer time since 2026. A cluster that began with older data has 09:00 as
+    /// 17:00 UTC.
     #[test]
     fn newer_zone_data_moves_the_next_run_of_affected_tasks() {
-        let daily =
-            |zone: &str| Schedule::Cron { expr: "0 9 * * *".into(), zone: zone.into(), dst: DstPolicy::default() };
+        let daily = |zone: &str| Schedule::Cron {
+            expr: "0 9 * * *".into(),
+            zone: zone.into(),
+            dst: DstPolicy::default(),
+        };
         let tasks = [
             ("America/Vancouver", at("2026-12-25T17:00:00Z")),
             ("Europe/Zurich", at("2026-12-25T08:00:00Z")),
@@ -241,7 +290,8 @@ mod tests {
         let mut tables = MemTables::new();
         let now = "2026-12-24T20:00:00Z".parse().unwrap();
         tables.apply(1, now, tasks.iter().map(submit).collect()).unwrap();
-        let (changes, more) = recompute_page(&tables, &SystemZones::open(), TaskSelection::Zoned, &[]).unwrap();
+        let (changes, more) =
+            recompute_page(&tables, &SystemZones::open(), TaskSelection::Zoned, &[]).unwrap();
         let moved: Vec<_> = changes.iter().map(|change| (change.id, change.next)).collect();
         assert_eq!((moved, more), (vec![(TaskId(1), at("2026-12-25T16:00:00Z"))], None));
     }

@@ -1,12 +1,12 @@
-//! The releaser matches each waiting run with the upstream occurrences that it depends on (its needs), and proposes `Release` for the run
-//! ([`sched_core::dependencies::needs`]).
+//! The releaser matches each waiting run with the upstream occurrences that it depends on (its
+//! needs), and proposes `Release` for the run ([`sched_core::dependencies::needs`]).
 //!
-//! The releaser does not poll. Instead, the effects of applied commands tell it which ranges to read in the index of unmet needs. A new
-//! leader reads the whole index once.
+//! The releaser does not poll. Instead, the effects of applied commands tell it which ranges to
+//! read in the index of unmet needs. A new leader reads the whole index once.
 
-use crate::leader::{LeaderTerm, RETRY_DELAY};
-use crate::schedules::calendars::CalendarCache;
-use crate::state;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use parking_lot::Mutex;
 use sched_core::command::Command;
 use sched_core::dependencies::needs::{PairingInputs, plan_release};
@@ -14,12 +14,15 @@ use sched_core::schedule::Zones;
 use sched_core::tables::{Key, KeyRange, Table, View};
 use sched_core::task::TaskStatus;
 use sched_core::{StorageFault, TaskId, Timestamp};
-use std::collections::BTreeSet;
-use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// Maximum number of index ranges read per round, and of entries read per range. Both limits are low, because each run can be expensive:
-/// finding its upstream occurrences can take a few hundred schedule searches, and releasing it copies up to 64 KiB.
+use crate::leader::{LeaderTerm, RETRY_DELAY};
+use crate::schedules::calendars::CalendarCache;
+use crate::state;
+
+/// Maximum number of index ranges read per round, and of entries read per range. Both limits are
+/// low, because each run can be expensive: finding its upstream occurrences can take a few hundred
+/// schedule searches, and releasing it copies up to 64 KiB.
 const RANGES_PER_ROUND_MAX: usize = 16;
 const ENTRIES_PER_RANGE_MAX: usize = 32;
 
@@ -31,8 +34,9 @@ pub(crate) struct ReleaserWaker {
 }
 
 impl ReleaserWaker {
-    /// Makes the releaser check the runs that wait for the occurrence `at` of the upstream `task`. If `at` is `None`, any occurrence of
-    /// that task matches. If `task` is `None`, all waiting runs are checked.
+    /// Makes the releaser check the runs that wait for the occurrence `at` of the upstream `task`.
+    /// If `at` is `None`, any occurrence of that task matches. If `task` is `None`, all waiting
+    /// runs are checked.
     pub(crate) fn request_scan(&self, task: Option<TaskId>, at: Option<Timestamp>) {
         self.add_ranges(vec![Key::needs_range(task, at)]);
     }
@@ -49,13 +53,16 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     wake.request_scan(None, None);
     loop {
         wake.notify.notified().await;
-        // Take the pending scan ranges before opening a view of the tables, so that the view includes the changes that triggered these
-        // scans. Ranges that are added later are handled in the next pass.
+        // Take the pending scan ranges before opening a view of the tables, so that the view
+        // includes the changes that triggered these scans. Ranges that are added later are handled
+        // in the next pass.
         let taken = std::mem::take(&mut *wake.ranges.lock());
         for ranges in Vec::from_iter(taken).chunks(RANGES_PER_ROUND_MAX) {
             let wanted = ranges.to_vec();
-            if let Some((commands, rest)) = term.plan(move |view, node| plan_round(view, &*node.zones, wanted)).await
-                && (commands.is_empty() || term.try_propose(commands, "release not applied, retrying").await)
+            if let Some((commands, rest)) =
+                term.plan(move |view, node| plan_round(view, &*node.zones, wanted)).await
+                && (commands.is_empty()
+                    || term.try_propose(commands, "release not applied, retrying").await)
             {
                 wake.add_ranges(rest);
                 continue;
@@ -66,7 +73,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
     }
 }
 
-/// Plans the `Release` commands for the first page of each index range. Also returns the unread remainder of each range.
+/// Plans the `Release` commands for the first page of each index range. Also returns the unread
+/// remainder of each range.
 fn plan_round(
     view: &impl View,
     zones: &dyn Zones,

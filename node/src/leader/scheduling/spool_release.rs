@@ -1,10 +1,9 @@
-//! Empties the spool, which holds the operations that were accepted while the scheduler was shut down. Operations are released oldest
-//! first, and their tasks enter the waiting queue with newly computed run times.
+//! Empties the spool, which holds the operations that were accepted while the scheduler was shut
+//! down. Operations are released oldest first, and their tasks enter the waiting queue with newly
+//! computed run times.
 
-use crate::leader::{LeaderTerm, RETRY_DELAY};
-use crate::schedules::calendars::CalendarCache;
-use crate::state;
-use crate::zones::SystemZones;
+use std::sync::Arc;
+
 use sched_core::command::{Command, SpoolAction, SpoolReleaseItem};
 use sched_core::ids::TaskId;
 use sched_core::plan::{retry_search_later, run_time_on_resume};
@@ -12,23 +11,35 @@ use sched_core::schedule::Occurrences;
 use sched_core::tables::View;
 use sched_core::task::{NextRun, catch_panic, compile_schedule};
 use sched_core::{StorageFault, Timestamp};
-use std::sync::Arc;
 
-/// Maximum number of spooled operations released per step. Each operation may need a search for its task's next run time.
+use crate::leader::{LeaderTerm, RETRY_DELAY};
+use crate::schedules::calendars::CalendarCache;
+use crate::state;
+use crate::zones::SystemZones;
+
+/// Maximum number of spooled operations released per step. Each operation may need a search for its
+/// task's next run time.
 const OPERATIONS_PER_STEP: u64 = 128;
 
-/// Releases the operations in the spool, and then waits for more. Runs until the leader's term ends.
+/// Releases the operations in the spool, and then waits for more. Runs until the leader's term
+/// ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let mut confirmed = term.clock.watch_confirmed();
     loop {
-        // Wait until a majority of the voters' clocks agree with the leader's time. A run time computed from a wrong clock would stay wrong
-        // under the next leader. The wait cannot fail, because the clock outlives this loop.
+        // Wait until a majority of the voters' clocks agree with the leader's time. A run time
+        // computed from a wrong clock would stay wrong under the next leader. The wait cannot fail,
+        // because the clock outlives this loop.
         let _ = confirmed.wait_for(|yes| *yes).await;
-        let items =
-            term.plan(|view, node| plan_spool_release(view, &node.zones, node.clock.now())).await.unwrap_or_default();
+        let items = term
+            .plan(|view, node| plan_spool_release(view, &node.zones, node.clock.now()))
+            .await
+            .unwrap_or_default();
         if items.is_empty() {
             term.drain.notified().await;
-        } else if !term.try_propose(vec![Command::Drain { items }], "spool not released, retrying").await {
+        } else if !term
+            .try_propose(vec![Command::Drain { items }], "spool not released, retrying")
+            .await
+        {
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
@@ -46,7 +57,9 @@ fn plan_spool_release(
     let (mut items, mut calendars) = (Vec::new(), CalendarCache::default());
     for seq in meta.spool_head..meta.spool_tail.min(meta.spool_head + OPERATIONS_PER_STEP) {
         let (generation, next) = match state::spool_op(view, seq)?.map(|op| op.action) {
-            Some(SpoolAction::Enqueue(task)) => compute_run_time(view, zones, &mut calendars, task, now)?,
+            Some(SpoolAction::Enqueue(task)) => {
+                compute_run_time(view, zones, &mut calendars, task, now)?
+            }
             Some(SpoolAction::Dequeue { .. } | SpoolAction::Trigger { .. }) => (0, NextRun::Never),
             None => break,
         };
@@ -63,9 +76,10 @@ fn compute_run_time(
     id: TaskId,
     now: Timestamp,
 ) -> Result<(u64, NextRun), StorageFault> {
-    // An earlier operation in the spool may have deleted the task. In that case, return a placeholder and let `apply` report the missing
-    // task.
-    let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?) else {
+    // An earlier operation in the spool may have deleted the task. In that case, return a
+    // placeholder and let `apply` report the missing task.
+    let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?)
+    else {
         return Ok((0, NextRun::Never));
     };
     let compiled = compile_schedule(&task.spec, zones);
@@ -73,8 +87,8 @@ fn compute_run_time(
         tracing::error!(task = %id, error = %e, "schedule does not compile, will retry later");
     }
     let calendars = calendars.for_task(view, zones, &status)?;
-    let next = compiled
-        .ok()
-        .and_then(|compiled| catch_panic(|| run_time_on_resume(&Occurrences::new(&compiled, &calendars), now)));
+    let next = compiled.ok().and_then(|compiled| {
+        catch_panic(|| run_time_on_resume(&Occurrences::new(&compiled, &calendars), now))
+    });
     Ok((status.generation, next.unwrap_or_else(|| retry_search_later(now, now))))
 }

@@ -1,13 +1,17 @@
-//! The sweeper continues the work on many calls of a [job](sched_core::jobs): a retry, a cancel, a pause or a change of policies.
+//! The sweeper continues the work on many calls of a [job](sched_core::jobs): a retry, a cancel, a
+//! pause or a change of policies.
 //!
-//! Jobs take turns, and only one step is in flight. So any other command waits for at most one step.
+//! Jobs take turns, and only one step is in flight. So any other command waits for at most one
+//! step.
+
+use std::sync::Arc;
+
+use sched_core::command::Command;
+use tokio::time::{Instant, sleep};
 
 use crate::leader::{LeaderTerm, RETRY_DELAY, propose_one};
 use crate::shared::StopOnFault;
 use crate::state;
-use sched_core::command::Command;
-use std::sync::Arc;
-use tokio::time::{Instant, sleep};
 
 /// Proposes `Sweep` for each job that needs it, until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
@@ -22,8 +26,9 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
                 tracing::info!(error = %e, %task, "sweep postponed");
                 sleep(RETRY_DELAY).await;
             }
-            // Leave two thirds of the time to other work. A call of another job needs several log entries, and each could wait for a step.
-            // A follower that falls behind would also be slow to take over.
+            // Leave two thirds of the time to other work. A call of another job needs several log
+            // entries, and each could wait for a step. A follower that falls behind would also be
+            // slow to take over.
             sleep(2 * began.elapsed()).await;
         }
     }

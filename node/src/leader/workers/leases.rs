@@ -1,31 +1,34 @@
-//! Worker leases. A heartbeat extends a lease, and a long silence makes it expire. Before the leader extends or expires a lease, it asks a
-//! quorum to confirm its leadership.
+//! Worker leases. A heartbeat extends a lease, and a long silence makes it expire. Before the
+//! leader extends or expires a lease, it asks a quorum to confirm its leadership.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use sched_core::Rejection;
+use sched_core::command::Command;
+use sched_raft::ProposeError;
+use tokio::time::{Instant, timeout_at};
 
 use super::registry::DueSessionExpiry;
 use crate::leader::{LeaderTerm, RETRY_DELAY, propose_until_complete};
 use crate::shared::StopOnFault;
 use crate::state;
-use futures::{StreamExt, stream};
-use sched_core::Rejection;
-use sched_core::command::Command;
-use sched_raft::ProposeError;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
 
-/// How often to check for expired leases. If a worker has missed a heartbeat, each check also asks a quorum to confirm this node's
-/// leadership.
+/// How often to check for expired leases. If a worker has missed a heartbeat, each check also asks
+/// a quorum to confirm this node's leadership.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of sessions that the leader expires concurrently. Concurrent expiries can share a log entry, so the failure of a whole
-/// rack of workers takes only a few entries.
+/// Maximum number of sessions that the leader expires concurrently. Concurrent expiries can share a
+/// log entry, so the failure of a whole rack of workers takes only a few entries.
 const CONCURRENT_EXPIRIES_MAX: usize = 256;
 
-/// How long a worker's heartbeat waits for the usual messages between nodes, before it gets a quorum round. An urgent one does not wait.
+/// How long a worker's heartbeat waits for the usual messages between nodes, before it gets a
+/// quorum round. An urgent one does not wait.
 const CONFIRM_DELAY: Duration = Duration::from_millis(300);
 
-/// Confirms worker heartbeats in batches. That takes a quorum's replies to messages that were sent after the heartbeat arrived, so a
-/// deposed leader cannot extend a lease.
+/// Confirms worker heartbeats in batches. That takes a quorum's replies to messages that were sent
+/// after the heartbeat arrived, so a deposed leader cannot extend a lease.
 pub(crate) async fn confirm_heartbeats(term: Arc<LeaderTerm>) {
     let mut is_urgent = false;
     loop {
@@ -35,22 +38,26 @@ pub(crate) async fn confirm_heartbeats(term: Arc<LeaderTerm>) {
             continue;
         };
         if !std::mem::take(&mut is_urgent) && since.elapsed() < CONFIRM_DELAY {
-            is_urgent = timeout_at(since + CONFIRM_DELAY, term.registry.urgent_beat.notified()).await.is_ok();
+            is_urgent = timeout_at(since + CONFIRM_DELAY, term.registry.urgent_beat.notified())
+                .await
+                .is_ok();
             continue;
         }
         let beats = term.registry.take_heartbeats();
-        // Confirm leadership without waiting for the tables to catch up, so that a worker does not lose its lease because the leader
-        // applies entries slowly.
+        // Confirm leadership without waiting for the tables to catch up, so that a worker does not
+        // lose its lease because the leader applies entries slowly.
         match term.replica.confirm_leadership().await {
             Ok(()) => term.registry.confirm_heartbeats(beats),
-            // Leadership was not confirmed, so do not acknowledge these heartbeats. The workers will send new heartbeats.
+            // Leadership was not confirmed, so do not acknowledge these heartbeats. The workers
+            // will send new heartbeats.
             Err(e) => tracing::warn!(error = %e, term = term.number, "heartbeats not confirmed"),
         }
     }
 }
 
 impl LeaderTerm {
-    /// Confirms the heartbeats that need no quorum round any more. Returns since when the remaining ones wait.
+    /// Confirms the heartbeats that need no quorum round any more. Returns since when the remaining
+    /// ones wait.
     pub(super) fn confirm_proven_heartbeats(&self) -> Option<Instant> {
         self.registry.confirm_heartbeats_before(self.replica.confirmed_at(self.number))
     }
@@ -60,30 +67,40 @@ impl LeaderTerm {
 pub(crate) async fn expire_sessions(term: Arc<LeaderTerm>) {
     let registry = &term.registry;
     loop {
-        let wait = registry.time_until_next_expiry(term.clock.since_boot()).unwrap_or(LEASE_CHECK_INTERVAL);
-        tokio::time::sleep(wait.min(term.clock.until_tick(LEASE_CHECK_INTERVAL)).max(RETRY_DELAY)).await;
+        let wait = registry
+            .time_until_next_expiry(term.clock.since_boot())
+            .unwrap_or(LEASE_CHECK_INTERVAL);
+        tokio::time::sleep(wait.min(term.clock.until_tick(LEASE_CHECK_INTERVAL)).max(RETRY_DELAY))
+            .await;
         if !registry.has_worker_missed_heartbeat(term.clock.since_boot())
             || term.replica.confirm_leadership().await.is_err()
         {
             continue;
         }
         let expiries = stream::iter(registry.expire_due_leases(term.clock.since_boot()));
-        expiries.for_each_concurrent(CONCURRENT_EXPIRIES_MAX, |expiry| expire_session(&term, expiry)).await;
+        expiries
+            .for_each_concurrent(CONCURRENT_EXPIRIES_MAX, |expiry| expire_session(&term, expiry))
+            .await;
     }
 }
 
 async fn expire_session(term: &LeaderTerm, expiry: DueSessionExpiry) {
     let session = expiry.session;
     if expiry.is_first {
-        tracing::warn!(%session, worker = expiry.worker, term = term.number, "worker lease expired");
+        tracing::warn!(
+            %session,
+            worker = expiry.worker,
+            term = term.number,
+            "worker lease expired"
+        );
     }
     let command = Command::SessionExpire {
         session,
         opened_at_position: expiry.opened_at_position,
         silent_ms: u64::try_from(expiry.silence.as_millis()).unwrap_or(u64::MAX),
     };
-    // `NoSession` means that the session is already gone, which counts as expired. Any other rejection means that the worker has reopened
-    // the session.
+    // `NoSession` means that the session is already gone, which counts as expired. Any other
+    // rejection means that the worker has reopened the session.
     let has_expired = matches!(
         propose_until_complete(term, command).await,
         Ok(()) | Err(ProposeError::Reject(Rejection::NoSession { .. }))
@@ -92,11 +109,15 @@ async fn expire_session(term: &LeaderTerm, expiry: DueSessionExpiry) {
         term.counters.sessions_expired.add(1);
     }
     match state::session(&term.replica.view(), session).or_stop() {
-        None => term.registry.remove(session, "the lease expired: no heartbeat was confirmed in time"),
+        None => {
+            term.registry.remove(session, "the lease expired: no heartbeat was confirmed in time")
+        }
         Some(stays) => match stays.silence {
-            Some(silence) => term.registry.schedule_next_expiry(session, stays.opened_at_position, silence),
-            // The worker has reopened the session. Normally its new connection restarts the lease. But that connection may have broken too
-            // early, so restart the lease here as well.
+            Some(silence) => {
+                term.registry.schedule_next_expiry(session, stays.opened_at_position, silence)
+            }
+            // The worker has reopened the session. Normally its new connection restarts the lease.
+            // But that connection may have broken too early, so restart the lease here as well.
             None => term.registry.restart_lease(session, stays.opened_at_position),
         },
     }

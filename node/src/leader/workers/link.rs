@@ -1,27 +1,31 @@
-//! The leader's side of a worker connection. The leader uses it to send messages to the worker, and to fetch the output of runs from the
-//! worker.
+//! The leader's side of a worker connection. The leader uses it to send messages to the worker, and
+//! to fetch the output of runs from the worker.
 
-use crate::shared::shares::{Pool, QuotaKey};
-use parking_lot::Mutex;
-use sched_proto::worker::{MachineStatus, OutputChunk, OutputRequest, ToWorker};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+
+use parking_lot::Mutex;
+use sched_proto::worker::{MachineStatus, OutputChunk, OutputRequest, ToWorker};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-/// Maximum number of queued messages per worker. A worker that reads too slowly is disconnected, and gets the missed messages after it
-/// reconnects.
+use crate::shared::shares::{Pool, QuotaKey};
+
+/// Maximum number of queued messages per worker. A worker that reads too slowly is disconnected,
+/// and gets the missed messages after it reconnects.
 const LINK_MESSAGES_MAX: usize = 4096;
 /// Maximum number of pending output requests per worker.
 const PENDING_OUTPUT_REQUESTS_MAX: usize = 256;
-/// A request for output can wait at the worker until there is new output. This is the maximum number of such waiting requests per
-/// namespace. A worker handles 64 requests concurrently, and this value keeps the total for all namespaces below that limit.
+/// A request for output can wait at the worker until there is new output. This is the maximum
+/// number of such waiting requests per namespace. A worker handles 64 requests concurrently, and
+/// this value keeps the total for all namespaces below that limit.
 const WAITING_OUTPUT_REQUESTS_SHARE: usize = 24;
-/// A request for new output normally waits at the worker. If its namespace already has `WAITING_OUTPUT_REQUESTS_SHARE` requests waiting
-/// there, the leader delays the request by this long instead.
+/// A request for new output normally waits at the worker. If its namespace already has
+/// `WAITING_OUTPUT_REQUESTS_SHARE` requests waiting there, the leader delays the request by this
+/// long instead.
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A worker connection.
@@ -32,7 +36,8 @@ pub(crate) struct Link {
     outputs: Mutex<HashMap<u64, oneshot::Sender<OutputChunk>>>,
     next_output: AtomicU64,
     waiting_outputs: Pool,
-    /// Whether the worker polls. Large arguments are then left out of the queued messages, and are read when a poll is answered.
+    /// Whether the worker polls. Large arguments are then left out of the queued messages, and are
+    /// read when a poll is answered.
     pub(super) is_polled: AtomicBool,
     /// Whether the worker holds back further results until its reports are recorded.
     pub(crate) awaits_reports: AtomicBool,
@@ -66,7 +71,8 @@ impl Link {
         (Arc::new(link), rx)
     }
 
-    /// Queues a message. If the queue is full, the connection is closed; the worker gets what it missed after its next Hello.
+    /// Queues a message. If the queue is full, the connection is closed; the worker gets what it
+    /// missed after its next Hello.
     pub(crate) fn send(&self, message: ToWorker) {
         if self.tx.try_send(Ok(message)).is_err() {
             self.gone.cancel();
@@ -93,7 +99,8 @@ impl Link {
         self.gone.cancelled().await;
     }
 
-    /// Asks the worker for a chunk of output and waits for the reply. This function assigns the request's id.
+    /// Asks the worker for a chunk of output and waits for the reply. This function assigns the
+    /// request's id.
     pub(crate) async fn request_output(
         &self,
         namespace: &str,
@@ -140,7 +147,8 @@ mod tests {
         let (link, mut rx) = Link::new();
         let within = [("shop", 10_000); WAITING_OUTPUT_REQUESTS_SHARE];
         for (namespace, expected_ms) in within.into_iter().chain([("shop", 0), ("bank", 10_000)]) {
-            let (link, request) = (link.clone(), OutputRequest { wait_ms: 10_000, ..OutputRequest::default() });
+            let (link, request) =
+                (link.clone(), OutputRequest { wait_ms: 10_000, ..OutputRequest::default() });
             tokio::spawn(async move { link.request_output(namespace, request).await });
             assert_eq!(rx.recv().await.unwrap().unwrap().output_requests[0].wait_ms, expected_ms);
         }

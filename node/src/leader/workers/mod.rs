@@ -1,4 +1,5 @@
-//! The leader's side of the streaming and polling worker protocols. It manages sessions and leases, starts attempts, and receives reports.
+//! The leader's side of the streaming and polling worker protocols. It manages sessions and leases,
+//! starts attempts, and receives reports.
 
 pub(crate) mod leases;
 pub(crate) mod link;

@@ -1,8 +1,9 @@
-//! Reports from workers. The dispatcher proposes them through the proposer's internal queue, so client load cannot crowd them out. A worker
-//! gets its reply after the report is committed.
+//! Reports from workers. The dispatcher proposes them through the proposer's internal queue, so
+//! client load cannot crowd them out. A worker gets its reply after the report is committed.
 
-use super::link::Link;
-use crate::shared::SharedNodeState;
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
 use parking_lot::Mutex;
 use sched_core::Rejection;
 use sched_core::command::{CommandWithOrigin, Reply};
@@ -10,11 +11,13 @@ use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker::{Refused, ToWorker};
 use sched_raft::ProposeError;
-use std::collections::{BTreeMap, HashSet};
-use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// Maximum number of queued reports. Further reports are dropped, which is safe because a worker resends each report until it gets a reply.
+use super::link::Link;
+use crate::shared::SharedNodeState;
+
+/// Maximum number of queued reports. Further reports are dropped, which is safe because a worker
+/// resends each report until it gets a reply.
 const QUEUE_MAX: usize = 64 * 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -44,13 +47,15 @@ pub(crate) struct Report {
     pub(crate) item: CommandWithOrigin,
 }
 
-/// Identifies a report. It includes the session, so that one worker's report cannot suppress another worker's report as a duplicate.
+/// Identifies a report. It includes the session, so that one worker's report cannot suppress
+/// another worker's report as a duplicate.
 type ReportId = (ReportKind, SessionId, RunId, AttemptToken);
 
 /// Queue of reports from all connections.
 pub(crate) struct Queue {
     tx: mpsc::Sender<Report>,
-    /// Ids of the reports that await a reply. If a worker resends such a report, the duplicate is dropped.
+    /// Ids of the reports that await a reply. If a worker resends such a report, the duplicate is
+    /// dropped.
     open: Mutex<HashSet<ReportId>>,
 }
 
@@ -61,7 +66,8 @@ pub(crate) fn new_queue() -> (Queue, mpsc::Receiver<Report>) {
 }
 
 impl Queue {
-    /// Queues a report. This never blocks, because blocking would delay a heartbeat that follows on the same stream.
+    /// Queues a report. This never blocks, because blocking would delay a heartbeat that follows on
+    /// the same stream.
     pub(crate) fn push(&self, report: Report) {
         let id = (report.kind, report.session, report.run, report.token);
         if self.open.lock().insert(id) && self.tx.try_send(report).is_err() {
@@ -70,7 +76,8 @@ impl Queue {
     }
 }
 
-/// Replies to the proposed reports, sending one message per worker. Returns the reports that must be proposed again.
+/// Replies to the proposed reports, sending one message per worker. Returns the reports that must
+/// be proposed again.
 pub(crate) fn answer_all(
     shared: &SharedNodeState,
     queue: &Queue,
@@ -85,10 +92,12 @@ pub(crate) fn answer_all(
             continue;
         }
         queue.open.lock().remove(&(report.kind, report.session, report.run, report.token));
-        // Send no reply if this node is no longer the leader. The worker resends the report to the new leader.
+        // Send no reply if this node is no longer the leader. The worker resends the report to the
+        // new leader.
         if !matches!(result, Err(ProposeError::NotLeader { .. } | ProposeError::Stopped)) {
-            let (_, message) =
-                answers.entry(report.session).or_insert_with(|| (report.link.clone(), ToWorker::default()));
+            let (_, message) = answers
+                .entry(report.session)
+                .or_insert_with(|| (report.link.clone(), ToWorker::default()));
             answer_report(shared, &report, result, message);
         }
     }
@@ -98,7 +107,8 @@ pub(crate) fn answer_all(
     again
 }
 
-/// Whether a report should be proposed again after this error. Repeating it is safe, because `apply` checks the report's attempt token.
+/// Whether a report should be proposed again after this error. Repeating it is safe, because
+/// `apply` checks the report's attempt token.
 fn is_retryable(e: &ProposeError) -> bool {
     matches!(
         e,
@@ -118,19 +128,24 @@ fn answer_report(
     let (run, token) = (report.run, report.token);
     match (report.kind, result) {
         (_, Err(ProposeError::Reject(reject @ Rejection::OtherJournal { .. }))) => {
-            // Close the connection at once. The worker's journal was rejected, so the worker no longer needs the other replies in this
-            // batch.
+            // Close the connection at once. The worker's journal was rejected, so the worker no
+            // longer needs the other replies in this batch.
             report.link.send_and_close(restored_journal_refusal(shared, &reject.to_string()));
         }
-        // The report of an offline attempt is too early, or its session has ended. The worker repeats it.
+        // The report of an offline attempt is too early, or its session has ended. The worker
+        // repeats it.
         (
             _,
             Err(ProposeError::Reject(
-                Rejection::WrongState { .. } | Rejection::NoSession { .. } | Rejection::Unauthenticated { .. },
+                Rejection::WrongState { .. }
+                | Rejection::NoSession { .. }
+                | Rejection::Unauthenticated { .. },
             )),
         ) if token.is_offline() => {}
         // An offline attempt is running already, and may end even if its task is gone.
-        (ReportKind::GrantWanted, Err(_)) if token.is_offline() => message.granted.push(attempt_to_wire(run, token)),
+        (ReportKind::GrantWanted, Err(_)) if token.is_offline() => {
+            message.granted.push(attempt_to_wire(run, token))
+        }
         (ReportKind::GrantWanted, Ok(_)) => message.granted.push(attempt_to_wire(run, token)),
         (ReportKind::GrantWanted, Err(e)) => {
             tracing::info!(%run, attempt = %token, error = %e, "start not granted");
@@ -147,20 +162,32 @@ fn answer_report(
                 tracing::info!(%run, attempt = %token, "stale report");
             }
         }
-        // The session has ended, or the worker's access token is no longer valid. Send no reply, because the worker will open a new session
-        // and resend the report.
-        (_, Err(ProposeError::Reject(Rejection::NoSession { .. } | Rejection::Unauthenticated { .. }))) => {}
-        // Acknowledge the report as recorded even though it was rejected. Without the acknowledgement, the worker would resend the report
-        // forever.
+        // The session has ended, or the worker's access token is no longer valid. Send no reply,
+        // because the worker will open a new session and resend the report.
+        (
+            _,
+            Err(ProposeError::Reject(
+                Rejection::NoSession { .. } | Rejection::Unauthenticated { .. },
+            )),
+        ) => {}
+        // Acknowledge the report as recorded even though it was rejected. Without the
+        // acknowledgement, the worker would resend the report forever.
         (_, Err(e)) => {
             shared.counters.reports_refused.add(1);
-            tracing::error!(%run, attempt = %token, session = %report.session, error = %e, "report refused");
+            tracing::error!(
+                %run,
+                attempt = %token,
+                session = %report.session,
+                error = %e,
+                "report refused"
+            );
             message.recorded.push(attempt_to_wire(run, token));
         }
     }
 }
 
-/// Builds the message that disconnects a worker whose journal was restored or copied, and tells it to start a new journal.
+/// Builds the message that disconnects a worker whose journal was restored or copied, and tells it
+/// to start a new journal.
 pub(crate) fn restored_journal_refusal(shared: &SharedNodeState, reason: &str) -> ToWorker {
     shared.counters.journals_refused.add(1);
     tracing::error!(error = %reason, "worker journal refused");
@@ -184,7 +211,9 @@ mod tests {
                 link: Link::new().0,
                 run: RunId::new(sched_core::TaskId(7), 1),
                 token: AttemptToken::default(),
-                item: CommandWithOrigin::from_leader(sched_core::Command::AssignSubmitted { session: session(index) }),
+                item: CommandWithOrigin::from_leader(sched_core::Command::AssignSubmitted {
+                    session: session(index),
+                }),
             });
         }
 

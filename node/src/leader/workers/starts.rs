@@ -1,15 +1,13 @@
-//! Builds the message that tells a worker to start an attempt. The message contains the run, its namespace's rules, and the secrets that
-//! its action uses.
+//! Builds the message that tells a worker to start an attempt. The message contains the run, its
+//! namespace's rules, and the secrets that its action uses.
 //!
-//! The rules are checked again here, because they may have changed since the task was accepted. If a rule forbids the attempt, the attempt
-//! fails without being started, and the failure reason names the rule. The secrets are decrypted here, for the worker that the attempt is
-//! assigned to.
+//! The rules are checked again here, because they may have changed since the task was accepted. If
+//! a rule forbids the attempt, the attempt fails without being started, and the failure reason
+//! names the rule. The secrets are decrypted here, for the worker that the attempt is assigned to.
 
-use super::reports::{Report, ReportKind};
-use crate::keys::secrets::{self as sealed, SecretId};
-use crate::leader::{LeaderTerm, traces};
-use crate::shared::SharedNodeState;
-use crate::state;
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use prost::Message as _;
 use sched_core::access::{NamespaceRules, Secret};
@@ -27,8 +25,12 @@ use sched_proto::convert::worker::{attempt_to_wire, delivery_to_wire, traceparen
 use sched_proto::params::action_for_run;
 use sched_proto::v1::{self, Param};
 use sched_proto::worker::Run;
-use std::collections::HashMap;
-use std::sync::atomic::Ordering;
+
+use super::reports::{Report, ReportKind};
+use crate::keys::secrets::{self as sealed, SecretId};
+use crate::leader::{LeaderTerm, traces};
+use crate::shared::SharedNodeState;
+use crate::state;
 
 /// An attempt that was assigned to a session.
 #[derive(Clone, Copy)]
@@ -46,8 +48,8 @@ pub(crate) struct LastTask {
 }
 
 impl AssignedAttempt {
-    /// Returns the message that starts the attempt. Returns `None` if the attempt is no longer current or must not start. An attempt that
-    /// must not start is also reported as ended.
+    /// Returns the message that starts the attempt. Returns `None` if the attempt is no longer
+    /// current or must not start. An attempt that must not start is also reported as ended.
     pub(crate) fn build_start_message(
         self,
         term: &LeaderTerm,
@@ -55,25 +57,35 @@ impl AssignedAttempt {
         last: &LastTask,
     ) -> Result<Option<Run>, StorageFault> {
         let Self { run: id, token, session } = self;
-        let run =
-            state::read_run(view, id)?.filter(|run| run.state.current_attempt_and_session() == Some((token, session)));
+        let run = state::read_run(view, id)?
+            .filter(|run| run.state.current_attempt_and_session() == Some((token, session)));
         let Some(run) = run.filter(|_| !token.is_offline()) else { return Ok(None) };
         let Some(task) = last.task.read(view, Key::Task(id.task))? else {
             return Err(StorageFault::Inconsistent(format!("running run {id} has no task")));
         };
         let Some(attempt) = run.attempts.iter().find(|attempt| attempt.token == token) else {
-            return Err(StorageFault::Inconsistent(format!("running run {id} has no attempt {token}")));
+            return Err(StorageFault::Inconsistent(format!(
+                "running run {id} has no attempt {token}"
+            )));
         };
         let status = last.status.read(view, Key::Status(id.task))?;
         let may_overlap = status.as_ref().is_some_and(|status| !run.is_exclusive(status));
-        // The task's queue or required labels may have changed since the run was assigned. In that case the worker may no longer qualify,
-        // so it must not get the task's new secrets or payload.
+        // The task's queue or required labels may have changed since the run was assigned. In that
+        // case the worker may no longer qualify, so it must not get the task's new secrets or
+        // payload.
         let require = status.as_ref().map(|status| &status.policy.run.placement.require);
-        let queue = run.call.as_ref().and_then(|call| call.options.queue.as_ref()).or(task.spec.action.queue.as_ref());
-        if run.queue.as_ref() != queue || require.is_some_and(|new| *new != run.policy.placement.require) {
-            let reason = "its task has got another queue, kind of action or required label".to_owned();
-            // Snooze the run, so that it is reassigned according to the task's new queue and labels. A child run cannot move to another
-            // worker, so it fails instead.
+        let queue = run.call.as_ref().and_then(|call| call.options.queue.as_ref()).or(task
+            .spec
+            .action
+            .queue
+            .as_ref());
+        if run.queue.as_ref() != queue
+            || require.is_some_and(|new| *new != run.policy.placement.require)
+        {
+            let reason =
+                "its task has got another queue, kind of action or required label".to_owned();
+            // Snooze the run, so that it is reassigned according to the task's new queue and
+            // labels. A child run cannot move to another worker, so it fails instead.
             let verdict = match run.parent() {
                 None => Verdict::Snooze { delay_ms: 1, reason },
                 Some(_) => Verdict::Failure { reason },
@@ -82,19 +94,32 @@ impl AssignedAttempt {
             return Ok(None);
         }
         let rules = NamespaceRules::read(view, &run.namespace)?;
-        let secrets = match check_rules_and_load_secrets(term, view, &run.namespace, &rules, &task.spec.action.bytes)? {
+        let secrets = match check_rules_and_load_secrets(
+            term,
+            view,
+            &run.namespace,
+            &rules,
+            &task.spec.action.bytes,
+        )? {
             Ok(secrets) => secrets,
             Err(reason) => {
                 self.end_without_start(term, Verdict::Failure { reason });
                 return Ok(None);
             }
         };
-        let delivery =
-            if attempt.at_most_once { DeliveryGuarantee::AtMostOnce } else { DeliveryGuarantee::AtLeastOnce };
-        let parent = run.parent().map(|parent| state::read_run(view, parent)).transpose()?.flatten();
+        let delivery = if attempt.at_most_once {
+            DeliveryGuarantee::AtMostOnce
+        } else {
+            DeliveryGuarantee::AtLeastOnce
+        };
+        let parent =
+            run.parent().map(|parent| state::read_run(view, parent)).transpose()?.flatten();
         // A child run has no parameters or inputs of its own, so take them from its parent.
         let whole = parent.as_ref().unwrap_or(&run);
-        let inputs = whole.inputs.iter().map(|(task, result)| (task.clone(), Bytes::copy_from_slice(result)));
+        let inputs = whole
+            .inputs
+            .iter()
+            .map(|(task, result)| (task.clone(), Bytes::copy_from_slice(result)));
         let (action, params) = match fill_in_params(&task.spec, &whole.params) {
             Ok(filled) => filled,
             Err(refusal) => {
@@ -103,8 +128,11 @@ impl AssignedAttempt {
                 return Ok(None);
             }
         };
-        let is_polled =
-            || term.registry.session_link(session).is_some_and(|link| link.is_polled.load(Ordering::Relaxed));
+        let is_polled = || {
+            term.registry
+                .session_link(session)
+                .is_some_and(|link| link.is_polled.load(Ordering::Relaxed))
+        };
         let mut action = Bytes::from(action);
         if run.call.is_some() && !(is_large_call(&run) && is_polled()) {
             fill_in_call(view, &run, &mut action)?;
@@ -117,7 +145,8 @@ impl AssignedAttempt {
             scheduled_at_ms: run.occurrence_time().as_millis(),
             attempt_number: run.attempts_count,
             action,
-            // Use the policy values that were stored with the attempt, because the task may have changed since the assignment.
+            // Use the policy values that were stored with the attempt, because the task may have
+            // changed since the assignment.
             time_limit_ms: attempt.time_limit_ms,
             params,
             inputs: inputs.collect(),
@@ -138,8 +167,8 @@ impl AssignedAttempt {
         }))
     }
 
-    /// Reports an attempt as ended without sending it to the worker. If the worker is not connected, this does nothing, and the attempt is
-    /// checked again when the worker reconnects.
+    /// Reports an attempt as ended without sending it to the worker. If the worker is not
+    /// connected, this does nothing, and the attempt is checked again when the worker reconnects.
     fn end_without_start(self, term: &LeaderTerm, verdict: Verdict) {
         let Self { run, token, session } = self;
         let Some(link) = term.registry.session_link(session) else {
@@ -173,13 +202,18 @@ impl AssignedAttempt {
     }
 }
 
-/// Whether the run is a call whose arguments are too large to wait in memory. Such a call is not prefetched.
+/// Whether the run is a call whose arguments are too large to wait in memory. Such a call is not
+/// prefetched.
 pub(crate) fn is_large_call(run: &run::Run) -> bool {
     run.call.as_ref().is_some_and(|call| call.argument_bytes > PAYLOAD_BYTES_MAX as u64)
 }
 
 /// Puts the arguments and the queue of a call into the encoded action of its job.
-pub(super) fn fill_in_call(view: &impl View, call: &run::Run, encoded: &mut Bytes) -> Result<(), StorageFault> {
+pub(super) fn fill_in_call(
+    view: &impl View,
+    call: &run::Run,
+    encoded: &mut Bytes,
+) -> Result<(), StorageFault> {
     if let Ok(Action::Worker(mut action)) = Action::decode(encoded) {
         action.payload = call.read_arguments(view)?.unwrap_or_default().into();
         action.queue = call.queue.clone().unwrap_or_default();
@@ -188,9 +222,12 @@ pub(super) fn fill_in_call(view: &impl View, call: &run::Run, encoded: &mut Byte
     Ok(())
 }
 
-/// Returns the task's encoded action with the run's parameter values filled in, and the list of these values. A parameter that was added
-/// after the run was created gets its default value.
-pub(super) fn fill_in_params(task: &TaskSpec, values: &[(String, String)]) -> Result<(Vec<u8>, Vec<Param>), Rejection> {
+/// Returns the task's encoded action with the run's parameter values filled in, and the list of
+/// these values. A parameter that was added after the run was created gets its default value.
+pub(super) fn fill_in_params(
+    task: &TaskSpec,
+    values: &[(String, String)],
+) -> Result<(Vec<u8>, Vec<Param>), Rejection> {
     if task.params.is_empty() {
         return Ok((task.action.bytes.clone(), trigger_params(values)));
     }
@@ -201,7 +238,8 @@ pub(super) fn fill_in_params(task: &TaskSpec, values: &[(String, String)]) -> Re
 /// Values of secrets, by name.
 type SecretValues = HashMap<String, Bytes>;
 
-/// Checks an action against the rules of its namespace, and decrypts its secrets. The inner error says why the attempt must not start.
+/// Checks an action against the rules of its namespace, and decrypts its secrets. The inner error
+/// says why the attempt must not start.
 fn check_rules_and_load_secrets(
     shared: &SharedNodeState,
     view: &impl View,
@@ -210,15 +248,19 @@ fn check_rules_and_load_secrets(
     action: &[u8],
 ) -> Result<Result<SecretValues, String>, StorageFault> {
     let Ok(action) = Action::decode(action) else {
-        // The action comes from a newer release, so this node cannot decode it. Leave the rule check to the worker that can decode it.
+        // The action comes from a newer release, so this node cannot decode it. Leave the rule
+        // check to the worker that can decode it.
         return Ok(Ok(SecretValues::new()));
     };
-    if let Err(refusal) = with_action_summary(&action, |activity| rules.check(namespace, activity)) {
+    if let Err(refusal) = with_action_summary(&action, |activity| rules.check(namespace, activity))
+    {
         return Ok(Err(refusal.to_string()));
     }
     let mut values = SecretValues::new();
     for name in secret_names(&action) {
-        match decrypt_secret(shared, view, namespace, name, |secret| may_use_secret(secret, &action))? {
+        match decrypt_secret(shared, view, namespace, name, |secret| {
+            may_use_secret(secret, &action)
+        })? {
             Ok(value) => drop(values.insert(name.to_owned(), value)),
             Err(problem) => return Ok(Err(format!("secret {name:?} {problem}"))),
         }
@@ -239,12 +281,19 @@ pub(crate) fn decrypt_secret(
         Err(problem) => return Ok(Err(problem)),
     };
     let place = SecretId { namespace, name, version: secret.version };
-    let key = sealed::key_for_epoch(&shared.keys, &state::read_cluster_key_record(view)?, secret.value.epoch);
+    let key = sealed::key_for_epoch(
+        &shared.keys,
+        &state::read_cluster_key_record(view)?,
+        secret.value.epoch,
+    );
     let opened = key.and_then(|key| sealed::decrypt(&key, place, &secret.value));
     Ok(match opened {
-        // `from_owner` keeps the zeroizing buffer, so the plaintext is erased when the returned bytes are dropped.
+        // `from_owner` keeps the zeroizing buffer, so the plaintext is erased when the returned
+        // bytes are dropped.
         Some(value) => Ok(Bytes::from_owner(value)),
-        None => Err("cannot be decrypted: the cluster has lost the key for it; set it again".to_owned()),
+        None => {
+            Err("cannot be decrypted: the cluster has lost the key for it; set it again".to_owned())
+        }
     })
 }
 
@@ -259,19 +308,24 @@ pub(crate) fn find_secret(
     Ok(match secret {
         Some(secret) if may_get(&secret) => Ok(secret),
         Some(secret) => Err(format!(
-            "is only for http tasks to {}, without a header Host, X-Forwarded-Host or Forwarded; a host alone means HTTPS on port 443",
+            "is only for http tasks to {}, without a header Host, X-Forwarded-Host or Forwarded; \
+             a host alone means HTTPS on port 443",
             secret.hosts
         )),
-        None => Err(format!("does not exist in namespace {namespace:?}; create it with `schedcli secret set`")),
+        None => Err(format!(
+            "does not exist in namespace {namespace:?}; create it with `schedcli secret set`"
+        )),
     })
 }
 
-/// Whether the action may use the secret. A secret that is restricted to certain hosts may be used only in HTTP requests to these hosts.
+/// Whether the action may use the secret. A secret that is restricted to certain hosts may be used
+/// only in HTTP requests to these hosts.
 pub(crate) fn may_use_secret(secret: &Secret, action: &Action) -> bool {
-    // Do not allow headers that override the host. A proxy in front of the allowed host could follow such a header and forward the secret
-    // to another site.
+    // Do not allow headers that override the host. A proxy in front of the allowed host could
+    // follow such a header and forward the secret to another site.
     let is_host = |name: &String| {
-        ["host", "x-forwarded-host", "forwarded"].contains(&name.to_ascii_lowercase().replace('_', "-").as_str())
+        ["host", "x-forwarded-host", "forwarded"]
+            .contains(&name.to_ascii_lowercase().replace('_', "-").as_str())
     };
     if let Action::Http(http) = action
         && !http.headers.iter().any(|header| is_host(&header.name))

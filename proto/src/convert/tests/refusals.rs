@@ -1,8 +1,9 @@
 //! Refusals, as statuses of gRPC and back.
 
+use sched_core::ids::{AttemptToken, RunId, SessionId, TaskId};
+
 use super::super::*;
 use super::ACCEPTED_AT;
-use sched_core::ids::{AttemptToken, RunId, SessionId, TaskId};
 
 fn rejects() -> Vec<(Rejection, tonic::Code)> {
     use tonic::Code;
@@ -14,19 +15,31 @@ fn rejects() -> Vec<(Rejection, tonic::Code)> {
         (Rejection::wrong_state("task 1", "FINISHED", "x"), Code::FailedPrecondition),
         (Rejection::Changed { what: "task 1".into(), expected: 1, actual: 2 }, Code::Aborted),
         (Rejection::invalid("name", "is empty"), Code::InvalidArgument),
-        (Rejection::RequestExpired { expired_at: ACCEPTED_AT, now: ACCEPTED_AT }, Code::FailedPrecondition),
+        (
+            Rejection::RequestExpired { expired_at: ACCEPTED_AT, now: ACCEPTED_AT },
+            Code::FailedPrecondition,
+        ),
         (Rejection::overloaded("full", 250), Code::ResourceExhausted),
         (Rejection::StaleAttempt { run, token }, Code::Aborted),
         (
-            Rejection::OtherJournal { worker: "w".into(), problem: "has 3 records, and had 9 before".into() },
+            Rejection::OtherJournal {
+                worker: "w".into(),
+                problem: "has 3 records, and had 9 before".into(),
+            },
             Code::FailedPrecondition,
         ),
         (Rejection::NotYours { run, token, worker: "w".into() }, Code::PermissionDenied),
         (Rejection::NoSession { session: SessionId(token) }, Code::FailedPrecondition),
         (Rejection::WrongTerm { proposed: 1, committed: 2 }, Code::Unavailable),
         (Rejection::Changed { what: "calendar".into(), expected: 1, actual: 2 }, Code::Aborted),
-        (Rejection::Unauthenticated { problem: "token 7 was revoked".into() }, Code::Unauthenticated),
-        (Rejection::Denied { problem: "Submit needs the role submitter".into() }, Code::PermissionDenied),
+        (
+            Rejection::Unauthenticated { problem: "token 7 was revoked".into() },
+            Code::Unauthenticated,
+        ),
+        (
+            Rejection::Denied { problem: "Submit needs the role submitter".into() },
+            Code::PermissionDenied,
+        ),
     ]
 }
 

@@ -1,9 +1,12 @@
 //! Lines of a task's ledger.
 
+use sched_core::history::ledger::{
+    CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange,
+};
+use sched_core::history::outcomes::Span;
+
 use super::occurrence_outcome;
 use crate::v1;
-use sched_core::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
-use sched_core::history::outcomes::Span;
 
 /// Converts a series of occurrences that had the same outcome.
 pub fn outcome_span(span: &Span) -> v1::OutcomeSpan {
@@ -30,19 +33,25 @@ pub fn ledger_line(line: &LedgerLine) -> v1::LedgerLine {
         }
         LedgerLineContent::StaleReport { run, worker, verdict, .. } => {
             let verdict = verdict.as_str();
-            let reason = format!("worker {worker} reported {verdict} of run {run}, which it was to have given up");
+            let reason = format!(
+                "worker {worker} reported {verdict} of run {run}, which it was to have given up"
+            );
             (StaleReport, None, 1, reason)
         }
         LedgerLineContent::Resolved { run, resolution, principal } => {
             let by = if principal.is_empty() { "hand" } else { principal };
-            (Resolved, None, 1, format!("lost run {run} resolved as {}, by {by}", resolution.as_str()))
+            (
+                Resolved,
+                None,
+                1,
+                format!("lost run {run} resolved as {}, by {by}", resolution.as_str()),
+            )
         }
         LedgerLineContent::DrainFailed(reason) => (DrainFailed, None, 0, reason.to_string()),
     };
     let reason_code = match &line.fact {
-        LedgerLineContent::Missed(MissedRange { reason, .. }) | LedgerLineContent::Skipped { reason, .. } => {
-            reason.into()
-        }
+        LedgerLineContent::Missed(MissedRange { reason, .. })
+        | LedgerLineContent::Skipped { reason, .. } => reason.into(),
         LedgerLineContent::Closed(_) => "closed",
         _ => "",
     };

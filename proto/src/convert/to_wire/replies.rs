@@ -1,12 +1,14 @@
 //! Converts the replies of successful commands to protobuf messages.
 
-use super::{next_run, run_id, task_state};
-use crate::v1;
 use sched_core::command::Reply;
 use sched_core::config::{Config, setting_keys};
 use sched_core::{RunId, Timestamp};
 
-/// Converts the reply to a task command to its protobuf message. Returns `None` for any other kind of reply.
+use super::{next_run, run_id, task_state};
+use crate::v1;
+
+/// Converts the reply to a task command to its protobuf message. Returns `None` for any other kind
+/// of reply.
 pub fn task_reply(reply: &Reply) -> Option<v1::TaskReply> {
     match reply {
         Reply::Task { id, name, state, next, dependents, .. } => Some(v1::TaskReply {
@@ -49,9 +51,10 @@ pub fn backfill_reply(reply: &Reply) -> Option<v1::BackfillReply> {
         scheduled_at_unix_ms: at.as_millis(),
     };
     match reply {
-        Reply::Backfilled { runs, left_out } => {
-            Some(v1::BackfillReply { runs: runs.iter().map(backfilled).collect(), left_out: *left_out })
-        }
+        Reply::Backfilled { runs, left_out } => Some(v1::BackfillReply {
+            runs: runs.iter().map(backfilled).collect(),
+            left_out: *left_out,
+        }),
         _ => None,
     }
 }
@@ -59,9 +62,10 @@ pub fn backfill_reply(reply: &Reply) -> Option<v1::BackfillReply> {
 /// Converts a `Reply::Calendar` to its wire form. Returns `None` for any other kind of reply.
 pub fn set_calendar_reply(reply: &Reply) -> Option<v1::SetCalendarReply> {
     match reply {
-        Reply::Calendar { generation } => {
-            Some(v1::SetCalendarReply { generation: *generation, ..v1::SetCalendarReply::default() })
-        }
+        Reply::Calendar { generation } => Some(v1::SetCalendarReply {
+            generation: *generation,
+            ..v1::SetCalendarReply::default()
+        }),
         _ => None,
     }
 }
@@ -69,7 +73,9 @@ pub fn set_calendar_reply(reply: &Reply) -> Option<v1::SetCalendarReply> {
 /// The reply to a command on a run; `None` for any other kind of reply.
 pub fn run_reply(reply: &Reply) -> Option<v1::RunReply> {
     match reply {
-        Reply::Run { run, task } => Some(v1::RunReply { run: run.map(run_id), task: task.0, warnings: Vec::new() }),
+        Reply::Run { run, task } => {
+            Some(v1::RunReply { run: run.map(run_id), task: task.0, warnings: Vec::new() })
+        }
         _ => None,
     }
 }

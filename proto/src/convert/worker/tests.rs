@@ -1,8 +1,9 @@
-use super::*;
-use crate::action::{CommandAction, SampleAction};
 use prost::Message;
 use sched_core::access::AllowList;
 use sched_core::limits::{OUTPUT_TAIL_BYTES_MAX, RESULT_BYTES_MAX, TEXT_BYTES_MAX};
+
+use super::*;
+use crate::action::{CommandAction, SampleAction};
 
 fn jobs() -> Vec<Job> {
     let actions = [
@@ -27,11 +28,18 @@ fn jobs() -> Vec<Job> {
             params: vec![("K".into(), "V".into())],
             inputs: [("extract".to_owned(), Bytes::from("rows"))].into(),
             follows: (i == 0).then(|| RunId::new(TaskId(41), 2)),
-            delivery: if i == 0 { DeliveryGuarantee::AtMostOnce } else { DeliveryGuarantee::AtLeastOnce },
+            delivery: if i == 0 {
+                DeliveryGuarantee::AtMostOnce
+            } else {
+                DeliveryGuarantee::AtLeastOnce
+            },
             reattach_only: i == 0,
             lease: Duration::from_secs(if i == 0 { 300 } else { 10 }),
             last_result: vec![i as u8; i],
-            rules: NamespaceRules { users: AllowList::from_names(["www"]), ..NamespaceRules::default() },
+            rules: NamespaceRules {
+                users: AllowList::from_names(["www"]),
+                ..NamespaceRules::default()
+            },
             secrets: [("db".to_owned(), Bytes::from("canary"))].into_iter().collect(),
             try_number: 2,
             trace: (i == 0).then(|| TraceContext::new(b"caller", true)),
@@ -54,7 +62,10 @@ fn job_debug_omits_secret_values_and_unknown_rules_are_refused() {
     assert_eq!(job.secrets.get("db"), Some(&b"canary"[..]));
     assert_eq!(format!("{:?}", job.secrets), "{\"db\"}");
     let mut run = job_to_wire(&job);
-    run.rules = Some(v1::NamespaceRules { http: Some("everything".into()), ..v1::NamespaceRules::default() });
+    run.rules = Some(v1::NamespaceRules {
+        http: Some("everything".into()),
+        ..v1::NamespaceRules::default()
+    });
     assert!(matches!(job_from_wire(run), Err(WireError::Rules(_))));
 }
 
@@ -166,7 +177,9 @@ fn run_with_missing_or_unknown_field_is_refused_with_field_name() {
 fn oversized_result_fields_are_truncated() {
     // Two bytes a character: the bound lies in the middle of one.
     let reason = format!("x{}", "é".repeat(4 << 20));
-    for verdict in [Verdict::Failure { reason: reason.clone() }, Verdict::Snooze { delay_ms: 1, reason }] {
+    for verdict in
+        [Verdict::Failure { reason: reason.clone() }, Verdict::Snooze { delay_ms: 1, reason }]
+    {
         let result = RunResult {
             output_tail: vec![7; 1 << 20],
             result: vec![7; 1 << 20],

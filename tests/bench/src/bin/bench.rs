@@ -1,7 +1,14 @@
-//! Measures calls, failovers and pages on this machine, with every write synced. Prints the table and writes `target/bench.json`.
+//! Measures calls, failovers and pages on this machine, with every write synced. Prints the table
+//! and writes `target/bench.json`.
 //!
-//! Quote only rows with few `foreign cores`: the nodes, the load generator and the measurement share this machine.
+//! Quote only rows with few `foreign cores`: the nodes, the load generator and the measurement
+//! share this machine.
 #![forbid(unsafe_code)]
+
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
@@ -9,17 +16,15 @@ use sched_bench::{LongQueue, PARTS, Row, Settings};
 use sched_tests::binaries;
 use sched_tests::wait::run_until_signal;
 use serde::Serialize;
-use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::Duration;
 
 /// Measures calls, failovers and pages; see docs/explanation/benchmarks.md.
 ///
-/// Examples: bench; bench --parts enqueue,cycle --seconds 5; bench --against ../before/target/release
+/// Examples: bench; bench --parts enqueue,cycle --seconds 5; bench --against
+/// ../before/target/release
 #[derive(Parser)]
 struct Flags {
-    /// Parts to measure, separated by commas: enqueue, cycle, lateness, recurring, failover, fleet, rolling, overload, idle, queue, lists, pages.
+    /// Parts to measure, separated by commas: enqueue, cycle, lateness, recurring, failover, fleet,
+    /// rolling, overload, idle, queue, lists, pages.
     #[arg(long, value_delimiter = ',')]
     parts: Vec<String>,
     /// Seconds per measurement.
@@ -31,7 +36,8 @@ struct Flags {
     /// Length of the long queue.
     #[arg(long, default_value_t = 100_000)]
     tasks: usize,
-    /// Compare this build with the one in a folder, in turns, and print ratios [default parts: enqueue, cycle, failover, idle].
+    /// Compare this build with the one in a folder, in turns, and print ratios [default parts:
+    /// enqueue, cycle, failover, idle].
     #[arg(long, value_name = "DIR", conflicts_with = "tasks")]
     against: Option<PathBuf>,
 }
@@ -52,7 +58,11 @@ async fn main() -> Result<()> {
 }
 
 async fn run(flags: Flags) -> Result<()> {
-    let settings = Settings { duration: Duration::from_secs(flags.seconds), rounds: flags.rounds, queue: flags.tasks };
+    let settings = Settings {
+        duration: Duration::from_secs(flags.seconds),
+        rounds: flags.rounds,
+        queue: flags.tasks,
+    };
     let named: Vec<&str> = flags.parts.iter().map(String::as_str).collect();
     let unknown = named.iter().find(|part| !PARTS.contains(*part));
     ensure!(
@@ -96,7 +106,8 @@ async fn run(flags: Flags) -> Result<()> {
 async fn compare_builds(other: &Path, parts: &[&str], settings: &Settings) -> Result<()> {
     let rows = sched_bench::compare(other, parts, settings.duration, settings.rounds).await?;
     println!(
-        "| what | setting | figure | before | now | now to before | from round to round |\n|---|---|---|---|---|---|---|"
+        "| what | setting | figure | before | now | now to before | from round to round |\n\
+         |---|---|---|---|---|---|---|"
     );
     for row in &rows {
         println!("{}", row.to_markdown());
@@ -108,21 +119,29 @@ async fn compare_builds(other: &Path, parts: &[&str], settings: &Settings) -> Re
 
 fn command_output(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).current_dir(binaries::repository()).output();
-    output.map_or_else(|_| "unknown".to_owned(), |output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    output.map_or_else(
+        |_| "unknown".to_owned(),
+        |output| String::from_utf8_lossy(&output.stdout).trim().to_owned(),
+    )
 }
 
 fn processor_name() -> String {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let name = text.lines().find_map(|line| line.strip_prefix("model name"));
-    name.map_or_else(|| "unknown".to_owned(), |name| name.trim_start_matches([':', ' ', '\t']).to_owned())
+    name.map_or_else(
+        || "unknown".to_owned(),
+        |name| name.trim_start_matches([':', ' ', '\t']).to_owned(),
+    )
 }
 
 fn format_table(results: &Results) -> String {
     let Results { cores, commit, date, processor, rows, .. } = results;
     let mut text = format!(
-        "Measured on {date} at commit {commit}. The nodes (every write synced), the load generator and the measurement shared {cores} cores \
-         ({processor}). *Foreign cores* were used by other programs.\n\n\
-         | what | setting | target | measured | remarks | foreign cores |\n|---|---|---|---|---|---|\n"
+        "Measured on {date} at commit {commit}. The nodes (every write synced), the load \
+         generator and the measurement shared {cores} cores ({processor}). *Foreign cores* were \
+         used by other programs.\n\n\
+         | what | setting | target | measured | remarks | foreign cores |\n\
+         |---|---|---|---|---|---|\n"
     );
     for row in rows {
         let _ = writeln!(text, "{}", row.to_markdown());

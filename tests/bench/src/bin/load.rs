@@ -1,17 +1,20 @@
-//! Load generator for a running cluster. Prints a summary to standard error and one line of JSON to standard output.
+//! Load generator for a running cluster. Prints a summary to standard error and one line of JSON to
+//! standard output.
 #![forbid(unsafe_code)]
+
+use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::{Parser, ValueEnum};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_tests::keys;
 use sched_tests::load::{Arrival, Enqueue, Lateness, Report, SubmitMode};
-use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Generates load on a running cluster, with the token that schedcli would use.
 ///
-/// Example: load --endpoint 127.0.0.1:7400 --callers 256 --payload 256 --pids "$(pgrep -d, schednode)"
+/// Example: load --endpoint 127.0.0.1:7400 --callers 256 --payload 256 --pids "$(pgrep -d,
+/// schednode)"
 #[derive(Parser)]
 struct Flags {
     /// Kind of load.
@@ -32,8 +35,8 @@ struct Flags {
     /// With `batch`: tasks per call.
     #[arg(long, default_value_t = 64)]
     window: usize,
-    /// With `unary`: calls per second over all callers [default: each caller calls again once it is answered]. With `lateness`: runs per
-    /// second [default: 200].
+    /// With `unary`: calls per second over all callers [default: each caller calls again once it is
+    /// answered]. With `lateness`: runs per second [default: 200].
     #[arg(long)]
     rate: Option<f64>,
     /// Seconds before the measurement.

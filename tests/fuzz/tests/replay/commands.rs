@@ -1,5 +1,7 @@
 //! One command of each kind, and a state to which they apply.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::CalendarSpec;
 use sched_core::command::{AssignItem, FireItem, SpoolReleaseItem};
@@ -10,8 +12,9 @@ use sched_core::run::{LostRunOutcome, RunResult, Verdict};
 use sched_core::schedule::{Interval, Schedule};
 use sched_core::tables::{MemTables, StagedView};
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
-use sched_core::{AttemptToken, Command, CommandWithOrigin, Entry, RunId, SessionId, TaskId, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
+use sched_core::{
+    AttemptToken, Command, CommandWithOrigin, Entry, RunId, SessionId, TaskId, Timestamp,
+};
 
 /// Time at which the state was created.
 pub(crate) const NOW: i64 = 1_000_000;
@@ -66,7 +69,8 @@ fn result(verdict: Verdict) -> Box<RunResult> {
     })
 }
 
-/// Returns the commands that create the state, one per entry: tasks 1 to 4, a session opened by entry 2, one running and one assigned run.
+/// Returns the commands that create the state, one per entry: tasks 1 to 4, a session opened by
+/// entry 2, one running and one assigned run.
 fn setup_commands() -> Vec<Command> {
     vec![
         submit("a", every_second(), "at-least-once"),
@@ -140,7 +144,11 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
         Command::Answer { run: run(1), name: "a".into(), value: "1".into() },
         Command::Cancel { run: run(2) },
         Command::CancelAll { task: a.clone(), only_backfills: false },
-        Command::Expand { run: RunId::new(TaskId(1), 1), generation: 1, workers: ["w".into()].into() },
+        Command::Expand {
+            run: RunId::new(TaskId(1), 1),
+            generation: 1,
+            workers: ["w".into()].into(),
+        },
         Command::ForgetWorker { worker: "w".into() },
         Command::Pause { task: a.clone(), until: Some(timestamp(NOW * 9)), note: "n".into() },
         Command::Resume {
@@ -152,19 +160,39 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
         Command::ClearSpool { upto: 9 },
         Command::Shutdown { message: "m".into() },
         Command::Start,
-        Command::Drain { items: vec![SpoolReleaseItem { seq: 1, generation: 2, next: NextRun::Never }] },
+        Command::Drain {
+            items: vec![SpoolReleaseItem { seq: 1, generation: 2, next: NextRun::Never }],
+        },
         Command::Due { runs: vec![run(1)] },
         Command::Grant { run: run(2), token: token(9), session: SESSION, position: None },
         Command::Nack { run: run(2), token: token(9), session: SESSION, reason: "r".into() },
-        Command::NotStarted { run: run(2), token: token(9), session: SESSION, position: None, reason: "r".into() },
+        Command::NotStarted {
+            run: run(2),
+            token: token(9),
+            session: SESSION,
+            position: None,
+            reason: "r".into(),
+        },
         Command::Resolve { run: run(1), resolution: LostRunOutcome::Retry },
         Command::ResetClock { to: timestamp(NOW - 1) },
         Command::SetZoneData { version: "2026f".into() },
-        Command::SessionExpire { session: SESSION, opened_at_position: token(2), silent_ms: 11_000 },
+        Command::SessionExpire {
+            session: SESSION,
+            opened_at_position: token(2),
+            silent_ms: 11_000,
+        },
         Command::SessionAbandon { session: SESSION },
-        Command::SessionClose { session: SESSION, opened_at_position: token(2), kept: Default::default() },
+        Command::SessionClose {
+            session: SESSION,
+            opened_at_position: token(2),
+            kept: Default::default(),
+        },
         Command::AssignSubmitted { session: SESSION },
-        Command::Retain { expired: vec![TaskId(1)], oldest: vec![TaskId(2)], requests_until: timestamp(NOW) },
+        Command::Retain {
+            expired: vec![TaskId(1)],
+            oldest: vec![TaskId(2)],
+            requests_until: timestamp(NOW),
+        },
         Command::Backfill {
             task: a.clone(),
             generation: 1,
@@ -181,7 +209,11 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
             due: None,
         },
         Command::Configure { set: Box::default(), unset: Vec::new() },
-        Command::SearchedAgain { task: TaskId(1), generation: 1, next: NextRun::At(timestamp(NOW * 2)) },
+        Command::SearchedAgain {
+            task: TaskId(1),
+            generation: 1,
+            next: NextRun::At(timestamp(NOW * 2)),
+        },
         Command::SetCalendar {
             namespace: "default".into(),
             name: "c".into(),
@@ -225,7 +257,8 @@ pub(crate) fn initial_state() -> MemTables {
     for (index, command) in (1..).zip(setup_commands()) {
         let mut staged = StagedView::new(&tables);
         let position = LogPosition { index, term: TERM };
-        let outcomes = apply_entry(&mut staged, position, &entry(command.clone())).expect("no fault");
+        let outcomes =
+            apply_entry(&mut staged, position, &entry(command.clone())).expect("no fault");
         assert!(outcomes[0].reply.is_ok(), "{command:?}: {:?}", outcomes[0].reply);
         let changes = staged.into_changes();
         tables.write(changes);

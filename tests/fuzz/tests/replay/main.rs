@@ -1,10 +1,14 @@
 //! Fuzzes every parser of `core` and `proto`.
 //!
-//! The tests for task documents are in `cli` and those for snapshot manifests in `storage`, next to the parsers.
+//! The tests for task documents are in `cli` and those for snapshot manifests in `storage`, next to
+//! the parsers.
 //!
 //! Tier: ci.
 
 mod commands;
+
+use std::fmt::Debug;
+use std::path::Path;
 
 use prost::Message;
 use sched_core::apply::{LogPosition, apply_entry};
@@ -13,7 +17,8 @@ use sched_core::command::{SpoolOp, StoredReply};
 use sched_core::history::ledger::LedgerLine;
 use sched_core::run::Run;
 use sched_core::schedule::{
-    DstPolicy, NextOccurrence, Occurrences, Recurrence, Schedule, Zones, explain, format_duration, parse_duration,
+    DstPolicy, NextOccurrence, Occurrences, Recurrence, Schedule, Zones, explain, format_duration,
+    parse_duration,
 };
 use sched_core::tables::codec::{self, Kind};
 use sched_core::tables::{GroupCapacity, SchedulerMetadata, StagedView};
@@ -25,8 +30,6 @@ use sched_proto::convert::from_wire;
 use sched_proto::{params, v1, worker};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::fmt::Debug;
-use std::path::Path;
 
 const NOW: Timestamp = Timestamp::from_millis(1_800_000_000_000);
 
@@ -63,7 +66,10 @@ fn exercise_schedule(schedule: &Schedule, zones: &BundledZones) -> String {
                     at = next;
                 }
                 NextOccurrence::GaveUp { searched_until } => {
-                    assert!(searched_until >= at, "{schedule}: searched until {searched_until} from {at}");
+                    assert!(
+                        searched_until >= at,
+                        "{schedule}: searched until {searched_until} from {at}"
+                    );
                     words.push_str(", gave up");
                     break;
                 }
@@ -75,13 +81,17 @@ fn exercise_schedule(schedule: &Schedule, zones: &BundledZones) -> String {
         }
     }
     // A leader counts missed runs like this, with a limit.
-    Occurrences::new(&recurrence, &Default::default()).count_in(NOW, NOW.plus_millis(86_400_000), 1_000);
+    Occurrences::new(&recurrence, &Default::default()).count_in(
+        NOW,
+        NOW.plus_millis(86_400_000),
+        1_000,
+    );
     recurrence.latest_in(NOW.plus_millis(-86_400_000), NOW);
     words
 }
 
-/// Parses a schedule. Lines set the zone (`ZONE`), times in milliseconds (`START`, `RDATE`, `EXDATE`) or the policy
-/// for clock changes (`DST`); all others are rules.
+/// Parses a schedule. Lines set the zone (`ZONE`), times in milliseconds (`START`, `RDATE`,
+/// `EXDATE`) or the policy for clock changes (`DST`); all others are rules.
 fn parse_rrule_schedule(text: &str) -> Schedule {
     let (mut rules, mut rdates, mut exdates) = (Vec::new(), Vec::new(), Vec::new());
     let (mut zone, mut dst, mut dtstart) = ("UTC".to_owned(), DstPolicy::Shift, NOW);
@@ -180,21 +190,29 @@ fn fuzz_cron() {
         let text = String::from_utf8_lossy(input);
         let (expr, zone) = text.split_once("\nZONE ").unwrap_or((&text, "UTC"));
         let (zone, dst) = zone.split_once(' ').unwrap_or((zone, "shift"));
-        let schedule =
-            Schedule::Cron { expr: expr.to_owned(), zone: zone.to_owned(), dst: dst.parse().unwrap_or_default() };
+        let schedule = Schedule::Cron {
+            expr: expr.to_owned(),
+            zone: zone.to_owned(),
+            dst: dst.parse().unwrap_or_default(),
+        };
         exercise_schedule(&schedule, &zones)
     });
 }
 
 #[test]
 fn fuzz_duration() {
-    let words = ["ms", "s", "m", "h", "d", "w", " ", ".", "-", "+", "P", "T", "PT", "S", "∞", "sec"];
+    let words =
+        ["ms", "s", "m", "h", "d", "w", " ", ".", "-", "+", "P", "T", "PT", "S", "∞", "sec"];
     sched_fuzz::run("duration", &[], &words, |input| {
         let text = String::from_utf8_lossy(input);
         match parse_duration(&text) {
             Ok(ms) => {
                 let written = format_duration(ms);
-                assert_eq!(parse_duration(&written), Ok(ms), "{text:?} is {ms} ms, written {written:?}");
+                assert_eq!(
+                    parse_duration(&written),
+                    Ok(ms),
+                    "{text:?} is {ms} ms, written {written:?}"
+                );
                 "read".to_owned()
             }
             Err(error) => error.to_string(),
@@ -204,7 +222,8 @@ fn fuzz_duration() {
 
 #[test]
 fn fuzz_instant() {
-    let words = ["T", "Z", "+", "-", ":", ".", "2027-01-01", "T00:00:00", "+23:59", "24:00", "60", " "];
+    let words =
+        ["T", "Z", "+", "-", ":", ".", "2027-01-01", "T00:00:00", "+23:59", "24:00", "60", " "];
     sched_fuzz::run("instant", &[], &words, |input| {
         let text = String::from_utf8_lossy(input);
         let run = text.parse::<RunId>().map(|run| assert_eq!(run.to_string().parse(), Ok(run)));
@@ -218,7 +237,8 @@ fn fuzz_instant() {
     });
 }
 
-/// Wraps a body in an envelope with a valid checksum, which random mutations would hardly ever produce.
+/// Wraps a body in an envelope with a valid checksum, which random mutations would hardly ever
+/// produce.
 fn envelope(kind: Kind, body: &[u8]) -> Vec<u8> {
     let mut bytes = vec![kind as u8, codec::VERSION];
     bytes.extend_from_slice(body);
@@ -231,15 +251,21 @@ fn envelope(kind: Kind, body: &[u8]) -> Vec<u8> {
 fn read_golden_body(kind: &str) -> Vec<u8> {
     let file = format!("../../core/testdata/encoding/{kind}.{}.hex", codec::VERSION);
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
-    let text = std::fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+    let text = std::fs::read_to_string(&file)
+        .unwrap_or_else(|error| panic!("{}: {error}", file.display()));
     let digits: Vec<u8> = text.bytes().filter(u8::is_ascii_hexdigit).collect();
-    let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).expect("digits"), 16).expect("hexadecimal");
+    let byte = |pair: &[u8]| {
+        u8::from_str_radix(std::str::from_utf8(pair).expect("digits"), 16).expect("hexadecimal")
+    };
     let bytes: Vec<u8> = digits.chunks(2).map(byte).collect();
     bytes[2..bytes.len() - 4].to_vec()
 }
 
 /// Decodes a record and checks that encoding and decoding it again returns the same record.
-fn check_record_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(kind: Kind, body: &[u8]) -> String {
+fn check_record_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(
+    kind: Kind,
+    body: &[u8],
+) -> String {
     match codec::decode::<T>(kind, &envelope(kind, body)) {
         Ok(record) => {
             let again = codec::decode::<T>(kind, &codec::encode(kind, &record));
@@ -252,11 +278,22 @@ fn check_record_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(
 
 #[test]
 fn fuzz_record() {
-    let kinds =
-        ["Task", "TaskStatus", "Run", "SpoolOp", "Session", "Reply", "Meta", "LedgerLine", "GroupCapacity", "Calendar"];
+    let kinds = [
+        "Task",
+        "TaskStatus",
+        "Run",
+        "SpoolOp",
+        "Session",
+        "Reply",
+        "Meta",
+        "LedgerLine",
+        "GroupCapacity",
+        "Calendar",
+    ];
     let numbered = kinds.iter().enumerate();
-    let seeds: Vec<Vec<u8>> =
-        numbered.map(|(number, kind)| [&[number as u8][..], &read_golden_body(kind)].concat()).collect();
+    let seeds: Vec<Vec<u8>> = numbered
+        .map(|(number, kind)| [&[number as u8][..], &read_golden_body(kind)].concat())
+        .collect();
     sched_fuzz::run("record", &seeds, &[], |input| {
         let Some((number, body)) = input.split_first() else {
             return String::new();
@@ -296,8 +333,10 @@ fn fuzz_command() {
         // Any entry must be applied or rejected, because a fault would stop every node.
         let position = LogPosition { index: 700, term: entry.term };
         let mut staged = StagedView::new(&before);
-        let outcomes = apply_entry(&mut staged, position, &entry).unwrap_or_else(|fault| panic!("{entry:?}: {fault}"));
-        let words: Vec<String> = outcomes.iter().map(|outcome| describe(outcome.reply.as_ref(), "done")).collect();
+        let outcomes = apply_entry(&mut staged, position, &entry)
+            .unwrap_or_else(|fault| panic!("{entry:?}: {fault}"));
+        let words: Vec<String> =
+            outcomes.iter().map(|outcome| describe(outcome.reply.as_ref(), "done")).collect();
         words.join(", ")
     });
 }
@@ -316,9 +355,13 @@ fn fuzz_wire() {
                 format!("{key} {}", describe(from_wire::task_ref(wire.task), "task"))
             }),
             2 => v1::TriggerRequest::decode(body).map(|wire| {
-                describe(validate::validate_trigger_params(&from_wire::trigger_params(wire.params)), "params")
+                describe(
+                    validate::validate_trigger_params(&from_wire::trigger_params(wire.params)),
+                    "params",
+                )
             }),
-            3 => v1::CancelRequest::decode(body).map(|wire| describe(from_wire::run_id(wire.run), "run")),
+            3 => v1::CancelRequest::decode(body)
+                .map(|wire| describe(from_wire::run_id(wire.run), "run")),
             4 => worker::FromWorker::decode(body).map(|_| "worker".to_owned()),
             _ => v1::TaskReply::decode(body).map(|_| "next".to_owned()),
         };
@@ -328,13 +371,16 @@ fn fuzz_wire() {
 
 #[test]
 fn fuzz_params() {
-    let words = ["{param:A}", "{param: B}", "\"", "\\", "&", "=", "?", "#", "|", "(", ")", "*", "-"];
+    let words =
+        ["{param:A}", "{param: B}", "\"", "\\", "&", "=", "?", "#", "|", "(", ")", "*", "-"];
     sched_fuzz::run("params", &[], &words, |input| {
-        exercise_param(&String::from_utf8_lossy(input)).map_or_else(|error| error.to_string(), |()| "filled".to_owned())
+        exercise_param(&String::from_utf8_lossy(input))
+            .map_or_else(|error| error.to_string(), |()| "filled".to_owned())
     });
 }
 
-/// Fills in the parameter `A`. The lines are its choices or `~PATTERN`, a URL or command, a body or input, and its value.
+/// Fills in the parameter `A`. The lines are its choices or `~PATTERN`, a URL or command, a body or
+/// input, and its value.
 fn exercise_param(text: &str) -> Result<(), Rejection> {
     let mut lines = text.splitn(4, '\n');
     let [rule, target, content, value]: [String; 4] =
@@ -347,14 +393,20 @@ fn exercise_param(text: &str) -> Result<(), Rejection> {
     let action = if target.starts_with("http") {
         Action::Http(HttpAction { url: target, body: content.into(), ..HttpAction::default() })
     } else {
-        Action::Command(CommandAction { argv: words(&target), stdin: content.into(), ..CommandAction::default() })
+        Action::Command(CommandAction {
+            argv: words(&target),
+            stdin: content.into(),
+            ..CommandAction::default()
+        })
     };
     let mut task = TaskSpec::new(Schedule::Manual, action.check_and_encode()?);
     task.params.insert("A".to_owned(), spec);
     params::check_declarations(&task)?;
     // A value changes neither the target nor the number of arguments.
     let shape = |action: &Action| match action {
-        Action::Http(http) => (http.url.split('?').next().map(str::to_owned), http.url.matches(['&', '#']).count()),
+        Action::Http(http) => {
+            (http.url.split('?').next().map(str::to_owned), http.url.matches(['&', '#']).count())
+        }
         Action::Command(command) => (command.argv.first().cloned(), command.argv.len()),
         _ => (None, 0),
     };
@@ -387,7 +439,11 @@ fn wire_seeds() -> Vec<Vec<u8>> {
     let schedules = [
         v1::schedule::Form::Now(v1::NowSchedule {}),
         v1::schedule::Form::Every(v1::EverySchedule { every_ms: 1_000, anchor_unix_ms: Some(5) }),
-        v1::schedule::Form::Cron(v1::CronSchedule { expr: "0 3 * * *".into(), zone: "Europe/Berlin".into(), dst: 2 }),
+        v1::schedule::Form::Cron(v1::CronSchedule {
+            expr: "0 3 * * *".into(),
+            zone: "Europe/Berlin".into(),
+            dst: 2,
+        }),
         v1::schedule::Form::Rrule(v1::RruleSchedule {
             rules: vec!["FREQ=DAILY".into()],
             dtstart_unix_ms: Some(1_800_000_000_000),
@@ -403,7 +459,10 @@ fn wire_seeds() -> Vec<Vec<u8>> {
                     name: Some("n".into()),
                     schedule: Some(v1::Schedule { form: Some(form) }),
                     action: Some(command.clone()),
-                    policy: vec![v1::Param::new("tries", "3"), v1::Param::new("notify", "end=mailto:a@b")],
+                    policy: vec![
+                        v1::Param::new("tries", "3"),
+                        v1::Param::new("notify", "end=mailto:a@b"),
+                    ],
                     bounds: Some(v1::Bounds::default()),
                     ..Default::default()
                 }),

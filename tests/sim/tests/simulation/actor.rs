@@ -1,9 +1,14 @@
-//! A simulated worker: the product's engine and driver on a machine whose disk, processes and network are simulated.
+//! A simulated worker: the product's engine and driver on a machine whose disk, processes and
+//! network are simulated.
 //!
-//! The journal and the processes outlive the worker, which follows them again after a restart. A process ends with its lease, whatever
-//! becomes of the worker, as its supervisor would end it.
+//! The journal and the processes outlive the worker, which follows them again after a restart. A
+//! process ends with its lease, whatever becomes of the worker, as its supervisor would end it.
 
-use crate::recorder::{ProcessStart, Recorder};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use parking_lot::Mutex;
@@ -16,7 +21,9 @@ use sched_core::run::{RunResult, Verdict};
 use sched_core::task::DeliveryGuarantee;
 use sched_core::workers::lease::stop_and_kill_timeouts;
 use sched_core::workers::session::{ANY_QUEUE, JournalPosition};
-use sched_engine::{Engine, EngineCommand, Event, Identity, JournalInfo, Record, RecoveredState, StopCause};
+use sched_engine::{
+    Engine, EngineCommand, Event, Identity, JournalInfo, Record, RecoveredState, StopCause,
+};
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{Job, job_from_wire};
 use sched_proto::worker as pb;
@@ -24,14 +31,12 @@ use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_raft::Channel;
 use sched_sim::{Environment, Mutant, Port, SeededRng, env};
 use sched_worker::journal::{JournalState, extend_chain};
-use std::collections::BTreeMap;
-use std::pin::pin;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+
+use crate::recorder::{ProcessStart, Recorder};
 
 /// The queue that all workers serve, besides runs without one.
 pub(crate) const QUEUE: &str = "served";
@@ -54,7 +59,11 @@ impl Disk {
     }
 
     fn state(&self) -> JournalInfo {
-        JournalInfo { id: self.id, position: Some(self.position), openings: self.book.openings.clone() }
+        JournalInfo {
+            id: self.id,
+            position: Some(self.position),
+            openings: self.book.openings.clone(),
+        }
     }
 }
 
@@ -82,7 +91,8 @@ pub(crate) struct SimWorker {
     frozen: watch::Sender<bool>,
     /// The stored copy of the local tasks.
     local_tasks: Mutex<Arc<pb::LocalTasks>>,
-    /// The commands that have started. They are checked by occurrence, so the recorder does not get them.
+    /// The commands that have started. They are checked by occurrence, so the recorder does not get
+    /// them.
     pub(crate) command_starts: Mutex<Vec<Job>>,
 }
 
@@ -148,7 +158,9 @@ impl SimWorker {
     /// Tells the worker to leave without its processes.
     pub(crate) fn leave(&self) {
         self.send_event(Event::Leave(Duration::from_secs(1)));
-        for (token, _) in self.processes.lock().iter().filter(|(_, process)| process.result.is_none()) {
+        for (token, _) in
+            self.processes.lock().iter().filter(|(_, process)| process.result.is_none())
+        {
             self.send_event(Event::Detached(*token));
         }
     }
@@ -191,7 +203,8 @@ impl SimWorker {
             labels: [("host".to_owned(), self.name.clone())].into(),
             queues: [ANY_QUEUE, QUEUE].map(str::to_owned).into(),
             prefetch: self.prefetch,
-            pause_factor: 0.5 + f64::from(u32::try_from(chance.next_below(500)).unwrap_or(0)) / 1000.0,
+            pause_factor: 0.5
+                + f64::from(u32::try_from(chance.next_below(500)).unwrap_or(0)) / 1000.0,
             dedicated: false,
             temporary: false,
         };
@@ -207,7 +220,8 @@ impl SimWorker {
         let mut engine = Engine::new(identity, state, recovered, worker_uptime());
         engine.enable_offline_starts(pb::LocalTasks::clone(&self.local_tasks.lock()));
         engine.handle(Event::Nodes(nodes), worker_uptime());
-        let mut machine = Machine { actor: self.clone(), env: env(), to_disk, events, leader: None };
+        let mut machine =
+            Machine { actor: self.clone(), env: env(), to_disk, events, leader: None };
         let actor = self.clone();
         let clock = WorkerClock::new(worker_uptime, move || actor.wall_time());
         let network = Network(port);
@@ -305,8 +319,10 @@ impl Machine {
             lease: job.lease,
         };
         if let Action::Command(_) = job.action {
-            self.env
-                .log_event(format!("{}: starts {} at {} under {}", actor.name, job.run, job.scheduled_at, job.token));
+            self.env.log_event(format!(
+                "{}: starts {} at {} under {}",
+                actor.name, job.run, job.scheduled_at, job.token
+            ));
             actor.command_starts.lock().push(job.clone());
         } else {
             actor.recorder.record_start(&self.env, &start);
@@ -378,15 +394,22 @@ impl WorkerHost for Machine {
             }
             EngineCommand::Renew => {
                 let actor = &self.actor;
-                self.env.record_finding(format!("{}: its journal is refused, and was never copied", actor.name));
+                self.env.record_finding(format!(
+                    "{}: its journal is refused, and was never copied",
+                    actor.name
+                ));
             }
             EngineCommand::Start(_, run) => match job_from_wire(*run) {
                 Ok(job) => self.start(job),
-                Err(e) => self.env.record_finding(format!("{}: a run makes no sense: {e}", self.actor.name)),
+                Err(e) => self
+                    .env
+                    .record_finding(format!("{}: a run makes no sense: {e}", self.actor.name)),
             },
             EngineCommand::Stop(token, _, cause) => {
                 let processes = self.actor.processes.lock();
-                let Some(process) = processes.get(&token).filter(|process| process.result.is_none()) else {
+                let Some(process) =
+                    processes.get(&token).filter(|process| process.result.is_none())
+                else {
                     return;
                 };
                 if cause == StopCause::Leaving {
@@ -411,7 +434,10 @@ impl WorkerHost for Machine {
     }
 
     fn machine_status(&self) -> Option<pb::MachineStatus> {
-        Some(pb::MachineStatus { local_version: self.actor.local_tasks.lock().version, ..Default::default() })
+        Some(pb::MachineStatus {
+            local_version: self.actor.local_tasks.lock().version,
+            ..Default::default()
+        })
     }
 
     fn observe_engine(&mut self, engine: &Engine) {
@@ -443,7 +469,10 @@ impl Dialer for Network {
 }
 
 impl Connection for SimConnection {
-    fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<OpenLeaderStream, String>> {
+    fn open(
+        self: Box<Self>,
+        hello: pb::FromWorker,
+    ) -> BoxFuture<'static, Result<OpenLeaderStream, String>> {
         async move {
             let (tx, rx) = mpsc::channel(2);
             tx.try_send(hello).map_err(|e| e.to_string())?;

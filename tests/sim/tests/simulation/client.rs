@@ -1,27 +1,30 @@
-//! Simulated clients. They submit, trigger, pause and dequeue tasks, and shut down and start the scheduler. Each call is repeated under its
-//! request key until it is answered.
+//! Simulated clients. They submit, trigger, pause and dequeue tasks, and shut down and start the
+//! scheduler. Each call is repeated under its request key until it is answered.
 
-use crate::faults::FaultFocus;
-use crate::jobs::{JobHistory, new_call, random_job, task_in_queue};
-use parking_lot::{Mutex, MutexGuard};
-use sched_core::ids::{RunId, TaskId};
-use sched_proto::convert;
-use sched_proto::v1::scheduler_client::SchedulerClient;
-use sched_proto::v1::{
-    Action, AtSchedule, ClearSpoolRequest, ClientKey, DequeueRequest, EnqueueRequest, EverySchedule, Failure,
-    FailureKind, InSchedule, ManualSchedule, NowSchedule, Param, PauseRequest, RequestKey, ResumeRequest, SampleAction,
-    Schedule, ShutdownRequest, StartRequest, SubmitRequest, TaskRef, TaskReply, TaskSpec, TaskState, TriggerRequest,
-    action::Kind, request_key, schedule::Form, task_ref,
-};
-use sched_raft::Channel;
-use sched_sim::{Environment, Port, SeededRng, client_address, env};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use sched_core::ids::{RunId, TaskId};
+use sched_proto::convert;
+use sched_proto::v1::scheduler_client::SchedulerClient;
+use sched_proto::v1::{
+    Action, AtSchedule, ClearSpoolRequest, ClientKey, DequeueRequest, EnqueueRequest,
+    EverySchedule, Failure, FailureKind, InSchedule, ManualSchedule, NowSchedule, Param,
+    PauseRequest, RequestKey, ResumeRequest, SampleAction, Schedule, ShutdownRequest, StartRequest,
+    SubmitRequest, TaskRef, TaskReply, TaskSpec, TaskState, TriggerRequest, action::Kind,
+    request_key, schedule::Form, task_ref,
+};
+use sched_raft::Channel;
+use sched_sim::{Environment, Port, SeededRng, client_address, env};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
+
+use crate::faults::FaultFocus;
+use crate::jobs::{JobHistory, new_call, random_job, task_in_queue};
 
 /// Timeout of one try of a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
@@ -134,7 +137,11 @@ impl Client {
             sleep(Duration::from_millis(pause)).await;
             // Calls come in bursts, so that some wait.
             while self.chance.chance_permille(400) {
-                if self.answers.uses_jobs { self.call_job().await } else { self.submit_to_queue().await }
+                if self.answers.uses_jobs {
+                    self.call_job().await
+                } else {
+                    self.submit_to_queue().await
+                }
             }
             match self.chance.next_below(100) {
                 0..55 => self.submit(None).await,
@@ -160,8 +167,13 @@ impl Client {
         Some(RequestKey { key: Some(request_key::Key::Client(client)) })
     }
 
-    /// Repeats a call until it is answered. Sometimes repeats it once more, which must give the same answer.
-    async fn call<T, F>(&mut self, what: &str, make: impl Fn(SchedulerClient<Channel>) -> F) -> Result<T, Failure>
+    /// Repeats a call until it is answered. Sometimes repeats it once more, which must give the
+    /// same answer.
+    async fn call<T, F>(
+        &mut self,
+        what: &str,
+        make: impl Fn(SchedulerClient<Channel>) -> F,
+    ) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, Status>>,
         T: PartialEq + std::fmt::Debug,
@@ -239,7 +251,10 @@ impl Client {
             policy.push(Param::new("delivery", "at-most-once"));
         }
         if self.chance.chance_permille(500) {
-            policy.push(Param::new("lease", if self.chance.chance_permille(500) { "16s" } else { "5m" }));
+            policy.push(Param::new(
+                "lease",
+                if self.chance.chance_permille(500) { "16s" } else { "5m" },
+            ));
             // Long enough to outlive the lease of a session.
             if duration_ms > 10_000 {
                 duration_ms *= 2;
@@ -257,13 +272,15 @@ impl Client {
         let form = wanted.unwrap_or_else(|| match self.chance.next_below(10) {
             0..4 => Form::Now(NowSchedule {}),
             4 => Form::At(AtSchedule {
-                at_unix_ms: self.env.now_ms() + i64::try_from(self.chance.range(1_000, 9_000)).unwrap_or(0),
+                at_unix_ms: self.env.now_ms()
+                    + i64::try_from(self.chance.range(1_000, 9_000)).unwrap_or(0),
             }),
             5 => Form::In(InSchedule { delay_ms: self.chance.range(1_000, 9_000) }),
             6..8 => Form::Manual(ManualSchedule {}),
-            _ if periodic < RECURRING_TASKS_MAX => {
-                Form::Every(EverySchedule { every_ms: self.chance.range(1, 4) * 1000, ..EverySchedule::default() })
-            }
+            _ if periodic < RECURRING_TASKS_MAX => Form::Every(EverySchedule {
+                every_ms: self.chance.range(1, 4) * 1000,
+                ..EverySchedule::default()
+            }),
             _ => Form::Now(NowSchedule {}),
         });
         let (in_ms, every_ms) = match &form {
@@ -272,8 +289,10 @@ impl Client {
             _ => (None, None),
         };
         if every_ms.is_some() {
-            // Recurring work must leave slots for the backlog of a fault, also with three tries or on three workers.
-            let factors = policy.iter().filter(|param| matches!(param.key.as_str(), "tries" | "each_worker"));
+            // Recurring work must leave slots for the backlog of a fault, also with three tries or
+            // on three workers.
+            let factors =
+                policy.iter().filter(|param| matches!(param.key.as_str(), "tries" | "each_worker"));
             duration_ms = duration_ms.min(factors.fold(1_500, |ms, _| ms / 3));
             policy.extend([Param::new("overlap", "allow"), Param::new("missed", "all:1000")]);
         }
@@ -316,16 +335,22 @@ impl Client {
                 });
             }
             Err(failure) if failure.kind() == FailureKind::NameTaken => {
-                self.env.record_finding(format!("{mark}: its own name is taken: {}", failure.message));
+                self.env
+                    .record_finding(format!("{mark}: its own name is taken: {}", failure.message));
             }
-            Err(failure) => self.env.record_finding(format!("{mark}: refused: {}", failure.message)),
+            Err(failure) => {
+                self.env.record_finding(format!("{mark}: refused: {}", failure.message))
+            }
         }
     }
 
     async fn call_job(&mut self) {
         let (job, asked_ms) = (random_job(&mut self.chance), self.env.now_ms());
-        let request =
-            EnqueueRequest { request: self.new_request_key(), namespace: String::new(), calls: vec![new_call(job)] };
+        let request = EnqueueRequest {
+            request: self.new_request_key(),
+            namespace: String::new(),
+            calls: vec![new_call(job)],
+        };
         let enqueue = move |mut client: SchedulerClient<Channel>| {
             let request = request.clone();
             async move { Ok(client.enqueue(request).await?.into_inner()) }
@@ -333,7 +358,9 @@ impl Client {
         let run = match self.call("enqueue", enqueue).await {
             Ok(reply) => RunId::new(TaskId(reply.runs[0].task), reply.runs[0].number),
             Err(failure) => {
-                return self.env.record_finding(format!("a call of {job} was refused: {}", failure.message));
+                return self
+                    .env
+                    .record_finding(format!("a call of {job} was refused: {}", failure.message));
             }
         };
         self.answers.jobs.record_call(run, asked_ms);
@@ -346,8 +373,9 @@ impl Client {
         self.submitted += 1;
         let (mark, asked_ms) = (format!("{}-{}", self.name, self.submitted), self.env.now_ms());
         // Only calls have keys.
-        let job =
-            Some(random_job(&mut self.chance)).filter(|job| !["keep", "replace"].contains(job)).unwrap_or("single");
+        let job = Some(random_job(&mut self.chance))
+            .filter(|job| !["keep", "replace"].contains(job))
+            .unwrap_or("single");
         let request = SubmitRequest {
             request: self.new_request_key(),
             task: Some(task_in_queue(job, mark.clone())),
@@ -361,7 +389,9 @@ impl Client {
             // The operator may clear the spool.
             Ok(reply) if reply.state() == TaskState::Spooled => {}
             Ok(reply) => self.answers.jobs.record_call(RunId::new(TaskId(reply.id), 1), asked_ms),
-            Err(failure) => self.env.record_finding(format!("{mark}: refused: {}", failure.message)),
+            Err(failure) => {
+                self.env.record_finding(format!("{mark}: refused: {}", failure.message))
+            }
         }
     }
 
@@ -371,7 +401,10 @@ impl Client {
     }
 
     /// Picks one of this client's tasks at random.
-    fn pick_task(&mut self, wanted: impl Fn(&AcknowledgedTask) -> bool) -> Option<(String, TaskId)> {
+    fn pick_task(
+        &mut self,
+        wanted: impl Fn(&AcknowledgedTask) -> bool,
+    ) -> Option<(String, TaskId)> {
         let told = self.answers.lock_tasks();
         let fitting: Vec<(String, TaskId)> = self
             .mine
@@ -392,7 +425,11 @@ impl Client {
     }
 
     async fn trigger_task(&mut self, mark: String, id: TaskId) {
-        let request = TriggerRequest { request: self.new_request_key(), task: task_ref_by_id(id), params: Vec::new() };
+        let request = TriggerRequest {
+            request: self.new_request_key(),
+            task: task_ref_by_id(id),
+            params: Vec::new(),
+        };
         let answer = self
             .call("trigger", move |mut client| {
                 let request = request.clone();
@@ -408,7 +445,9 @@ impl Client {
     }
 
     async fn pause(&mut self) {
-        let Some((mark, id)) = self.pick_task(|told| told.every_ms.is_some() && told.dequeued.is_none()) else {
+        let Some((mark, id)) =
+            self.pick_task(|told| told.every_ms.is_some() && told.dequeued.is_none())
+        else {
             return;
         };
         if let Some(told) = self.answers.lock_tasks().get_mut(&mark) {
@@ -418,8 +457,11 @@ impl Client {
     }
 
     async fn pause_and_resume(&mut self, id: TaskId) {
-        let request =
-            PauseRequest { request: self.new_request_key(), task: task_ref_by_id(id), ..PauseRequest::default() };
+        let request = PauseRequest {
+            request: self.new_request_key(),
+            task: task_ref_by_id(id),
+            ..PauseRequest::default()
+        };
         let paused = self
             .call("pause", move |mut client| {
                 let request = request.clone();
@@ -429,7 +471,8 @@ impl Client {
         let pause = self.chance.next_below(3_000);
         sleep(Duration::from_millis(pause)).await;
         if paused.is_ok() {
-            let request = ResumeRequest { request: self.new_request_key(), task: task_ref_by_id(id) };
+            let request =
+                ResumeRequest { request: self.new_request_key(), task: task_ref_by_id(id) };
             // Rejected if the task was dequeued or cleared meanwhile.
             let _ = self
                 .call("resume", move |mut client| {
@@ -463,9 +506,13 @@ impl Client {
             })
             .await;
         if let Ok(reply) = answer {
-            // If the operation was spooled, the answer shows the task unchanged, and clearing the spool would keep it.
+            // If the operation was spooled, the answer shows the task unchanged, and clearing the
+            // spool would keep it.
             let spooled = reply.state() != TaskState::Terminated;
-            self.env.log_event(format!("{mark}: dequeued, {}", if spooled { "spooled" } else { "at once" }));
+            self.env.log_event(format!(
+                "{mark}: dequeued, {}",
+                if spooled { "spooled" } else { "at once" }
+            ));
             if let Some(told) = self.answers.lock_tasks().get_mut(&mark) {
                 told.dequeued = Some(spooled);
             }
@@ -477,7 +524,8 @@ impl Client {
         if !self.chance.chance_permille(400) {
             return;
         }
-        let request = ShutdownRequest { request: self.new_request_key(), message: "for a while".into() };
+        let request =
+            ShutdownRequest { request: self.new_request_key(), message: "for a while".into() };
         let down = self
             .call("shutdown", move |mut client| {
                 let request = request.clone();
@@ -533,7 +581,8 @@ impl Client {
     }
 }
 
-/// The node reads a task's condition anew for each reply, so a run that starts between two replies changes it.
+/// The node reads a task's condition anew for each reply, so a run that starts between two replies
+/// changes it.
 fn without_condition(reply: TaskReply) -> TaskReply {
     TaskReply { condition: String::new(), ..reply }
 }

@@ -1,16 +1,19 @@
 //! Faults of nodes, workers and the network.
 
-use crate::actor::SimWorker;
-use crate::poller::POLLER_HOSTS;
-use parking_lot::{Mutex, MutexGuard};
-use sched_core::NodeId;
-use sched_sim::{Environment, Host, NetworkConditions, Port, SeededRng};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use sched_core::NodeId;
+use sched_sim::{Environment, Host, NetworkConditions, Port, SeededRng};
 use tokio::time::{Instant, sleep};
 
-/// Jumps of wall clocks, in milliseconds. With these, all clocks still agree, as the protocol defines it.
+use crate::actor::SimWorker;
+use crate::poller::POLLER_HOSTS;
+
+/// Jumps of wall clocks, in milliseconds. With these, all clocks still agree, as the protocol
+/// defines it.
 const SMALL_CLOCK_JUMPS_MS: [i64; 4] = [450, -450, 200, -100];
 /// Jumps of the wall clock of a single node, which is never a majority.
 const LARGE_CLOCK_JUMPS_MS: [i64; 4] = [3_600_000, -3_600_000, 300_000, -300_000];
@@ -128,7 +131,11 @@ impl FaultInjector {
         };
         let both = |name: String| [(poller.to_owned(), name.clone()), (name, poller.to_owned())];
         self.env.log_event(format!("{poller} is cut off"));
-        self.cut_links_for(poller, self.host_names().into_iter().flat_map(both).collect(), chance.range(8_000, 20_000));
+        self.cut_links_for(
+            poller,
+            self.host_names().into_iter().flat_map(both).collect(),
+            chance.range(8_000, 20_000),
+        );
     }
 
     fn inject_random_fault(&self, chance: &mut SeededRng) {
@@ -210,8 +217,12 @@ impl FaultInjector {
             1 => {
                 // From workers and clients too.
                 others.for_each(|other| both(&mut cut, &hit, other));
-                for name in
-                    self.seats.iter().map(|seat| seat.actor.name()).chain(["c1", "c2", "c3"]).chain(POLLER_HOSTS)
+                for name in self
+                    .seats
+                    .iter()
+                    .map(|seat| seat.actor.name())
+                    .chain(["c1", "c2", "c3"])
+                    .chain(POLLER_HOSTS)
                 {
                     both(&mut cut, &hit, name);
                 }
@@ -226,8 +237,9 @@ impl FaultInjector {
                 "one that hears nothing"
             }
             4 => {
-                let (left, right) =
-                    names.split_at(1 + usize::try_from(chance.next_below(names.len() as u64 - 1)).unwrap_or(0));
+                let (left, right) = names.split_at(
+                    1 + usize::try_from(chance.next_below(names.len() as u64 - 1)).unwrap_or(0),
+                );
                 for a in left {
                     right.iter().for_each(|b| both(&mut cut, a, b));
                 }
@@ -235,7 +247,9 @@ impl FaultInjector {
             }
             5 => {
                 for (at, a) in names.iter().enumerate() {
-                    for b in names.iter().filter(|b| *b != a && **b != names[(at + 1) % names.len()]) {
+                    for b in
+                        names.iter().filter(|b| *b != a && **b != names[(at + 1) % names.len()])
+                    {
                         cut.insert((a.clone(), b.clone()));
                     }
                 }
@@ -266,7 +280,8 @@ impl FaultInjector {
         let weather = NetworkConditions {
             loss_permille: chance.next_below(200),
             repeat_permille: chance.next_below(150),
-            delay_us_max: [2_000, 20_000, 200_000][usize::try_from(chance.next_below(3)).unwrap_or(0)],
+            delay_us_max: [2_000, 20_000, 200_000]
+                [usize::try_from(chance.next_below(3)).unwrap_or(0)],
         };
         self.env.log_event(format!("storm: {weather:?}"));
         self.env.set_network_conditions(weather);
@@ -286,7 +301,8 @@ impl FaultInjector {
         let jumps = if host.id == self.far { LARGE_CLOCK_JUMPS_MS } else { SMALL_CLOCK_JUMPS_MS };
         let ms = chance.pick(&jumps).copied().unwrap_or(0);
         self.env.log_event(format!("{}: its clock jumps by {ms} ms", host.name));
-        // Only one clock at a time is wrong, besides the one that may be far off, so that a majority is right.
+        // Only one clock at a time is wrong, besides the one that may be far off, so that a
+        // majority is right.
         for other in self.hosts.iter().filter(|other| other.id != self.far) {
             self.env.set_wall_offset(&other.name, 0);
         }
@@ -320,14 +336,20 @@ impl FaultInjector {
         let Some(seat) = chance.pick(&self.seats).cloned() else {
             return;
         };
-        // Half of the faults last longer than a worker may keep processes with short leases, and some longer than long leases.
-        let (from, to) = [(200, 14_000), (7_000, 22_000)][usize::try_from(chance.next_below(2)).unwrap_or(0)];
+        // Half of the faults last longer than a worker may keep processes with short leases, and
+        // some longer than long leases.
+        let (from, to) =
+            [(200, 14_000), (7_000, 22_000)][usize::try_from(chance.next_below(2)).unwrap_or(0)];
         let (what, ms) = (chance.next_below(5), chance.range(from, to));
         let name = seat.actor.name();
         if what == 3 {
             self.env.log_event(format!("{name}: is cut off for {ms} ms"));
             let both = |node: String| [(node.clone(), name.to_owned()), (name.to_owned(), node)];
-            return self.cut_links_for(name, self.host_names().into_iter().flat_map(both).collect(), ms);
+            return self.cut_links_for(
+                name,
+                self.host_names().into_iter().flat_map(both).collect(),
+                ms,
+            );
         }
         match what {
             0 => {
@@ -409,7 +431,8 @@ impl FaultInjector {
             seat.actor.set_frozen(false);
             seat.start();
         }
-        let (this, all) = (self.clone(), self.hosts.iter().map(|host| NodeId(host.id)).collect::<Vec<_>>());
+        let (this, all) =
+            (self.clone(), self.hosts.iter().map(|host| NodeId(host.id)).collect::<Vec<_>>());
         tokio::spawn(async move {
             while !this.set_voters(&all).await {
                 sleep(Duration::from_millis(300)).await;

@@ -1,5 +1,8 @@
-//! The jobs of a simulated application, and what must hold for them: keys, limits and rates, and that no call is dropped. In some
-//! seeds the application publishes and calls jobs. In the others it submits the same work as tasks in a queue.
+//! The jobs of a simulated application, and what must hold for them: keys, limits and rates, and
+//! that no call is dropped. In some seeds the application publishes and calls jobs. In the others
+//! it submits the same work as tasks in a queue.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 use sched_core::StorageFault;
@@ -8,11 +11,10 @@ use sched_core::run::reason::{RunReason, StopReason};
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{Key, View, read_record};
 use sched_proto::v1::{
-    Action, ApplyAppRequest, ManualSchedule, NewCall, NowSchedule, Param, Schedule, Step, TaskSpec, WorkerAction,
-    action, schedule::Form,
+    Action, ApplyAppRequest, ManualSchedule, NewCall, NowSchedule, Param, Schedule, Step, TaskSpec,
+    WorkerAction, action, schedule::Form,
 };
 use sched_sim::{Environment, Mutant, SeededRng, env};
-use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) const QUEUE: &str = "jobs";
 const APP: &str = "shop";
@@ -21,7 +23,8 @@ pub(crate) const POISON: &str = "poison";
 /// Starts of the job `rated` in a second.
 const RATE_PER_SECOND: usize = 2;
 /// The jobs, each as often as it is called. A payload is the name of a job.
-const JOBS: [&str; 8] = ["plain", "plain", crate::steps::STEPPED, "rated", "rated", "single", "keep", "replace"];
+const JOBS: [&str; 8] =
+    ["plain", "plain", crate::steps::STEPPED, "rated", "rated", "single", "keep", "replace"];
 
 /// Returns the name of a random job.
 pub(crate) fn random_job(chance: &mut SeededRng) -> &'static str {
@@ -30,7 +33,8 @@ pub(crate) fn random_job(chance: &mut SeededRng) -> &'static str {
 
 /// Returns a call of a job. Its arguments are the job's name as a JSON string.
 pub(crate) fn new_call(job: &str) -> NewCall {
-    let key = (matches!(job, "keep" | "replace") && !env().has_mutant(Mutant::KeyDropped)).then(|| job.to_owned());
+    let key = (matches!(job, "keep" | "replace") && !env().has_mutant(Mutant::KeyDropped))
+        .then(|| job.to_owned());
     let (args, replace) = (format!("{job:?}").into(), key.as_deref() == Some("replace"));
     NewCall { job: format!("{APP}.{job}"), args, key, replace, ..NewCall::default() }
 }
@@ -61,7 +65,11 @@ pub(crate) fn task_in_queue(job: &str, mark: String) -> TaskSpec {
         "single" => vec![Param::new("group", "single:1")],
         _ => Vec::new(),
     };
-    let action = WorkerAction { queue: QUEUE.to_owned(), payload: job.to_owned().into(), ..WorkerAction::default() };
+    let action = WorkerAction {
+        queue: QUEUE.to_owned(),
+        payload: job.to_owned().into(),
+        ..WorkerAction::default()
+    };
     TaskSpec {
         description: mark,
         schedule: Some(Schedule { form: Some(Form::Now(NowSchedule {})) }),
@@ -97,9 +105,16 @@ impl JobHistory {
     }
 
     /// Records a start, and checks that a job with a key or a limit of 1 runs once at a time.
-    pub(crate) fn record_start(&self, env: &Environment, (token, run): (AttemptToken, RunId), job: &str) {
+    pub(crate) fn record_start(
+        &self,
+        env: &Environment,
+        (token, run): (AttemptToken, RunId),
+        job: &str,
+    ) {
         let mut inner = self.0.lock();
-        if matches!(job, "single" | "keep" | "replace") && inner.running.values().any(|other| other == job) {
+        if matches!(job, "single" | "keep" | "replace")
+            && inner.running.values().any(|other| other == job)
+        {
             env.record_finding(format!("run {run} starts beside another call of {job}"));
         }
         inner.running.insert(token, job.to_owned());
@@ -107,7 +122,9 @@ impl JobHistory {
     }
 
     pub(crate) fn record_step(&self, env: &Environment, run: RunId, step: Step) {
-        if *self.0.lock().steps.entry((run, step.name.clone())).or_insert_with(|| step.clone()) != step {
+        if *self.0.lock().steps.entry((run, step.name.clone())).or_insert_with(|| step.clone())
+            != step
+        {
             env.record_finding(format!("a step of run {run} has changed to {step:?}"));
         }
     }
@@ -119,8 +136,8 @@ impl JobHistory {
         }
     }
 
-    /// Checks that each call has run after it was made, that no crash has failed a healthy job, and that the rate has held. Returns the
-    /// number of prefetched attempts.
+    /// Checks that each call has run after it was made, that no crash has failed a healthy job, and
+    /// that the rate has held. Returns the number of prefetched attempts.
     pub(crate) fn check(&self, env: &Environment, view: &impl View) -> Result<u64, StorageFault> {
         let (inner, mut rated_ms, mut prefetched) = (self.0.lock(), Vec::new(), 0);
         for (id, asked_ms) in &inner.calls {
@@ -128,7 +145,8 @@ impl JobHistory {
                 env.record_finding(format!("the call {id} was acknowledged, and has no run"));
                 continue;
             };
-            let is_victim = run.attempts.last().is_some_and(|last| inner.victims.contains(&last.token));
+            let is_victim =
+                run.attempts.last().is_some_and(|last| inner.victims.contains(&last.token));
             let is_right = match run.state {
                 RunState::Finished => inner.starts.get(id) >= Some(asked_ms) && run.tries == 1,
                 // A later call has taken over the work, and that call is checked too.

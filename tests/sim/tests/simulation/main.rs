@@ -1,11 +1,14 @@
-//! The simulation: a whole cluster in one process and in virtual time. One seed determines everything.
+//! The simulation: a whole cluster in one process and in virtual time. One seed determines
+//! everything.
 //!
-//! Nodes run the product's own crates: consensus, the leader's duties, the client API, every message in its gRPC encoding. Workers run the
-//! product's engine and driver, or poll.
-//! Only their environment is simulated: disk, network, clock, randomness, and the processes of runs.
+//! Nodes run the product's own crates: consensus, the leader's duties, the client API, every
+//! message in its gRPC encoding. Workers run the product's engine and driver, or poll.
+//! Only their environment is simulated: disk, network, clock, randomness, and the processes of
+//! runs.
 //!
-//! `make sim SEEDS=N SEED=S` runs more seeds. A failed seed prints its number and its event log, and can be replayed. `SIM_SECONDS=N` runs as
-//! many as that time allows, `SIM_LOG=1` prints the log of every seed, and `SIM_MUTANT=NAME` enables a mutant.
+//! `make sim SEEDS=N SEED=S` runs more seeds. A failed seed prints its number and its event log,
+//! and can be replayed. `SIM_SECONDS=N` runs as many as that time allows, `SIM_LOG=1` prints the
+//! log of every seed, and `SIM_MUTANT=NAME` enables a mutant.
 //!
 //! Tier: ci.
 #![allow(clippy::print_stderr, reason = "a test that fails should say where")]
@@ -24,11 +27,13 @@ mod spares;
 mod steps;
 mod verdict;
 
-use run::{Outcome, derive_seeds};
-use sched_sim::Mutant;
 use std::time::{Duration, Instant};
 
-/// Default number of seeds, without `SIM_SEEDS` and `SIM_SECONDS`. CI runs these, without optimisation.
+use run::{Outcome, derive_seeds};
+use sched_sim::Mutant;
+
+/// Default number of seeds, without `SIM_SEEDS` and `SIM_SECONDS`. CI runs these, without
+/// optimisation.
 const SEEDS_DEFAULT: u64 = 2;
 /// Maximum number of seeds to catch a mutant.
 const MUTANT_SEEDS_MAX: usize = 40;
@@ -66,7 +71,8 @@ fn print_summary(outcomes: &[Outcome], began: Instant) {
     let mut rest: Vec<u64> = outcomes.iter().filter_map(|outcome| outcome.rest_ms).collect();
     rest.sort_unstable();
     eprintln!(
-        "{} seeds: {} events, {} states checked, {} processes started, {} jobs prefetched, {} calls; at rest after p50 {:?} ms, at most {:?} ms; {:.1} s",
+        "{} seeds: {} events, {} states checked, {} processes started, {} jobs prefetched, {} \
+         calls; at rest after p50 {:?} ms, at most {:?} ms; {:.1} s",
         outcomes.len(),
         sum(|outcome| outcome.trace.1),
         sum(|outcome| outcome.states),
@@ -83,15 +89,23 @@ fn print_summary(outcomes: &[Outcome], began: Instant) {
 fn invariants_hold_for_all_seeds() {
     let (first, began) = (number_from_env("SIM_SEED").unwrap_or(1), Instant::now());
     let time = number_from_env("SIM_SECONDS").map(Duration::from_secs);
-    let count = number_from_env("SIM_SEEDS").unwrap_or(if time.is_some() { u64::MAX } else { SEEDS_DEFAULT });
-    let seeds = (first..first.saturating_add(count)).take_while(|_| time.is_none_or(|time| began.elapsed() < time));
+    let count = number_from_env("SIM_SEEDS").unwrap_or(if time.is_some() {
+        u64::MAX
+    } else {
+        SEEDS_DEFAULT
+    });
+    let seeds = (first..first.saturating_add(count))
+        .take_while(|_| time.is_none_or(|time| began.elapsed() < time));
     let outcomes = run::run_seeds(seeds, mutant_from_env(), 3);
     let failed = report_failures(&outcomes);
     print_summary(&outcomes, began);
     assert!(failed.is_empty(), "`make sim SEED=N` replays each of {failed:?}");
     let count = outcomes.len() as u64;
     assert!(count > 0, "no seed was run");
-    assert!(count < 10 || outcomes.iter().any(|outcome| outcome.prefetched > 0), "no job was prefetched");
+    assert!(
+        count < 10 || outcomes.iter().any(|outcome| outcome.prefetched > 0),
+        "no job was prefetched"
+    );
     let starts: u64 = outcomes.iter().map(|outcome| outcome.starts).sum();
     assert!(starts > 10 * count, "only {starts} processes were started: the seeds show nothing");
 }
@@ -106,7 +120,8 @@ fn a_seed_replays_to_the_same_trace() {
     }
 }
 
-/// Seeds that caught each mutant. They are tried first, to save time. After a change of the simulation they are like any others.
+/// Seeds that caught each mutant. They are tried first, to save time. After a change of the
+/// simulation they are like any others.
 const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 11] = [
     (Mutant::FsyncSkipped, 2_433_363_436),
     (Mutant::AckBeforeCommit, 2_433_363_436),
@@ -125,13 +140,22 @@ const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 11] = [
 #[test]
 fn simulation_detects_every_injected_bug() {
     for mutant in Mutant::ALL {
-        let known = MUTANT_CATCHING_SEEDS.iter().filter(|(caught, _)| *caught == mutant).map(|(_, seed)| *seed);
-        let outcomes = run::run_seeds(known.chain(derive_seeds(1)).take(MUTANT_SEEDS_MAX), Some(mutant), 1);
+        let known = MUTANT_CATCHING_SEEDS
+            .iter()
+            .filter(|(caught, _)| *caught == mutant)
+            .map(|(_, seed)| *seed);
+        let outcomes =
+            run::run_seeds(known.chain(derive_seeds(1)).take(MUTANT_SEEDS_MAX), Some(mutant), 1);
         let caught = outcomes.iter().find(|outcome| !outcome.findings.is_empty());
         let Some(caught) = caught else {
             panic!("{mutant:?} is not caught by {MUTANT_SEEDS_MAX} seeds");
         };
-        eprintln!("{mutant:?}: {} seeds, caught by {}: {}", outcomes.len(), caught.seed, caught.findings[0]);
+        eprintln!(
+            "{mutant:?}: {} seeds, caught by {}: {}",
+            outcomes.len(),
+            caught.seed,
+            caught.findings[0]
+        );
         // The same seed must pass without the mutant.
         let sound = run::run_seed(caught.seed, None);
         assert!(sound.findings.is_empty(), "seed {}: {:?}", caught.seed, sound.findings);

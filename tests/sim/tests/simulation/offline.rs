@@ -1,10 +1,12 @@
-//! Local tasks while their worker is cut off, restarted or has its clock stepped, and while the cluster has no majority.
+//! Local tasks while their worker is cut off, restarted or has its clock stepped, and while the
+//! cluster has no majority.
 //!
 //! Tier: prove.
 
-use crate::actor::SimWorker;
-use crate::faults::WorkerHandle;
-use crate::run::block_on_seeded_runtime;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
 use sched_core::run::{Run, RunState};
 use sched_core::tables::keys;
 use sched_core::task::DeliveryGuarantee;
@@ -12,22 +14,30 @@ use sched_core::{TaskId, Timestamp};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{self, schedule::Form};
 use sched_sim::{ClusterSetup, Environment, Host, Port, client_address};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::sleep;
 
-/// Period of the tasks. It is longer than the time in which a worker notices that it is alone, and faults often begin at its multiples.
+use crate::actor::SimWorker;
+use crate::faults::WorkerHandle;
+use crate::run::block_on_seeded_runtime;
+
+/// Period of the tasks. It is longer than the time in which a worker notices that it is alone, and
+/// faults often begin at its multiples.
 const PERIOD_MS: i64 = 20_000;
 const FAULTS_PER_SEED: usize = 5;
 const WORKER: &str = "w1";
 
-/// Policies of the tasks: as imported from cron, as imported from systemd, for each worker, and one that needs no grant of its own.
+/// Policies of the tasks: as imported from cron, as imported from systemd, for each worker, and one
+/// that needs no grant of its own.
 const POLICIES: [&[(&str, &str)]; 4] = [
     &[("require", "host=w1"), ("overlap", "allow"), ("missed", "skip")],
     &[("require", "host=w1"), ("overlap", "queue-one"), ("missed", "latest")],
     &[("each_worker", "true"), ("overlap", "allow")],
-    &[("require", "host=w1"), ("overlap", "queue-all"), ("delivery", "at-least-once"), ("lease", "10s")],
+    &[
+        ("require", "host=w1"),
+        ("overlap", "queue-all"),
+        ("delivery", "at-least-once"),
+        ("lease", "10s"),
+    ],
 ];
 
 fn request(env: &Environment, policy: &[(&str, &str)]) -> v1::SubmitRequest {
@@ -47,8 +57,8 @@ fn request(env: &Environment, policy: &[(&str, &str)]) -> v1::SubmitRequest {
     v1::SubmitRequest { request, task: Some(task), ..Default::default() }
 }
 
-/// Runs one seed, and returns the number of offline starts. With an odd seed, the worker also crashes and its clock is stepped, so that an
-/// occurrence may be lost, as under cron.
+/// Runs one seed, and returns the number of offline starts. With an odd seed, the worker also
+/// crashes and its clock is stepped, so that an occurrence may be lost, as under cron.
 async fn run_scenario(seed: u64) -> usize {
     let env = Environment::install(seed, None);
     let (mut chance, is_steady) = (env.fork_rng(), seed.is_multiple_of(2));
@@ -58,11 +68,13 @@ async fn run_scenario(seed: u64) -> usize {
         host.start().await;
     }
     let nodes = (1..=setup.nodes).map(client_address).collect();
-    let worker = WorkerHandle::new(SimWorker::new(WORKER.to_owned(), nodes, (16, 0), Arc::default()));
+    let worker =
+        WorkerHandle::new(SimWorker::new(WORKER.to_owned(), nodes, (16, 0), Arc::default()));
     let leader = || hosts.iter().find(|host| host.is_leader()).expect("a leader");
     sleep(Duration::from_secs(10)).await;
     for policy in POLICIES {
-        let mut client = SchedulerClient::new(Port::new("client").channel(&client_address(leader().id)));
+        let mut client =
+            SchedulerClient::new(Port::new("client").channel(&client_address(leader().id)));
         client.submit(request(&env, policy)).await.expect("it is accepted");
     }
     sleep(Duration::from_secs(2)).await;
@@ -77,9 +89,9 @@ async fn run_scenario(seed: u64) -> usize {
         .await;
         let crashed = if chance.chance_permille(400) { &hosts[1..] } else { &[] };
         crashed.iter().for_each(|host| host.crash());
-        let links = hosts
-            .iter()
-            .flat_map(|host| [(host.name.clone(), WORKER.to_owned()), (WORKER.to_owned(), host.name.clone())]);
+        let links = hosts.iter().flat_map(|host| {
+            [(host.name.clone(), WORKER.to_owned()), (WORKER.to_owned(), host.name.clone())]
+        });
         env.set_cut_links("partition", links.filter(|_| crashed.is_empty()).collect());
         for _ in 0..chance.range(1, 4) {
             sleep(Duration::from_millis(chance.range(1, 30_000))).await;
@@ -101,15 +113,19 @@ async fn run_scenario(seed: u64) -> usize {
 
     let view = leader().replica().expect("it runs").view();
     let mut counts = BTreeMap::<_, (usize, usize)>::new();
-    // An at-least-once run starts again if its lease expires. An offline start has another run id, so it still counts beside that run.
+    // An at-least-once run starts again if its lease expires. An offline start has another run id,
+    // so it still counts beside that run.
     let (mut starts, mut seen) = (worker.actor.command_starts.lock().clone(), BTreeSet::new());
     starts.retain(|job| seen.insert(job.run) || job.delivery == DeliveryGuarantee::AtMostOnce);
-    starts.iter().for_each(|job| counts.entry((job.run.task, job.scheduled_at)).or_default().0 += 1);
+    starts
+        .iter()
+        .for_each(|job| counts.entry((job.run.task, job.scheduled_at)).or_default().0 += 1);
     for run in keys::Run::prefix().values::<Run>(&view, usize::MAX).expect("readable") {
         counts.entry((run.id.task, run.scheduled_at)).or_default().1 +=
             usize::from(run.state == RunState::Finished && !run.is_parent());
     }
-    for (task, period) in (1..=POLICIES.len() as u64).flat_map(|task| (first..=last).map(move |period| (task, period)))
+    for (task, period) in (1..=POLICIES.len() as u64)
+        .flat_map(|task| (first..=last).map(move |period| (task, period)))
     {
         let at = Timestamp::from_millis(period * PERIOD_MS);
         let found = counts.get(&(TaskId(task), at)).copied().unwrap_or_default();
@@ -126,9 +142,11 @@ async fn run_scenario(seed: u64) -> usize {
 
 #[test]
 fn each_occurrence_of_a_local_task_has_one_start_and_one_run() {
-    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
+    let number =
+        |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
     let (first, count): (u64, u64) = (number("SIM_SEED", 0), number("SIM_SEEDS", 40));
-    let offline: usize = (first..first + count).map(|seed| block_on_seeded_runtime(seed, run_scenario(seed))).sum();
+    let offline: usize =
+        (first..first + count).map(|seed| block_on_seeded_runtime(seed, run_scenario(seed))).sum();
     println!("simulation: {offline} starts without the cluster in {count} seeds");
     assert!(offline > 0);
 }

@@ -1,23 +1,28 @@
-//! A simulated worker that polls and prefetches, by the four rules of `docs/reference/http-workers.md`.
+//! A simulated worker that polls and prefetches, by the four rules of
+//! `docs/reference/http-workers.md`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sched_core::ids::{AttemptToken, RunId};
+use sched_core::jobs::{APP_LABEL, NAMESPACE_LABEL, VERSION_LABEL};
+use sched_core::workers::lease::stop_and_kill_timeouts;
+use sched_proto::action::Action;
+use sched_proto::convert::worker::{
+    PROTOCOL_VERSION, attempt_from_wire, attempt_to_wire, lease_from_wire,
+};
+use sched_proto::v1::scheduler_client::SchedulerClient;
+use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
+use sched_proto::worker::{self as pb, PollReply, PollRequest, Verdict};
+use sched_sim::{Environment, Mutant, Port, SeededRng, client_address, env};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::ClientHistory;
 use crate::jobs::{POISON, QUEUE, publish_request};
 use crate::recorder::{ProcessStart, Recorder};
 use crate::steps;
-use sched_core::ids::{AttemptToken, RunId};
-use sched_core::jobs::{APP_LABEL, NAMESPACE_LABEL, VERSION_LABEL};
-use sched_core::workers::lease::stop_and_kill_timeouts;
-use sched_proto::action::Action;
-use sched_proto::convert::worker::{PROTOCOL_VERSION, attempt_from_wire, attempt_to_wire, lease_from_wire};
-use sched_proto::v1::scheduler_client::SchedulerClient;
-use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
-use sched_proto::worker::{self as pb, PollReply, PollRequest, Verdict};
-use sched_sim::{Environment, Mutant, Port, SeededRng, client_address, env};
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
 
 /// Hosts of the workers.
 pub(crate) const POLLER_HOSTS: [&str; 2] = ["p1", "p2"];
@@ -40,7 +45,9 @@ struct HeldAttempt {
 impl HeldAttempt {
     fn job(&self) -> String {
         match Action::decode(&self.start.action) {
-            Ok(Action::Worker(action)) => String::from_utf8_lossy(&action.payload).trim_matches('"').to_owned(),
+            Ok(Action::Worker(action)) => {
+                String::from_utf8_lossy(&action.payload).trim_matches('"').to_owned()
+            }
             other => panic!("a worker of a queue got {other:?}"),
         }
     }
@@ -59,11 +66,14 @@ pub(crate) struct Poller {
     ended: BTreeMap<AttemptKey, Option<Verdict>>,
     /// When the last answered poll was sent.
     contact_at: Duration,
-    /// A lease ends only under a stable leader, which random cuts seldom meet. So some begin with a long job, also after the other faults.
+    /// A lease ends only under a stable leader, which random cuts seldom meet. So some begin with a
+    /// long job, also after the other faults.
     cut_off_until: Instant,
 }
 
-fn to_keys<'a>(attempts: impl IntoIterator<Item = &'a pb::Attempt>) -> impl Iterator<Item = AttemptKey> {
+fn to_keys<'a>(
+    attempts: impl IntoIterator<Item = &'a pb::Attempt>,
+) -> impl Iterator<Item = AttemptKey> {
     let read = attempts.into_iter().flat_map(|attempt| attempt_from_wire(Some(attempt)));
     read.map(|(run, token)| (token, run))
 }
@@ -73,7 +83,8 @@ async fn publish_jobs(host: &str, nodes: u64) {
     let port = Port::new(host);
     for node in (1..=nodes).cycle() {
         let mut client = SchedulerClient::new(port.channel(&client_address(node)));
-        let is_published = matches!(timeout(POLL_TIMEOUT, client.apply_app(publish_request())).await, Ok(Ok(_)));
+        let is_published =
+            matches!(timeout(POLL_TIMEOUT, client.apply_app(publish_request())).await, Ok(Ok(_)));
         sleep(Duration::from_secs(if is_published { 10 } else { 2 })).await;
     }
 }
@@ -108,10 +119,13 @@ impl Poller {
     async fn run(mut self, host: &str, nodes: u64, faults_end: Instant) {
         let (port, mut node) = (Port::new(host), 1);
         for seq in 1.. {
-            // Only a worker with contact restarts at random. Without contact it polls so often that it would nearly always restart
-            // before its lease ends, and the end of a lease would not be tested.
+            // Only a worker with contact restarts at random. Without contact it polls so often that
+            // it would nearly always restart before its lease ends, and the end of a lease would
+            // not be tested.
             let has_contact = self.env.uptime() - self.contact_at <= POLL_TIMEOUT;
-            if seq == 1 || has_contact && Instant::now() < faults_end && self.chance.chance_permille(10) {
+            if seq == 1
+                || has_contact && Instant::now() < faults_end && self.chance.chance_permille(10)
+            {
                 self.restart(format!("{host}-{seq}"));
             }
             if Instant::now() < self.cut_off_until || !self.poll(&port, node, seq).await {
@@ -137,7 +151,11 @@ impl Poller {
         };
         if self.history.uses_jobs {
             let own = publish_request();
-            let labels = [(APP_LABEL, own.app), (NAMESPACE_LABEL, own.namespace), (VERSION_LABEL, own.version)];
+            let labels = [
+                (APP_LABEL, own.app),
+                (NAMESPACE_LABEL, own.namespace),
+                (VERSION_LABEL, own.version),
+            ];
             self.hello.labels.extend(labels.map(|(label, value)| (label.to_owned(), value)));
         }
     }
@@ -163,11 +181,15 @@ impl Poller {
     fn build_request(&self, seq: u64) -> PollRequest {
         let to_wire = |(token, run): &AttemptKey| attempt_to_wire(*run, *token);
         let held = self.held.keys().map(to_wire).collect();
-        let mut request =
-            PollRequest { hello: Some(pb::Hello { held, ..self.hello.clone() }), seq, ..PollRequest::default() };
+        let mut request = PollRequest {
+            hello: Some(pb::Hello { held, ..self.hello.clone() }),
+            seq,
+            ..PollRequest::default()
+        };
         for (key, verdict) in &self.ended {
             let attempt = Some(to_wire(key));
-            let result = verdict.map(|verdict| pb::Result { verdict: verdict.into(), ..pb::Result::default() });
+            let result = verdict
+                .map(|verdict| pb::Result { verdict: verdict.into(), ..pb::Result::default() });
             match result {
                 Some(_) => request.completed.push(pb::Completed { attempt, result }),
                 None => request.nacks.push(pb::Nack { attempt, reason: String::new() }),
@@ -181,7 +203,9 @@ impl Poller {
         self.recorder.record_contact(&self.hello.worker, sent_at);
         for start in reply.start {
             let key = to_keys(&start.attempt).next();
-            self.held.extend(key.map(|key| (key, HeldAttempt { start, ends_at: None, steps: JoinSet::new() })));
+            self.held.extend(
+                key.map(|key| (key, HeldAttempt { start, ends_at: None, steps: JoinSet::new() })),
+            );
         }
         to_keys(&reply.stop).for_each(|key| self.end(key, Verdict::Stopped));
         for key in to_keys(&reply.recall) {
@@ -200,16 +224,22 @@ impl Poller {
         let silence = now - self.contact_at;
         for key in Vec::from_iter(self.held.keys().copied()) {
             let running = self.held.values().filter(|held| held.ends_at.is_some()).count();
-            if let Some(verdict) = self.held.get_mut(&key).and_then(|held| held.steps.try_join_next()) {
+            if let Some(verdict) =
+                self.held.get_mut(&key).and_then(|held| held.steps.try_join_next())
+            {
                 self.end(key, verdict.expect("the job does not panic"));
                 continue;
             }
             let held = &self.held[&key];
-            let is_exclusive = !held.start.may_overlap && !self.env.has_mutant(Mutant::ExclusiveJobKept);
-            let is_expiring = is_exclusive && silence >= stop_and_kill_timeouts(lease_from_wire(&held.start)).1;
+            let is_exclusive =
+                !held.start.may_overlap && !self.env.has_mutant(Mutant::ExclusiveJobKept);
+            let is_expiring =
+                is_exclusive && silence >= stop_and_kill_timeouts(lease_from_wire(&held.start)).1;
             match held.ends_at {
                 _ if is_expiring => self.end(key, Verdict::Stopped),
-                Some(at) if at <= now && held.job() == POISON => return self.end_all(Verdict::Abandoned),
+                Some(at) if at <= now && held.job() == POISON => {
+                    return self.end_all(Verdict::Abandoned);
+                }
                 Some(at) if at <= now && held.steps.is_empty() => self.end(key, Verdict::Success),
                 None if running < SLOTS as usize && silence <= CONTACT_AGE_MAX => self.begin(key),
                 None if self.chance.chance_permille(50) => self.end(key, Verdict::Stopped),
@@ -252,7 +282,9 @@ impl Poller {
         }
         let report = match (has_started, verdict, self.env.mutant) {
             (false, _, Some(Mutant::PrefetchDropped)) => Some(Verdict::Success),
-            (true, Verdict::Abandoned, Some(Mutant::CrashFailsNeighbours)) => Some(Verdict::Failure),
+            (true, Verdict::Abandoned, Some(Mutant::CrashFailsNeighbours)) => {
+                Some(Verdict::Failure)
+            }
             _ => has_started.then_some(verdict),
         };
         self.ended.entry(key).or_insert(report);

@@ -1,5 +1,8 @@
 //! Records every start and end of a process by true time, independently of the product.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::ids::{AttemptToken, RunId};
 use sched_core::run::{AttemptEnd, Run};
@@ -7,14 +10,12 @@ use sched_core::tables::codec::{self, Kind};
 use sched_core::tables::{Change, Key, SchedulerMetadata, Table};
 use sched_engine::StopCause;
 use sched_sim::Environment;
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 /// Maximum time by which a process may start early: leader time may be ahead of a quorum's clocks.
 const EARLY_MS_MAX: i64 = 600;
 
-/// Maximum time by which the state may be ahead of true time. Leader time is within half a second of a majority's clocks, which may differ
-/// as much from true time.
+/// Maximum time by which the state may be ahead of true time. Leader time is within half a second
+/// of a majority's clocks, which may differ as much from true time.
 const AHEAD_MS_MAX: i64 = 1_000;
 
 /// Starts and ends of one seed.
@@ -29,7 +30,8 @@ struct Inner {
     executing: BTreeMap<RunId, BTreeSet<AttemptToken>>,
     /// Whether each ended attempt succeeded.
     ended: BTreeMap<AttemptToken, bool>,
-    /// Attempts whose worker crashed after it had recorded their start. They may never have started, and their end is unknown.
+    /// Attempts whose worker crashed after it had recorded their start. They may never have
+    /// started, and their end is unknown.
     interrupted: BTreeSet<AttemptToken>,
     /// Processes that are alive, and that the cluster has not given up.
     alive: BTreeMap<AttemptToken, ProcessStart>,
@@ -78,14 +80,22 @@ impl Recorder {
         if before.contains(token) {
             env.record_finding(format!("attempt {token} of run {run} is started twice"));
         } else if start.at_most_once && !before.is_empty() {
-            env.record_finding(format!("at-most-once run {run} is started again, under {token} after {before:?}"));
+            env.record_finding(format!(
+                "at-most-once run {run} is started again, under {token} after {before:?}"
+            ));
         } else if !beside.is_empty() && !start.may_overlap {
             env.record_finding(format!("run {run} overlaps itself: {token} beside {beside:?}"));
         }
     }
 
     /// Records the end of a process.
-    pub(crate) fn record_end(&self, env: &Environment, run: RunId, token: AttemptToken, well: bool) {
+    pub(crate) fn record_end(
+        &self,
+        env: &Environment,
+        run: RunId,
+        token: AttemptToken,
+        well: bool,
+    ) {
         env.log_event(format!("{run} under {token} ends {}", if well { "well" } else { "badly" }));
         let mut inner = self.inner();
         inner.ended.insert(token, well);
@@ -101,19 +111,31 @@ impl Recorder {
     }
 
     /// Returns a process that is alive, and how long its worker has been without contact.
-    fn time_without_contact(&self, env: &Environment, token: AttemptToken) -> Option<(ProcessStart, Duration)> {
+    fn time_without_contact(
+        &self,
+        env: &Environment,
+        token: AttemptToken,
+    ) -> Option<(ProcessStart, Duration)> {
         let inner = self.inner();
         let start = inner.alive.get(&token)?;
         let contact = inner.contacts.get(&start.worker).copied().unwrap_or_default();
         Some((start.clone(), env.uptime().saturating_sub(contact)))
     }
 
-    /// Checks that a worker has a reason to end a process: a cancel, or an at-least-once lease that is about to end.
-    pub(crate) fn check_stop_is_justified(&self, env: &Environment, token: AttemptToken, cause: StopCause) {
+    /// Checks that a worker has a reason to end a process: a cancel, or an at-least-once lease that
+    /// is about to end.
+    pub(crate) fn check_stop_is_justified(
+        &self,
+        env: &Environment,
+        token: AttemptToken,
+        cause: StopCause,
+    ) {
         let Some((start, silence)) = self.time_without_contact(env, token) else {
             return;
         };
-        let is_expiring = cause == StopCause::ContactLost && !start.at_most_once && silence >= start.lease * 3 / 5;
+        let is_expiring = cause == StopCause::ContactLost
+            && !start.at_most_once
+            && silence >= start.lease * 3 / 5;
         if !is_expiring && !self.inner().cancelled.contains(&start.run) {
             let run = start.run;
             env.record_finding(format!(
@@ -124,11 +146,15 @@ impl Recorder {
 
     /// Checks that the cluster gives up a process that is alive only after its lease.
     fn check_lease_expired(&self, env: &Environment, token: AttemptToken) {
-        let Some((ProcessStart { run, lease, .. }, silence)) = self.time_without_contact(env, token) else {
+        let Some((ProcessStart { run, lease, .. }, silence)) =
+            self.time_without_contact(env, token)
+        else {
             return;
         };
         if silence < lease {
-            env.record_finding(format!("{run} under {token} is given up after {silence:?} of its lease of {lease:?}"));
+            env.record_finding(format!(
+                "{run} under {token} is given up after {silence:?} of its lease of {lease:?}"
+            ));
         }
         self.inner().alive.remove(&token);
     }
@@ -167,7 +193,9 @@ impl Recorder {
             {
                 let ahead = meta.now.as_millis() - env.now_ms();
                 if ahead > AHEAD_MS_MAX {
-                    env.record_finding(format!("the time of the state is {ahead} ms ahead of true time"));
+                    env.record_finding(format!(
+                        "the time of the state is {ahead} ms ahead of true time"
+                    ));
                 }
             }
             let Change::Put { table: Table::Runs, value, .. } = change else {
@@ -194,7 +222,8 @@ impl Recorder {
                     let really = inner.ended.get(&attempt.token).copied();
                     (really, inner.interrupted.contains(&attempt.token))
                 };
-                // A worker that crashed before it recorded the end reports a loss, even if the process succeeded or never started.
+                // A worker that crashed before it recorded the end reports a loss, even if the
+                // process succeeded or never started.
                 let fits = match really {
                     Some(well) => well || !said,
                     None => interrupted && !said,

@@ -1,17 +1,19 @@
 //! One seed, from its first node to its verdict.
 
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use sched_sim::{ClusterSetup, Environment, Host, Mutant, SeededRng, client_address};
+use tokio::runtime::{Builder, RngSeed};
+use tokio::time::{Instant, sleep};
+
 use crate::actor::SimWorker;
 use crate::client::{Client, ClientHistory};
 use crate::faults::{FaultFocus, FaultInjector, WorkerHandle};
 use crate::poller::{POLLER_HOSTS, Poller};
 use crate::recorder::Recorder;
 use crate::verdict;
-use sched_sim::{ClusterSetup, Environment, Host, Mutant, SeededRng, client_address};
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Once};
-use std::time::Duration;
-use tokio::runtime::{Builder, RngSeed};
-use tokio::time::{Instant, sleep};
 
 /// Time for the cluster to come to rest after the last fault: a lease, and the work in progress.
 const QUIESCENCE_TIMEOUT: Duration = Duration::from_secs(45);
@@ -98,7 +100,9 @@ async fn simulate(seed: u64, mutant: Option<Mutant>) -> Outcome {
     }
     let nodes: Vec<String> = (1..=setup.nodes).map(client_address).collect();
     let actors: Vec<Arc<SimWorker>> = (1..=chance.range(2, 4))
-        .map(|n| SimWorker::new(format!("w{n}"), nodes.clone(), (focus.slots(), 0), recorder.clone()))
+        .map(|n| {
+            SimWorker::new(format!("w{n}"), nodes.clone(), (focus.slots(), 0), recorder.clone())
+        })
         .collect();
     let seats = actors.iter().cloned().map(WorkerHandle::new).collect();
     let answers = Arc::new(ClientHistory::new(seed));
@@ -121,12 +125,14 @@ async fn simulate(seed: u64, mutant: Option<Mutant>) -> Outcome {
     answers.closing.store(true, Ordering::SeqCst);
     let rest_ms = wait_for_quiescence(&env, &targets, &recorder, &actors, &answers, healed).await;
     let leader = hosts.iter().find(|host| host.is_leader()).and_then(|host| host.replica());
-    // A finding ends the run early. The work that is still open then would bury it under further findings.
+    // A finding ends the run early. The work that is still open then would bury it under further
+    // findings.
     let checked = leader.filter(|_| env.has_no_findings()).map_or(Ok(0), |leader| {
         verdict::check_acknowledged_tasks(&env, &leader.view(), &answers, &recorder)?;
         answers.jobs.check(&env, &leader.view())
     });
-    let prefetched = checked.inspect_err(|fault| env.record_finding(fault.to_string())).unwrap_or(0);
+    let prefetched =
+        checked.inspect_err(|fault| env.record_finding(fault.to_string())).unwrap_or(0);
     Outcome {
         seed,
         findings: env.findings(),
@@ -152,7 +158,8 @@ async fn wait_for_quiescence(
     loop {
         sleep(QUIESCENCE_POLL_INTERVAL).await;
         targets.restart_stopped().await;
-        let Some(why) = verdict::find_pending_work(env, &targets.hosts, recorder, actors, answers) else {
+        let Some(why) = verdict::find_pending_work(env, &targets.hosts, recorder, actors, answers)
+        else {
             env.log_event("at rest");
             return u64::try_from(healed.elapsed().as_millis()).ok();
         };

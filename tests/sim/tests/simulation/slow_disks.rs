@@ -2,11 +2,13 @@
 //!
 //! Tier: prove.
 
-use crate::run::block_on_seeded_runtime;
-use sched_sim::{ClusterSetup, Environment, Host};
 use std::sync::Arc;
 use std::time::Duration;
+
+use sched_sim::{ClusterSetup, Environment, Host};
 use tokio::time::{Instant, sleep};
+
+use crate::run::block_on_seeded_runtime;
 
 /// Time of a slow sync: more than an election timeout.
 const SLOW_SYNC_MS: u64 = 1500;
@@ -43,13 +45,15 @@ pub(crate) async fn wait_for_leader(hosts: &[Arc<Host>], within: Duration) -> &A
 #[test]
 fn leader_keeps_leadership_and_confirms_heartbeats_while_all_disks_are_slow() {
     run_on_clusters(3, async |hosts| {
-        let replica = wait_for_leader(hosts, Duration::from_secs(10)).await.replica().expect("it runs");
+        let replica =
+            wait_for_leader(hosts, Duration::from_secs(10)).await.replica().expect("it runs");
         let before = replica.metrics();
         hosts.iter().for_each(|host| host.disk.slow_down(SLOW_SYNC_MS));
         let writer = replica.clone();
         let writes = tokio::spawn(async move {
             for _ in 0..15 {
-                let beat = sched_core::command::CommandWithOrigin::from_leader(sched_core::Command::Beat);
+                let beat =
+                    sched_core::command::CommandWithOrigin::from_leader(sched_core::Command::Beat);
                 let answers = writer.propose_internal(vec![beat]).await;
                 assert!(answers.iter().all(Result::is_ok), "{answers:?}");
             }
@@ -68,7 +72,8 @@ fn leader_keeps_leadership_and_confirms_heartbeats_while_all_disks_are_slow() {
 
 #[test]
 fn a_dead_leader_is_replaced_in_a_second_or_as_fast_as_the_disks_allow() {
-    // Votes of the candidate, the voter and the winner, and the first entry. A split vote costs another round.
+    // Votes of the candidate, the voter and the winner, and the first entry. A split vote costs
+    // another round.
     for (sync_ms, within_ms) in [(0, 1600), (SLOW_SYNC_MS, 12 * SLOW_SYNC_MS)] {
         run_on_clusters(3, async |hosts| {
             let first = wait_for_leader(hosts, Duration::from_secs(10)).await;

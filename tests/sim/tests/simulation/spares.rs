@@ -2,15 +2,17 @@
 //!
 //! Tier: prove.
 
-use crate::slow_disks::{run_on_clusters, wait_for_leader};
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::time::Duration;
+
 use sched_core::Command;
 use sched_core::command::CommandWithOrigin;
 use sched_raft::Replica;
 use sched_sim::Host;
-use std::cell::RefCell;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::{Instant, sleep};
+
+use crate::slow_disks::{run_on_clusters, wait_for_leader};
 
 const ENTRIES: u64 = 100;
 /// Far less than a spare follower waits for its next batch.
@@ -23,12 +25,15 @@ fn replica(host: &Host) -> Replica {
 async fn commit(leader: &Host, entries: u64) {
     for _ in 0..entries {
         sleep(Duration::from_millis(10)).await;
-        let answers = replica(leader).propose_internal(vec![CommandWithOrigin::from_leader(Command::Beat)]).await;
+        let answers = replica(leader)
+            .propose_internal(vec![CommandWithOrigin::from_leader(Command::Beat)])
+            .await;
         assert!(answers.iter().all(Result::is_ok), "{answers:?}");
     }
 }
 
-/// Commits entries until a follower lacks two of them. Returns the leader, the prompt follower and the spare one.
+/// Commits entries until a follower lacks two of them. Returns the leader, the prompt follower and
+/// the spare one.
 async fn begin_steady_load(hosts: &[Arc<Host>]) -> [&Arc<Host>; 3] {
     let leader = wait_for_leader(hosts, Duration::from_secs(10)).await;
     sleep(Duration::from_secs(5)).await;
@@ -85,6 +90,7 @@ fn spare_follower_does_not_slow_a_failover() {
         }
     });
     let mean = times.borrow().iter().sum::<Duration>() / times.borrow().len() as u32;
-    // That is the mean of one follower's timeout, before any vote. Only the shorter of two timeouts can beat it.
+    // That is the mean of one follower's timeout, before any vote. Only the shorter of two timeouts
+    // can beat it.
     assert!(mean < Duration::from_millis(875), "{mean:?}");
 }

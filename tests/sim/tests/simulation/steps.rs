@@ -1,7 +1,9 @@
-//! The job with steps: it stores a value, sleeps, and gathers two calls. All its attempts must get the same closed steps.
+//! The job with steps: it stores a value, sleeps, and gathers two calls. All its attempts must get
+//! the same closed steps.
 
-use crate::client::ClientHistory;
-use crate::jobs::new_call;
+use std::sync::Arc;
+use std::time::Duration;
+
 use sched_core::ids::{AttemptToken, RunId};
 use sched_proto::convert::to_wire;
 use sched_proto::v1::scheduler_client::SchedulerClient;
@@ -9,9 +11,10 @@ use sched_proto::v1::write_step_request::Action;
 use sched_proto::v1::{NewSubtasks, WriteStepRequest};
 use sched_proto::worker::Verdict;
 use sched_sim::{Port, client_address, env};
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::{sleep, timeout};
+
+use crate::client::ClientHistory;
+use crate::jobs::new_call;
 
 /// Name of the job.
 pub(crate) const STEPPED: &str = "stepped";
@@ -24,8 +27,11 @@ pub(crate) async fn run_attempt(
     history: Arc<ClientHistory>,
 ) -> Verdict {
     let calls = vec![new_call("plain"); if history.uses_jobs { 2 } else { 0 }];
-    let actions =
-        [Action::ValueJson(token.index.to_string()), Action::SleepMs(500), Action::Gather(NewSubtasks { calls })];
+    let actions = [
+        Action::ValueJson(token.index.to_string()),
+        Action::SleepMs(500),
+        Action::Gather(NewSubtasks { calls }),
+    ];
     let (port, mut node) = (Port::new(host), 1);
     for (number, action) in actions.into_iter().enumerate() {
         let request = WriteStepRequest {
@@ -38,7 +44,9 @@ pub(crate) async fn run_attempt(
         };
         let reply = loop {
             let mut client = SchedulerClient::new(port.channel(&client_address(node)));
-            if let Ok(Ok(reply)) = timeout(REQUEST_TIMEOUT, client.write_step(request.clone())).await {
+            if let Ok(Ok(reply)) =
+                timeout(REQUEST_TIMEOUT, client.write_step(request.clone())).await
+            {
                 break reply.into_inner();
             }
             node = node % nodes + 1;

@@ -1,26 +1,29 @@
 //! Checks whether the cluster is at rest, and whether everything that was acknowledged exists.
 
-use crate::actor::SimWorker;
-use crate::client::{AcknowledgedTask, ClientHistory};
-use crate::recorder::Recorder;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
 use sched_core::history::ledger::{LedgerLine, LedgerLineContent, SpoolFailure};
 use sched_core::ids::{RunId, TaskId};
 use sched_core::run::reason::NoRunReason;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{
-    Key, Pair, ReadyPosition, SchedulerMetadata, Table, View, decode_record, decode_waiting_queue_key, keys,
-    read_record, scan_waiting_queue,
+    Key, Pair, ReadyPosition, SchedulerMetadata, Table, View, decode_record,
+    decode_waiting_queue_key, keys, read_record, scan_waiting_queue,
 };
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus};
 use sched_core::{StorageFault, Timestamp};
 use sched_sim::{Environment, Host};
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+
+use crate::actor::SimWorker;
+use crate::client::{AcknowledgedTask, ClientHistory};
+use crate::recorder::Recorder;
 
 /// Time for the next step of something that is due.
 const PROGRESS_TIMEOUT_MS: i64 = 2_500;
-/// Maximum error of leader time. It is within half a second of a majority's clocks, which may differ as much from true time.
+/// Maximum error of leader time. It is within half a second of a majority's clocks, which may
+/// differ as much from true time.
 const CLOCK_ERROR_MS_MAX: i64 = 1_000;
 /// Greater than every key.
 const KEY_UPPER_BOUND: [u8; 33] = [0xff; 33];
@@ -39,7 +42,8 @@ pub(crate) fn find_pending_work(
     if busy > 0 {
         return Some(format!("{busy} clients wait for an answer"));
     }
-    let Some(leader) = hosts.iter().find(|host| host.is_leader()).and_then(|host| host.replica()) else {
+    let Some(leader) = hosts.iter().find(|host| host.is_leader()).and_then(|host| host.replica())
+    else {
         return Some("there is no leader".into());
     };
     let voters = leader.members().iter().filter(|member| member.voter).count();
@@ -85,7 +89,8 @@ fn find_overdue_work(env: &Environment, view: &impl View) -> Result<Option<Strin
     Ok(None)
 }
 
-/// Finds a run that is in progress in the tables but not on any worker, or a job that has not ended.
+/// Finds a run that is in progress in the tables but not on any worker, or a job that has not
+/// ended.
 fn find_orphaned_run(
     view: &impl View,
     recorder: &Recorder,
@@ -95,17 +100,29 @@ fn find_orphaned_run(
     for (key, value) in view.scan(Table::Runs, &[], &KEY_UPPER_BOUND, RECORDS_MAX)? {
         let run: Run = decode_record(Table::Runs, &key, &value)?;
         match run.state {
-            state if (run.call.is_some() || run.application_queue().is_some()) && !state.is_terminal() => {
+            state
+                if (run.call.is_some() || run.application_queue().is_some())
+                    && !state.is_terminal() =>
+            {
                 return Ok(Some(format!("the job {} is {state:?}", run.id)));
             }
             RunState::Running { token, .. } | RunState::Assigned { token, .. } => {
-                let since = run.attempts.last().map_or(0, |attempt| attempt.assigned_at.as_millis());
-                if !recorder.is_executing(run.id, token) && since + PROGRESS_TIMEOUT_MS < env.now_ms() {
-                    return Ok(Some(format!("{} is {} and is not executed", run.id, run.state.as_str())));
+                let since =
+                    run.attempts.last().map_or(0, |attempt| attempt.assigned_at.as_millis());
+                if !recorder.is_executing(run.id, token)
+                    && since + PROGRESS_TIMEOUT_MS < env.now_ms()
+                {
+                    return Ok(Some(format!(
+                        "{} is {} and is not executed",
+                        run.id,
+                        run.state.as_str()
+                    )));
                 }
             }
             // If the run is in the journal, the worker will report it. Otherwise it stays LOST.
-            RunState::Lost { token, .. } if actors.iter().any(|actor| actor.knows_outcome(token)) => {
+            RunState::Lost { token, .. }
+                if actors.iter().any(|actor| actor.knows_outcome(token)) =>
+            {
                 return Ok(Some(format!("{} is LOST, and its worker knows of it", run.id)));
             }
             _ => {}
@@ -139,12 +156,16 @@ pub(crate) fn check_acknowledged_tasks(
         match found {
             Some(id) => {
                 if told.id.is_some_and(|said| said != id) {
-                    env.record_finding(format!("{} was accepted as {:?} and is {id}", told.mark, told.id));
+                    env.record_finding(format!(
+                        "{} was accepted as {:?} and is {id}",
+                        told.mark, told.id
+                    ));
                 }
                 check_task(env, view, told, id, cleared, recorder)?;
             }
             None if told.spooled && cleared => {}
-            None => env.record_finding(format!("{} was accepted as {:?} and is lost", told.mark, told.id)),
+            None => env
+                .record_finding(format!("{} was accepted as {:?} and is lost", told.mark, told.id)),
         }
     }
     Ok(())
@@ -248,21 +269,30 @@ fn check_occurrences(
     status: &TaskStatus,
     every_ms: u64,
 ) -> Result<(), StorageFault> {
-    let mut times: Vec<i64> =
-        read_runs(view, id)?.iter().filter(|run| run.child.is_none()).map(|run| run.scheduled_at.as_millis()).collect();
+    let mut times: Vec<i64> = read_runs(view, id)?
+        .iter()
+        .filter(|run| run.child.is_none())
+        .map(|run| run.scheduled_at.as_millis())
+        .collect();
     times.sort_unstable();
     let every = i64::try_from(every_ms).unwrap_or(1);
     for pair in times.windows(2) {
         if pair[1] - pair[0] != every {
             let gap = pair[1] - pair[0];
-            env.record_finding(format!("{} ({id}): two occurrences {gap} ms apart, and not {every}", told.mark));
+            env.record_finding(format!(
+                "{} ({id}): two occurrences {gap} ms apart, and not {every}",
+                told.mark
+            ));
             return Ok(());
         }
     }
     if let (NextRun::At(next), Some(last)) = (status.next, times.last())
         && next.as_millis() - last != every
     {
-        env.record_finding(format!("{} ({id}): the last occurrence is {last}, the next {next}", told.mark));
+        env.record_finding(format!(
+            "{} ({id}): the last occurrence is {last}, the next {next}",
+            told.mark
+        ));
     }
     Ok(())
 }
@@ -284,8 +314,13 @@ fn check_one_shot_task(
         (NextRun::At(at), 0) if at.as_millis() < env.now_ms() - PROGRESS_TIMEOUT_MS => {
             env.record_finding(format!("{mark} ({id}) was due at {at} and has no run"));
         }
-        (_, 0) if status.state.is_ended() => env.record_finding(format!("{mark} ({id}) has ended without a run")),
-        (_, 2..) => env.record_finding(format!("{mark} ({id}) was due once and has {} runs", status.runs_created)),
+        (_, 0) if status.state.is_ended() => {
+            env.record_finding(format!("{mark} ({id}) has ended without a run"))
+        }
+        (_, 2..) => env.record_finding(format!(
+            "{mark} ({id}) was due once and has {} runs",
+            status.runs_created
+        )),
         _ => {}
     }
     for run in read_runs(view, id)? {

@@ -1,7 +1,8 @@
 //! Clock faults: the wall clock of a node is an hour off during elections.
 
-use crate::chaos::world::World;
 use anyhow::Result;
+
+use crate::chaos::world::World;
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -15,7 +16,8 @@ pub(super) async fn inject_clock_jump(world: &mut World) -> Result<()> {
     let ahead_ms = if world.random_below(2) == 0 { HOUR_MS } else { -HOUR_MS };
     let jump = world.set_clock(node, ahead_ms).await?;
     world.sleep_random(1500, 3000).await;
-    // The node with the wrong clock may win the election. A leader's clock is that of the start of its term.
+    // The node with the wrong clock may win the election. A leader's clock is that of the start of
+    // its term.
     for _ in 0..2 {
         let leader = world.cluster.leader().await?;
         if leader == node {

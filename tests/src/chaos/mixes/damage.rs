@@ -1,7 +1,13 @@
 //! Damaged files: flipped bits and truncations in the data folder of a stopped node.
 //!
-//! If the node stopped before it contacted its peers, its original folder is restored, since it made no new promises. Otherwise it is
-//! replaced by a new node, as its log advises.
+//! If the node stopped before it contacted its peers, its original folder is restored, since it
+//! made no new promises. Otherwise it is replaced by a new node, as its log advises.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
 
 use super::members;
 use crate::chaos::net::run_tool;
@@ -9,15 +15,12 @@ use crate::chaos::world::World;
 use crate::chaos::{read, watch};
 use crate::checker::{EvidenceKind, FaultKind};
 use crate::eventually;
-use anyhow::{Context, Result, ensure};
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::Duration;
 
 /// Longest time for a node with a damaged folder to stop or serve.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// The node must log one of these words as advice on how to replace it.
-const ADVICE_KEYWORDS: [&str; 5] = ["empty", "new member", "rejoin", "restore", "remove this group's"];
+const ADVICE_KEYWORDS: [&str; 5] =
+    ["empty", "new member", "rejoin", "restore", "remove this group's"];
 /// Log text of a node that serves its peers.
 const SERVING_PEERS_LOG_TEXT: &str = "  peers    ";
 /// Number of damages to a node in a row, because restoring the node takes most of the time.
@@ -80,7 +83,8 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 fn damage_random_file(world: &mut World, data: &Path) -> Result<(PathBuf, String)> {
     let mut files = Vec::new();
     walk(data, &mut files)?;
-    // Skip the output of tasks and RocksDB's own log, which the node does not read, and the keys, which tests/tests/security damages.
+    // Skip the output of tasks and RocksDB's own log, which the node does not read, and the keys,
+    // which tests/tests/security damages.
     files.retain(|(path, size)| {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let relative = path.strip_prefix(data).unwrap_or(path);
@@ -104,7 +108,8 @@ fn damage_random_file(world: &mut World, data: &Path) -> Result<(PathBuf, String
         bytes[usize::try_from(at)?] ^= 1 << bit;
         format!("bit {bit} of byte {at} of {size} turned over")
     };
-    // Tables and snapshots are links to the same files, and a damaged disk damages both. This keeps the links.
+    // Tables and snapshots are links to the same files, and a damaged disk damages both. This keeps
+    // the links.
     std::fs::write(&path, bytes)?;
     Ok((path, what))
 }
@@ -122,8 +127,13 @@ fn walk(folder: &Path, found: &mut Vec<(PathBuf, u64)>) -> Result<()> {
     Ok(())
 }
 
-/// Starts the node and returns its reaction: it must stop with advice, or serve the same data as the others.
-async fn start_and_check_reaction(world: &mut World, node: usize, log_from: usize) -> Result<&'static str> {
+/// Starts the node and returns its reaction: it must stop with advice, or serve the same data as
+/// the others.
+async fn start_and_check_reaction(
+    world: &mut World,
+    node: usize,
+    log_from: usize,
+) -> Result<&'static str> {
     world.cluster.start(node)?;
     let served = eventually("the node stops or serves", REACTION_TIMEOUT, async || {
         if world.cluster.nodes[node].check_alive().is_err() {
@@ -156,15 +166,19 @@ async fn check_data_matches_leader(world: &World, node: usize) -> Result<()> {
     let leader = world.cluster.leader().await?;
     let other = read::replica(&world.cluster.nodes[leader], &world.clock).await?;
     let own = read::replica(&world.cluster.nodes[node], &world.clock).await?;
-    let mut own: std::collections::BTreeMap<_, _> = own.tasks.into_iter().map(|task| (task.id, task)).collect();
+    let mut own: std::collections::BTreeMap<_, _> =
+        own.tasks.into_iter().map(|task| (task.id, task)).collect();
     for task in other.tasks {
-        let found = own.remove(&task.id).with_context(|| format!("task {} ({}) is not there", task.id, task.key))?;
+        let found = own
+            .remove(&task.id)
+            .with_context(|| format!("task {} ({}) is not there", task.id, task.key))?;
         ensure!(found.key == task.key, "task {} is {} and {}", task.id, task.key, found.key);
-        let runs: std::collections::BTreeMap<_, _> = found.runs.iter().map(|run| (&run.run, run)).collect();
+        let runs: std::collections::BTreeMap<_, _> =
+            found.runs.iter().map(|run| (&run.run, run)).collect();
         for run in task.runs.iter().filter(|run| run.state == "FINISHED") {
-            let same = runs
-                .get(&run.run)
-                .is_some_and(|found| found.state == run.state && found.success_token == run.success_token);
+            let same = runs.get(&run.run).is_some_and(|found| {
+                found.state == run.state && found.success_token == run.success_token
+            });
             ensure!(same, "run {} is {run:?} and {:?}", run.run, runs.get(&run.run));
         }
     }

@@ -1,21 +1,25 @@
 //! Disk faults: low space, full disks and failed syncs.
 
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use sched_client::{Client, Options};
+use sched_proto::v1::FailureKind;
+use tokio::time::Instant;
+
 use crate::chaos::workload::CALLS_PREFIX;
 use crate::chaos::world::World;
 use crate::checker::{EvidenceKind, FaultKind};
 use crate::{eventually, keys, tasks};
-use anyhow::{Context, Result, bail, ensure};
-use sched_client::{Client, Options};
-use sched_proto::v1::FailureKind;
-use std::time::Duration;
-use tokio::time::Instant;
 
-/// Free space on a low disk: below the reserve, but enough for a restarted node, which writes a hundred MiB at once to catch up.
+/// Free space on a low disk: below the reserve, but enough for a restarted node, which writes a
+/// hundred MiB at once to catch up.
 const LOW_DISK_FREE_BYTES: u64 = 256 << 20;
 /// Longest time for the leader to notice a change.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Longest time for a full disk to stop its node: the log files have up to 100 MiB of preallocated space.
+/// Longest time for a full disk to stop its node: the log files have up to 100 MiB of preallocated
+/// space.
 const FILL_LIMIT: Duration = Duration::from_secs(120);
 
 /// Injects each of the three faults in turn.
@@ -27,7 +31,8 @@ pub(super) async fn inject_disk_fault(world: &mut World) -> Result<()> {
     }
 }
 
-/// Low disk space on a majority: new work is rejected, due tasks run, and work is accepted again once there is space.
+/// Low disk space on a majority: new work is rejected, due tasks run, and work is accepted again
+/// once there is space.
 async fn inject_low_space(world: &mut World) -> Result<()> {
     let fault = world.begin_fault(FaultKind::DiskFull, "low on n1,n2");
     let free = world.disks[0].free_bytes()? >> 20;
@@ -81,8 +86,9 @@ async fn inject_full_disk(world: &mut World) -> Result<()> {
     world.disks[node].fill(0)?;
     // Log files are preallocated, and the node first writes to the space left in them.
     write_until_node_exits(world, node).await?;
-    let (status, said) =
-        world.expect_exit_with_message(node, log_from, &["No space left on device", "os error 28"]).await?;
+    let (status, said) = world
+        .expect_exit_with_message(node, log_from, &["No space left on device", "os error 28"])
+        .await?;
     let line = said.lines().find(|line| line.contains("space")).unwrap_or_default().to_owned();
     world.record_evidence(fault, EvidenceKind::WriteRefused, format!("{status}: {line}"));
     world.wait_for_progress().await?;
@@ -112,7 +118,8 @@ async fn write_until_node_exits(world: &mut World, node: usize) -> Result<()> {
         );
         let large = |number| {
             let mut task = tasks::task_due_tomorrow(56 * 1024);
-            task.name = Some(format!("{CALLS_PREFIX}large-{}-{batch}-{number}", world.clock.now_us()));
+            task.name =
+                Some(format!("{CALLS_PREFIX}large-{}-{batch}-{number}", world.clock.now_us()));
             tasks::submission(task)
         };
         let batch: Vec<_> = (0..16).map(large).collect::<Result<_>>()?;
@@ -129,11 +136,16 @@ async fn inject_sync_error(world: &mut World) -> Result<()> {
     let before = world.shims[node].failed_syncs()?;
     let fault = world.begin_fault(FaultKind::SyncError, world.node_names(&[node]));
     world.shims[node].fail_syncs(true)?;
-    let (status, _) =
-        world.expect_exit_with_message(node, log_from, &["Input/output error", "os error 5", "IO error"]).await?;
+    let (status, _) = world
+        .expect_exit_with_message(node, log_from, &["Input/output error", "os error 5", "IO error"])
+        .await?;
     let failed = world.shims[node].failed_syncs()? - before;
     if failed > 0 {
-        world.record_evidence(fault, EvidenceKind::WriteRefused, format!("{failed} syncs failed; {status}"));
+        world.record_evidence(
+            fault,
+            EvidenceKind::WriteRefused,
+            format!("{failed} syncs failed; {status}"),
+        );
     }
     world.shims[node].fail_syncs(false)?;
     world.wait_for_progress().await?;

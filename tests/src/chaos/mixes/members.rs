@@ -1,12 +1,14 @@
 //! Membership changes under load: a new node replaces a member, sometimes the leader.
 
-use crate::chaos::world::World;
-use crate::checker::{EvidenceKind, FaultKind};
-use crate::eventually;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1::{Node, NodeRole};
 use serde_json::Value;
-use std::time::Duration;
+
+use crate::chaos::world::World;
+use crate::checker::{EvidenceKind, FaultKind};
+use crate::eventually;
 
 /// Longest time for a new node to join, and for a replacement to be committed.
 const CHANGE_LIMIT: Duration = Duration::from_secs(40);
@@ -35,7 +37,8 @@ pub(super) async fn replace_random_member(world: &mut World) -> Result<()> {
 /// # Errors
 /// The node is not a member.
 pub(super) async fn member_id(world: &World, index: usize) -> Result<u64> {
-    eventually("the number of a member", CHANGE_LIMIT, async || member_at(world, index, None).await).await
+    eventually("the number of a member", CHANGE_LIMIT, async || member_at(world, index, None).await)
+        .await
 }
 
 /// Starts a node and replaces the member `old_id` with it. Returns the new members.
@@ -45,9 +48,10 @@ pub(super) async fn member_id(world: &World, index: usize) -> Result<u64> {
 pub(super) async fn replace(world: &mut World, old_id: u64, new: usize) -> Result<Value> {
     world.cluster.start(new)?;
     // A wiped node may have the same address as its former self.
-    let new_id =
-        eventually("the newcomer is taken in", CHANGE_LIMIT, async || member_at(world, new, Some(old_id)).await)
-            .await?;
+    let new_id = eventually("the newcomer is taken in", CHANGE_LIMIT, async || {
+        member_at(world, new, Some(old_id)).await
+    })
+    .await?;
     let (leaves, votes) = (old_id.to_string(), new_id.to_string());
     eventually("the newcomer votes", CHANGE_LIMIT, async || {
         let replace = ["cluster", "replace", &leaves, &votes, "--deadline=5s"];
@@ -61,7 +65,8 @@ pub(super) async fn replace(world: &mut World, old_id: u64, new: usize) -> Resul
     .await
 }
 
-/// Removes the data folder of a stopped node. At its next start it gets a new id and joins `members`.
+/// Removes the data folder of a stopped node. At its next start it gets a new id and joins
+/// `members`.
 ///
 /// # Errors
 /// The folder cannot be removed.
@@ -75,7 +80,8 @@ pub(super) fn wipe_node(world: &mut World, node: usize, members: &[usize]) -> Re
     Ok(())
 }
 
-/// Returns the id of the member at a node's address. It needs a quorum, because a newcomer lists former members while it replays the log.
+/// Returns the id of the member at a node's address. It needs a quorum, because a newcomer lists
+/// former members while it replays the log.
 async fn member_at(world: &World, index: usize, except: Option<u64>) -> Result<u64> {
     let address = &world.cluster.nodes[index].client;
     let nodes = world.cluster.client()?.confirmed_status().await?.nodes;

@@ -1,11 +1,13 @@
 //! Network faults: partitions, packet loss and delay.
 
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use tokio::time::Instant;
+
 use crate::chaos::net::{Link, links_between};
 use crate::chaos::world::World;
 use crate::checker::{EvidenceKind, FaultKind};
-use anyhow::{Context, Result};
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// Length of a partition in milliseconds.
 const SHORT_PARTITION_MS: (u64, u64) = (2500, 6000);
@@ -15,7 +17,8 @@ const LONG_PARTITION_MS: (u64, u64) = (13_000, 15_000);
 /// Injects a partition of random shape.
 pub(super) async fn partition(world: &mut World) -> Result<()> {
     let leader = world.cluster.leader().await?;
-    let others: Vec<usize> = (0..world.cluster.nodes.len()).filter(|node| *node != leader).collect();
+    let others: Vec<usize> =
+        (0..world.cluster.nodes.len()).filter(|node| *node != leader).collect();
     let (shape, links, deposed): (&str, Vec<Link>, bool) = match world.random_below(9) {
         0..=2 => ("the leader alone", links_between(&[leader], &others), true),
         3 => {
@@ -27,8 +30,16 @@ pub(super) async fn partition(world: &mut World) -> Result<()> {
             let majority = [&[leader], &others[2..]].concat();
             ("halves, the leader in the majority", links_between(&minority, &majority), false)
         }
-        5 => ("one-way, the leader is not heard", others.iter().map(|other| (leader, *other)).collect(), true),
-        6 => ("one-way, the leader does not hear", others.iter().map(|other| (*other, leader)).collect(), false),
+        5 => (
+            "one-way, the leader is not heard",
+            others.iter().map(|other| (leader, *other)).collect(),
+            true,
+        ),
+        6 => (
+            "one-way, the leader does not hear",
+            others.iter().map(|other| (*other, leader)).collect(),
+            false,
+        ),
         7 => ("a ring", links_outside_ring(world.cluster.nodes.len()), false),
         _ => {
             // `others[0]` can reach all nodes.
@@ -84,13 +95,21 @@ pub(super) async fn inject_loss_and_delay(world: &mut World) -> Result<()> {
         let bytes = proxies.delayed_bytes() - held;
         proxies.set_delay(Duration::ZERO, Duration::ZERO);
         if bytes > 0 {
-            world.record_evidence(fault, EvidenceKind::TrafficDelayed, format!("{bytes} bytes held back"));
+            world.record_evidence(
+                fault,
+                EvidenceKind::TrafficDelayed,
+                format!("{bytes} bytes held back"),
+            );
         }
     }
     if let Some(fault) = loss {
         let packets = world.network.lost_packets()?;
         if packets > 0 {
-            world.record_evidence(fault, EvidenceKind::TrafficLost, format!("{packets} packets lost"));
+            world.record_evidence(
+                fault,
+                EvidenceKind::TrafficLost,
+                format!("{packets} packets lost"),
+            );
         }
         world.network.set_packet_loss(0.0)?;
         wait_for_recovery(world).await?;
@@ -105,5 +124,9 @@ pub(super) async fn inject_loss_and_delay(world: &mut World) -> Result<()> {
 
 async fn wait_for_recovery(world: &mut World) -> Result<()> {
     let start = Instant::now();
-    world.cluster.wait_until_ready().await.with_context(|| format!("{:?} after the network was whole", start.elapsed()))
+    world
+        .cluster
+        .wait_until_ready()
+        .await
+        .with_context(|| format!("{:?} after the network was whole", start.elapsed()))
 }

@@ -1,7 +1,8 @@
 //! Killed, restarted and stopped nodes.
 
-use crate::chaos::world::World;
 use anyhow::Result;
+
+use crate::chaos::world::World;
 
 /// Longer than a short lease, so that those of the node's runs start on other workers.
 const LONG_OUTAGE_MS: (u64, u64) = (13_000, 15_000);
@@ -27,7 +28,8 @@ pub(super) async fn kill(world: &mut World) -> Result<()> {
     world.restart(fault, &nodes).await
 }
 
-/// Ends the daemon of the leader or of a follower, in turn with SIGTERM and with SIGKILL, or kills all daemons. The machines live.
+/// Ends the daemon of the leader or of a follower, in turn with SIGTERM and with SIGKILL, or kills
+/// all daemons. The machines live.
 pub(super) async fn restart(world: &mut World) -> Result<()> {
     let mut nodes = vec![match world.random_below(2) {
         0 => world.cluster.leader().await?,

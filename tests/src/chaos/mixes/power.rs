@@ -1,11 +1,13 @@
 //! Power cut: all nodes lose their unsynced data at once.
 
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use tokio::time::Instant;
+
 use crate::chaos::world::World;
 use crate::checker::{EvidenceKind, FaultKind};
 use crate::promptly;
-use anyhow::{Result, ensure};
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// Longest time for the last processes that use a disk to end.
 const DISK_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -17,20 +19,26 @@ pub(super) async fn inject_power_cut(world: &mut World) -> Result<()> {
     let before = world.accepted_count();
     world.sleep_random(500, 2500).await;
     let fault = world.begin_fault(FaultKind::PowerCut, world.node_names(&nodes));
-    // Stop the programs first. A program that outlives its disk's power could report to the other nodes, whose disks still work, that it
-    // cannot start its runs.
+    // Stop the programs first. A program that outlives its disk's power could report to the other
+    // nodes, whose disks still work, that it cannot start its runs.
     for node in nodes {
         world.cluster.nodes[node].signal(rustix::process::Signal::STOP)?;
     }
     // Cut all disks at once, so that no disk stores data long after another has lost power.
     std::thread::scope(|scope| {
-        let cuts: Vec<_> = world.disks.iter().map(|disk| scope.spawn(|| disk.cut_power())).collect();
-        cuts.into_iter().try_for_each(|cut| cut.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?)
+        let cuts: Vec<_> =
+            world.disks.iter().map(|disk| scope.spawn(|| disk.cut_power())).collect();
+        cuts.into_iter()
+            .try_for_each(|cut| cut.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?)
     })?;
     let down = world.disks.iter().filter(|disk| disk.is_down()).count();
     let disk_count = world.disks.len();
     ensure!(down == disk_count, "{down} of {disk_count} file systems are down");
-    world.record_evidence(fault, EvidenceKind::FilesystemDown, format!("{down} file systems answer no more"));
+    world.record_evidence(
+        fault,
+        EvidenceKind::FilesystemDown,
+        format!("{down} file systems answer no more"),
+    );
     for node in nodes {
         world.cluster.nodes[node].signal(rustix::process::Signal::KILL)?;
         world.cluster.wait_for_exit(node, DISK_RELEASE_TIMEOUT).await?;

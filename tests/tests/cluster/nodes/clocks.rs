@@ -1,6 +1,8 @@
-//! A node's wall clock is years off: it is reported, does not affect the cluster's time, and nothing starts early or is lost.
+//! A node's wall clock is years off: it is reported, does not affect the cluster's time, and
+//! nothing starts early or is lost.
 
-use crate::EVENT_TIMEOUT;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::chaos::shim::{self, Shim};
@@ -8,9 +10,11 @@ use sched_tests::cluster::loopback_sites;
 use sched_tests::tasks::now_ms;
 use sched_tests::{Cluster, Plan, Recorder, eventually, scenario};
 use serde_json::json;
-use std::time::Duration;
 
-/// Three years and half a day, so that the number of whole days is the same with small differences in either direction.
+use crate::EVENT_TIMEOUT;
+
+/// Three years and half a day, so that the number of whole days is the same with small differences
+/// in either direction.
 const CLOCK_SKEW_MS: i64 = 3 * 365 * 86_400_000 + 43_200_000;
 /// Node with the wrong clock.
 const SKEWED_NODE: usize = 0;
@@ -63,8 +67,9 @@ fn clock_jump_on_the_leader_is_reported() {
     });
 }
 
-/// All clocks start a year ahead, as on machines without a battery, and NTP corrects them later. The cluster must not wait a year for
-/// occurrences planned with the wrong clocks, and must run new tasks at the true time.
+/// All clocks start a year ahead, as on machines without a battery, and NTP corrects them later.
+/// The cluster must not wait a year for occurrences planned with the wrong clocks, and must run new
+/// tasks at the true time.
 fn run_clock_correction_scenario(nodes: usize) {
     scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
         let library = shim::compile_library(cluster.folder())?;
@@ -78,7 +83,8 @@ fn run_clock_correction_scenario(nodes: usize) {
         cluster.start_all().await?;
         let recorder = Recorder::new(cluster.file("starts"))?;
         let every = recorder.argv("every");
-        // The request ids of a client with a correct clock have expired by the cluster's time. An id set by the user does not expire.
+        // The request ids of a client with a correct clock have expired by the cluster's time. An
+        // id set by the user does not expire.
         let flags = ["--every", "1s", "--request-id", "first"];
         cluster.enqueue_command(&flags, &every).await?;
         recorder.wait_for_starts("every", 2, EVENT_TIMEOUT).await?;
@@ -89,7 +95,8 @@ fn run_clock_correction_scenario(nodes: usize) {
         recorder.wait_for_starts("every", before + 3, patience).await?;
         for node in 0..nodes {
             eventually("a new task runs at the true time", patience, async || {
-                let once = cluster.cli_at(node, &["enqueue", "--in", "1s", "--sample", "ok", "--wait"]);
+                let once =
+                    cluster.cli_at(node, &["enqueue", "--in", "1s", "--sample", "ok", "--wait"]);
                 once.await?.expect_success().map(drop)
             })
             .await?;
@@ -97,7 +104,8 @@ fn run_clock_correction_scenario(nodes: usize) {
         let newest = cluster.json(&["list", "--limit", "1000"]).await?;
         let last = crate::rows(&newest)?.iter().max_by_key(|task| task["id"].as_u64());
         let created = last.and_then(|task| task["created_at"].as_str());
-        let created = created.context("no creation time")?.parse::<sched_core::Timestamp>()?.as_millis();
+        let created =
+            created.context("no creation time")?.parse::<sched_core::Timestamp>()?.as_millis();
         ensure!((created - now_ms()).abs() < CLOCK_CHECK_TIMEOUT.as_millis() as i64, "{newest}");
         Ok(())
     });
@@ -121,7 +129,8 @@ fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
         let id = cluster.enqueue_command(&["--in", "10s"], &late).await?.to_string();
         let due = tokio::time::Instant::now() + Duration::from_secs(10);
 
-        // Kill one of the two nodes with the right time. The remaining two clocks contradict each other.
+        // Kill one of the two nodes with the right time. The remaining two clocks contradict each
+        // other.
         let dead = cluster.leader().await?;
         cluster.kill9(dead).await?;
         let right = 3 - SKEWED_NODE - dead;
@@ -132,7 +141,10 @@ fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
             if !cluster.nodes[SKEWED_NODE].log()?.contains(NO_CLOCK_MAJORITY_MESSAGE) {
                 let _ = cluster.cli(&["cluster", "hand-over"]).await?;
             }
-            ensure!(cluster.nodes[SKEWED_NODE].log()?.contains(NO_CLOCK_MAJORITY_MESSAGE), "it has not led");
+            ensure!(
+                cluster.nodes[SKEWED_NODE].log()?.contains(NO_CLOCK_MAJORITY_MESSAGE),
+                "it has not led"
+            );
             Ok(())
         })
         .await?;
@@ -140,8 +152,12 @@ fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
         let status = cluster.cli_ok(&["status"]).await?;
         ensure!(status.contains("no scheduled task starts"), "{status}");
         // A relative time would be computed from a clock that may be wrong, permanently.
-        let refused = cluster.cli(&["enqueue", "--deadline=5s", "--in", "1s", "--sample", "ok"]).await?;
-        ensure!(refused.code != 0 && refused.stderr.contains("do not confirm the leader's"), "{refused}");
+        let refused =
+            cluster.cli(&["enqueue", "--deadline=5s", "--in", "1s", "--sample", "ok"]).await?;
+        ensure!(
+            refused.code != 0 && refused.stderr.contains("do not confirm the leader's"),
+            "{refused}"
+        );
         // A task without a due time needs no clock.
         cluster.run_sample_task().await?;
         check_leadership_stable(cluster, right).await?;
@@ -194,7 +210,9 @@ async fn wait_for_leader(cluster: &Cluster, right: usize) -> Result<()> {
 /// Checks that a leader which cannot tell the right clock keeps checking and stays leader.
 async fn check_leadership_stable(cluster: &Cluster, right: usize) -> Result<()> {
     let looks = |cluster: &Cluster| {
-        Ok::<_, anyhow::Error>(cluster.nodes[right].log()?.matches(NO_CLOCK_MAJORITY_MESSAGE).count())
+        Ok::<_, anyhow::Error>(
+            cluster.nodes[right].log()?.matches(NO_CLOCK_MAJORITY_MESSAGE).count(),
+        )
     };
     let (before, term) = (looks(cluster)?, cluster.nodes[right].status().await?.term);
     eventually("it has looked twice more", CLOCK_CHECK_TIMEOUT, async || {
@@ -223,7 +241,10 @@ async fn check_skew_reported(cluster: &Cluster, id: &str, way: &str) -> Result<(
         let value = page.lines().find_map(|line| line.strip_prefix(&name)).context("no metric")?;
         let apart_ms = value.parse::<f64>()?.abs() * 1000.0 - CLOCK_SKEW_MS as f64;
         ensure!(apart_ms.abs() < CLOCK_ERROR_MS_MAX as f64, "{value}");
-        ensure!(leader.log()?.contains("a voter's clock differs from leader time"), "not in the log");
+        ensure!(
+            leader.log()?.contains("a voter's clock differs from leader time"),
+            "not in the log"
+        );
         Ok(said)
     })
     .await?;
@@ -232,8 +253,13 @@ async fn check_skew_reported(cluster: &Cluster, id: &str, way: &str) -> Result<(
     Ok(())
 }
 
-/// Enqueues a task through a node, and checks that it runs once and on time on the node with the wrong clock.
-async fn check_task_runs_on_time(cluster: &Cluster, recorder: &Recorder, through: usize) -> Result<()> {
+/// Enqueues a task through a node, and checks that it runs once and on time on the node with the
+/// wrong clock.
+async fn check_task_runs_on_time(
+    cluster: &Cluster,
+    recorder: &Recorder,
+    through: usize,
+) -> Result<()> {
     let note = format!("through-{through}");
     let argv = recorder.argv(&note);
     let line = ["enqueue", "--in", "2s", "--require", "clock=off", "--"];
@@ -249,11 +275,21 @@ async fn check_task_runs_on_time(cluster: &Cluster, recorder: &Recorder, through
     Ok(())
 }
 
-/// Lets the node with the wrong clock make a backup, and checks that its name has the true time: the oldest names are deleted first.
+/// Lets the node with the wrong clock make a backup, and checks that its name has the true time:
+/// the oldest names are deleted first.
 async fn check_backup_timestamp(cluster: &Cluster) -> Result<()> {
     let folder = cluster.file("backups");
     let order = json!({"backup": folder}).to_string();
-    let line = ["enqueue", "--wait", "--require", "clock=off", "--queue", "sched.node", "--payload", &order];
+    let line = [
+        "enqueue",
+        "--wait",
+        "--require",
+        "clock=off",
+        "--queue",
+        "sched.node",
+        "--payload",
+        &order,
+    ];
     cluster.cli_ok(&line).await?;
     let file = std::fs::read_dir(&folder)?.next().context("no backup")??.file_name();
     let name = file.to_string_lossy();

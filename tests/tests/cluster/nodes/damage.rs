@@ -1,11 +1,14 @@
-//! Damaged files are detected by checksum and reported with their name and advice. The other nodes continue.
+//! Damaged files are detected by checksum and reported with their name and advice. The other nodes
+//! continue.
 
-use crate::{SCENARIO_TIMEOUT, run_on_data_folder};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_tests::load::{SubmitMode, figures};
 use sched_tests::{Cluster, Plan, Recorder, eventually, scenario};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+
+use crate::{SCENARIO_TIMEOUT, run_on_data_folder};
 
 /// Longest time for a node that cannot run to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -13,15 +16,24 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 #[test]
 fn damaged_log_stops_only_its_node() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        figures::measure_enqueues(cluster, "something to damage", SubmitMode::Batch(32), Duration::from_secs(1))
-            .await?;
+        figures::measure_enqueues(
+            cluster,
+            "something to damage",
+            SubmitMode::Batch(32),
+            Duration::from_secs(1),
+        )
+        .await?;
         let damaged = cluster.follower().await?;
         cluster.kill9(damaged).await?;
         ensure!(check(cluster, damaged).await?.0, "an undamaged folder passes the check");
         let file = largest_data_file(&cluster.nodes[damaged].data.join("groups/0/log"))?;
         flip_bits(&file)?;
 
-        let name = file.file_name().and_then(|name| name.to_str()).context("a file has a name")?.to_owned();
+        let name = file
+            .file_name()
+            .and_then(|name| name.to_str())
+            .context("a file has a name")?
+            .to_owned();
         let (fine, said) = check(cluster, damaged).await?;
         ensure!(!fine && said.contains(&name), "the check must name {name}: {said}");
         let seen = cluster.nodes[damaged].log()?.len();
@@ -35,7 +47,8 @@ fn damaged_log_stops_only_its_node() {
     });
 }
 
-/// With a damaged journal, a node's worker stays away. The node continues as a voter and gives advice.
+/// With a damaged journal, a node's worker stays away. The node continues as a voter and gives
+/// advice.
 #[test]
 fn damaged_journal_stops_only_the_worker() {
     let plan = Plan::nodes(3).not_started();
@@ -60,7 +73,9 @@ fn damaged_journal_stops_only_the_worker() {
         eventually("every page says it", EXIT_TIMEOUT, async || {
             for line in [&["status"][..], &["check"], &["workers"]] {
                 let said = cluster.cli(line).await?;
-                for part in [path.as_str(), "is damaged at byte", "move the file away", "schedcli resolve"] {
+                for part in
+                    [path.as_str(), "is damaged at byte", "move the file away", "schedcli resolve"]
+                {
                     ensure!(said.stdout.contains(part), "expected {part:?}: {said}");
                 }
             }

@@ -1,9 +1,11 @@
 //! Cluster bootstrap, and data folders that a node rejects.
 
-use crate::SCENARIO_TIMEOUT;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Plan, eventually, http, scenario};
-use std::time::Duration;
+
+use crate::SCENARIO_TIMEOUT;
 
 /// Longest time for a node that cannot run to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -67,17 +69,27 @@ fn wiped_node_replaces_its_predecessor_with_the_same_settings() {
         std::fs::remove_dir_all(&cluster.nodes[wiped].data)?;
         cluster.start(wiped)?;
         eventually("the new node has replaced the lost one", SCENARIO_TIMEOUT / 2, async || {
-            let (nodes, id) = (cluster.json(&["cluster", "nodes"]).await?, cluster.nodes[wiped].id()?.to_string());
+            let (nodes, id) = (
+                cluster.json(&["cluster", "nodes"]).await?,
+                cluster.nodes[wiped].id()?.to_string(),
+            );
             let rows = nodes.as_array().context("no list of nodes")?;
             let votes = rows.iter().any(|row| row["id"] == id && row["role"] != "LEARNER");
             ensure!(rows.len() == 3 && votes, "{nodes}");
-            // The leader can promote the node before the node has noticed that its join is complete.
-            ensure!(!cluster.nodes[wiped].status().await?.cluster.is_empty(), "it is still joining");
+            // The leader can promote the node before the node has noticed that its join is
+            // complete.
+            ensure!(
+                !cluster.nodes[wiped].status().await?.cluster.is_empty(),
+                "it is still joining"
+            );
             Ok(())
         })
         .await?;
         for index in 0..3 {
-            ensure!(cluster.nodes[index].status().await?.cluster == before, "the cluster has changed");
+            ensure!(
+                cluster.nodes[index].status().await?.cluster == before,
+                "the cluster has changed"
+            );
         }
         cluster.cli_ok(&["enqueue", "--in", "1h", "--sample", "ok"]).await.map(drop)
     });
@@ -131,18 +143,27 @@ async fn wait_until_live(cluster: &mut Cluster, index: usize) -> Result<()> {
 async fn wait_until_forming(cluster: &mut Cluster, index: usize) -> Result<()> {
     wait_until_live(cluster, index).await?;
     let (status, body) = http::get(&cluster.nodes[index].client, "/readyz").await?;
-    ensure!(status == 503 && body.contains("forming"), "expected a cluster that is forming: {status} {body}");
+    ensure!(
+        status == 503 && body.contains("forming"),
+        "expected a cluster that is forming: {status} {body}"
+    );
     Ok(())
 }
 
-/// Checks that all nodes report the same cluster and leader, and that all are members. Returns the cluster's id.
+/// Checks that all nodes report the same cluster and leader, and that all are members. Returns the
+/// cluster's id.
 async fn check_nodes_agree(cluster: &Cluster) -> Result<String> {
     let leader = cluster.leader().await?;
     let expected = cluster.nodes[leader].status().await?;
     ensure!(expected.nodes.len() == cluster.nodes.len(), "members: {:?}", expected.nodes);
     for node in &cluster.nodes {
         let status = node.status().await?;
-        ensure!(status.cluster == expected.cluster, "{} is in cluster {}", node.name, status.cluster);
+        ensure!(
+            status.cluster == expected.cluster,
+            "{} is in cluster {}",
+            node.name,
+            status.cluster
+        );
         ensure!(status.leader == expected.leader, "{} follows {:?}", node.name, status.leader);
     }
     Ok(expected.cluster)

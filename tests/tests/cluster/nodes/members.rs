@@ -1,13 +1,16 @@
-//! Membership changes by an operator: join, promote, demote, transfer leadership, remove and replace.
+//! Membership changes by an operator: join, promote, demote, transfer leadership, remove and
+//! replace.
 
-use crate::{SCENARIO_TIMEOUT, rows};
+use std::fs::File;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1::Node;
 use sched_proto::v1::NodeRole::{self, Follower, Learner};
 use sched_tests::cli::combined_output;
 use sched_tests::{Cluster, Plan, eventually, scenario};
-use std::fs::File;
-use std::time::Duration;
+
+use crate::{SCENARIO_TIMEOUT, rows};
 
 #[test]
 fn dead_node_is_replaced() {
@@ -18,13 +21,17 @@ fn dead_node_is_replaced() {
         cluster.kill9(dead).await?;
         cluster.leader().await?;
         let known = cluster.json(&["cluster", "nodes"]).await?;
-        let named = rows(&known)?.iter().any(|node| node["id"] == *dead_id.to_string() && node["name"] == *dead_name);
+        let named = rows(&known)?
+            .iter()
+            .any(|node| node["id"] == *dead_id.to_string() && node["name"] == *dead_name);
         ensure!(named, "the new leader knows the name of the dead one: {known}");
 
         let new = cluster.add(&[])?;
         cluster.start(new)?;
-        let new_id =
-            eventually("the new node is a member", Duration::from_secs(30), async || id(cluster, new).await).await?;
+        let new_id = eventually("the new node is a member", Duration::from_secs(30), async || {
+            id(cluster, new).await
+        })
+        .await?;
         ensure!(role(cluster, new_id).await? == Some(Learner), "a newcomer does not vote");
         let swapped = cluster.cli(&["cluster", "replace", &new_id.to_string(), &dead_name]).await?;
         ensure!(swapped.stderr.contains("name the node that leaves first"), "{swapped:?}");
@@ -51,9 +58,10 @@ fn changes_do_not_rely_on_a_node_without_a_quorum() {
         let nowhere = cluster.nodes[absent].peer.clone();
         cluster.nodes[stray].set_arguments(vec!["--join".to_owned(), nowhere]);
         cluster.start(stray)?;
-        let status =
-            eventually("the node answers", Duration::from_secs(30), async || cluster.nodes[stray].status().await)
-                .await?;
+        let status = eventually("the node answers", Duration::from_secs(30), async || {
+            cluster.nodes[stray].status().await
+        })
+        .await?;
         ensure!(!status.confirmed, "{status:?}");
 
         let name = &cluster.nodes[leader].name;
@@ -94,7 +102,10 @@ fn new_node_can_be_promoted_by_name_right_after_start() {
         let name = cluster.nodes[new].name.clone();
         cluster.start(new)?;
         cluster.json(&["cluster", "promote", &name]).await?;
-        ensure!(role(cluster, id(cluster, new).await?).await? == Some(Follower), "the new node votes");
+        ensure!(
+            role(cluster, id(cluster, new).await?).await? == Some(Follower),
+            "the new node votes"
+        );
         Ok(())
     });
 }
@@ -112,14 +123,16 @@ fn removed_member_exits_with_advice() {
             let status = cluster.wait_for_exit(gone, away).await?;
             let log = cluster.nodes[gone].log()?;
             ensure!(status.code() == Some(78), "start {start}: {status}: {log}");
-            let advice =
-                "this node was removed from the cluster; to add it again, empty its data folder and use --join";
+            let advice = "this node was removed from the cluster; to add it again, empty its \
+                          data folder and use --join";
             ensure!(log.matches(advice).count() == start, "start {start}: {log}");
         }
         let workers = cluster.json(&["workers"]).await?;
         let name = cluster.nodes[gone].name.clone();
         ensure!(
-            rows(&workers)?.iter().all(|worker| worker["name"] != *name || worker["state"] != "CONNECTED"),
+            rows(&workers)?
+                .iter()
+                .all(|worker| worker["name"] != *name || worker["state"] != "CONNECTED"),
             "{workers}"
         );
 
@@ -133,7 +146,8 @@ fn removed_member_exits_with_advice() {
             cluster.cli_ok(&["workers", "drain", other]).await?;
         }
         let task = cluster.enqueue(&["--", "/bin/sh", "-c", &script]).await?.to_string();
-        let runs_there = |run: &serde_json::Value| run["state"] == "RUNNING" && run["worker"] == *mark;
+        let runs_there =
+            |run: &serde_json::Value| run["state"] == "RUNNING" && run["worker"] == *mark;
         cluster.wait_for_run(&task, away, runs_there).await?;
         // The remaining voter is a majority, because removed nodes and learners have no vote.
         cluster.json(&["cluster", "remove", &leaves_id]).await?;
@@ -205,7 +219,10 @@ fn membership_change_that_loses_the_quorum_is_rejected() {
         let ran = cluster.cli(&["cluster", "promote", "4711"]).await?;
         ensure!(ran.code == 4 && ran.stderr.contains("node 4711"), "{ran:?}");
         let ran = cluster.cli(&["cluster", "promote", "n9", "--deadline", "5s"]).await?;
-        ensure!(ran.code == 2 && ran.stderr.contains("no member is called \"n9\"; members: "), "{ran:?}");
+        ensure!(
+            ran.code == 2 && ran.stderr.contains("no member is called \"n9\"; members: "),
+            "{ran:?}"
+        );
         // There is nothing to upgrade, so it does not matter that a node is down.
         let ran = cluster.cli(&upgrade).await?;
         ensure!(ran.code == 0 && ran.stdout.starts_with("already at feature level"), "{ran:?}");

@@ -1,9 +1,12 @@
-//! A node or worker with the data folder of another cluster is rejected, logs the reason and advice, and does not disturb the cluster.
+//! A node or worker with the data folder of another cluster is rejected, logs the reason and
+//! advice, and does not disturb the cluster.
 
-use crate::SCENARIO_TIMEOUT;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Plan, Worker, eventually, http, scenario};
-use std::time::Duration;
+
+use crate::SCENARIO_TIMEOUT;
 
 /// Timeout for expected events. Nodes exchange messages several times a second.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,9 +37,15 @@ fn node_with_folder_of_another_cluster_is_rejected() {
         check_node_reports_refusal(cluster, stray, seen).await?;
         // The leader finds another node at the address of its member, reports that, and continues.
         eventually("the leader reports it", EVENT_TIMEOUT, async || {
-            ensure!(log_has_advice(&cluster.nodes[leader].log()?), "the log of the leader does not");
+            ensure!(
+                log_has_advice(&cluster.nodes[leader].log()?),
+                "the log of the leader does not"
+            );
             let check = cluster.cli_at(leader, &["check"]).await?;
-            ensure!(check.code == 1 && check.stdout.contains("refuses this node's messages"), "{check}");
+            ensure!(
+                check.code == 1 && check.stdout.contains("refuses this node's messages"),
+                "{check}"
+            );
             ensure!(cluster.nodes[leader].metric(REFUSED_BY_PEERS_METRIC).await? > 0.0);
             Ok(())
         })
@@ -72,7 +81,11 @@ fn log_has_advice(log: &str) -> bool {
 }
 
 /// Checks that the node reports the problem and advice in its log, health pages and metrics.
-async fn check_node_reports_refusal(cluster: &mut Cluster, stray: usize, seen: usize) -> Result<()> {
+async fn check_node_reports_refusal(
+    cluster: &mut Cluster,
+    stray: usize,
+    seen: usize,
+) -> Result<()> {
     eventually("the node says what is wrong with it", EVENT_TIMEOUT, async || {
         let node = &mut cluster.nodes[stray];
         node.check_alive()?;
@@ -94,7 +107,8 @@ async fn check_node_reports_refusal(cluster: &mut Cluster, stray: usize, seen: u
 fn worker_with_folder_of_another_cluster_is_refused_with_advice() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut other = Cluster::new(Plan::nodes(1)).await?;
-        let (here, there) = (cluster.nodes[0].status().await?.cluster, other.nodes[0].status().await?.cluster);
+        let (here, there) =
+            (cluster.nodes[0].status().await?.cluster, other.nodes[0].status().await?.cluster);
         let mut worker = Worker::new(cluster, "a1", &[]);
         worker.start(cluster)?;
         wait_for_connected_worker(cluster).await?;
@@ -125,8 +139,9 @@ fn worker_with_folder_of_another_cluster_is_refused_with_advice() {
 async fn wait_for_connected_worker(cluster: &Cluster) -> Result<()> {
     eventually("the worker is connected", EVENT_TIMEOUT, async || {
         let workers = cluster.json(&["workers"]).await?;
-        let found =
-            crate::rows(&workers)?.iter().any(|worker| worker["name"] == "a1" && worker["state"] == "CONNECTED");
+        let found = crate::rows(&workers)?
+            .iter()
+            .any(|worker| worker["name"] == "a1" && worker["state"] == "CONNECTED");
         ensure!(found, "{workers}");
         Ok(())
     })

@@ -1,4 +1,5 @@
-//! Tests of the nodes themselves: how they form and join a cluster, and how they handle wrong clocks and wrong data folders.
+//! Tests of the nodes themselves: how they form and join a cluster, and how they handle wrong
+//! clocks and wrong data folders.
 
 mod clocks;
 mod damage;

@@ -43,7 +43,8 @@ const DOCKER: Kind = Kind {
         --exec-root "$1/exec" --pidfile "$1/pid""#,
 };
 
-/// Its runtime refuses cgroups of both versions side by side, so the mount of version 2 is removed from its namespace.
+/// Its runtime refuses cgroups of both versions side by side, so the mount of version 2 is removed
+/// from its namespace.
 const PODMAN: Kind = Kind {
     programs: &["podman"],
     script: r#"umount /sys/fs/cgroup/unified 2>/dev/null || true
@@ -112,7 +113,11 @@ async fn send_request(socket: &Path, request: &str, body: &[u8]) -> Result<Vec<u
     let mut stream = UnixStream::connect(socket).await?;
     let length = body.len();
     let head = format!(
-        "{request} HTTP/1.0\r\nHost: engine\r\nContent-Type: application/x-tar\r\nContent-Length: {length}\r\n\r\n"
+        "{request} HTTP/1.0\r\n\
+         Host: engine\r\n\
+         Content-Type: application/x-tar\r\n\
+         Content-Length: {length}\r\n\
+         \r\n"
     );
     stream.write_all(head.as_bytes()).await?;
     stream.write_all(body).await?;

@@ -1,12 +1,12 @@
 //! Stands between a worker and its container engine, and spoils single exchanges.
 
-use parking_lot::Mutex;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Notify;
@@ -58,7 +58,8 @@ impl Proxy {
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let (plan, engine) = (shared.clone(), engine.clone());
-                // Errors are those of clients that have gone, or of the engine, and then the client sees them.
+                // Errors are those of clients that have gone, or of the engine, and then the client
+                // sees them.
                 tokio::spawn(async move { exchange(client, &engine, &plan).await });
             }
         });
@@ -72,7 +73,9 @@ impl Proxy {
 
     /// Waits until a request is held.
     pub(crate) async fn wait_for_held_request(&self) -> Result<()> {
-        timeout(REQUEST_WAIT_TIMEOUT, self.plan.arrived.notified()).await.context("no request to hold")
+        timeout(REQUEST_WAIT_TIMEOUT, self.plan.arrived.notified())
+            .await
+            .context("no request to hold")
     }
 
     /// Lets the request that is held go on.
@@ -95,7 +98,8 @@ impl Plan {
     }
 }
 
-/// Passes on one request and its answer. The engine closes the connection then, so that each request has one of its own.
+/// Passes on one request and its answer. The engine closes the connection then, so that each
+/// request has one of its own.
 async fn exchange(mut client: UnixStream, engine: &Path, plan: &Plan) -> io::Result<()> {
     let request = read_request(&mut client).await?;
     let end = request.iter().position(|byte| *byte == b'\n').ok_or(ErrorKind::InvalidData)?;

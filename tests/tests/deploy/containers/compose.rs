@@ -1,4 +1,5 @@
-//! A running instance of `deploy/compose.yaml` with its own project name. It is removed with its volumes on drop.
+//! A running instance of `deploy/compose.yaml` with its own project name. It is removed with its
+//! volumes on drop.
 
 use std::time::Duration;
 
@@ -67,21 +68,29 @@ impl<'a> Compose<'a> {
     pub(crate) async fn container(&self, service: &str) -> Result<String> {
         let project = format!("label=com.docker.compose.project={}", self.project);
         let service = format!("label=com.docker.compose.service={service}");
-        let ids = self.docker(&["ps", "--all", "--quiet", "--filter", &project, "--filter", &service]).await?;
+        let ids = self
+            .docker(&["ps", "--all", "--quiet", "--filter", &project, "--filter", &service])
+            .await?;
         ids.lines().next().map(str::to_owned).with_context(|| format!("no container for {service}"))
     }
 
     /// Returns the last log lines of every container.
     pub(crate) fn logs(&self) -> String {
         let output = self.command(&["logs", "--no-color", "--tail=40"]).into_std().output();
-        output.map_or_else(|error| error.to_string(), |output| String::from_utf8_lossy(&output.stdout).into_owned())
+        output.map_or_else(
+            |error| error.to_string(),
+            |output| String::from_utf8_lossy(&output.stdout).into_owned(),
+        )
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
         let (program, first) = self.engine.compose();
         let mut command = self.engine.command(program);
         command.args(first).args(["--project-name", &self.project, "--file"]);
-        command.arg(binaries::repository().join("deploy/compose.yaml")).args(arguments).env("SCHED_IMAGE", IMAGE);
+        command
+            .arg(binaries::repository().join("deploy/compose.yaml"))
+            .args(arguments)
+            .env("SCHED_IMAGE", IMAGE);
         for (index, port) in self.ports.iter().enumerate() {
             command.env(format!("SCHED_PORT_{}", index + 1), port.to_string());
         }

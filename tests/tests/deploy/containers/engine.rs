@@ -36,7 +36,9 @@ impl Engine {
     /// Returns the running engine, or starts one. The inner error says what the machine lacks.
     pub(crate) async fn find_or_start() -> Result<Result<Self, String>> {
         let Some(compose) = compose_program().await else {
-            return Ok(Err("docker-compose is missing (scripts/setup.sh prove installs it for root)".into()));
+            return Ok(Err("docker-compose is missing (scripts/setup.sh prove installs it for \
+                           root)"
+                .into()));
         };
         if !is_debian_archive_available().await? {
             return Ok(Err("no base image; creating one needs root and debootstrap".into()));
@@ -48,7 +50,9 @@ impl Engine {
         }
         for program in ["docker", "dockerd", "setpriv", "unshare", "nsenter", "ip", "iptables"] {
             if !is_installed(program).await {
-                return Ok(Err(format!("no container engine is running, and {program} is missing to start one")));
+                return Ok(Err(format!(
+                    "no container engine is running, and {program} is missing to start one"
+                )));
             }
         }
         if !rustix::process::getuid().is_root() {
@@ -74,7 +78,8 @@ impl Engine {
         command
     }
 
-    /// Builds the image with the user's script, this build's binaries and a locally made base image.
+    /// Builds the image with the user's script, this build's binaries and a locally made base
+    /// image.
     pub(crate) async fn build_image(&self) -> Result<()> {
         for name in ["schednode", "schedcli"] {
             binaries::path(name)?;

@@ -1,4 +1,8 @@
-//! Serves the dashboard's stylesheet, script and icon. Also compresses responses and adds security headers.
+//! Serves the dashboard's stylesheet, script and icon. Also compresses responses and adds security
+//! headers.
+
+use std::io::Write as _;
+use std::sync::LazyLock;
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -6,8 +10,6 @@ use axum::response::{IntoResponse, Response};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use sched_core::hash;
-use std::io::Write as _;
-use std::sync::LazyLock;
 
 const STYLE: &str = include_str!("../style.css");
 const SCRIPT: &str = include_str!("../app.js");
@@ -18,11 +20,14 @@ pub(crate) const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
 /// Minimum size at which a response is compressed.
 const COMPRESSED_BYTES_MIN: usize = 1024;
 
-/// The content security policy. Pages may load resources only from this server, and may post forms only to this server.
-const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; worker-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-     form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+/// The content security policy. Pages may load resources only from this server, and may post forms
+/// only to this server.
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; worker-src 'self'; \
+                              style-src 'self'; img-src 'self'; connect-src 'self'; form-action \
+                              'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// Returns a hash of the assets. Asset URLs include it, so that browsers fetch the new files after an update.
+/// Returns a hash of the assets. Asset URLs include it, so that browsers fetch the new files after
+/// an update.
 pub(crate) fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
         let all = [STYLE, SCRIPT, ICON].concat();
@@ -44,7 +49,12 @@ pub(crate) async fn get(request: Request) -> Response {
 }
 
 /// Builds a response. Compresses the body if it is large enough and the browser accepts gzip.
-pub(crate) fn respond(status: StatusCode, request: &HeaderMap, kind: &'static str, text: String) -> Response {
+pub(crate) fn respond(
+    status: StatusCode,
+    request: &HeaderMap,
+    kind: &'static str,
+    text: String,
+) -> Response {
     let accepted = request.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     let is_accepted = accepted.is_some_and(|accepted| accepted.contains("gzip"));
     let kind = (header::CONTENT_TYPE, kind);
@@ -61,7 +71,10 @@ pub(crate) fn respond(status: StatusCode, request: &HeaderMap, kind: &'static st
 
 /// Adds the security headers to a response of the dashboard.
 pub(crate) async fn add_security_headers(mut response: Response) -> Response {
-    response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("private, no-cache"));
+    response
+        .headers_mut()
+        .entry(header::CACHE_CONTROL)
+        .or_insert(HeaderValue::from_static("private, no-cache"));
     let headers = [
         (header::CONTENT_SECURITY_POLICY, CONTENT_POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),

@@ -1,15 +1,17 @@
 //! Helpers for calling the node, shared by several pages.
 
-use super::items::task_ref_by_id;
-use super::request::PageRequest;
-use crate::problem::Problem;
+use std::time::Duration;
+
 use sched_core::ids::TaskRef;
 use sched_core::text::strip_escape_sequences;
 use sched_proto::convert::{is_retryable, to_wire};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, RunState};
-use std::time::Duration;
 use tokio::time::Instant;
+
+use super::items::task_ref_by_id;
+use super::request::PageRequest;
+use crate::problem::Problem;
 
 /// How long to keep retrying a call while the cluster elects a leader.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -33,7 +35,8 @@ pub(crate) async fn retry_until<T, F: Future<Output = Result<T, Problem>>>(
 }
 
 impl PageRequest {
-    /// Fetches a task by id or name. The reply includes the task's ledger, which records events such as missed starts.
+    /// Fetches a task by id or name. The reply includes the task's ledger, which records events
+    /// such as missed starts.
     pub(crate) async fn fetch_task(&self, task: &str) -> Result<v1::GetTaskReply, Problem> {
         let task = Some(to_wire::task_ref(&TaskRef::parse(task, self.query.get("namespace"))));
         self.read_local(v1::GetTaskRequest { task }).await
@@ -43,7 +46,10 @@ impl PageRequest {
     pub(crate) async fn explain(&self, subject: Subject) -> Result<Vec<String>, Problem> {
         let request = v1::ExplainRequest { subject: Some(subject) };
         let lines = self.read_local(request).await?.lines;
-        Ok(lines.iter().map(|line| self.clock.localize_instants(&strip_escape_sequences(line))).collect())
+        Ok(lines
+            .iter()
+            .map(|line| self.clock.localize_instants(&strip_escape_sequences(line)))
+            .collect())
     }
 
     /// Returns the newest runs of one task or of all tasks. An empty `states` matches every state.
@@ -62,12 +68,20 @@ impl PageRequest {
         Ok(self.read_local(request).await?.runs)
     }
 
-    pub(crate) async fn fetch_minutes(&self, from: i64, to: i64) -> Result<v1::MinutesReply, Problem> {
+    pub(crate) async fn fetch_minutes(
+        &self,
+        from: i64,
+        to: i64,
+    ) -> Result<v1::MinutesReply, Problem> {
         self.read_local(v1::MinutesRequest { from_unix_ms: from, to_unix_ms: to }).await
     }
 
     /// Returns one page of workers.
-    pub(crate) async fn fetch_workers(&self, limit: u32, cursor: &str) -> Result<v1::WorkersReply, Problem> {
+    pub(crate) async fn fetch_workers(
+        &self,
+        limit: u32,
+        cursor: &str,
+    ) -> Result<v1::WorkersReply, Problem> {
         self.read_from_leader(v1::WorkersRequest { limit, cursor: cursor.to_owned() }).await
     }
 }

@@ -1,8 +1,11 @@
-//! Charts, drawn as SVG with one path for each kind of mark. Shapes differ as well as colours, so they can be read in greyscale.
+//! Charts, drawn as SVG with one path for each kind of mark. Shapes differ as well as colours, so
+//! they can be read in greyscale.
+
+use std::fmt::Write as _;
+
+use sched_proto::v1::{self, Mark};
 
 use super::format::{ViewerClock, escape, format_count, format_duration, format_number};
-use sched_proto::v1::{self, Mark};
-use std::fmt::Write as _;
 
 /// Width of a chart in SVG units. The browser stretches the chart to fit the page.
 const WIDTH: i64 = 1000;
@@ -13,7 +16,8 @@ const LABELS_MAX: i64 = 12;
 /// Possible intervals between the labels of a time axis, in minutes.
 const LABEL_STEP_MINUTES: [i64; 10] = [5, 15, 30, 60, 120, 180, 360, 720, 1440, 2880];
 
-/// Builder for SVG path data. Coordinates are whole numbers, which are precise enough and keep the markup short.
+/// Builder for SVG path data. Coordinates are whole numbers, which are precise enough and keep the
+/// markup short.
 #[derive(Default)]
 struct Path(String);
 
@@ -33,12 +37,14 @@ impl Path {
     }
 }
 
-/// Draws one small bar for each recent outcome ([`Mark`]) of a task. `marks` must be sorted newest first.
+/// Draws one small bar for each recent outcome ([`Mark`]) of a task. `marks` must be sorted newest
+/// first.
 pub(crate) fn draw_history_strip(marks: &[i32]) -> String {
     if marks.is_empty() {
         return "<span class=\"muted\">not yet</span>".to_owned();
     }
-    // Each tuple holds an outcome, its CSS class, its label, and the y position and height of its bars.
+    // Each tuple holds an outcome, its CSS class, its label, and the y position and height of its
+    // bars.
     let kinds = [
         (Mark::Finished, "ok", "finished", 3, 12),
         (Mark::Failed, "no", "failed", 0, 18),
@@ -53,7 +59,9 @@ pub(crate) fn draw_history_strip(marks: &[i32]) -> String {
     for (kind, class, word, y, height) in kinds {
         let mut path = Path::default();
         let mut times = 0;
-        for (place, _) in (first..).zip(marks.iter().rev()).filter(|(_, mark)| **mark == kind as i32) {
+        for (place, _) in
+            (first..).zip(marks.iter().rev()).filter(|(_, mark)| **mark == kind as i32)
+        {
             path.add_rectangle(place * 6, y, 4, height);
             times += 1;
         }
@@ -63,7 +71,10 @@ pub(crate) fn draw_history_strip(marks: &[i32]) -> String {
         }
     }
     let words = words.join(", ");
-    format!("<svg class=\"strip\" viewBox=\"0 0 96 18\" role=\"img\" aria-label=\"{words}\">{drawn}</svg>")
+    format!(
+        "<svg class=\"strip\" viewBox=\"0 0 96 18\" role=\"img\" \
+         aria-label=\"{words}\">{drawn}</svg>"
+    )
 }
 
 /// A range of time, drawn from left to right.
@@ -78,14 +89,16 @@ impl Range {
         self.to.saturating_sub(self.from).max(1)
     }
 
-    /// Returns the x coordinate for a time. A time outside the range is clamped to the nearest edge.
+    /// Returns the x coordinate for a time. A time outside the range is clamped to the nearest
+    /// edge.
     fn x_position(self, at: i64) -> i64 {
         let after = i128::from(at.min(self.to).max(self.from)) - i128::from(self.from);
         i64::try_from(after * i128::from(WIDTH) / i128::from(self.length())).unwrap_or(0)
     }
 }
 
-/// Totals of the minutes that one bar covers. In the chart of a job, `started` counts ended calls, and `expected` counts arrivals.
+/// Totals of the minutes that one bar covers. In the chart of a job, `started` counts ended calls,
+/// and `expected` counts arrivals.
 #[derive(Clone, Copy, Default, Debug)]
 struct BarTotals {
     started: u64,
@@ -100,17 +113,24 @@ pub(crate) const DAY_MS: i64 = 86_400_000;
 /// Maximum number of bars in a chart.
 const BARS_MAX: u64 = 96;
 
-/// Draws a bar chart of past starts and failures, and of expected starts. Minutes without a leader are drawn as full-height bars.
-pub(crate) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &ViewerClock) -> String {
+/// Draws a bar chart of past starts and failures, and of expected starts. Minutes without a leader
+/// are drawn as full-height bars.
+pub(crate) fn draw_starts_chart(
+    reply: &v1::MinutesReply,
+    range: Range,
+    clock: &ViewerClock,
+) -> String {
     let minutes = (range.length() / MINUTE_MS).unsigned_abs().max(1);
     let per_step = minutes.div_ceil(BARS_MAX);
     let steps = minutes.div_ceil(per_step);
     let mut bars = vec![BarTotals::default(); usize::try_from(steps).unwrap_or(1)];
     let step_ms = MINUTE_MS * per_step.cast_signed();
-    // Maps a time to the index of its bar. A time outside the range gets an out-of-bounds index, so it is ignored.
-    let place = |at: i64| usize::try_from((at - range.from).div_euclid(step_ms)).unwrap_or(usize::MAX);
-    // If a minute has no statistics record, the cluster had no leader in that minute. Such gaps count only after the first record, because
-    // nothing is known about earlier minutes.
+    // Maps a time to the index of its bar. A time outside the range gets an out-of-bounds index, so
+    // it is ignored.
+    let place =
+        |at: i64| usize::try_from((at - range.from).div_euclid(step_ms)).unwrap_or(usize::MAX);
+    // If a minute has no statistics record, the cluster had no leader in that minute. Such gaps
+    // count only after the first record, because nothing is known about earlier minutes.
     let mut next = None;
     let add_gaps = |bars: &mut [BarTotals], from: Option<i64>, to: i64| {
         for missing in (from.unwrap_or(to)..to).step_by(MINUTE_MS as usize) {
@@ -128,7 +148,8 @@ pub(crate) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
         add_gaps(&mut bars, next, at);
         next = Some(at + MINUTE_MS);
     }
-    // The last two minutes do not count as gaps, because a minute's totals are written only during the next minute.
+    // The last two minutes do not count as gaps, because a minute's totals are written only during
+    // the next minute.
     add_gaps(&mut bars, next, clock.now.min(range.to).saturating_sub(2 * MINUTE_MS));
     for minute in &reply.ahead {
         if let Some(bar) = bars.get_mut(place(minute.begins_unix_ms)) {
@@ -157,9 +178,13 @@ pub(crate) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
     draw_bars(&bars, kinds, ("Runs", per_step), &summary, &draw_time_axis(range, clock, ""))
 }
 
-/// Draws the calls of a job that have arrived, finished and failed in the last hour or day. Arrivals are outlines, so a hollow bar shows
-/// that the backlog has grown.
-pub(crate) fn draw_calls_chart(minutes: &[v1::JobMinute], is_day: bool, clock: &ViewerClock) -> String {
+/// Draws the calls of a job that have arrived, finished and failed in the last hour or day.
+/// Arrivals are outlines, so a hollow bar shows that the backlog has grown.
+pub(crate) fn draw_calls_chart(
+    minutes: &[v1::JobMinute],
+    is_day: bool,
+    clock: &ViewerClock,
+) -> String {
     let (steps, per_step) = if is_day { (48, 30) } else { (60, 1) };
     let step_ms = per_step * MINUTE_MS;
     let to = (clock.now / step_ms + 1) * step_ms;
@@ -177,8 +202,9 @@ pub(crate) fn draw_calls_chart(minutes: &[v1::JobMinute], is_day: bool, clock: &
     draw_bars(&bars, kinds, ("Calls", per_step.unsigned_abs()), "Calls over time", &axis)
 }
 
-/// Draws a chart in which each bar counts `subject` during `per_step` minutes. `kinds` has the CSS class and the label for `started`,
-/// `failed`, `gaps` and `expected`. Screen readers get `summary` in place of the bars.
+/// Draws a chart in which each bar counts `subject` during `per_step` minutes. `kinds` has the CSS
+/// class and the label for `started`, `failed`, `gaps` and `expected`. Screen readers get `summary`
+/// in place of the bars.
 fn draw_bars(
     bars: &[BarTotals],
     kinds: [(&str, &str); 4],
@@ -195,7 +221,9 @@ fn draw_bars(
     let [mut started, mut failed, mut gaps, mut expected] = <[Path; 4]>::default();
     let bottom = HEIGHT.cast_signed();
     for (bar, x) in bars.iter().zip((0..).step_by(4)) {
-        for (path, value) in [(&mut started, bar.started), (&mut failed, bar.failed), (&mut expected, bar.expected)] {
+        for (path, value) in
+            [(&mut started, bar.started), (&mut failed, bar.failed), (&mut expected, bar.expected)]
+        {
             if value > 0 {
                 path.add_rectangle(x, bottom - height(value), 3, height(value));
             }
@@ -209,7 +237,9 @@ fn draw_bars(
     let marks: String = drawn.clone().map(|(path, (class, _))| path.to_svg(class)).collect();
     let unit = if per_step == 1 { "minute".to_owned() } else { format!("{per_step} minutes") };
     format!(
-        "<figure class=\"starts\"><svg class=\"chart\" role=\"img\" aria-label=\"{summary}\">{}<svg viewBox=\"0 0 {} {HEIGHT}\" preserveAspectRatio=\"none\">{marks}</svg></svg>{time_axis}{}</figure>",
+        "<figure class=\"starts\"><svg class=\"chart\" role=\"img\" \
+         aria-label=\"{summary}\">{}<svg viewBox=\"0 0 {} {HEIGHT}\" \
+         preserveAspectRatio=\"none\">{marks}</svg></svg>{time_axis}{}</figure>",
         draw_value_axis(most, format_number),
         bars.len() * 4,
         draw_legend(&format!("{subject} per {unit}"), drawn.map(|(_, kind)| kind))
@@ -229,25 +259,29 @@ fn round_up(value: u64) -> u64 {
 /// Draws lines at 0, at half of `top`, and at `top`, each with its value at the left.
 fn draw_value_axis(top: u64, format: fn(u64) -> String) -> String {
     let line = |(y, label): (u8, String)| {
-        format!("<line x2=\"100%\" y1=\"{y}%\" y2=\"{y}%\"/><text x=\"-8\" y=\"{y}%\" dy=\"4\">{label}</text>")
+        format!(
+            "<line x2=\"100%\" y1=\"{y}%\" y2=\"{y}%\"/><text x=\"-8\" y=\"{y}%\" \
+             dy=\"4\">{label}</text>"
+        )
     };
     [(0, format(top)), (50, format(top / 2)), (100, "0".to_owned())].map(line).concat()
 }
 
 /// Draws a chart's legend: the caption `subject`, followed by a label for each kind of mark.
 fn draw_legend<'a>(subject: &str, kinds: impl Iterator<Item = (&'a str, &'a str)>) -> String {
-    let keys: String = kinds.map(|(class, word)| format!("<span class=\"{class}\">{word}</span>")).collect();
+    let keys: String =
+        kinds.map(|(class, word)| format!("<span class=\"{class}\">{word}</span>")).collect();
     format!("<figcaption class=\"legend\">{subject}{keys}</figcaption>")
 }
 
-/// Draws a finely striped band for a period that has too many runs to show individually. The stripes keep it from looking like one long
-/// run.
+/// Draws a finely striped band for a period that has too many runs to show individually. The
+/// stripes keep it from looking like one long run.
 fn draw_dense_band(class: &str, (x, width): (i64, i64)) -> String {
     format!("<path class=\"dense {class}\" d=\"M{x} 13h{width}\"/>")
 }
 
-/// Draws the time labels below a chart. Each label links to the timeline page for the period up to the next label. `up` is the
-/// relative path to `/ui/`.
+/// Draws the time labels below a chart. Each label links to the timeline page for the period up to
+/// the next label. `up` is the relative path to `/ui/`.
 pub(crate) fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> String {
     let minutes = range.length() / MINUTE_MS;
     let step = LABEL_STEP_MINUTES.into_iter().find(|step| minutes / step <= LABELS_MAX);
@@ -268,7 +302,8 @@ pub(crate) fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> Str
         }
         let _ = write!(
             labels,
-            "<a href=\"{up}timeline?from={start}&amp;to={end}\"><text x=\"{}.{}%\" y=\"12\">{text}</text></a>",
+            "<a href=\"{up}timeline?from={start}&amp;to={end}\"><text x=\"{}.{}%\" \
+             y=\"12\">{text}</text></a>",
             x / 10,
             x % 10
         );
@@ -331,7 +366,8 @@ pub(crate) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64)
         String::new()
     };
     format!(
-        "<svg viewBox=\"0 0 {WIDTH} 26\" preserveAspectRatio=\"none\" aria-hidden=\"true\">{dense}{}{}{failed}{}{line}</svg>",
+        "<svg viewBox=\"0 0 {WIDTH} 26\" preserveAspectRatio=\"none\" \
+         aria-hidden=\"true\">{dense}{}{}{failed}{}{line}</svg>",
         finished.to_svg("ok"),
         alive.to_svg("alive"),
         expected.to_svg("ahead")
@@ -350,13 +386,14 @@ pub(crate) struct Occurrence {
     pub(crate) title: String,
 }
 
-/// The chart of durations has space for at least this many bars, so that a few runs do not get very wide bars.
+/// The chart of durations has space for at least this many bars, so that a few runs do not get very
+/// wide bars.
 const DURATION_SLOTS_MIN: usize = 10;
 /// Maximum number of date labels below the chart of durations.
 const DURATION_DATES_MAX: usize = 6;
 
-/// Draws a bar chart that shows how long each occurrence of a task took. `all` must be sorted oldest first. Returns an empty string if
-/// `all` is empty.
+/// Draws a bar chart that shows how long each occurrence of a task took. `all` must be sorted
+/// oldest first. Returns an empty string if `all` is empty.
 pub(crate) fn draw_durations(all: &[Occurrence], clock: &ViewerClock) -> String {
     let Some(half) = all.iter().map(|one| one.ms.div_ceil(2)).max() else {
         return String::new();
@@ -368,14 +405,18 @@ pub(crate) fn draw_durations(all: &[Occurrence], clock: &ViewerClock) -> String 
     let slot = 100.0 / slots as f64;
     let (mut bars, mut dates) = (String::new(), String::new());
     for (index, one) in all.iter().enumerate() {
-        let (middle, height) = ((index as f64 + 0.5) * slot, (one.ms as f64 * 100.0 / top as f64).max(3.0));
+        let (middle, height) =
+            ((index as f64 + 0.5) * slot, (one.ms as f64 * 100.0 / top as f64).max(3.0));
         let cross = match one.class {
-            "no" => format!("<text x=\"{middle:.1}%\" y=\"{:.0}%\" dy=\"-3\">×</text>", 100.0 - height),
+            "no" => {
+                format!("<text x=\"{middle:.1}%\" y=\"{:.0}%\" dy=\"-3\">×</text>", 100.0 - height)
+            }
             _ => String::new(),
         };
         let _ = write!(
             bars,
-            "<a href=\"{}\" tabindex=\"-1\"><title>{}</title><rect class=\"{}\" x=\"{:.2}%\" y=\"{:.1}%\" width=\"{:.2}%\" height=\"{height:.1}%\" rx=\"2\"/>{cross}</a>",
+            "<a href=\"{}\" tabindex=\"-1\"><title>{}</title><rect class=\"{}\" x=\"{:.2}%\" \
+             y=\"{:.1}%\" width=\"{:.2}%\" height=\"{height:.1}%\" rx=\"2\"/>{cross}</a>",
             escape(&one.link),
             escape(&one.title),
             one.class,
@@ -402,7 +443,8 @@ pub(crate) fn draw_durations(all: &[Occurrence], clock: &ViewerClock) -> String 
     let drawn = kinds.into_iter().filter(|(class, _)| all.iter().any(|one| one.class == *class));
     // The chart is hidden from screen readers, because the list of runs has the same information.
     format!(
-        "<figure aria-hidden=\"true\"><svg class=\"chart\">{}{bars}</svg><svg class=\"hours\">{dates}</svg>{}</figure>",
+        "<figure aria-hidden=\"true\"><svg class=\"chart\">{}{bars}</svg><svg \
+         class=\"hours\">{dates}</svg>{}</figure>",
         draw_value_axis(top, format_duration),
         draw_legend("Each bar links to its run", drawn)
     )
@@ -410,8 +452,9 @@ pub(crate) fn draw_durations(all: &[Occurrence], clock: &ViewerClock) -> String 
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use jiff::tz::TimeZone;
+
+    use super::*;
 
     const HOUR: i64 = 60 * MINUTE_MS;
 
@@ -421,7 +464,8 @@ mod tests {
 
     #[test]
     fn history_chart_ends_with_the_newest_occurrence() {
-        let drawn = draw_history_strip(&[Mark::Failed, Mark::Finished, Mark::Finished].map(i32::from));
+        let drawn =
+            draw_history_strip(&[Mark::Failed, Mark::Finished, Mark::Finished].map(i32::from));
         assert!(drawn.contains("aria-label=\"2 finished, 1 failed\""), "{drawn}");
         assert!(drawn.contains("class=\"no\" d=\"M90 0h4v18h-4z\""), "{drawn}");
         assert!(drawn.contains("class=\"ok\" d=\"M78 3h4v12h-4zM84 3h4v12h-4z\""), "{drawn}");
@@ -438,7 +482,11 @@ mod tests {
         };
         let reply = v1::MinutesReply {
             past: vec![minute(10, 4, 0), minute(11, 0, 0), minute(14, 2, 1)],
-            ahead: vec![v1::Minute { begins_unix_ms: 20 * MINUTE_MS, expected: 8, ..Default::default() }],
+            ahead: vec![v1::Minute {
+                begins_unix_ms: 20 * MINUTE_MS,
+                expected: 8,
+                ..Default::default()
+            }],
             ..v1::MinutesReply::default()
         };
         let range = Range { from: 0, to: HOUR };
@@ -452,9 +500,20 @@ mod tests {
 
     #[test]
     fn calls_chart_ends_with_the_current_minute_and_leaves_out_other_hours() {
-        let minute = |begins_unix_ms| v1::JobMinute { begins_unix_ms, arrived: 6, finished: 2, failed: 1, ran_ms: 0 };
-        let drawn = draw_calls_chart(&[0, HOUR, HOUR + MINUTE_MS].map(minute), false, &clock(HOUR + 1));
-        for bar in ["open\" d=\"M236 0h3v60h-3z\"", "ok\" d=\"M236 30h3v30h-3z\"", "no\" d=\"M236 50h3v10h-3z\""] {
+        let minute = |begins_unix_ms| v1::JobMinute {
+            begins_unix_ms,
+            arrived: 6,
+            finished: 2,
+            failed: 1,
+            ran_ms: 0,
+        };
+        let drawn =
+            draw_calls_chart(&[0, HOUR, HOUR + MINUTE_MS].map(minute), false, &clock(HOUR + 1));
+        for bar in [
+            "open\" d=\"M236 0h3v60h-3z\"",
+            "ok\" d=\"M236 30h3v30h-3z\"",
+            "no\" d=\"M236 50h3v10h-3z\"",
+        ] {
             assert!(drawn.contains(bar), "{bar}: {drawn}");
         }
     }
@@ -485,7 +544,12 @@ mod tests {
             ..v1::TimelineTask::default()
         };
         let drawn = draw_timeline_row(&task, Range { from: 0, to: 4 * HOUR }, 2 * HOUR);
-        assert!(drawn.contains("runs/42:2\" tabindex=\"-1\"><path class=\"no\" d=\"M250 4h125v18h-125z\""), "{drawn}");
+        assert!(
+            drawn.contains(
+                "runs/42:2\" tabindex=\"-1\"><path class=\"no\" d=\"M250 4h125v18h-125z\""
+            ),
+            "{drawn}"
+        );
         assert!(drawn.contains("class=\"ok\" d=\"M0 8h3v10h-3z\""), "{drawn}");
         assert!(drawn.contains("class=\"ahead\" d=\"M750 8h250v10h-250z\""), "{drawn}");
         assert!(drawn.contains("class=\"now\" d=\"M500 0v26\""), "{drawn}");
@@ -493,8 +557,17 @@ mod tests {
 
     #[test]
     fn durations_have_a_round_scale_and_dates() {
-        let run = |due, ms| Occurrence { class: "ok", due, ms, link: String::new(), title: String::new() };
-        let drawn = draw_durations(&[run(0, 11_000), run(24 * HOUR, 22_000), run(48 * HOUR, 0)], &clock(100 * HOUR));
+        let run = |due, ms| Occurrence {
+            class: "ok",
+            due,
+            ms,
+            link: String::new(),
+            title: String::new(),
+        };
+        let drawn = draw_durations(
+            &[run(0, 11_000), run(24 * HOUR, 22_000), run(48 * HOUR, 0)],
+            &clock(100 * HOUR),
+        );
         for label in [">30 s<", ">15 s<", ">1 Jan 00:00<", ">3 Jan 00:00<"] {
             assert!(drawn.contains(label), "{label}: {drawn}");
         }
@@ -503,10 +576,13 @@ mod tests {
 
     #[test]
     fn extreme_ranges_are_drawn() {
-        for range in
-            [Range { from: 0, to: 0 }, Range { from: i64::MIN, to: i64::MIN }, Range { from: 0, to: 14 * 24 * HOUR }]
-        {
-            let task = v1::TimelineTask { ahead_unix_ms: vec![i64::MAX], ..v1::TimelineTask::default() };
+        for range in [
+            Range { from: 0, to: 0 },
+            Range { from: i64::MIN, to: i64::MIN },
+            Range { from: 0, to: 14 * 24 * HOUR },
+        ] {
+            let task =
+                v1::TimelineTask { ahead_unix_ms: vec![i64::MAX], ..v1::TimelineTask::default() };
             draw_timeline_row(&task, range, 0);
             draw_starts_chart(&v1::MinutesReply::default(), range, &clock(0));
         }

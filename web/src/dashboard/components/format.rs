@@ -12,7 +12,8 @@ const MINUTE_MS: u64 = 60 * SECOND_MS;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// HTML in which all untrusted text is already escaped. Templates insert this type verbatim, whereas they escape a plain `String`.
+/// HTML in which all untrusted text is already escaped. Templates insert this type verbatim,
+/// whereas they escape a plain `String`.
 #[derive(Template, Clone, Default, Debug)]
 #[template(source = "{{ self.0 }}", ext = "txt")]
 pub(crate) struct Html(pub(crate) String);
@@ -36,7 +37,8 @@ pub(crate) struct ViewerClock {
 }
 
 impl ViewerClock {
-    /// Converts an instant to the viewer's time zone. Returns `None` if the year is outside the supported range.
+    /// Converts an instant to the viewer's time zone. Returns `None` if the year is outside the
+    /// supported range.
     pub(crate) fn to_zoned(&self, unix_ms: i64) -> Option<Zoned> {
         let at = Timestamp::from_millisecond(unix_ms).ok()?;
         Some(at.to_zoned(self.zone.clone()))
@@ -82,10 +84,14 @@ impl ViewerClock {
         self.time_element(unix_ms, &self.format_with(unix_ms, "%Y-%m-%d %H:%M:%S"))
     }
 
-    /// Formats a future start time as HTML, including the weekday. The seconds are omitted if they are 0.
+    /// Formats a future start time as HTML, including the weekday. The seconds are omitted if they
+    /// are 0.
     pub(crate) fn start_html(&self, unix_ms: i64) -> Html {
         let seconds = if unix_ms.unsigned_abs() % MINUTE_MS < SECOND_MS { "" } else { ":%S" };
-        self.time_element(unix_ms, &self.format_with(unix_ms, &format!("%a %-d %b %Y, %H:%M{seconds}")))
+        self.time_element(
+            unix_ms,
+            &self.format_with(unix_ms, &format!("%a %-d %b %Y, %H:%M{seconds}")),
+        )
     }
 
     /// Formats a time relative to now, such as `5 min ago`, as HTML.
@@ -96,8 +102,8 @@ impl ViewerClock {
         self.time_element(unix_ms, &text)
     }
 
-    /// Converts all timestamps in `text` to the viewer's time zone. The cluster writes timestamps as RFC 3339 in UTC, with or without
-    /// milliseconds.
+    /// Converts all timestamps in `text` to the viewer's time zone. The cluster writes timestamps
+    /// as RFC 3339 in UTC, with or without milliseconds.
     pub(crate) fn localize_instants(&self, text: &str) -> String {
         rewrite_instants(text, |at| self.format_with(at.as_millis(), "%Y-%m-%d %H:%M:%S"))
     }
@@ -118,10 +124,14 @@ pub(crate) fn format_duration(ms: u64) -> String {
     };
     match ms {
         0..SECOND_MS => format!("{ms} ms"),
-        SECOND_MS..10_000 if ms % SECOND_MS >= 100 => format!("{}.{} s", ms / SECOND_MS, ms % SECOND_MS / 100),
+        SECOND_MS..10_000 if ms % SECOND_MS >= 100 => {
+            format!("{}.{} s", ms / SECOND_MS, ms % SECOND_MS / 100)
+        }
         SECOND_MS..MINUTE_MS => format!("{} s", ms / SECOND_MS),
         // Seconds are shown only below ten minutes.
-        MINUTE_MS..HOUR_MS if ms < 10 * MINUTE_MS => two(ms / MINUTE_MS, "min", ms % MINUTE_MS / SECOND_MS, "s"),
+        MINUTE_MS..HOUR_MS if ms < 10 * MINUTE_MS => {
+            two(ms / MINUTE_MS, "min", ms % MINUTE_MS / SECOND_MS, "s")
+        }
         MINUTE_MS..HOUR_MS => format!("{} min", ms / MINUTE_MS),
         HOUR_MS..DAY_MS => two(ms / HOUR_MS, "h", ms % HOUR_MS / MINUTE_MS, "min"),
         _ => two(ms / DAY_MS, "d", ms % DAY_MS / HOUR_MS, "h"),
@@ -223,9 +233,15 @@ mod tests {
         assert_eq!(clock("2028-01-01T12:00:00Z").format_short(at), "2027-03-01 03:30");
         let ahead = clock("2027-03-01T02:18:00Z").relative_html(at);
         let title = "Mon 1 Mar 2027, 03:30:00 +01:00";
-        assert_eq!(ahead.0, format!("<time datetime=\"2027-03-01T03:30:00+01:00\" title=\"{title}\">in 12 min</time>"));
+        assert_eq!(
+            ahead.0,
+            format!(
+                "<time datetime=\"2027-03-01T03:30:00+01:00\" title=\"{title}\">in 12 min</time>"
+            )
+        );
         assert_eq!(clock("2027-03-01T02:18:00Z").format_short(i64::MAX), "?");
-        let text = "due at 2027-03-01T02:30:00.000Z, not 2027-07-01T02:30:05Z; 20270301T023000Z, 日Z";
+        let text =
+            "due at 2027-03-01T02:30:00.000Z, not 2027-07-01T02:30:05Z; 20270301T023000Z, 日Z";
         assert_eq!(
             clock("2027-03-01T02:18:00Z").localize_instants(text),
             "due at 2027-03-01 03:30:00, not 2027-07-01 04:30:05; 20270301T023000Z, 日Z"
@@ -234,7 +250,9 @@ mod tests {
 
     #[test]
     fn long_lists_of_names_are_truncated() {
-        let of = |count: u64| name_first(&(1..=count).map(|id| format!("task {id}")).collect::<Vec<_>>(), 5);
+        let of = |count: u64| {
+            name_first(&(1..=count).map(|id| format!("task {id}")).collect::<Vec<_>>(), 5)
+        };
         assert_eq!(of(0), "");
         assert_eq!(of(5), "task 1, task 2, task 3, task 4, task 5");
         assert_eq!(of(1005), "task 1, task 2, task 3, task 4, task 5 and 1,000 more");

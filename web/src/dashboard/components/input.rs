@@ -10,7 +10,8 @@ pub(crate) enum InputKind {
     #[default]
     Line,
     Lines,
-    /// A drop-down list of the input's `choices`. If `placeholder` is set, the list also has an empty option.
+    /// A drop-down list of the input's `choices`. If `placeholder` is set, the list also has an
+    /// empty option.
     Select,
     /// A disabled field, whose help says where to edit the value instead.
     Absent,
@@ -32,8 +33,8 @@ pub(crate) struct Input {
 impl HtmlSafe for Input {}
 
 impl Input {
-    /// Sets the error that is shown next to this field. If the message begins with the field's path in the task document, that path is
-    /// removed or replaced by the field's label.
+    /// Sets the error that is shown next to this field. If the message begins with the field's path
+    /// in the task document, that path is removed or replaced by the field's label.
     pub(crate) fn set_error(&mut self, failure: &Failure) {
         self.error = match failure.message.strip_prefix(&format!("{}: ", failure.field)) {
             Some(problem) if problem.starts_with("is ") || problem.starts_with("needs ") => {

@@ -1,10 +1,5 @@
 //! Tasks and runs as rows of tables.
 
-use super::charts::draw_history_strip;
-use super::fields::Fields;
-use super::format::{Html, format_count, format_duration, format_number, link};
-use super::request::PageRequest;
-use super::schedule_words::format_interval;
 use sched_core::TaskId;
 use sched_core::call::Call;
 use sched_core::run::queue::display_name;
@@ -13,6 +8,12 @@ use sched_core::task::{TaskSpec, catch_panic};
 use sched_core::text::strip_escape_sequences;
 use sched_proto::show::{Condition, State, decode_task_spec, format_run_id, next_run_time};
 use sched_proto::v1::{self, RunState};
+
+use super::charts::draw_history_strip;
+use super::fields::Fields;
+use super::format::{Html, format_count, format_duration, format_number, link};
+use super::request::PageRequest;
+use super::schedule_words::format_interval;
 
 /// Returns a reference to a task by its id.
 pub(crate) fn task_ref_by_id(id: u64) -> Option<v1::TaskRef> {
@@ -61,7 +62,8 @@ pub(crate) fn last_end(task: &v1::Task) -> Option<i64> {
     task.finished_at_unix_ms.max(task.failed_at_unix_ms)
 }
 
-/// Describes a task's schedule in words. Mentions the schedule's time zone only if it differs from the viewer's zone.
+/// Describes a task's schedule in words. Mentions the schedule's time zone only if it differs from
+/// the viewer's zone.
 pub(crate) fn describe_schedule_of(request: &PageRequest, spec: &TaskSpec) -> String {
     match &spec.schedule {
         Schedule::Now => "once".to_owned(),
@@ -69,14 +71,19 @@ pub(crate) fn describe_schedule_of(request: &PageRequest, spec: &TaskSpec) -> St
         Schedule::Every { every_ms, .. } => format_interval(*every_ms),
         schedule => {
             let text = schedule.to_string();
-            let (key, zones) = (spec.name.as_deref().unwrap_or(&text), &*request.ui.node.time_zones());
-            let words = catch_panic(|| explain(schedule, key, zones).ok()).flatten().unwrap_or(text);
-            request.clock.localize_instants(words.trim_end_matches(&format!(", {}", request.clock.name)))
+            let (key, zones) =
+                (spec.name.as_deref().unwrap_or(&text), &*request.ui.node.time_zones());
+            let words =
+                catch_panic(|| explain(schedule, key, zones).ok()).flatten().unwrap_or(text);
+            request
+                .clock
+                .localize_instants(words.trim_end_matches(&format!(", {}", request.clock.name)))
         }
     }
 }
 
-/// Returns the last line of a run's output, or an empty string if `run.reason` already contains that line.
+/// Returns the last line of a run's output, or an empty string if `run.reason` already contains
+/// that line.
 pub(crate) fn last_line_beside_reason(run: &v1::Run) -> String {
     let line = strip_escape_sequences(&run.last_line);
     if run.reason.contains(&line) { String::new() } else { line }
@@ -87,7 +94,8 @@ type Figure = (&'static str, String, String);
 
 /// Returns the figures of a job. The first three are its numbers of calls.
 fn job_figures(job: &v1::Job, now: i64) -> [Figure; 5] {
-    let age = job.oldest_unix_ms.map_or("None".to_owned(), |due| format_duration(now.abs_diff(due)));
+    let age =
+        job.oldest_unix_ms.map_or("None".to_owned(), |due| format_duration(now.abs_diff(due)));
     let outlook = match job.drained_in_ms {
         Some(ms) => format!("backlog gone in {}", format_duration(ms)),
         None if job.waiting > 0 => "backlog not shrinking".to_owned(),
@@ -98,7 +106,11 @@ fn job_figures(job: &v1::Job, now: i64) -> [Figure; 5] {
         ("Running", format_number(job.running), format_count(job.workers.into(), "worker")),
         ("Failed", format_number(job.failed), String::new()),
         ("Longest wait", age, outlook),
-        ("Per minute", format_number(job.arrivals_per_minute) + " new", format_number(job.ends_per_minute) + " ended"),
+        (
+            "Per minute",
+            format_number(job.arrivals_per_minute) + " new",
+            format_number(job.ends_per_minute) + " ended",
+        ),
     ]
 }
 
@@ -124,10 +136,12 @@ pub(crate) struct TaskRow {
 impl TaskRow {
     pub(crate) fn new(request: &PageRequest, task: &v1::Task) -> Self {
         let state = Condition::of(task);
-        let relative = |at: Option<i64>| at.map(|at| request.clock.relative_html(at)).unwrap_or_default();
+        let relative =
+            |at: Option<i64>| at.map(|at| request.clock.relative_html(at)).unwrap_or_default();
         let labels = task.spec.iter().flat_map(|spec| &spec.labels).map(|(key, value)| {
             let label = format!("{key}={value}");
-            let others = Fields::default().with("q", &label).to_url(&format!("{}tasks", request.up));
+            let others =
+                Fields::default().with("q", &label).to_url(&format!("{}tasks", request.up));
             (label, others)
         });
         Self {
@@ -137,7 +151,9 @@ impl TaskRow {
             host: task.host().unwrap_or_default(),
             strip: draw_history_strip(&task.recent),
             figures: task.job.iter().flat_map(|job| job_figures(job, request.clock.now)).collect(),
-            schedule: decode_task_spec(task).map(|spec| describe_schedule_of(request, &spec)).unwrap_or_default(),
+            schedule: decode_task_spec(task)
+                .map(|spec| describe_schedule_of(request, &spec))
+                .unwrap_or_default(),
             next: relative(next_start(task)),
             last: relative(last_end(task)),
             labels: labels.collect(),
@@ -148,7 +164,8 @@ impl TaskRow {
     }
 }
 
-/// A table row. It shows either a run or an entry from a task's ledger, such as a record of missed starts.
+/// A table row. It shows either a run or an entry from a task's ledger, such as a record of missed
+/// starts.
 #[derive(Default)]
 pub(crate) struct RunRow {
     pub(crate) id: String,
@@ -196,8 +213,8 @@ pub(crate) fn run_duration_ms(request: &PageRequest, run: &v1::Run) -> Option<u6
     run.ran_ms.or_else(|| Some(request.clock.now.abs_diff(run.started_at_unix_ms?)))
 }
 
-/// Formats how late a run was first assigned to a worker. Returns an empty string if the run has not been assigned yet, or was assigned
-/// before its scheduled time.
+/// Formats how late a run was first assigned to a worker. Returns an empty string if the run has
+/// not been assigned yet, or was assigned before its scheduled time.
 pub(crate) fn format_lateness(run: &v1::Run) -> String {
     let late = run.late_ms.and_then(|ms| u64::try_from(ms).ok());
     late.map(format_duration).unwrap_or_default()
@@ -209,7 +226,9 @@ impl RunRow {
         let (text, state) = (format_run_id(id), run.state());
         let (action, label) = match state {
             RunState::Failed | RunState::Terminated => ("retry", "Retry"),
-            RunState::Pending | RunState::Assigned | RunState::Running if !run.cancelling => ("cancel", "Cancel…"),
+            RunState::Pending | RunState::Assigned | RunState::Running if !run.cancelling => {
+                ("cancel", "Cancel…")
+            }
             _ => ("", ""),
         };
         Self {

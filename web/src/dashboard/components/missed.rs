@@ -1,14 +1,16 @@
-//! Finds the scheduled starts that tasks missed while they were paused. The dashboard shows them next to the problems. They cause no alert,
-//! because a pause is deliberate.
+//! Finds the scheduled starts that tasks missed while they were paused. The dashboard shows them
+//! next to the problems. They cause no alert, because a pause is deliberate.
+
+use futures::future::try_join_all;
+use sched_proto::v1::{self, TaskOrder};
 
 use super::charts::DAY_MS;
 use super::items::task_ref_by_id;
 use super::request::PageRequest;
 use crate::problem::Problem;
-use futures::future::try_join_all;
-use sched_proto::v1::{self, TaskOrder};
 
-/// Maximum number of tasks read from each of the two lists: paused tasks, and tasks with missed starts.
+/// Maximum number of tasks read from each of the two lists: paused tasks, and tasks with missed
+/// starts.
 const TASKS_MAX: u32 = 10;
 
 /// Missed starts of a task.
@@ -19,13 +21,19 @@ pub(crate) struct MissedStarts {
     pub(crate) is_paused: bool,
 }
 
-/// Returns the scheduled starts that tasks missed in the last day because they were paused, except for starts that were backfilled. Starts
-/// recorded in the tasks' ledgers come first, then starts from ongoing pauses.
-pub(crate) async fn find_missed_starts(request: &PageRequest) -> Result<Vec<MissedStarts>, Problem> {
-    let (listed, paused) =
-        tokio::try_join!(fetch_tasks(request, TaskOrder::Missed), fetch_tasks(request, TaskOrder::Paused))?;
+/// Returns the scheduled starts that tasks missed in the last day because they were paused, except
+/// for starts that were backfilled. Starts recorded in the tasks' ledgers come first, then starts
+/// from ongoing pauses.
+pub(crate) async fn find_missed_starts(
+    request: &PageRequest,
+) -> Result<Vec<MissedStarts>, Problem> {
+    let (listed, paused) = tokio::try_join!(
+        fetch_tasks(request, TaskOrder::Missed),
+        fetch_tasks(request, TaskOrder::Paused)
+    )?;
     let since = request.clock.now - DAY_MS;
-    let listed = listed.into_iter().filter(|task| task.missed_at_unix_ms.is_some_and(|at| at > since));
+    let listed =
+        listed.into_iter().filter(|task| task.missed_at_unix_ms.is_some_and(|at| at > since));
     let listed = try_join_all(listed.map(|task| newest_missed_in_ledger(request, task))).await?;
     let mut missed: Vec<_> = listed.into_iter().flatten().collect();
     let in_pause = |task: v1::Task| {
@@ -39,12 +47,20 @@ pub(crate) async fn find_missed_starts(request: &PageRequest) -> Result<Vec<Miss
 }
 
 async fn fetch_tasks(request: &PageRequest, order: TaskOrder) -> Result<Vec<v1::Task>, Problem> {
-    let call = v1::ListTasksRequest { order: order.into(), limit: TASKS_MAX, ..v1::ListTasksRequest::default() };
+    let call = v1::ListTasksRequest {
+        order: order.into(),
+        limit: TASKS_MAX,
+        ..v1::ListTasksRequest::default()
+    };
     Ok(request.read_local(call).await?.tasks)
 }
 
-/// Finds the newest entry about missed starts in a task's ledger. Returns the entry only if a pause caused the missed starts.
-async fn newest_missed_in_ledger(request: &PageRequest, task: v1::Task) -> Result<Option<MissedStarts>, Problem> {
+/// Finds the newest entry about missed starts in a task's ledger. Returns the entry only if a pause
+/// caused the missed starts.
+async fn newest_missed_in_ledger(
+    request: &PageRequest,
+    task: v1::Task,
+) -> Result<Option<MissedStarts>, Problem> {
     let ledger = request.fetch_task(&task.id.to_string()).await?.ledger;
     let line = ledger.into_iter().find(|line| line.fact() == v1::LedgerFact::Missed);
     let line = line.filter(|line| line.reason_code == "paused").map(|line| v1::LedgerMissed {
@@ -56,8 +72,8 @@ async fn newest_missed_in_ledger(request: &PageRequest, task: v1::Task) -> Resul
     Ok(line.map(|starts| MissedStarts { task, starts, is_paused: false }))
 }
 
-/// Whether the last missed occurrence has been given a run in the meantime, and that run has finished or is under way. If so, a backfill
-/// would skip the occurrence.
+/// Whether the last missed occurrence has been given a run in the meantime, and that run has
+/// finished or is under way. If so, a backfill would skip the occurrence.
 async fn is_backfilled(request: &PageRequest, missed: &MissedStarts) -> Result<bool, Problem> {
     let last = missed.starts.last_unix_ms;
     let call = v1::ListRunsRequest {
@@ -68,13 +84,17 @@ async fn is_backfilled(request: &PageRequest, missed: &MissedStarts) -> Result<b
         ..v1::ListRunsRequest::default()
     };
     let runs = request.read_local(call).await?.runs;
-    let is_in_vain = |run: &v1::Run| matches!(run.state(), v1::RunState::Failed | v1::RunState::Terminated);
+    let is_in_vain =
+        |run: &v1::Run| matches!(run.state(), v1::RunState::Failed | v1::RunState::Terminated);
     if !runs.iter().all(is_in_vain) {
         return Ok(true);
     }
-    // The run may have been deleted already. Outcomes are kept longer than runs, so check the stored outcome too.
-    let call =
-        v1::ListOutcomesRequest { task: task_ref_by_id(missed.task.id), before_unix_ms: Some(last.saturating_add(1)) };
+    // The run may have been deleted already. Outcomes are kept longer than runs, so check the
+    // stored outcome too.
+    let call = v1::ListOutcomesRequest {
+        task: task_ref_by_id(missed.task.id),
+        before_unix_ms: Some(last.saturating_add(1)),
+    };
     let newest = request.read_local(call).await?.spans.pop();
     Ok(newest.is_some_and(|span| span.last_unix_ms == last && span.outcome() == v1::Mark::Finished))
 }

@@ -1,5 +1,5 @@
-//! Building blocks for the dashboard's pages: the request and its session, calls to the node, filters, table rows, charts and forms.
-//! Components never depend on pages.
+//! Building blocks for the dashboard's pages: the request and its session, calls to the node,
+//! filters, table rows, charts and forms. Components never depend on pages.
 
 pub(super) mod assets;
 pub(super) mod calls;

@@ -1,11 +1,9 @@
-//! Shows the output of runs. It renders excerpts and search results for pages, streams new lines while a run is in progress, and serves the
-//! whole output as text.
+//! Shows the output of runs. It renders excerpts and search results for pages, streams new lines
+//! while a run is in progress, and serves the whole output as text.
 
-use super::fields::Fields;
-use super::format::{ViewerClock, format_count};
-use super::request::{DashboardState, PageRequest};
-use super::text::{AnsiRenderer, Line, split_lines};
-use crate::problem::Problem;
+use std::collections::VecDeque;
+use std::time::Duration;
+
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, State};
 use axum::http::header;
@@ -15,18 +13,25 @@ use futures::StreamExt;
 use sched_core::ids::RunId;
 use sched_proto::convert::to_wire;
 use sched_proto::v1::{self, FailureKind, LogsChunk, LogsRequest};
-use std::collections::VecDeque;
-use std::time::Duration;
 use tokio::time::timeout;
 
-/// Maximum number of bytes of a run's output that one page shows. A line that exceeds this size is truncated, so that browsers stay fast.
+use super::fields::Fields;
+use super::format::{ViewerClock, format_count};
+use super::request::{DashboardState, PageRequest};
+use super::text::{AnsiRenderer, Line, split_lines};
+use crate::problem::Problem;
+
+/// Maximum number of bytes of a run's output that one page shows. A line that exceeds this size is
+/// truncated, so that browsers stay fast.
 const EXCERPT_BYTES: u64 = 32 * 1024;
 /// Maximum number of lines on one page, because each line adds a link element.
 const EXCERPT_LINES: usize = 500;
-/// If a link points to a line of output, the page also shows this many bytes before that line. The value is less than [`EXCERPT_LINES`], so
-/// the linked line fits on the page even if every byte is a line break.
+/// If a link points to a line of output, the page also shows this many bytes before that line. The
+/// value is less than [`EXCERPT_LINES`], so the linked line fits on the page even if every byte is
+/// a line break.
 const CONTEXT_BYTES: u64 = 400;
-/// How long a page waits for the worker that has the output. After this timeout, a search shows the matches found so far.
+/// How long a page waits for the worker that has the output. After this timeout, a search shows the
+/// matches found so far.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Bytes that a search result shows on each side of the match in a long line.
 const MATCH_CONTEXT_BYTES: usize = 300;
@@ -39,7 +44,8 @@ pub(crate) enum Window {
     From(u64),
     Before(u64),
     Around(u64),
-    /// The lines that contain a search string. The fields are the offset at which the search starts, and the string in ASCII lower case.
+    /// The lines that contain a search string. The fields are the offset at which the search
+    /// starts, and the string in ASCII lower case.
     Search(u64, String),
 }
 
@@ -47,7 +53,11 @@ impl Window {
     pub(crate) fn from_query(query: &Fields) -> Self {
         let [from, before, at] = ["from", "before", "at"].map(|name| query.get(name).parse().ok());
         match query.get("find") {
-            "" => from.map(Self::From).or(before.map(Self::Before)).or(at.map(Self::Around)).unwrap_or_default(),
+            "" => from
+                .map(Self::From)
+                .or(before.map(Self::Before))
+                .or(at.map(Self::Around))
+                .unwrap_or_default(),
             text => Self::Search(from.unwrap_or(0), text.to_ascii_lowercase()),
         }
     }
@@ -77,8 +87,8 @@ pub(crate) struct OutputExcerpt {
     pub(crate) all_attempts: bool,
     /// Total size of `lines`, in bytes.
     bytes: u64,
-    /// The last bytes of a line that continues in the next chunk. A search keeps these bytes so that it can find a match that spans two
-    /// chunks.
+    /// The last bytes of a line that continues in the next chunk. A search keeps these bytes so
+    /// that it can find a match that spans two chunks.
     unfinished: Option<Line>,
 }
 
@@ -117,7 +127,8 @@ impl OutputExcerpt {
         html
     }
 
-    /// Adds the chunk's lines that fall into the requested window. Stops and sets `has_more` at the first line that does not fit.
+    /// Adds the chunk's lines that fall into the requested window. Stops and sets `has_more` at the
+    /// first line that does not fit.
     fn append_chunk(&mut self, chunk: &LogsChunk) {
         self.is_tail |= chunk.tail_only;
         self.all_attempts |= chunk.all_attempts;
@@ -131,10 +142,13 @@ impl OutputExcerpt {
             let is_search = matches!(self.window, Window::Search(..));
             self.has_more = room == 0 || (!is_search && line.text.len() as u64 > room);
             if self.has_more {
-                // A line that does not fit is normally left for the next page. The line is truncated instead in two cases: if at least half
-                // of this page is still free, or if the user is paging backwards. In the second case, the following page already shows the
-                // rest of the line.
-                if room == 0 || (room < EXCERPT_BYTES / 2 && !matches!(self.window, Window::Before(_))) {
+                // A line that does not fit is normally left for the next page. The line is
+                // truncated instead in two cases: if at least half of this page is still free, or
+                // if the user is paging backwards. In the second case, the following page already
+                // shows the rest of the line.
+                if room == 0
+                    || (room < EXCERPT_BYTES / 2 && !matches!(self.window, Window::Before(_)))
+                {
                     return;
                 }
                 line.text.truncate(room as usize);
@@ -153,13 +167,15 @@ impl OutputExcerpt {
         }
     }
 
-    /// During a search, returns `line` shortened around the match, or `None` if it does not match. Outside a search, returns `line`
-    /// unchanged.
+    /// During a search, returns `line` shortened around the match, or `None` if it does not match.
+    /// Outside a search, returns `line` unchanged.
     fn keep_if_wanted(&mut self, mut line: Line) -> Option<Line> {
         let Window::Search(_, wanted) = &self.window else {
             return Some(line);
         };
-        if let Some(mut start) = self.unfinished.take().filter(|start| start.end_offset() == line.offset) {
+        if let Some(mut start) =
+            self.unfinished.take().filter(|start| start.end_offset() == line.offset)
+        {
             start.text.append(&mut line.text);
             line = start;
         }
@@ -176,7 +192,8 @@ impl OutputExcerpt {
         Some(line)
     }
 
-    /// Drops the first line if the excerpt begins at an arbitrary byte of the output, because that line may be incomplete.
+    /// Drops the first line if the excerpt begins at an arbitrary byte of the output, because that
+    /// line may be incomplete.
     fn trim(&mut self) {
         let is_arbitrary = !matches!(self.window, Window::From(_) | Window::Search(..));
         let is_rest = |line: &Line| {
@@ -192,12 +209,17 @@ impl OutputExcerpt {
 /// Parses a run id, such as `42:3`.
 pub(crate) fn parse_run_id(text: &str) -> Result<v1::RunId, Problem> {
     let run: Result<RunId, _> = text.parse();
-    let unknown =
-        |_| Problem::new(FailureKind::NotFound, format!("{text:.40?} is not a run; expected for example 42:3"));
+    let unknown = |_| {
+        Problem::new(
+            FailureKind::NotFound,
+            format!("{text:.40?} is not a run; expected for example 42:3"),
+        )
+    };
     run.map(to_wire::run_id).map_err(unknown)
 }
 
-/// Reads a part of a run's output. Returns `None` if the worker that stores the output does not reply in time.
+/// Reads a part of a run's output. Returns `None` if the worker that stores the output does not
+/// reply in time.
 pub(crate) async fn fetch_output_excerpt(
     request: &PageRequest,
     run: v1::RunId,
@@ -226,15 +248,16 @@ pub(crate) async fn fetch_output_excerpt(
     excerpt.has_more |= !is_complete;
     excerpt.trim();
     let has_answered = is_complete || excerpt.end_offset > offset;
-    // If a search stopped in the middle of a line, move the offset back, so that the unfinished line is read again when the search
-    // continues.
+    // If a search stopped in the middle of a line, move the offset back, so that the unfinished
+    // line is read again when the search continues.
     if let Some(line) = excerpt.unfinished.take() {
         excerpt.end_offset = line.offset;
     }
     has_answered.then_some(excerpt)
 }
 
-/// Serves a run's output as plain text. If the query has the parameter `lines`, it instead streams new lines as HTML for the page's script.
+/// Serves a run's output as plain text. If the query has the parameter `lines`, it instead streams
+/// new lines as HTML for the page's script.
 pub(crate) async fn serve_run_output(
     State(ui): State<DashboardState>,
     Path(run): Path<String>,
@@ -244,12 +267,19 @@ pub(crate) async fn serve_run_output(
     let is_html = request.query.has("lines");
     let number = |name: &str| request.query.get(name).parse::<u64>().unwrap_or(0);
     let (run, attempt) = (parse_run_id(&run)?, u32::try_from(number("attempt")).unwrap_or(0));
-    let call = LogsRequest { run: Some(run), attempt, offset: number("from"), follow: is_html, tail: None };
+    let call = LogsRequest {
+        run: Some(run),
+        attempt,
+        offset: number("from"),
+        follow: is_html,
+        tail: None,
+    };
     let chunks = request.transport().stream(call).await?;
     let (kind, body) = if is_html {
         let (mut painter, clock) = (AnsiRenderer::new(attempt, ""), request.clock.clone());
         painter.is_within = number("within") == 1;
-        let lines = chunks.map(move |chunk| chunk.map(|chunk| to_json_line(&chunk, &mut painter, &clock)));
+        let lines =
+            chunks.map(move |chunk| chunk.map(|chunk| to_json_line(&chunk, &mut painter, &clock)));
         ("application/x-ndjson", Body::from_stream(lines))
     } else {
         let data = chunks.map(|chunk| chunk.map(|chunk| chunk.data));
@@ -257,7 +287,8 @@ pub(crate) async fn serve_run_output(
     };
     let file = format!("attachment; filename=\"run-{}-{}.log\"", run.task, run.number);
     let download = (number("download") == 1).then_some([(header::CONTENT_DISPOSITION, file)]);
-    Ok(([(header::CONTENT_TYPE, kind)], [("x-accel-buffering", "no")], download, body).into_response())
+    Ok(([(header::CONTENT_TYPE, kind)], [("x-accel-buffering", "no")], download, body)
+        .into_response())
 }
 
 /// Encodes a chunk of output as one line of JSON: `[offset of the next byte, HTML]`.
@@ -276,9 +307,15 @@ mod tests {
     fn read(text: &str, window: Window, size: usize) -> OutputExcerpt {
         let first = window.first_offset();
         let mut excerpt = OutputExcerpt::new(window);
-        for (data, offset) in text.as_bytes()[first as usize..].chunks(size).zip((first..).step_by(size)) {
+        for (data, offset) in
+            text.as_bytes()[first as usize..].chunks(size).zip((first..).step_by(size))
+        {
             if !excerpt.has_more {
-                excerpt.append_chunk(&LogsChunk { offset, data: data.to_vec().into(), ..LogsChunk::default() });
+                excerpt.append_chunk(&LogsChunk {
+                    offset,
+                    data: data.to_vec().into(),
+                    ..LogsChunk::default()
+                });
             }
         }
         excerpt.trim();
@@ -300,7 +337,11 @@ mod tests {
             forwards.push_str(&page);
         }
         while backwards.len() < text.len() {
-            let page = text_of(&read(&text, Window::Before((text.len() - backwards.len()) as u64), 65_536));
+            let page = text_of(&read(
+                &text,
+                Window::Before((text.len() - backwards.len()) as u64),
+                65_536,
+            ));
             assert!((1..=EXCERPT_BYTES).contains(&(page.len() as u64)));
             backwards.insert_str(0, &page);
         }

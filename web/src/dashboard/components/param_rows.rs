@@ -1,17 +1,21 @@
-//! Converts between a task's parameter declarations and rows in the task form. As in [`task_form`](super::task_form), only fields that the
-//! user changed are written back.
+//! Converts between a task's parameter declarations and rows in the task form. As in
+//! [`task_form`](super::task_form), only fields that the user changed are written back.
 
-use super::fields::Fields;
-use super::input::Input;
 use sched_core::Rejection;
 use sched_core::limits::TRIGGER_PARAMS_MAX;
 use sched_document::{Document, name};
 use serde_json::{Map, Value};
 
-/// The form fields in a parameter's row, after its name. Each tuple holds a field's key in the parameter declaration, its label, and its
-/// placeholder text.
-const PARTS: [(&str, &str, &str); 3] =
-    [("default", "Default", "None: required"), ("choices", "Choices", "Any, or: eu, us"), ("help", "Help", "")];
+use super::fields::Fields;
+use super::input::Input;
+
+/// The form fields in a parameter's row, after its name. Each tuple holds a field's key in the
+/// parameter declaration, its label, and its placeholder text.
+const PARTS: [(&str, &str, &str); 3] = [
+    ("default", "Default", "None: required"),
+    ("choices", "Choices", "Any, or: eu, us"),
+    ("help", "Help", ""),
+];
 
 fn field_name(row: usize, part: &str) -> String {
     format!("param-{row}-{part}")
@@ -21,7 +25,8 @@ fn declarations(document: &Document) -> Map<String, Value> {
     serde_json::from_str(document.text(name::PARAMS).unwrap_or_default()).unwrap_or_default()
 }
 
-/// Formats one attribute of a parameter declaration, such as its default, as a browser would submit it from a single-line field.
+/// Formats one attribute of a parameter declaration, such as its default, as a browser would submit
+/// it from a single-line field.
 fn format_part(part: &Value) -> String {
     match part {
         Value::Array(choices) => choices.iter().map(format_part).collect::<Vec<_>>().join(", "),
@@ -40,7 +45,8 @@ pub(crate) fn read(document: &Document, mut form: Fields) -> Fields {
     form
 }
 
-/// Writes the form's parameter rows back into the document from which they were [`read`]. If a row has no name, its parameter is removed.
+/// Writes the form's parameter rows back into the document from which they were [`read`]. If a row
+/// has no name, its parameter is removed.
 ///
 /// # Errors
 /// Fails if two rows have the same name.
@@ -51,12 +57,17 @@ pub(crate) fn write(document: &mut Document, form: &Fields) -> Result<(), Reject
     let (old, mut new) = (declarations(document), Map::new());
     let mut old_rows = old.clone().into_iter();
     for row in 1..=TRIGGER_PARAMS_MAX {
-        let mut declared = old_rows.next().and_then(|(_, declared)| declared.as_object().cloned()).unwrap_or_default();
+        let mut declared = old_rows
+            .next()
+            .and_then(|(_, declared)| declared.as_object().cloned())
+            .unwrap_or_default();
         for (part, ..) in PARTS {
             match form.get(&field_name(row, part)) {
                 text if text == declared.get(part).map(format_part).unwrap_or_default() => None,
                 "" => declared.remove(part),
-                text if part == "choices" => declared.insert(part.to_owned(), text.split(',').map(str::trim).collect()),
+                text if part == "choices" => {
+                    declared.insert(part.to_owned(), text.split(',').map(str::trim).collect())
+                }
                 text => declared.insert(part.to_owned(), text.into()),
             };
         }
@@ -65,12 +76,14 @@ pub(crate) fn write(document: &mut Document, form: &Fields) -> Result<(), Reject
             return Err(Rejection::invalid(format!("params.{name}"), "is declared twice"));
         }
     }
-    // Keep parameters beyond the limit, so that validation reports them and they are not silently lost.
+    // Keep parameters beyond the limit, so that validation reports them and they are not silently
+    // lost.
     new.extend(old_rows);
     if new != old
         && let Some(params) = sched_document::field(name::PARAMS)
     {
-        document.set(params, Vec::from_iter((!new.is_empty()).then(|| Value::from(new).to_string())));
+        document
+            .set(params, Vec::from_iter((!new.is_empty()).then(|| Value::from(new).to_string())));
     }
     Ok(())
 }
@@ -85,15 +98,18 @@ pub(crate) fn field_at(form: &Fields, place: &str) -> Option<String> {
 
 /// Returns the input fields for all parameter rows, plus an empty row for adding a parameter.
 pub(crate) fn build_inputs(form: &Fields) -> Vec<Input> {
-    let used = (1..=TRIGGER_PARAMS_MAX).rfind(|row| !form.get(&field_name(*row, "name")).is_empty());
+    let used =
+        (1..=TRIGGER_PARAMS_MAX).rfind(|row| !form.get(&field_name(*row, "name")).is_empty());
     let inputs = (1..=TRIGGER_PARAMS_MAX.min(used.unwrap_or(0) + 1)).flat_map(|row| {
-        [("name", "Parameter", "")].into_iter().chain(PARTS).map(move |(part, label, placeholder)| Input {
-            name: field_name(row, part),
-            label: format!("{label} {row}"),
-            value: form.get(&field_name(row, part)).to_owned(),
-            placeholder,
-            ..Input::default()
-        })
+        [("name", "Parameter", "")].into_iter().chain(PARTS).map(
+            move |(part, label, placeholder)| Input {
+                name: field_name(row, part),
+                label: format!("{label} {row}"),
+                value: form.get(&field_name(row, part)).to_owned(),
+                placeholder,
+                ..Input::default()
+            },
+        )
     });
     inputs.collect()
 }

@@ -1,26 +1,29 @@
 //! Caches rendered pages for one second, so that a page is rendered only once for many viewers.
 //!
-//! If a page cannot be rendered because of overload, rendering is not retried for each viewer. Instead, all viewers get the last
-//! successfully rendered page, with a note about its age.
+//! If a page cannot be rendered because of overload, rendering is not retried for each viewer.
+//! Instead, all viewers get the last successfully rendered page, with a note about its age.
 
-use super::format::{Html, format_duration};
-use crate::problem::Problem;
-use askama::Template;
-use axum::http::StatusCode;
-use parking_lot::Mutex;
-use sched_proto::v1::FailureKind;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+use askama::Template;
+use axum::http::StatusCode;
+use parking_lot::Mutex;
+use sched_proto::v1::FailureKind;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
+
+use super::format::{Html, format_duration};
+use crate::problem::Problem;
 
 /// How long a rendered page is served from the cache.
 const CACHED_PAGE_AGE_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of cached pages.
 const PAGES_MAX: usize = 256;
-/// Cache size at which outdated pages are evicted. An outdated page is served only while the node is too busy to render it again.
+/// Cache size at which outdated pages are evicted. An outdated page is served only while the node
+/// is too busy to render it again.
 const OLD_PAGES_MAX: usize = 32;
 
 type RenderResult = Result<Arc<PageContent>, Problem>;
@@ -40,7 +43,8 @@ struct Entry {
     /// Value of the change counter when rendering began.
     change: u64,
     page: OnceCell<RenderResult>,
-    /// The previous successfully rendered version of this page, and the time at which its rendering began.
+    /// The previous successfully rendered version of this page, and the time at which its rendering
+    /// began.
     last: Option<(Instant, Arc<PageContent>)>,
 }
 
@@ -48,12 +52,15 @@ impl Entry {
     /// Returns the newest successfully rendered version of the page.
     fn newest_good_page(&self) -> Option<(Instant, Arc<PageContent>)> {
         match self.page.get() {
-            Some(Ok(content)) if content.retry_after_s.is_none() => Some((self.began, content.clone())),
+            Some(Ok(content)) if content.retry_after_s.is_none() => {
+                Some((self.began, content.clone()))
+            }
             _ => self.last.clone(),
         }
     }
 
-    /// Returns the last successfully rendered page, with a warning about its age. If there is no such page, returns `problem`.
+    /// Returns the last successfully rendered page, with a warning about its age. If there is no
+    /// such page, returns `problem`.
     fn fall_back_to_stale_page(&self, problem: Problem) -> RenderResult {
         let Some((began, content)) = &self.last else {
             return Err(problem);
@@ -63,13 +70,18 @@ impl Entry {
         if !content.warning.is_empty() {
             warning = format!("{warning} {}", content.warning);
         }
-        Ok(Arc::new(PageContent { warning, retry_after_s: problem.retry_after_s(), ..PageContent::clone(content) }))
+        Ok(Arc::new(PageContent {
+            warning,
+            retry_after_s: problem.retry_after_s(),
+            ..PageContent::clone(content)
+        }))
     }
 }
 
 impl PageCache {
-    /// Returns a page that is at least as recent as `change`, which is a value of the cluster's change counter. If another caller has
-    /// already rendered such a page, or is rendering it now, that page is reused.
+    /// Returns a page that is at least as recent as `change`, which is a value of the cluster's
+    /// change counter. If another caller has already rendered such a page, or is rendering it now,
+    /// that page is reused.
     pub(crate) async fn get_or_render(
         &self,
         key: String,
@@ -79,8 +91,8 @@ impl PageCache {
         let entry = self.entry(key, change);
         let rendered = entry.page.get_or_init(|| async {
             let rendered = match render.await {
-                // Do not record the render time of a rejected request. Rejections are fast, and a short recorded time would make viewers
-                // reload more often.
+                // Do not record the render time of a rejected request. Rejections are fast, and a
+                // short recorded time would make viewers reload more often.
                 Err(problem) if problem.has_kind(FailureKind::Overloaded) => {
                     return entry.fall_back_to_stale_page(problem);
                 }
@@ -94,7 +106,9 @@ impl PageCache {
 
     fn entry(&self, key: String, change: u64) -> Arc<Entry> {
         let mut kept = self.kept.lock();
-        let is_new = |entry: &Arc<Entry>| entry.change >= change && entry.began.elapsed() < CACHED_PAGE_AGE_MAX;
+        let is_new = |entry: &Arc<Entry>| {
+            entry.change >= change && entry.began.elapsed() < CACHED_PAGE_AGE_MAX
+        };
         let before = kept.get(&key);
         if let Some(entry) = before.filter(|entry| is_new(entry)) {
             return entry.clone();
@@ -126,7 +140,8 @@ impl PageCache {
     }
 }
 
-/// The rendered content of a page, without the layout and the forms' CSRF tokens, which differ between viewers.
+/// The rendered content of a page, without the layout and the forms' CSRF tokens, which differ
+/// between viewers.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct PageContent {
     pub(crate) status: StatusCode,
@@ -144,21 +159,28 @@ impl PageContent {
     /// # Errors
     /// Fails if the template cannot be rendered, which should never happen.
     pub(crate) fn new(title: &str, template: &impl Template) -> Result<Self, Problem> {
-        Ok(Self { title: title.to_owned(), html: Html(render_template(template)?), ..Self::default() })
+        Ok(Self {
+            title: title.to_owned(),
+            html: Html(render_template(template)?),
+            ..Self::default()
+        })
     }
 }
 
 /// Renders a template.
 pub(crate) fn render_template(template: &impl Template) -> Result<String, Problem> {
-    let error = |error: askama::Error| Problem::internal(format!("a page was not rendered: {error}"));
+    let error =
+        |error: askama::Error| Problem::internal(format!("a page was not rendered: {error}"));
     template.render().map_err(error)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use futures::future::{join_all, ready};
     use std::sync::atomic::AtomicU32;
+
+    use futures::future::{join_all, ready};
+
+    use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn viewers_share_a_page_until_something_changes() {
@@ -185,7 +207,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn overload_serves_last_good_page_with_its_age() {
         let renders = PageCache::default();
-        let get = |change, rendered| renders.get_or_render("now".to_owned(), change, ready(rendered));
+        let get =
+            |change, rendered| renders.get_or_render("now".to_owned(), change, ready(rendered));
         let overloaded = || Err(Problem::new(FailureKind::Overloaded, "too many calls"));
         assert!(get(1, overloaded()).await.is_err());
         let good = PageContent { html: Html("rows".to_owned()), ..PageContent::default() };

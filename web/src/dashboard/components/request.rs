@@ -1,12 +1,8 @@
 //! A request to the dashboard: its caller, filters and time zone.
 
-use super::assets::{self, HTML_CONTENT_TYPE, respond};
-use super::fields::Fields;
-use super::format::{ViewerClock, escape, format_duration};
-use super::renders::{PageCache, PageContent, render_template};
-use super::session::{self, CsrfToken, redirect, with_cookie};
-use crate::backend::{Backend, InProcessTransport};
-use crate::problem::Problem;
+use std::sync::Arc;
+use std::time::Duration;
+
 use askama::Template;
 use axum::body::{Body, to_bytes};
 use axum::http::header;
@@ -18,15 +14,22 @@ use sched_core::call::Call;
 use sched_proto::metadata::{UNCONFIRMED_READ, set_local_read};
 use sched_proto::rpc::{Stub, UnaryRpc};
 use sched_proto::v1::StatusRequest;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 
+use super::assets::{self, HTML_CONTENT_TYPE, respond};
+use super::fields::Fields;
+use super::format::{ViewerClock, escape, format_duration};
+use super::renders::{PageCache, PageContent, render_template};
+use super::session::{self, CsrfToken, redirect, with_cookie};
+use crate::backend::{Backend, InProcessTransport};
+use crate::problem::Problem;
+
 /// Maximum size of a submitted form. It is large enough for a task document with its files.
 const FORM_BYTES_MAX: usize = 1024 * 1024;
-/// How long a page waits for a quorum to confirm that this node's data is current. After this timeout, the page shows possibly stale data.
+/// How long a page waits for a quorum to confirm that this node's data is current. After this
+/// timeout, the page shows possibly stale data.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
 /// Name of the cookie that stores the viewer's time zone. `app.js` sets this cookie too.
 pub(crate) const ZONE_COOKIE: &str = "sched-zone";
@@ -34,7 +37,8 @@ pub(crate) const ZONE_COOKIE: &str = "sched-zone";
 const MESSAGE_COOKIE: &str = "sched-message";
 /// URL path prefix of all dashboard pages.
 const UI_PATH_PREFIX: &str = "/ui/";
-/// Placeholder in templates for the hidden fields of a form. User input cannot contain it, because templates escape `<`.
+/// Placeholder in templates for the hidden fields of a form. User input cannot contain it, because
+/// templates escape `<`.
 const FORM_FIELDS_PLACEHOLDER: &str = "<!--form-->";
 
 /// A request to the dashboard.
@@ -46,24 +50,27 @@ pub(crate) struct PageRequest {
     pub(crate) clock: ViewerClock,
     /// Relative path from this page to `/ui/`: an empty string or `../`.
     pub(crate) up: String,
-    /// Whether a quorum has confirmed that this node's tables are current. If not, the page may be stale.
+    /// Whether a quorum has confirmed that this node's tables are current. If not, the page may be
+    /// stale.
     pub(crate) is_confirmed: bool,
-    /// URL path prefix under which the browser reaches this node. It is `/`, unless a reverse proxy adds a prefix.
+    /// URL path prefix under which the browser reaches this node. It is `/`, unless a reverse proxy
+    /// adds a prefix.
     root: String,
-    /// Whether the request was authenticated by a session cookie. If not, it came through the `schedcli ui` proxy, which adds its own
-    /// token.
+    /// Whether the request was authenticated by a session cookie. If not, it came through the
+    /// `schedcli ui` proxy, which adds its own token.
     is_session: bool,
 }
 
 /// Reads a form.
 pub(crate) async fn read_form(body: Body) -> Result<Fields, Problem> {
     let bytes = to_bytes(body, FORM_BYTES_MAX).await;
-    let bytes = bytes.map_err(|error| Problem::malformed("form", format!("the form did not arrive: {error}")))?;
+    let bytes = bytes
+        .map_err(|error| Problem::malformed("form", format!("the form did not arrive: {error}")))?;
     Ok(Fields::parse(&bytes))
 }
 
-/// The pages in the navigation bar. Each entry holds the page's name and the SVG path data for its 16 by 16 icon. The page's URL path is
-/// its name in lower case.
+/// The pages in the navigation bar. Each entry holds the page's name and the SVG path data for its
+/// 16 by 16 icon. The page's URL path is its name in lower case.
 const TABS: [(&str, &str); 8] = [
     ("Now", "M1 8h3l2.5-6 3 12L12 8h3"),
     ("Tasks", "M2 3.5h12V14H2zM2 7h12M5 1.5v3M11 1.5v3"),
@@ -88,12 +95,15 @@ struct Layout<'a> {
 }
 
 impl PageRequest {
-    /// Authenticates the caller and reads the request's parameters. It first brings this node's tables up to date, so that a session that
-    /// was ended on another node is rejected here too.
+    /// Authenticates the caller and reads the request's parameters. It first brings this node's
+    /// tables up to date, so that a session that was ended on another node is rejected here too.
     ///
     /// # Errors
     /// Fails if the caller has no valid token.
-    pub(crate) async fn authenticate(ui: DashboardState, mut parts: Parts) -> Result<Self, Problem> {
+    pub(crate) async fn authenticate(
+        ui: DashboardState,
+        mut parts: Parts,
+    ) -> Result<Self, Problem> {
         let is_confirmed = confirm_quorum(&*ui.node).await;
         let root = session::base_path(&*ui.node, &parts);
         let is_session = session::set_authorization_from_cookie(&mut parts, &root);
@@ -124,8 +134,8 @@ impl PageRequest {
         self.transport().unary(message).await
     }
 
-    /// Reads from this node's own tables without asking a quorum. `authenticate` has already brought the tables up to date, once for the
-    /// whole page.
+    /// Reads from this node's own tables without asking a quorum. `authenticate` has already
+    /// brought the tables up to date, once for the whole page.
     pub(crate) async fn read_local<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
         let mut request = tonic::Request::new(message);
         request.metadata_mut().insert(UNCONFIRMED_READ, MetadataValue::from_static("1"));
@@ -133,13 +143,17 @@ impl PageRequest {
         Ok(Stub::new(self.transport()).unary(request).await?.into_inner())
     }
 
-    /// Reads from the leader, because only the leader knows about the workers and the progress of runs. If there is no quorum, reads from
-    /// this node instead.
-    pub(crate) async fn read_from_leader<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
+    /// Reads from the leader, because only the leader knows about the workers and the progress of
+    /// runs. If there is no quorum, reads from this node instead.
+    pub(crate) async fn read_from_leader<R: UnaryRpc>(
+        &self,
+        message: R,
+    ) -> Result<R::Reply, Problem> {
         if self.is_confirmed { self.send(message).await } else { self.read_local(message).await }
     }
 
-    /// Returns the warning for a page whose data no quorum has confirmed. The warning says how old the data is.
+    /// Returns the warning for a page whose data no quorum has confirmed. The warning says how old
+    /// the data is.
     pub(crate) async fn stale_data_warning(&self) -> String {
         let Ok(status) = self.read_local(StatusRequest {}).await else {
             return "No quorum has confirmed this page. Changes are not possible.".to_owned();
@@ -151,7 +165,9 @@ impl PageRequest {
             None => "There is no leader.",
         };
         let at = self.clock.format_short(known);
-        format!("{problem} This is what node {node} knew at {at}, {age} ago. Changes are not possible.")
+        format!(
+            "{problem} This is what node {node} knew at {at}, {age} ago. Changes are not possible."
+        )
     }
 
     /// Whether the caller's role and namespaces allow a call.
@@ -159,21 +175,23 @@ impl PageRequest {
         self.access.check_call(call, None).is_ok()
     }
 
-    /// Whether the caller is allowed to make `call` on this task. The answer depends on the task, because a person who uses single sign-on
-    /// can have a different role in each namespace.
+    /// Whether the caller is allowed to make `call` on this task. The answer depends on the task,
+    /// because a person who uses single sign-on can have a different role in each namespace.
     pub(crate) fn is_allowed_for(&self, call: Call, task: &sched_proto::v1::Task) -> bool {
         let rights = &self.access.rights;
-        call.permission()
-            .zip(task.spec.as_ref())
-            .is_some_and(|(needed, spec)| rights.has_role(needed.role, &spec.namespace, spec.name.as_deref()))
+        call.permission().zip(task.spec.as_ref()).is_some_and(|(needed, spec)| {
+            rights.has_role(needed.role, &spec.namespace, spec.name.as_deref())
+        })
     }
 
-    /// Returns the key for the page cache. Viewers with the same URL, time zone and rights see the same content.
+    /// Returns the key for the page cache. Viewers with the same URL, time zone and rights see the
+    /// same content.
     pub(crate) fn cache_key(&self) -> String {
         let page = self.parts.uri.path_and_query().map_or("", |page| page.as_str());
         let (rights, zone) = (&self.access.rights, &self.clock.name);
-        // A one-time token is valid only for logging in. Add `is_exchange_only` to the cache key, so that such a token cannot get pages
-        // that were cached for other tokens with the same rights.
+        // A one-time token is valid only for logging in. Add `is_exchange_only` to the cache key,
+        // so that such a token cannot get pages that were cached for other tokens with the same
+        // rights.
         let is_exchange_only = self.access.is_exchange_only;
         format!("{page}\n{zone}\n{rights:?}\n{is_exchange_only}")
     }
@@ -189,9 +207,14 @@ impl PageRequest {
         self.respond_with(content, &CsrfToken::new(&self.parts.headers), &self.query.to_url(page))
     }
 
-    /// Wraps the page content in the layout, and returns the response. The page's forms carry the CSRF token `key`, and return to the URL
-    /// `back` after they are submitted.
-    pub(crate) fn respond_with(&self, content: &PageContent, key: &CsrfToken, back: &str) -> Response {
+    /// Wraps the page content in the layout, and returns the response. The page's forms carry the
+    /// CSRF token `key`, and return to the URL `back` after they are submitted.
+    pub(crate) fn respond_with(
+        &self,
+        content: &PageContent,
+        key: &CsrfToken,
+        back: &str,
+    ) -> Response {
         let message = session::cookie(&self.parts.headers, MESSAGE_COOKIE);
         let message = Fields::parse(message.unwrap_or_default().as_bytes());
         let path = self.parts.uri.path().strip_prefix(UI_PATH_PREFIX).unwrap_or_default();
@@ -207,9 +230,11 @@ impl PageRequest {
             ],
             content,
         };
-        let hidden =
-            |name: &str, text: &str| format!("<input type=\"hidden\" name=\"{name}\" value=\"{}\">", escape(text));
-        let form = [hidden("key", &key.key), hidden("proof", &key.proof), hidden("back", back)].concat();
+        let hidden = |name: &str, text: &str| {
+            format!("<input type=\"hidden\" name=\"{name}\" value=\"{}\">", escape(text))
+        };
+        let form =
+            [hidden("key", &key.key), hidden("proof", &key.proof), hidden("back", back)].concat();
         let page = match render_template(&page) {
             Ok(page) => page.replace(FORM_FIELDS_PLACEHOLDER, &form),
             Err(problem) => problem.failure.message,
@@ -219,7 +244,10 @@ impl PageRequest {
             response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
         }
         if self.has_message() {
-            return with_cookie(response, format!("{MESSAGE_COOKIE}=; Path={}; Max-Age=0", self.root));
+            return with_cookie(
+                response,
+                format!("{MESSAGE_COOKIE}=; Path={}; Max-Age=0", self.root),
+            );
         }
         response
     }
@@ -229,7 +257,10 @@ impl PageRequest {
         let kind = if is_good { "good" } else { "bad" };
         // Truncate the message, because browsers limit cookies to 4 KiB.
         let message = Fields::default().with(kind, &format!("{message:.400}")).to_query();
-        let cookie = format!("{MESSAGE_COOKIE}={message}; Path={}; Max-Age=60; HttpOnly; SameSite=Lax", self.root);
+        let cookie = format!(
+            "{MESSAGE_COOKIE}={message}; Path={}; Max-Age=60; HttpOnly; SameSite=Lax",
+            self.root
+        );
         with_cookie(redirect(to), cookie)
     }
 }
@@ -245,10 +276,13 @@ pub(crate) fn relative_path_to_ui_root(path: &str) -> String {
     "../".repeat(below.matches('/').count())
 }
 
-/// Returns the viewer's time zone and its name. Uses the `tz` query parameter if it is valid, then the time zone cookie, and otherwise UTC.
+/// Returns the viewer's time zone and its name. Uses the `tz` query parameter if it is valid, then
+/// the time zone cookie, and otherwise UTC.
 fn viewer_zone(ui: &DashboardState, parts: &Parts, query: &Fields) -> (TimeZone, String) {
-    let remembered = Fields::parse(session::cookie(&parts.headers, ZONE_COOKIE).unwrap_or_default().as_bytes());
-    let mut names = [query.get("tz")].into_iter().chain(remembered.iter().next().map(|(name, _)| name));
+    let remembered =
+        Fields::parse(session::cookie(&parts.headers, ZONE_COOKIE).unwrap_or_default().as_bytes());
+    let mut names =
+        [query.get("tz")].into_iter().chain(remembered.iter().next().map(|(name, _)| name));
     let known = names.find_map(|name| Some((ui.node.time_zones().zone(name)?, name.to_owned())));
     known.unwrap_or_else(|| (TimeZone::UTC, "UTC".to_owned()))
 }
@@ -268,7 +302,12 @@ mod tests {
 
     #[test]
     fn relative_path_to_ui_root_matches_page_depth() {
-        for (path, way) in [("/ui/now", ""), ("/ui/tasks/42", "../"), ("/ui/tasks/42/edit", "../../"), ("/ui/", "")] {
+        for (path, way) in [
+            ("/ui/now", ""),
+            ("/ui/tasks/42", "../"),
+            ("/ui/tasks/42/edit", "../../"),
+            ("/ui/", ""),
+        ] {
             assert_eq!(relative_path_to_ui_root(path), way, "{path}");
         }
     }

@@ -1,14 +1,17 @@
-//! The form that asks for a run's parameters. It appears either as a dialog on the task's page or as a separate page.
+//! The form that asks for a run's parameters. It appears either as a dialog on the task's page or
+//! as a separate page.
 
-use super::input::{Input, InputKind};
-use super::items::task_name;
-use super::request::PageRequest;
 use askama::Template;
 use askama::filters::HtmlSafe;
 use sched_core::call::Call;
 use sched_proto::v1;
 
-/// Prefix of the field names. The node's errors use the same names, so each error can be shown at its field.
+use super::input::{Input, InputKind};
+use super::items::task_name;
+use super::request::PageRequest;
+
+/// Prefix of the field names. The node's errors use the same names, so each error can be shown at
+/// its field.
 pub(crate) const FIELD_PREFIX: &str = "params.";
 
 #[derive(Template)]
@@ -26,7 +29,8 @@ pub(crate) struct RunForm {
 impl HtmlSafe for RunForm {}
 
 impl RunForm {
-    /// Returns the form as a dialog. Returns `None` if the task has no parameters or the caller may not run it.
+    /// Returns the form as a dialog. Returns `None` if the task has no parameters or the caller may
+    /// not run it.
     pub(crate) fn dialog(request: &PageRequest, task: &v1::Task) -> Option<Self> {
         let form = Self { is_dialog: true, ..Self::new(request, task, &[]) };
         (request.is_allowed_for(Call::Trigger, task) && !form.inputs.is_empty()).then_some(form)

@@ -1,5 +1,5 @@
-//! Parses and formats schedules as people type them into the task form, such as `every weekday at 8:30`. Each such phrase maps to one field
-//! in the task document.
+//! Parses and formats schedules as people type them into the task form, such as
+//! `every weekday at 8:30`. Each such phrase maps to one field in the task document.
 
 use sched_core::schedule::parse_duration;
 use sched_document::{Document, SCHEDULE_FIELDS, name};
@@ -16,14 +16,18 @@ pub(crate) const EXAMPLES: [&str; 8] = [
     "*/10 9-17 * * 1-5",
 ];
 /// Names of the weekdays, indexed by their number in cron expressions.
-const WEEKDAYS: [&str; 7] = ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
-const UNITS: [(&str, u64); 4] = [("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000)];
+const WEEKDAYS: [&str; 7] =
+    ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
+const UNITS: [(&str, u64); 4] =
+    [("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000)];
 
-/// Parses a schedule written in plain English. Returns the name and value of the matching field in a task document. The value is validated
-/// later, together with the rest of the document.
+/// Parses a schedule written in plain English. Returns the name and value of the matching field in
+/// a task document. The value is validated later, together with the rest of the document.
 pub(crate) fn parse(text: &str) -> Option<(&'static str, String)> {
     let lower = text.to_ascii_lowercase();
-    for (prefix, field) in [("once at ", name::SCHEDULE_AT), ("after each ", name::SCHEDULE_AFTER_EACH)] {
+    for (prefix, field) in
+        [("once at ", name::SCHEDULE_AT), ("after each ", name::SCHEDULE_AFTER_EACH)]
+    {
         if lower.starts_with(prefix) {
             return Some((field, text[prefix.len()..].trim().to_owned()));
         }
@@ -32,10 +36,15 @@ pub(crate) fn parse(text: &str) -> Option<(&'static str, String)> {
     let words: Vec<&str> = lower.split([' ', ',']).filter(is_meaningful).collect();
     if let Some(at) = words.iter().position(|word| *word == "at") {
         let (hours, minute) = parse_times(&words[at + 1..].join(" "))?;
-        return Some((name::SCHEDULE_CRON, format!("{minute} {hours} {}", parse_days(&words[..at])?)));
+        return Some((
+            name::SCHEDULE_CRON,
+            format!("{minute} {hours} {}", parse_days(&words[..at])?),
+        ));
     }
     let interval = |count: &str, unit: &str| {
-        let (unit, _) = UNITS.iter().find(|(name, _)| *name == unit.trim_end_matches('s') || name.starts_with(unit))?;
+        let (unit, _) = UNITS
+            .iter()
+            .find(|(name, _)| *name == unit.trim_end_matches('s') || name.starts_with(unit))?;
         Some((name::SCHEDULE_EVERY, format!("{}{}", count.parse::<u32>().ok()?, &unit[..1])))
     };
     match words[..] {
@@ -43,32 +52,43 @@ pub(crate) fn parse(text: &str) -> Option<(&'static str, String)> {
         ["hourly"] => interval("1", "hour"),
         // "every day" is not accepted here, because it needs a time of day.
         [unit @ ("hour" | "minute" | "second")] => interval("1", unit),
-        _ if text.starts_with('@') || (text.split_whitespace().count() >= 5 && !lower.starts_with("every")) => {
+        _ if text.starts_with('@')
+            || (text.split_whitespace().count() >= 5 && !lower.starts_with("every")) =>
+        {
             Some((name::SCHEDULE_CRON, text.to_owned()))
         }
         [count, unit] => interval(count, unit),
-        [duration] if parse_duration(duration).is_ok() => Some((name::SCHEDULE_EVERY, duration.to_owned())),
+        [duration] if parse_duration(duration).is_ok() => {
+            Some((name::SCHEDULE_EVERY, duration.to_owned()))
+        }
         _ => None,
     }
 }
 
-/// Parses times of day into the hour and minute fields of a cron expression. For example, `6:30 18:30` gives the hours `6,18` and the
-/// minute 30. Returns `None` if the times have different minutes.
+/// Parses times of day into the hour and minute fields of a cron expression. For example,
+/// `6:30 18:30` gives the hours `6,18` and the minute 30. Returns `None` if the times have
+/// different minutes.
 fn parse_times(text: &str) -> Option<(String, u8)> {
     let text = text.replace(" am", "am").replace(" pm", "pm");
     // Reject ambiguous lists: in `6 and 7pm`, the 6 could be am or pm.
-    let is_clear =
-        |time: &str| !text.contains(' ') || time.ends_with('m') || (time.contains(':') && !text.contains('m'));
-    let times: Vec<_> =
-        text.split(' ').map(|time| parse_time(time).filter(|_| is_clear(time))).collect::<Option<_>>()?;
+    let is_clear = |time: &str| {
+        !text.contains(' ') || time.ends_with('m') || (time.contains(':') && !text.contains('m'))
+    };
+    let times: Vec<_> = text
+        .split(' ')
+        .map(|time| parse_time(time).filter(|_| is_clear(time)))
+        .collect::<Option<_>>()?;
     let (_, minute) = *times.first()?;
-    let hours: Option<Vec<_>> = times.iter().map(|(hour, own)| (*own == minute).then(|| hour.to_string())).collect();
+    let hours: Option<Vec<_>> =
+        times.iter().map(|(hour, own)| (*own == minute).then(|| hour.to_string())).collect();
     Some((hours?.join(","), minute))
 }
 
 /// Reads `18:30`, `6:30pm` or `6pm`.
 fn parse_time(text: &str) -> Option<(u8, u8)> {
-    let half = [("am", 0), ("pm", 12)].into_iter().find_map(|(word, hours)| Some((text.strip_suffix(word)?, hours)));
+    let half = [("am", 0), ("pm", 12)]
+        .into_iter()
+        .find_map(|(word, hours)| Some((text.strip_suffix(word)?, hours)));
     let digits = half.map_or(text, |(digits, _)| digits);
     let (hour, minute) = digits.split_once(':').unwrap_or((digits, "0"));
     let (hour, minute): (u8, u8) = (hour.parse().ok()?, minute.parse().ok()?);
@@ -83,7 +103,9 @@ fn parse_time(text: &str) -> Option<(u8, u8)> {
 fn parse_days(words: &[&str]) -> Option<String> {
     let weekday = |word: &&str| {
         let word = word.trim_end_matches('s');
-        let number = WEEKDAYS.iter().position(|day| word.len() >= 3 && day.to_ascii_lowercase().starts_with(word));
+        let number = WEEKDAYS
+            .iter()
+            .position(|day| word.len() >= 3 && day.to_ascii_lowercase().starts_with(word));
         number.map(|number| number.to_string())
     };
     Some(match words {
@@ -95,7 +117,8 @@ fn parse_days(words: &[&str]) -> Option<String> {
     })
 }
 
-/// Describes a document's schedule in words. Returns `None` if the document has no schedule that the form can express.
+/// Describes a document's schedule in words. Returns `None` if the document has no schedule that
+/// the form can express.
 pub(crate) fn format(document: &Document) -> Option<String> {
     let field = SCHEDULE_FIELDS.into_iter().find(|field| document.has(field))?;
     let text = document.list(field).join(",");
@@ -130,7 +153,10 @@ fn format_cron(expression: &str) -> Option<String> {
         (_, "*") => format!("month on day {}", day.parse::<u8>().ok()?),
         _ => return None,
     };
-    let time = |hour| parse_time(&format!("{hour}:{minute}")).map(|(hour, minute)| format!("{hour:02}:{minute:02}"));
+    let time = |hour| {
+        parse_time(&format!("{hour}:{minute}"))
+            .map(|(hour, minute)| format!("{hour:02}:{minute:02}"))
+    };
     let times: Option<Vec<_>> = hours.split(',').map(time).collect();
     Some(format!("every {days} at {}", times?.join(" and ")))
 }
@@ -166,19 +192,37 @@ mod tests {
 
     #[test]
     fn no_sequence_of_words_panics() {
-        let words =
-            ["every", "at", "once at", "after each", "day", "s", "İ", "255pm", "3:", ",", "*", "99999999999", ""];
+        let words = [
+            "every",
+            "at",
+            "once at",
+            "after each",
+            "day",
+            "s",
+            "İ",
+            "255pm",
+            "3:",
+            ",",
+            "*",
+            "99999999999",
+            "",
+        ];
         for number in 0..words.len().pow(4) {
-            let text = [0, 1, 2, 3].map(|place| words[number / words.len().pow(place) % words.len()]).join(" ");
+            let text = [0, 1, 2, 3]
+                .map(|place| words[number / words.len().pow(place) % words.len()])
+                .join(" ");
             assert!(parse(&text).is_none_or(|(field, _)| SCHEDULE_FIELDS.contains(&field)));
         }
     }
 
     #[test]
     fn examples_are_written_as_they_were_typed() {
-        for words in
-            EXAMPLES.into_iter().chain(["every 24 hours", "every 1500ms", "every day at 02:30 and 14:30", "0 3 1 * 1"])
-        {
+        for words in EXAMPLES.into_iter().chain([
+            "every 24 hours",
+            "every 1500ms",
+            "every day at 02:30 and 14:30",
+            "0 3 1 * 1",
+        ]) {
             let (field, value) = parse(words).unwrap();
             let mut document = Document::default();
             document.set(sched_document::field(field).unwrap(), vec![value]);

@@ -1,22 +1,26 @@
-//! Filters for the task list and the run list, such as the search `backup team=ops namespace:shop worker:w1`.
+//! Filters for the task list and the run list, such as the search
+//! `backup team=ops namespace:shop worker:w1`.
 //!
-//! A list page and its "all that match" actions both build their API calls with this module, so the actions find the same items as the
-//! page.
+//! A list page and its "all that match" actions both build their API calls with this module, so the
+//! actions find the same items as the page.
 
-use super::fields::Fields;
-use super::format::ViewerClock;
-use super::items::last_line_beside_reason;
-use super::sorting::ROWS_PER_PAGE;
-use crate::problem::Problem;
+use std::collections::BTreeMap;
+
 use sched_core::hash;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::parse_duration;
 use sched_proto::convert::to_wire;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, RunState, TaskOrder, TaskState};
-use std::collections::BTreeMap;
 
-/// Default for how far back failed and cancelled runs are listed. The `since` query parameter overrides it.
+use super::fields::Fields;
+use super::format::ViewerClock;
+use super::items::last_line_beside_reason;
+use super::sorting::ROWS_PER_PAGE;
+use crate::problem::Problem;
+
+/// Default for how far back failed and cancelled runs are listed. The `since` query parameter
+/// overrides it.
 const DEFAULT_SINCE: &str = "24h";
 
 /// Value and label of each filter by run state.
@@ -50,7 +54,9 @@ impl Search {
                 search.namespace = Some(namespace.to_owned());
             } else if let Some(worker) = word.strip_prefix("worker:") {
                 search.worker = worker.to_owned();
-            } else if let Some((label, value)) = word.split_once('=').filter(|(label, _)| !label.is_empty()) {
+            } else if let Some((label, value)) =
+                word.split_once('=').filter(|(label, _)| !label.is_empty())
+            {
                 search.labels.insert(label.to_owned(), value.to_owned());
             } else {
                 words.push(word);
@@ -77,7 +83,8 @@ pub(crate) fn build_tasks_request(fields: &Fields) -> v1::ListTasksRequest {
     };
     // Search by name prefix where possible, because the node has an index for that.
     let is_beginning = order == TaskOrder::Name && !fields.has("within");
-    let (name, text) = if is_beginning { (search.text, String::new()) } else { (String::new(), search.text) };
+    let (name, text) =
+        if is_beginning { (search.text, String::new()) } else { (String::new(), search.text) };
     v1::ListTasksRequest {
         namespace: search.namespace.or_else(|| fields.optional("namespace")),
         labels: search.labels,
@@ -96,11 +103,16 @@ pub(crate) fn runs_filter(namespace: &str, queue: &str) -> Fields {
     Fields::default().with("queue", queue).with("q", &format!("namespace:{namespace}"))
 }
 
-/// Parses an instant given as local time, RFC 3339, milliseconds since 1970, or an age such as `24h`.
+/// Parses an instant given as local time, RFC 3339, milliseconds since 1970, or an age such as
+/// `24h`.
 ///
 /// # Errors
 /// Fails if `text` is in none of these formats.
-pub(crate) fn parse_instant(field: &str, text: &str, clock: &ViewerClock) -> Result<Option<i64>, Problem> {
+pub(crate) fn parse_instant(
+    field: &str,
+    text: &str,
+    clock: &ViewerClock,
+) -> Result<Option<i64>, Problem> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -112,12 +124,18 @@ pub(crate) fn parse_instant(field: &str, text: &str, clock: &ViewerClock) -> Res
     }
     match sched_document::parse_instant(text, Some(&clock.zone)) {
         Ok(at) => Ok(Some(at.as_millis())),
-        Err(problem) => Err(Problem::malformed(field, format!("{field}: {problem}; or how long ago, such as 24h"))),
+        Err(problem) => Err(Problem::malformed(
+            field,
+            format!("{field}: {problem}; or how long ago, such as 24h"),
+        )),
     }
 }
 
 /// Builds the call that lists runs from the filters in a query.
-pub(crate) fn build_runs_request(fields: &Fields, clock: &ViewerClock) -> Result<v1::ListRunsRequest, Problem> {
+pub(crate) fn build_runs_request(
+    fields: &Fields,
+    clock: &ViewerClock,
+) -> Result<v1::ListRunsRequest, Problem> {
     let search = Search::parse(fields.get("q"));
     if !search.text.is_empty() {
         return Err(Problem::malformed(
@@ -138,7 +156,8 @@ pub(crate) fn build_runs_request(fields: &Fields, clock: &ViewerClock) -> Result
     let namespace = search.namespace.as_deref().unwrap_or_default();
     let task = (!task.is_empty()).then(|| to_wire::task_ref(&TaskRef::parse(task, namespace)));
     Ok(v1::ListRunsRequest {
-        // `since` has a default only when listing failed or cancelled runs. Runs in progress are relevant regardless of their age.
+        // `since` has a default only when listing failed or cancelled runs. Runs in progress are
+        // relevant regardless of their age.
         since_unix_ms: parse_instant("since", effective_since(fields), clock)?,
         until_unix_ms: parse_instant("until", fields.get("until"), clock)?,
         task,
@@ -168,7 +187,8 @@ pub(crate) fn effective_since(fields: &Fields) -> &str {
     }
 }
 
-/// Returns the reason for a run's state, with run-specific numbers and ids masked, so that similar runs can be grouped.
+/// Returns the reason for a run's state, with run-specific numbers and ids masked, so that similar
+/// runs can be grouped.
 pub(crate) fn normalized_reason(run: &v1::Run) -> String {
     let line = match run.state() {
         RunState::Failed => last_line_beside_reason(run),
@@ -178,7 +198,8 @@ pub(crate) fn normalized_reason(run: &v1::Run) -> String {
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ")
 }
 
-/// Replaces words that contain digits with `…`, because such words tend to differ between runs. Keeps short numbers, such as exit codes.
+/// Replaces words that contain digits with `…`, because such words tend to differ between runs.
+/// Keeps short numbers, such as exit codes.
 fn mask_variable_words(text: &str) -> String {
     let is_short = |word: &str| word.len() <= 3 && word.bytes().all(|byte| byte.is_ascii_digit());
     let general = |word: &str| {
@@ -192,7 +213,8 @@ fn mask_variable_words(text: &str) -> String {
     text.split_whitespace().map(general).collect::<Vec<_>>().join(" ")
 }
 
-/// Returns a hash of a run's state and normalized reason. Links and forms use it to identify a group of similar runs.
+/// Returns a hash of a run's state and normalized reason. Links and forms use it to identify a
+/// group of similar runs.
 pub(crate) fn group_hash(run: &v1::Run) -> String {
     let text = format!("{} {}", run.state, normalized_reason(run));
     format!("{:016x}", hash::stable_hash(text.as_bytes()))
@@ -200,13 +222,15 @@ pub(crate) fn group_hash(run: &v1::Run) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use jiff::tz::TimeZone;
+
+    use super::*;
 
     #[test]
     fn search_splits_into_text_labels_namespace_and_worker() {
         let search = Search::parse("  nightly  backup team=ops a= namespace:shop worker:w1 =x ");
-        let labels = [("team", "ops"), ("a", "")].map(|(label, value)| (label.to_owned(), value.to_owned()));
+        let labels =
+            [("team", "ops"), ("a", "")].map(|(label, value)| (label.to_owned(), value.to_owned()));
         let expected = Search {
             text: "nightly backup =x".to_owned(),
             labels: labels.into(),
@@ -221,10 +245,16 @@ mod tests {
     fn query_filters_map_to_list_tasks_request() {
         let of = |query: &str| build_tasks_request(&Fields::parse(query.as_bytes()));
         let plain = of("");
-        assert_eq!((plain.order(), plain.limit, plain.states.len()), (TaskOrder::Name, ROWS_PER_PAGE, 0));
+        assert_eq!(
+            (plain.order(), plain.limit, plain.states.len()),
+            (TaskOrder::Name, ROWS_PER_PAGE, 0)
+        );
         let found = of("q=back+team%3Dops+namespace:shop&cursor=x");
         assert_eq!((found.name.as_str(), found.text.as_str()), ("back", ""));
-        assert_eq!((found.labels["team"].as_str(), found.namespace.as_deref()), ("ops", Some("shop")));
+        assert_eq!(
+            (found.labels["team"].as_str(), found.namespace.as_deref()),
+            ("ops", Some("shop"))
+        );
         assert_eq!(found.cursor, "x");
         let within = of("q=back&within=1");
         assert_eq!((within.name.as_str(), within.text.as_str()), ("", "back"));
@@ -250,7 +280,8 @@ mod tests {
             state: state.into(),
             ..v1::Run::default()
         };
-        let (one, two) = (run("no route to db-3", RunState::Failed), run("no route to db-4", RunState::Failed));
+        let (one, two) =
+            (run("no route to db-3", RunState::Failed), run("no route to db-4", RunState::Failed));
         assert_eq!(normalized_reason(&one), "exit code 1: no route to …");
         assert_eq!(group_hash(&one), group_hash(&two));
         assert_ne!(group_hash(&one), group_hash(&run("no route to db-3", RunState::Terminated)));
@@ -263,7 +294,9 @@ mod tests {
             name: "Europe/Zurich".to_owned(),
             now: 100_000_000,
         };
-        let of = |text: &str| parse_instant("since", text, &clock).map_err(|problem| problem.status.as_u16());
+        let of = |text: &str| {
+            parse_instant("since", text, &clock).map_err(|problem| problem.status.as_u16())
+        };
         assert_eq!(of(""), Ok(None));
         assert_eq!(of("86400000"), Ok(Some(86_400_000)));
         assert_eq!(of("1h"), Ok(Some(96_400_000)));
@@ -275,7 +308,8 @@ mod tests {
     #[test]
     fn query_filters_map_to_list_runs_request() {
         let clock = ViewerClock { zone: TimeZone::UTC, name: "UTC".to_owned(), now: 100_000_000 };
-        let of = |query: &str| build_runs_request(&Fields::parse(query.as_bytes()), &clock).unwrap();
+        let of =
+            |query: &str| build_runs_request(&Fields::parse(query.as_bytes()), &clock).unwrap();
         assert!(of("").states.is_empty());
         assert!(build_runs_request(&Fields::parse(b"q=backup"), &clock).is_err());
         let plain = of("state=failed");
@@ -284,7 +318,9 @@ mod tests {
         assert_eq!(of("state=running").since_unix_ms, None);
         assert_eq!(of("state=failed&task=42").since_unix_ms, None);
         let found = of("state=all&q=team%3Dops+worker:w1&since=1000&until=2000");
-        assert!(found.states.is_empty() && found.labels.contains_key("team") && found.worker == "w1");
+        assert!(
+            found.states.is_empty() && found.labels.contains_key("team") && found.worker == "w1"
+        );
         assert_eq!((found.since_unix_ms, found.until_unix_ms), (Some(1000), Some(2000)));
     }
 }

@@ -1,17 +1,16 @@
 //! Browser sessions, and protection against cross-site request forgery (CSRF).
 //!
-//! A session is a personal token in a cookie that only the browser and the node see. It is valid for 12 h. A logout revokes the token with
-//! one log entry, which ends the session on every node and in every browser that has the cookie. Short-lived tokens with renewal would add
-//! log entries all the time, and a logout would take effect later. A browser behind `schedcli ui` needs no session, because that command
-//! sends its own token with each request.
+//! A session is a personal token in a cookie that only the browser and the node see. It is valid
+//! for 12 h. A logout revokes the token with one log entry, which ends the session on every node
+//! and in every browser that has the cookie. Short-lived tokens with renewal would add log entries
+//! all the time, and a logout would take effect later. A browser behind `schedcli ui` needs no
+//! session, because that command sends its own token with each request.
 //!
-//! Each form carries a random key, and an HMAC of that key computed with the caller's token. Another site cannot compute the HMAC, so it
-//! cannot forge a form. The key also serves as an idempotency key, so a form that is sent twice takes effect once. Each page gets a new
-//! key, so an attacker cannot infer the key from the sizes of compressed pages.
+//! Each form carries a random key, and an HMAC of that key computed with the caller's token.
+//! Another site cannot compute the HMAC, so it cannot forge a form. The key also serves as an
+//! idempotency key, so a form that is sent twice takes effect once. Each page gets a new key, so an
+//! attacker cannot infer the key from the sizes of compressed pages.
 
-use super::fields::Fields;
-use crate::backend::Backend;
-use crate::problem::Problem;
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
@@ -23,21 +22,28 @@ use sched_core::limits::SESSION_LIFETIME_MS;
 use sched_proto::v1::{CallerKey, FailureKind, RequestKey, request_key};
 use sched_trust::Token;
 
-/// Name of the cookie that holds the session token. The `__Host-` prefix makes browsers send it only to this host, and only over TLS.
+use super::fields::Fields;
+use crate::backend::Backend;
+use crate::problem::Problem;
+
+/// Name of the cookie that holds the session token. The `__Host-` prefix makes browsers send it
+/// only to this host, and only over TLS.
 const SESSION_COOKIE: &str = "__Host-sched";
-/// Name of the session cookie if a proxy serves the dashboard under a path prefix. The usual name does not work there, because browsers
-/// accept `__Host-` cookies only with the path `/`.
+/// Name of the session cookie if a proxy serves the dashboard under a path prefix. The usual name
+/// does not work there, because browsers accept `__Host-` cookies only with the path `/`.
 const SUBPATH_SESSION_COOKIE: &str = "__Secure-sched";
 
 /// Returns the value of a cookie.
 pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let values = headers.get_all(header::COOKIE).into_iter();
-    let mut pairs = values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(';'));
+    let mut pairs =
+        values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(';'));
     pairs.find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Returns the path prefix under which the browser reaches this node, with a final slash. If the request's host matches `--web-url`, the
-/// prefix is that URL's path, which a reverse proxy has stripped from the request. For any other host, the prefix is `/`.
+/// Returns the path prefix under which the browser reaches this node, with a final slash. If the
+/// request's host matches `--web-url`, the prefix is that URL's path, which a reverse proxy has
+/// stripped from the request. For any other host, the prefix is `/`.
 pub(crate) fn base_path(node: &dyn Backend, request: &Parts) -> String {
     let host = request_host(request);
     let seen = Uri::try_from(node.public_url()).ok();
@@ -54,11 +60,20 @@ pub(crate) fn request_host(request: &Parts) -> Option<Authority> {
 
 /// Adds a session cookie with `token` to a response.
 pub(crate) fn with_session(response: Response, root: &str, token: &Token) -> Response {
-    with_cookie(response, secret_cookie(session_cookie_name(root), root, &token.to_text(), SESSION_LIFETIME_MS / 1000))
+    with_cookie(
+        response,
+        secret_cookie(
+            session_cookie_name(root),
+            root,
+            &token.to_text(),
+            SESSION_LIFETIME_MS / 1000,
+        ),
+    )
 }
 
-/// Returns a `Set-Cookie` value for a secret. The `Path` attribute hides the cookie from other applications on the same host. The cookie is
-/// `SameSite=Lax`, because browsers would not send a `Strict` cookie when the user returns from an identity provider.
+/// Returns a `Set-Cookie` value for a secret. The `Path` attribute hides the cookie from other
+/// applications on the same host. The cookie is `SameSite=Lax`, because browsers would not send a
+/// `Strict` cookie when the user returns from an identity provider.
 pub(crate) fn secret_cookie(name: &str, root: &str, token: &str, lifetime_s: u64) -> String {
     format!("{name}={token}; Path={root}; Max-Age={lifetime_s}; Secure; HttpOnly; SameSite=Lax")
 }
@@ -67,10 +82,12 @@ pub(crate) fn session_cookie_name(root: &str) -> &'static str {
     if root == "/" { SESSION_COOKIE } else { SUBPATH_SESSION_COOKIE }
 }
 
-/// Copies the session cookie into the `Authorization` header, unless that header is already set. Returns whether the cookie was copied.
+/// Copies the session cookie into the `Authorization` header, unless that header is already set.
+/// Returns whether the cookie was copied.
 pub(crate) fn set_authorization_from_cookie(request: &mut Parts, root: &str) -> bool {
     let token = cookie(&request.headers, session_cookie_name(root)).map(str::to_owned);
-    !request.headers.contains_key(header::AUTHORIZATION) && token.is_some_and(|token| set_bearer_token(request, &token))
+    !request.headers.contains_key(header::AUTHORIZATION)
+        && token.is_some_and(|token| set_bearer_token(request, &token))
 }
 
 /// Sets the `Authorization` header. Returns false if the token is not valid in a header.
@@ -83,7 +100,8 @@ pub(crate) fn set_bearer_token(request: &mut Parts, token: &str) -> bool {
     true
 }
 
-/// Protects the forms on one page against forgery. `key` is random, and `proof` is its HMAC, computed with the caller's token.
+/// Protects the forms on one page against forgery. `key` is random, and `proof` is its HMAC,
+/// computed with the caller's token.
 #[derive(Clone, Debug)]
 pub(crate) struct CsrfToken {
     pub(crate) key: String,
@@ -111,15 +129,17 @@ impl CsrfToken {
     pub(crate) fn from_form(headers: &HeaderMap, form: &Fields) -> Result<Self, Problem> {
         let (key, proof) = (form.get("key"), form.get("proof"));
         let bytes = HEXLOWER.decode(proof.as_bytes()).unwrap_or_default();
-        if key.is_empty() || hmac::verify(&form_signing_key(headers), key.as_bytes(), &bytes).is_err() {
+        if key.is_empty()
+            || hmac::verify(&form_signing_key(headers), key.as_bytes(), &bytes).is_err()
+        {
             let problem = "the form was made for another login; reload the page and try again";
             return Err(Problem::new(FailureKind::Denied, problem));
         }
         Ok(Self { key: key.to_owned(), proof: proof.to_owned() })
     }
 
-    /// Returns the idempotency key for one call (`step`) that a form causes. If the form is submitted twice, that call takes effect only
-    /// once.
+    /// Returns the idempotency key for one call (`step`) that a form causes. If the form is
+    /// submitted twice, that call takes effect only once.
     pub(crate) fn step_request_key(&self, step: &str) -> Option<RequestKey> {
         to_request_key(format!("form-{}-{:016x}", self.key, hash::stable_hash(step.as_bytes())))
     }
@@ -130,12 +150,13 @@ pub(crate) fn to_request_key(key: String) -> Option<RequestKey> {
     Some(RequestKey { key: Some(key) })
 }
 
-/// Returns the page to redirect to after a login. That is `to` if it is a dashboard page, and otherwise `ui/now`, so a crafted link cannot
-/// redirect elsewhere.
+/// Returns the page to redirect to after a login. That is `to` if it is a dashboard page, and
+/// otherwise `ui/now`, so a crafted link cannot redirect elsewhere.
 pub(crate) fn safe_redirect_target(to: &str) -> &str {
-    // Decode `%2e` and reject control characters, because both could disguise a `..` segment: browsers read `%2e` as a dot, and drop tabs
-    // and line breaks.
-    let path = to.split(['?', '#']).next().unwrap_or_default().to_ascii_lowercase().replace("%2e", ".");
+    // Decode `%2e` and reject control characters, because both could disguise a `..` segment:
+    // browsers read `%2e` as a dot, and drop tabs and line breaks.
+    let path =
+        to.split(['?', '#']).next().unwrap_or_default().to_ascii_lowercase().replace("%2e", ".");
     let stays_below = !path.split('/').any(|segment| segment.trim_end() == "..");
     let is_page = to.starts_with("ui/")
         && stays_below
@@ -159,7 +180,8 @@ pub(crate) fn with_cookie(mut response: Response, cookie: String) -> Response {
     response
 }
 
-/// Redirects the browser to another page. The target is relative, so that it works behind any path prefix.
+/// Redirects the browser to another page. The target is relative, so that it works behind any path
+/// prefix.
 pub(crate) fn redirect(to: &str) -> Response {
     match HeaderValue::try_from(to) {
         Ok(to) => (StatusCode::SEE_OTHER, [(header::LOCATION, to)]).into_response(),
@@ -203,7 +225,10 @@ mod tests {
             (&ann, form.with("proof", "zz")),
             (&ann, Fields::default()),
         ] {
-            assert_eq!(CsrfToken::from_form(headers, &form).unwrap_err().status, StatusCode::FORBIDDEN);
+            assert_eq!(
+                CsrfToken::from_form(headers, &form).unwrap_err().status,
+                StatusCode::FORBIDDEN
+            );
         }
     }
 

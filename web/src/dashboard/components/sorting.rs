@@ -1,4 +1,5 @@
-//! Sorts lists by a column. Only the items in a single reply from the node are sorted, so the cost does not grow with the number of tasks.
+//! Sorts lists by a column. Only the items in a single reply from the node are sorted, so the cost
+//! does not grow with the number of tasks.
 
 use super::fields::Fields;
 use super::format::{Html, link};
@@ -8,7 +9,11 @@ pub(crate) const ROWS_PER_PAGE: u32 = 50;
 
 /// Returns a link that continues a list at `cursor`, or nothing at the end of the list.
 pub(crate) fn cursor_link(query: &Fields, path: &str, cursor: &str, text: &str) -> Html {
-    Html(if cursor.is_empty() { String::new() } else { link(&query.with("cursor", cursor).to_url(path), text) })
+    Html(if cursor.is_empty() {
+        String::new()
+    } else {
+        link(&query.with("cursor", cursor).to_url(path), text)
+    })
 }
 
 /// The sort order and page that a URL's query asks for, such as `sort=-last&skip=50`.
@@ -31,8 +36,8 @@ impl Sorting {
         }
     }
 
-    /// Returns a sortable column header as HTML. `first` is the `sort` value that the first click selects, such as `-last`. Each further
-    /// click reverses the order.
+    /// Returns a sortable column header as HTML. `first` is the `sort` value that the first click
+    /// selects, such as `-last`. Each further click reverses the order.
     pub(crate) fn head(&self, first: &str, label: &str) -> Html {
         let column = first.trim_start_matches('-');
         let (state, next) = match (self.column == column, self.is_descending) {
@@ -44,13 +49,16 @@ impl Sorting {
         Html(format!("<th aria-sort=\"{state}\">{}</th>", link(&query.to_url(self.path), label)))
     }
 
-    /// Returns the URL for the first, unsorted page of the list, with the filter `field` set to `value`.
+    /// Returns the URL for the first, unsorted page of the list, with the filter `field` set to
+    /// `value`.
     pub(crate) fn tab_url(&self, field: &str, value: &str) -> String {
-        let first_page = self.query.with("cursor", "").with("skip", "").with("reason", "").with("sort", "");
+        let first_page =
+            self.query.with("cursor", "").with("skip", "").with("reason", "").with("sort", "");
         first_page.with(field, value).to_url(self.path)
     }
 
-    /// Sorts `items` by `key`. Items whose key is `None` come last, in both ascending and descending order.
+    /// Sorts `items` by `key`. Items whose key is `None` come last, in both ascending and
+    /// descending order.
     pub(crate) fn sort<T, K: Ord>(&self, items: &mut [T], key: impl Fn(&T) -> Option<K>) {
         items.sort_by(|a, b| match (key(a), key(b)) {
             (Some(a), Some(b)) if self.is_descending => b.cmp(&a),
@@ -59,8 +67,8 @@ impl Sorting {
         });
     }
 
-    /// Returns the items for the requested page, and HTML links to the previous and next page. After the last of `items`, the next link
-    /// uses `cursor` to fetch more from the node.
+    /// Returns the items for the requested page, and HTML links to the previous and next page.
+    /// After the last of `items`, the next link uses `cursor` to fetch more from the node.
     pub(crate) fn page<'a, T>(&self, items: &'a [T], cursor: &str) -> (&'a [T], Html) {
         let rows = ROWS_PER_PAGE as usize;
         let first = self.query.get("skip").parse().unwrap_or(0).min(items.len());
@@ -73,7 +81,8 @@ impl Sorting {
         if end < items.len() {
             links += &link(&at(end), "Next page");
         } else {
-            // A short page with a cursor means that the node stopped scanning before it had found enough matches.
+            // A short page with a cursor means that the node stopped scanning before it had found
+            // enough matches.
             let name = if items.len() < rows { "Continue the search" } else { "Next page" };
             links += &cursor_link(&self.query.with("skip", ""), self.path, cursor, name).0;
         }

@@ -1,14 +1,15 @@
 //! The steps of a run, as a table with a time axis.
 
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::show::{State, format_run_id, select_steps};
+use sched_proto::v1::{self, RunState, StepKind, StepState};
+
 use super::charts::{Range, draw_span};
 use super::format::{Html, ViewerClock, format_duration, link_addresses};
 use super::renders::render_template;
 use super::request::PageRequest;
 use crate::problem::Problem;
-use askama::Template;
-use sched_core::call::Call;
-use sched_proto::show::{State, format_run_id, select_steps};
-use sched_proto::v1::{self, RunState, StepKind, StepState};
 
 #[derive(Template)]
 #[template(path = "steps.html")]
@@ -22,9 +23,14 @@ struct Steps<'a> {
     may_retry: bool,
 }
 
-/// Returns `RUN NAME=`, by which a button names a step. The name is URL-encoded, and an answer may follow.
+/// Returns `RUN NAME=`, by which a button names a step. The name is URL-encoded, and an answer may
+/// follow.
 pub(crate) fn step_target(run: v1::RunId, name: &str) -> String {
-    format!("{} {}=", format_run_id(run), String::from_iter(form_urlencoded::byte_serialize(name.as_bytes())))
+    format!(
+        "{} {}=",
+        format_run_id(run),
+        String::from_iter(form_urlencoded::byte_serialize(name.as_bytes()))
+    )
 }
 
 /// Returns the CSS classes for the badge and for the bar of a step.
@@ -53,8 +59,9 @@ pub(crate) async fn render_steps(request: &PageRequest, run: &v1::Run) -> Result
         to: shown.iter().map(|step| step.lasted_until(run, clock.now)).max().unwrap_or(clock.now),
     };
     let may_answer = run.ended_at_unix_ms.is_none() && request.is_allowed(Call::Answer);
-    let can_retry =
-        matches!(run.state(), RunState::Failed | RunState::Terminated) || run.pending() == v1::Pending::Suspended;
+    let can_retry = matches!(run.state(), RunState::Failed | RunState::Terminated)
+        || run.pending() == v1::Pending::Suspended;
     let may_retry = can_retry && run.parent.is_none() && request.is_allowed(Call::Retry);
-    render_template(&Steps { run, clock, count: all.len(), shown, axis, may_answer, may_retry }).map(Html)
+    render_template(&Steps { run, clock, count: all.len(), shown, axis, may_answer, may_retry })
+        .map(Html)
 }

@@ -1,21 +1,24 @@
 //! Converts between a task document and the fields in the task form.
 //!
-//! Only fields that the user changed are written back. So the document keeps all settings that the form omits or shows in simplified form.
+//! Only fields that the user changed are written back. So the document keeps all settings that the
+//! form omits or shows in simplified form.
 
-use super::fields::Fields;
-use super::format::normalize_line_ends;
-use super::{param_rows, schedule_words};
-use crate::problem::Problem;
 use sched_core::Rejection;
 use sched_document::{ACTION_FIELDS, Document, field, fields, name, yaml};
 use sched_proto::show::{decode_task_spec, shell_quote};
 use sched_proto::v1;
 
+use super::fields::Fields;
+use super::format::normalize_line_ends;
+use super::{param_rows, schedule_words};
+use crate::problem::Problem;
+
 const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 const POLICY_REQUIRE: &str = "policy.require";
 const POLICY_NOTIFY: &str = "policy.notify";
 
-/// Each form field, with the path in the task document that it edits. An error is shown at the first field whose path matches.
+/// Each form field, with the path in the task document that it edits. An error is shown at the
+/// first field whose path matches.
 const PLACES: [(&str, &str); 10] = [
     ("name", name::NAME),
     ("namespace", name::NAMESPACE),
@@ -29,36 +32,50 @@ const PLACES: [(&str, &str); 10] = [
     ("channel", POLICY_NOTIFY),
 ];
 
-/// Returns the name of the form field that edits `place`, which is a path in the task document. For example, the field `limit` edits
-/// `policy.time_limit`.
+/// Returns the name of the form field that edits `place`, which is a path in the task document. For
+/// example, the field `limit` edits `policy.time_limit`.
 pub(crate) fn field_at(place: &str) -> Option<&'static str> {
-    let contains =
-        |part: &str| place.strip_prefix(part).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']));
+    let contains = |part: &str| {
+        place.strip_prefix(part).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
+    };
     PLACES.into_iter().find(|(_, part)| contains(part)).map(|(input, _)| input)
 }
 
-/// Whether the form can edit the task's action. Returns `true` if the action is a command, or if the document has no action yet.
+/// Whether the form can edit the task's action. Returns `true` if the action is a command, or if
+/// the document has no action yet.
 pub(crate) fn has_plain_command(document: &Document) -> bool {
     ACTION_FIELDS.iter().all(|kind| *kind == name::ACTION_COMMAND || !document.has(kind))
 }
 
-/// Returns the form's values for a document. If the document's schedule uses no time zone, the form's time zone field is preset to `zone`,
-/// in case the user switches to a schedule that needs a zone.
+/// Returns the form's values for a document. If the document's schedule uses no time zone, the
+/// form's time zone field is preset to `zone`, in case the user switches to a schedule that needs a
+/// zone.
 pub(crate) fn read(document: &Document, zone: &str) -> Fields {
-    PLACES.into_iter().fold(param_rows::read(document, Fields::default()), |form, (input, place)| {
-        let text = match input {
-            "command" => format_command(document.list(name::ACTION_COMMAND)),
-            "schedule" => schedule_words::format(document).unwrap_or_default(),
-            "zone" => document.text(place).unwrap_or(if takes_zone(document) { "UTC" } else { zone }).to_owned(),
-            "channel" => document.list(place).iter().find(|rule| is_channel(rule)).cloned().unwrap_or_default(),
-            _ => document.list(place).join(", "),
-        };
-        form.with(input, &text)
-    })
+    PLACES.into_iter().fold(
+        param_rows::read(document, Fields::default()),
+        |form, (input, place)| {
+            let text = match input {
+                "command" => format_command(document.list(name::ACTION_COMMAND)),
+                "schedule" => schedule_words::format(document).unwrap_or_default(),
+                "zone" => document
+                    .text(place)
+                    .unwrap_or(if takes_zone(document) { "UTC" } else { zone })
+                    .to_owned(),
+                "channel" => document
+                    .list(place)
+                    .iter()
+                    .find(|rule| is_channel(rule))
+                    .cloned()
+                    .unwrap_or_default(),
+                _ => document.list(place).join(", "),
+            };
+            form.with(input, &text)
+        },
+    )
 }
 
-/// Copies the fields that the user has changed from `form` into `document`. This is the same document that [`read`] used to fill in the
-/// form.
+/// Copies the fields that the user has changed from `form` into `document`. This is the same
+/// document that [`read`] used to fill in the form.
 ///
 /// # Errors
 /// Fails if the schedule cannot be parsed, or a parameter is declared twice.
@@ -79,9 +96,16 @@ pub(crate) fn write(document: &mut Document, form: &Fields, zone: &str) -> Resul
                     set(document, name::SCHEDULE_TZ, items(form.get("zone")));
                 }
             }
-            "worker" => set(document, place, text.split(',').flat_map(|label| items(label.trim())).collect()),
+            "worker" => set(
+                document,
+                place,
+                text.split(',').flat_map(|label| items(label.trim())).collect(),
+            ),
             "channel" => {
-                let others = document.list(place).iter().filter(|rule| **rule != shown.get(input) && **rule != text);
+                let others = document
+                    .list(place)
+                    .iter()
+                    .filter(|rule| **rule != shown.get(input) && **rule != text);
                 let rules = items(&text).into_iter().chain(others.cloned()).collect();
                 set(document, place, rules);
             }
@@ -106,16 +130,21 @@ fn takes_zone(document: &Document) -> bool {
     field(name::SCHEDULE_TZ).is_some_and(|zone| zone.with.iter().any(|form| document.has(form)))
 }
 
-/// Replaces the document's schedule with the schedule that `words` describe. Keeps the schedule options that still apply.
+/// Replaces the document's schedule with the schedule that `words` describe. Keeps the schedule
+/// options that still apply.
 fn write_schedule(document: &mut Document, words: &str) -> Result<(), Rejection> {
     let Some((form, value)) = schedule_words::parse(words) else {
-        let expected = "\"every day at 03:00\", \"every 15 minutes\", \"on request\" or a cron expression";
+        let expected =
+            "\"every day at 03:00\", \"every 15 minutes\", \"on request\" or a cron expression";
         return Err(Rejection::invalid(
             "schedule",
             format!("{words:.80?} is not understood; expected for example {expected}"),
         ));
     };
-    for field in fields().iter().filter(|field| field.name.starts_with("schedule.") && !field.with.contains(&form)) {
+    for field in fields()
+        .iter()
+        .filter(|field| field.name.starts_with("schedule.") && !field.with.contains(&form))
+    {
         document.set(field, Vec::new());
     }
     set(document, form, vec![value]);
@@ -142,10 +171,12 @@ fn format_command(words: &[String]) -> String {
     shell_script(words).map_or_else(quoted, str::to_owned)
 }
 
-/// Turns a command line into arguments. Most command lines are wrapped in `/bin/sh -c`. An absolute path with plain arguments runs
-/// directly, so that an argument can be a placeholder such as `{param:NAME}`.
+/// Turns a command line into arguments. Most command lines are wrapped in `/bin/sh -c`. An absolute
+/// path with plain arguments runs directly, so that an argument can be a placeholder such as
+/// `{param:NAME}`.
 fn parse_command(line: &str) -> Vec<String> {
-    if line.is_empty() || (line.starts_with('/') && line.split(' ').all(|word| quote(word) == word)) {
+    if line.is_empty() || (line.starts_with('/') && line.split(' ').all(|word| quote(word) == word))
+    {
         return line.split_whitespace().map(str::to_owned).collect();
     }
     SHELL.into_iter().chain([line]).map(str::to_owned).collect()
@@ -153,12 +184,15 @@ fn parse_command(line: &str) -> Vec<String> {
 
 /// Returns the document that describes a task.
 pub(crate) fn to_document(task: &v1::Task) -> Result<Document, Problem> {
-    let unknown = || Problem::new(v1::FailureKind::Unsupported, "This release does not know this form of task.");
+    let unknown = || {
+        Problem::new(v1::FailureKind::Unsupported, "This release does not know this form of task.")
+    };
     Ok(Document::from_spec(&decode_task_spec(task).ok_or_else(unknown)?))
 }
 
 pub(crate) fn to_yaml(document: &Document) -> Result<String, Problem> {
-    yaml::to_string(document).map_err(|error| Problem::new(v1::FailureKind::Unsupported, error.to_string()))
+    yaml::to_string(document)
+        .map_err(|error| Problem::new(v1::FailureKind::Unsupported, error.to_string()))
 }
 
 #[cfg(test)]
@@ -187,7 +221,12 @@ policy: {tries: 3, overlap: skip, require: {disk: large}, notify: [ops, end=audi
             ("command", "/bin/ls -l", "[pg_dump, a b]", "[/bin/ls, -l]"),
             ("command", "/bin/ls *", "[pg_dump, a b]", "[/bin/sh, -c, /bin/ls *]"),
             ("schedule", "every hour", "cron: 30 2 * * *", "every: 1h"),
-            ("schedule", "on request", "cron: 30 2 * * *, tz: Asia/Tokyo, jitter: 5m", "manual: true"),
+            (
+                "schedule",
+                "on request",
+                "cron: 30 2 * * *, tz: Asia/Tokyo, jitter: 5m",
+                "manual: true",
+            ),
             ("command", "/bin/ls {param:DAY}", "[pg_dump, a b]", "[/bin/ls, '{param:DAY}']"),
             ("param-1-name", "DATE", "DAY", "DATE"),
             ("param-1-default", "7", "default: ''", "default: '7'"),

@@ -1,10 +1,12 @@
-//! Renders the output of runs as HTML. Each line gets its time and a line number that links to the line. Terminal colours become CSS
-//! classes. Everything else is shown as plain text.
+//! Renders the output of runs as HTML. Each line gets its time and a line number that links to the
+//! line. Terminal colours become CSS classes. Everything else is shown as plain text.
 
-use super::format::{ViewerClock, escape, normalize_line_ends};
+use std::fmt::Write as _;
+
 use sched_core::text::{is_safe_to_display, parse_escape_sequence};
 use sched_proto::v1::LogsChunk;
-use std::fmt::Write as _;
+
+use super::format::{ViewerClock, escape, normalize_line_ends};
 
 /// A line of output, or the part of it that is in one chunk.
 #[derive(Debug)]
@@ -45,7 +47,8 @@ pub(crate) fn split_lines(chunk: &LogsChunk) -> impl Iterator<Item = Line> {
 /// Turns output into HTML, line by line.
 #[derive(Default, Debug)]
 pub(crate) struct AnsiRenderer {
-    /// Number of the attempt whose output is rendered. It is used to build the link for each output line.
+    /// Number of the attempt whose output is rendered. It is used to build the link for each output
+    /// line.
     attempt: u32,
     /// Text to highlight, with ASCII letters in lower case.
     wanted: String,
@@ -65,7 +68,10 @@ impl AnsiRenderer {
     pub(crate) fn render(&mut self, line: &Line, clock: &ViewerClock, html: &mut String) {
         if !self.is_within {
             let (at, attempt) = (line.offset, self.attempt);
-            let _ = write!(html, "<a id=\"o{at}\" href=\"?attempt={attempt}&amp;at={at}#o{at}\" tabindex=\"-1\"");
+            let _ = write!(
+                html,
+                "<a id=\"o{at}\" href=\"?attempt={attempt}&amp;at={at}#o{at}\" tabindex=\"-1\""
+            );
             if let Some(time) = line.unix_ms {
                 let _ = write!(html, " data-at=\"{}\"", clock.format_with(time, "%H:%M:%S"));
             }
@@ -84,7 +90,12 @@ impl AnsiRenderer {
         if !self.wanted.is_empty() {
             for (at, found) in text.to_ascii_lowercase().match_indices(&self.wanted) {
                 let end = at + found.len();
-                let _ = write!(html, "{}<mark>{}</mark>", escape(&text[done..at]), escape(&text[at..end]));
+                let _ = write!(
+                    html,
+                    "{}<mark>{}</mark>",
+                    escape(&text[done..at]),
+                    escape(&text[at..end])
+                );
                 done = end;
             }
         }
@@ -123,10 +134,11 @@ impl AnsiRenderer {
         let _ = write!(html, "{}{}{text}{}{end}", colour.unwrap_or_default(), bold.0, bold.1);
     }
 
-    /// Applies the colour and font weight from an `ESC [ … m` sequence. Ignores other sequences, such as cursor movements or clearing the
-    /// screen.
+    /// Applies the colour and font weight from an `ESC [ … m` sequence. Ignores other sequences,
+    /// such as cursor movements or clearing the screen.
     fn apply_style_sequence(&mut self, sequence: &[u8]) {
-        let Some(codes) = sequence.strip_prefix(b"[").and_then(|codes| codes.strip_suffix(b"m")) else {
+        let Some(codes) = sequence.strip_prefix(b"[").and_then(|codes| codes.strip_suffix(b"m"))
+        else {
             return;
         };
         for code in codes.split(|byte| *byte == b';' || *byte == b':') {
@@ -140,8 +152,8 @@ impl AnsiRenderer {
                 22 => self.is_bold = false,
                 code @ (30..=37 | 90..=97) => self.colour = Some(code % 10),
                 39 => self.colour = None,
-                // Codes 38 and 48 select extended colours, which are not supported. Stop here, because the next numbers describe the colour
-                // and must not be read as codes.
+                // Codes 38 and 48 select extended colours, which are not supported. Stop here,
+                // because the next numbers describe the colour and must not be read as codes.
                 38 | 48 => return,
                 _ => {}
             }
@@ -156,7 +168,8 @@ mod tests {
     fn render(painter: &mut AnsiRenderer, data: &[u8], offset: u64, line: u64) -> String {
         let clock = ViewerClock { zone: jiff::tz::TimeZone::UTC, name: "UTC".to_owned(), now: 0 };
         let times = vec![sched_proto::v1::OutputTime { offset: 104, unix_ms: Some(61_000) }];
-        let chunk = LogsChunk { offset, line, times, data: data.to_vec().into(), ..LogsChunk::default() };
+        let chunk =
+            LogsChunk { offset, line, times, data: data.to_vec().into(), ..LogsChunk::default() };
         let mut html = String::new();
         split_lines(&chunk).for_each(|line| painter.render(&line, &clock, &mut html));
         html
@@ -173,7 +186,10 @@ mod tests {
         for (text, html) in [
             ("<script>alert(1)</script>", "&lt;script&gt;alert(1)&lt;/script&gt;"),
             ("\x1b[31mred\x1b[0m plain", "<span class=\"c1\">red</span> plain"),
-            ("\x1b[1;92mok\x1b[22m!", "<span class=\"c2\"><b>ok</b></span><span class=\"c2\">!</span>"),
+            (
+                "\x1b[1;92mok\x1b[22m!",
+                "<span class=\"c2\"><b>ok</b></span><span class=\"c2\">!</span>",
+            ),
             ("\x1b[38;5;196mx", "x"),
             ("\x1b[2J\x1b[Hx", "x"),
             ("\x1b]0;title\x07x", "x"),
@@ -195,9 +211,18 @@ mod tests {
     fn each_line_gets_its_number_and_its_time() {
         let mut painter = AnsiRenderer::new(2, "ON");
         let first = render(&mut painter, b"One\n\x1b[34mtw", 100, 7);
-        let link = |at: u64| format!("<a id=\"o{at}\" href=\"?attempt=2&amp;at={at}#o{at}\" tabindex=\"-1\"");
+        let link = |at: u64| {
+            format!("<a id=\"o{at}\" href=\"?attempt=2&amp;at={at}#o{at}\" tabindex=\"-1\"")
+        };
         let (blue, time) = ("<span class=\"c4\">", "data-at=\"00:01:01\"");
-        assert_eq!(first, format!("{}>7</a><mark>On</mark>e\n{} {time}>8</a>{blue}tw</span>", link(100), link(104)));
+        assert_eq!(
+            first,
+            format!(
+                "{}>7</a><mark>On</mark>e\n{} {time}>8</a>{blue}tw</span>",
+                link(100),
+                link(104)
+            )
+        );
         let second = render(&mut painter, b"o\nthree", 111, 8);
         assert_eq!(second, format!("{blue}o\n</span>{} {time}>9</a>{blue}three</span>", link(113)));
     }
@@ -220,7 +245,8 @@ mod tests {
             b"\x07",
             b"a",
         ];
-        let tags = ["<a id=\"o", "</a>", "<span class=\"c", "</span>", "<b>", "</b>", "<mark>", "</mark>"];
+        let tags =
+            ["<a id=\"o", "</a>", "<span class=\"c", "</span>", "<b>", "</b>", "<mark>", "</mark>"];
         let mut random = 1_u64;
         for _ in 0..20_000 {
             let mut painter = AnsiRenderer::new(1, "<B");

@@ -1,10 +1,21 @@
-//! Handles the action buttons of the dashboard. Their forms are posted here, and the browser is then redirected back to the page it came
-//! from.
+//! Handles the action buttons of the dashboard. Their forms are posted here, and the browser is
+//! then redirected back to the page it came from.
 //!
-//! The button names the action, for example `retry 42:317`, `pause` for the selected rows, or `all pause` for everything that the page's
-//! filter finds. Each item is changed under its own request key, by which the cluster recognizes repeats. So no change is applied twice if
-//! a form is posted again, for example after an unknown outcome. An action that cannot be undone needs a confirmation, which shows the
-//! number of items.
+//! The button names the action, for example `retry 42:317`, `pause` for the selected rows, or
+//! `all pause` for everything that the page's filter finds. Each item is changed under its own
+//! request key, by which the cluster recognizes repeats. So no change is applied twice if a form is
+//! posted again, for example after an unknown outcome. An action that cannot be undone needs a
+//! confirmation, which shows the number of items.
+
+use ActionTargetKind::{Queue, Run, Scheduler, Task, Worker};
+use askama::Template;
+use axum::body::Body;
+use axum::response::Response;
+use futures::{StreamExt, stream};
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::show::{answer_to_json, format_run_id};
+use sched_proto::v1::{self, CallChange, Resolution, RunChange};
+use tokio::time::Instant;
 
 use crate::dashboard::components::{
     calls::{RETRY_TIMEOUT, retry_until},
@@ -18,21 +29,14 @@ use crate::dashboard::components::{
     session::{CsrfToken, redirect, with_cookie},
 };
 use crate::problem::Problem;
-use ActionTargetKind::{Queue, Run, Scheduler, Task, Worker};
-use askama::Template;
-use axum::body::Body;
-use axum::response::Response;
-use futures::{StreamExt, stream};
-use sched_proto::limits::PAGE_ITEMS_MAX;
-use sched_proto::show::{answer_to_json, format_run_id};
-use sched_proto::v1::{self, CallChange, Resolution, RunChange};
-use tokio::time::Instant;
 
 /// Maximum number of concurrent changes. Concurrent changes share log entries.
 const CONCURRENT_CHANGES_MAX: usize = 64;
-/// Maximum number of items that one form submission changes. It equals the maximum page size of a list.
+/// Maximum number of items that one form submission changes. It equals the maximum page size of a
+/// list.
 const ITEMS_MAX: usize = PAGE_ITEMS_MAX as usize;
-/// If an action affects more items than this, the user must confirm it by typing the number of items.
+/// If an action affects more items than this, the user must confirm it by typing the number of
+/// items.
 const TYPED_CONFIRMATION_THRESHOLD: usize = 10;
 /// Maximum number of skipped items that the result page lists.
 const SKIPPED_ITEMS_LISTED_MAX: usize = 50;
@@ -71,7 +75,8 @@ enum ActionTargetKind {
     Queue,
 }
 
-/// Describes a dashboard action: the name by which forms refer to it, and the messages that the user sees.
+/// Describes a dashboard action: the name by which forms refer to it, and the messages that the
+/// user sees.
 struct ActionSpec {
     kind: ActionKind,
     name: &'static str,
@@ -82,7 +87,12 @@ struct ActionSpec {
     confirmation: Option<(&'static str, &'static str)>,
 }
 
-const fn spec(kind: ActionKind, name: &'static str, target: ActionTargetKind, done: &'static str) -> ActionSpec {
+const fn spec(
+    kind: ActionKind,
+    name: &'static str,
+    target: ActionTargetKind,
+    done: &'static str,
+) -> ActionSpec {
     ActionSpec { kind, name, target, done, confirmation: None }
 }
 
@@ -96,34 +106,60 @@ const ACTION_SPECS: [ActionSpec; 23] = [
     spec(ActionKind::Run, "run", Task, "started"),
     spec(ActionKind::Pause, "pause", Task, "paused"),
     spec(ActionKind::Resume, "resume", Task, "resumed"),
-    spec(ActionKind::Dequeue, "dequeue", Task, "dequeued")
-        .confirm("Dequeue", "There are no further starts, and no way to resume. Runs in progress continue."),
+    spec(ActionKind::Dequeue, "dequeue", Task, "dequeued").confirm(
+        "Dequeue",
+        "There are no further starts, and no way to resume. Runs in progress continue.",
+    ),
     spec(ActionKind::Backfill, "backfill", Task, "started for the missed times"),
     spec(ActionKind::Runs(RunChange::Retry, Resolution::Unspecified), "retry", Run, "retried"),
     spec(ActionKind::Runs(RunChange::Cancel, Resolution::Unspecified), "cancel", Run, "cancelled")
         .confirm("Cancel", "All processes are ended. Later starts stay as planned."),
-    spec(ActionKind::Runs(RunChange::Resolve, Resolution::Failed), "failed", Run, "marked as failed"),
-    spec(ActionKind::Runs(RunChange::Resolve, Resolution::Finished), "finished", Run, "marked as finished"),
+    spec(
+        ActionKind::Runs(RunChange::Resolve, Resolution::Failed),
+        "failed",
+        Run,
+        "marked as failed",
+    ),
+    spec(
+        ActionKind::Runs(RunChange::Resolve, Resolution::Finished),
+        "finished",
+        Run,
+        "marked as finished",
+    ),
     spec(ActionKind::Runs(RunChange::Resolve, Resolution::Retry), "again", Run, "started again")
-        .confirm("Restart", "The lost attempt may have finished or may still run, so the work may be done twice."),
+        .confirm(
+            "Restart",
+            "The lost attempt may have finished or may still run, so the work may be done twice.",
+        ),
     spec(ActionKind::Answer, "answer", Run, "answered"),
     spec(ActionKind::Runs(RunChange::Retry, Resolution::Unspecified), "retry-from", Run, "retried")
-        .confirm("Retry", "This step and all later steps run again. Their values and answers are deleted."),
+        .confirm(
+            "Retry",
+            "This step and all later steps run again. Their values and answers are deleted.",
+        ),
     spec(ActionKind::Calls(CallChange::Retry), "retry-calls", Task, "retried"),
-    spec(ActionKind::Calls(CallChange::Dismiss), "dismiss-calls", Task, "dismissed")
-        .confirm("Dismiss failed calls of", "They no longer count as failures, and can be retried only one by one."),
-    spec(ActionKind::Calls(CallChange::Cancel), "cancel-calls", Task, "cancelled")
-        .confirm("Cancel all calls of", "Calls that wait, are due later or run are ended. New calls still run."),
+    spec(ActionKind::Calls(CallChange::Dismiss), "dismiss-calls", Task, "dismissed").confirm(
+        "Dismiss failed calls of",
+        "They no longer count as failures, and can be retried only one by one.",
+    ),
+    spec(ActionKind::Calls(CallChange::Cancel), "cancel-calls", Task, "cancelled").confirm(
+        "Cancel all calls of",
+        "Calls that wait, are due later or run are ended. New calls still run.",
+    ),
     spec(ActionKind::Rate, "rate", Task, "rate saved"),
     spec(ActionKind::Dismiss, "dismiss", ActionTargetKind::Problem, "dismissed"),
     spec(ActionKind::RetryQueue, "retry-queue", Queue, "retried"),
-    spec(ActionKind::DismissQueue, "dismiss-queue", Queue, "dismissed")
-        .confirm("Dismiss the failed tasks of", "They no longer count as failures. Their runs stay on the page Runs."),
+    spec(ActionKind::DismissQueue, "dismiss-queue", Queue, "dismissed").confirm(
+        "Dismiss the failed tasks of",
+        "They no longer count as failures. Their runs stay on the page Runs.",
+    ),
     spec(ActionKind::Drain, "drain", Worker, "drained"),
     spec(ActionKind::Undrain, "undrain", Worker, "given runs again"),
     spec(ActionKind::Start, "start", Scheduler, "started"),
-    spec(ActionKind::Shutdown, "shutdown", Scheduler, "shut down")
-        .confirm("Shut down", "No task starts until the scheduler is started again. Runs in progress continue."),
+    spec(ActionKind::Shutdown, "shutdown", Scheduler, "shut down").confirm(
+        "Shut down",
+        "No task starts until the scheduler is started again. Runs in progress continue.",
+    ),
 ];
 
 /// An action that a posted form requests, with the items to change.
@@ -140,27 +176,38 @@ struct Action {
 }
 
 /// Carries out the action of a form.
-pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: CsrfToken) -> Result<Response, Problem> {
+pub(crate) async fn submit(
+    request: &PageRequest,
+    form: &Fields,
+    key: CsrfToken,
+) -> Result<Response, Problem> {
     let back = return_path(form);
     let Some(action) = Action::from_form(request, form, key).await? else {
         return Ok(request.redirect(&back, false, "Unknown action."));
     };
     if action.items.is_empty() {
-        let problem =
-            if form.get("do").starts_with("all ") { "Nothing matches any more." } else { "Select something first." };
+        let problem = if form.get("do").starts_with("all ") {
+            "Nothing matches any more."
+        } else {
+            "Select something first."
+        };
         return Ok(request.redirect(&back, false, problem));
     }
     if let Some(question) = action.confirmation_question() {
         return show_confirmation(request, &action, question, &back).await;
     }
     let outcome = match action.spec.kind {
-        ActionKind::Runs(change, resolution) => match action.change_runs(request, change, resolution).await {
+        ActionKind::Runs(change, resolution) => match action
+            .change_runs(request, change, resolution)
+            .await
+        {
             Ok(outcome) => outcome,
             Err(problem) => return Ok(request.redirect(&back, false, &problem.failure.message)),
         },
         _ => action.execute(request).await,
     };
-    let heading = format!("{} {}", format_count(outcome.done, action.spec.target.as_ref()), action.spec.done);
+    let heading =
+        format!("{} {}", format_count(outcome.done, action.spec.target.as_ref()), action.spec.done);
     if outcome.skipped.is_empty() && action.cursor.is_empty() {
         let anchor = match action.items.as_slice() {
             // Scroll back to the row whose button was pressed.
@@ -186,18 +233,24 @@ pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: CsrfToken)
     Ok(request.respond_with(&PageContent::new(&page.heading, &page)?, &action.key, &back))
 }
 
-/// Returns the page to go back to after a form is submitted. If the form names an unknown page, this returns the dashboard's "Now" page
-/// instead. That prevents redirects to other sites.
+/// Returns the page to go back to after a form is submitted. If the form names an unknown page,
+/// this returns the dashboard's "Now" page instead. That prevents redirects to other sites.
 fn return_path(form: &Fields) -> String {
     let back = form.get("back");
     let page = back.split(['/', '?', '#']).next().unwrap_or_default();
-    let is_page = ["now", "tasks", "runs", "jobs", "timeline", "workers", "channels", "cluster"].contains(&page);
+    let is_page = ["now", "tasks", "runs", "jobs", "timeline", "workers", "channels", "cluster"]
+        .contains(&page);
     if is_page { back.to_owned() } else { "now".to_owned() }
 }
 
 impl Action {
-    /// Reads the action from a form, and finds the items to change. Returns `None` if the action is unknown.
-    async fn from_form(request: &PageRequest, form: &Fields, key: CsrfToken) -> Result<Option<Self>, Problem> {
+    /// Reads the action from a form, and finds the items to change. Returns `None` if the action is
+    /// unknown.
+    async fn from_form(
+        request: &PageRequest,
+        form: &Fields,
+        key: CsrfToken,
+    ) -> Result<Option<Self>, Problem> {
         let mut words = form.get("do").split_whitespace().peekable();
         let is_all = words.next_if_eq(&"all").is_some();
         let word = words.next().unwrap_or_default();
@@ -219,18 +272,23 @@ impl Action {
             (false, Worker) => (vec![named.join(" ")], String::new()),
             (false, _) => match named.first() {
                 Some(item) => (vec![(*item).to_owned()], String::new()),
-                None => (form.get_all("item").take(ITEMS_MAX).map(str::to_owned).collect(), String::new()),
+                None => (
+                    form.get_all("item").take(ITEMS_MAX).map(str::to_owned).collect(),
+                    String::new(),
+                ),
             },
         };
         Ok(Some(Self { spec, items, cursor, fields, key, until }))
     }
 
-    /// Returns the question that asks the user to confirm the action. Returns `None` if the action needs no confirmation, or if the user
-    /// has already confirmed it for the same number of items.
+    /// Returns the question that asks the user to confirm the action. Returns `None` if the action
+    /// needs no confirmation, or if the user has already confirmed it for the same number of items.
     fn confirmation_question(&self) -> Option<(&'static str, &'static str)> {
         let sure = self.fields.get("sure");
-        // An action on many items runs in batches, and the form of each later batch has a cursor. The user confirms only the first batch.
-        let is_sure = sure == self.items.len().to_string() || (!sure.is_empty() && self.fields.has("cursor"));
+        // An action on many items runs in batches, and the form of each later batch has a cursor.
+        // The user confirms only the first batch.
+        let is_sure =
+            sure == self.items.len().to_string() || (!sure.is_empty() && self.fields.has("cursor"));
         self.spec.confirmation.filter(|_| !is_sure)
     }
 
@@ -261,7 +319,11 @@ impl Action {
         };
         Ok(Outcome {
             done: reply.changed.len() as u64,
-            last: reply.changed.last().map(|run| format!("{}: {done}.", format_run_id(*run))).unwrap_or_default(),
+            last: reply
+                .changed
+                .last()
+                .map(|run| format!("{}: {done}.", format_run_id(*run)))
+                .unwrap_or_default(),
             skipped: reply.rejected.into_iter().map(skipped).collect(),
         })
     }
@@ -273,7 +335,8 @@ impl Action {
             let outcome = retry_until(self.until, || self.execute_item(request, &item)).await;
             (item, outcome)
         };
-        let mut outcomes = stream::iter(self.items.clone()).map(one).buffer_unordered(CONCURRENT_CHANGES_MAX);
+        let mut outcomes =
+            stream::iter(self.items.clone()).map(one).buffer_unordered(CONCURRENT_CHANGES_MAX);
         let mut outcome = Outcome::default();
         while let Some((item, done)) = outcomes.next().await {
             match done {
@@ -291,15 +354,20 @@ impl Action {
     /// Carries out the action for one item. Returns the result message for the user.
     async fn execute_item(&self, request: &PageRequest, item: &str) -> Result<String, Problem> {
         let ActionSpec { kind, name, done, .. } = self.spec;
-        // Other input from the same page must not count as a repeat. The field `do` holds the cause or step.
-        let input = ["do", "value", "rate", "from", "to", "until", "note"].map(|field| self.fields.get(field));
+        // Other input from the same page must not count as a repeat. The field `do` holds the cause
+        // or step.
+        let input = ["do", "value", "rate", "from", "to", "until", "note"]
+            .map(|field| self.fields.get(field));
         let key = self.key.step_request_key(&format!("{name} {item} {input:?}"));
         let task = task_ref_by_id(item.parse().unwrap_or(0));
         let fields = &self.fields;
         let at = |field: &str| parse_instant(field, fields.get(field), &request.clock);
         let reply = match kind {
             ActionKind::Run => {
-                let run = request.send(v1::TriggerRequest { request: key, task, params: Vec::new() }).await?.run;
+                let run = request
+                    .send(v1::TriggerRequest { request: key, task, params: Vec::new() })
+                    .await?
+                    .run;
                 return Ok(match run {
                     Some(run) => format!("Run {} was created.", format_run_id(run)),
                     None => "It runs when the scheduler is started.".to_owned(),
@@ -314,18 +382,25 @@ impl Action {
                 };
                 request.send(call).await?.name
             }
-            ActionKind::Resume => request.send(v1::ResumeRequest { request: key, task }).await?.name,
+            ActionKind::Resume => {
+                request.send(v1::ResumeRequest { request: key, task }).await?.name
+            }
             ActionKind::Dequeue => {
-                let reply = request.send(v1::DequeueRequest { request: key, task, kill: false }).await?;
+                let reply =
+                    request.send(v1::DequeueRequest { request: key, task, kill: false }).await?;
                 if !reply.dependents.is_empty() {
-                    let (name, others) = (reply.name.as_deref().unwrap_or(item), reply.dependents.join(", "));
+                    let (name, others) =
+                        (reply.name.as_deref().unwrap_or(item), reply.dependents.join(", "));
                     return Ok(format!("{name}: {done}. These tasks depended on it: {others}."));
                 }
                 reply.name
             }
             ActionKind::Backfill => {
                 let (Some(from_unix_ms), Some(to_unix_ms)) = (at("from")?, at("to")?) else {
-                    return Err(Problem::malformed("from", "Choose the first and the last start to run."));
+                    return Err(Problem::malformed(
+                        "from",
+                        "Choose the first and the last start to run.",
+                    ));
                 };
                 let call = v1::BackfillRequest {
                     request: key,
@@ -338,18 +413,25 @@ impl Action {
                 let created = format_count(reply.runs.len() as u64, "run");
                 return Ok(match reply.left_out {
                     0 => format!("{created} created."),
-                    count => format!("{created} created. Left out, because finished or under way: {count}."),
+                    count => format!(
+                        "{created} created. Left out, because finished or under way: {count}."
+                    ),
                 });
             }
-            ActionKind::Runs(..) => return Err(Problem::malformed("do", "Runs are changed together.")),
+            ActionKind::Runs(..) => {
+                return Err(Problem::malformed("do", "Runs are changed together."));
+            }
             ActionKind::Calls(change) => {
                 // The button can name a cause, as in `retry-calls 42 CAUSE`.
                 let cause = fields.get("do").split_whitespace().nth(2).map(str::to_owned);
                 let filter = Some(v1::CallFilter { cause, ..Default::default() });
-                let call = v1::ChangeCallsRequest { request: key, task, change: change.into(), filter };
+                let call =
+                    v1::ChangeCallsRequest { request: key, task, change: change.into(), filter };
                 let sweep = request.send(call).await?;
                 let rest = match sweep.skipped {
-                    _ if !sweep.done => return Ok(format!("The calls are {done} in the background.")),
+                    _ if !sweep.done => {
+                        return Ok(format!("The calls are {done} in the background."));
+                    }
                     0 => "",
                     _ => ". The others are lost, or their key was reused: resolve or retry each",
                 };
@@ -362,13 +444,23 @@ impl Action {
                     ("", text) | (text, _) => answer_to_json(text),
                 };
                 let run = Some(parse_run_id(item)?);
-                request.send(v1::AnswerRequest { request: key, run, name, value_json, task: None, key: None }).await?;
+                request
+                    .send(v1::AnswerRequest {
+                        request: key,
+                        run,
+                        name,
+                        value_json,
+                        task: None,
+                        key: None,
+                    })
+                    .await?;
                 None
             }
             ActionKind::Rate => {
                 let patch = serde_json::json!({ "policy": { "rate": fields.optional("rate") } });
                 let definition = Some(v1::apply_request::Definition::Patch(patch.to_string()));
-                let call = v1::ApplyRequest { request: key, task, definition, ..Default::default() };
+                let call =
+                    v1::ApplyRequest { request: key, task, definition, ..Default::default() };
                 request.send(call).await?.task.and_then(|task| task.spec?.name)
             }
             ActionKind::Dismiss => {
@@ -377,8 +469,12 @@ impl Action {
                 return Ok("The problem is dismissed.".to_owned());
             }
             ActionKind::RetryQueue | ActionKind::DismissQueue => {
-                let ((namespace, queue), retry) = (split_pair(item), kind == ActionKind::RetryQueue);
-                let jobs = request.send(v1::SettleQueueRequest { request: key, namespace, queue, retry }).await?.jobs;
+                let ((namespace, queue), retry) =
+                    (split_pair(item), kind == ActionKind::RetryQueue);
+                let jobs = request
+                    .send(v1::SettleQueueRequest { request: key, namespace, queue, retry })
+                    .await?
+                    .jobs;
                 return Ok(format!("{} {done}.", format_count(jobs, "task")));
             }
             ActionKind::Drain => {
@@ -392,7 +488,9 @@ impl Action {
                 None
             }
             ActionKind::Undrain => {
-                request.send(v1::UndrainWorkerRequest { request: key, worker: item.to_owned() }).await?;
+                request
+                    .send(v1::UndrainWorkerRequest { request: key, worker: item.to_owned() })
+                    .await?;
                 None
             }
             ActionKind::Start => {
@@ -409,10 +507,12 @@ impl Action {
         Ok(format!("{name}: {done}."))
     }
 
-    /// Returns the form fields that are needed to post this action again, either to confirm it or to continue at `cursor`.
+    /// Returns the form fields that are needed to post this action again, either to confirm it or
+    /// to continue at `cursor`.
     fn resubmit_fields<'a>(&'a self, cursor: &'a str) -> Vec<(&'a str, &'a str)> {
         let own = ["key", "proof", "back", "sure", "cursor"];
-        let mut fields: Vec<_> = self.fields.iter().filter(|(name, _)| !own.contains(name)).collect();
+        let mut fields: Vec<_> =
+            self.fields.iter().filter(|(name, _)| !own.contains(name)).collect();
         if !cursor.is_empty() {
             fields.extend([("cursor", cursor), ("sure", self.fields.get("sure"))]);
         }
@@ -425,8 +525,12 @@ fn split_pair(item: &str) -> (String, String) {
     form_urlencoded::parse(item.as_bytes()).into_owned().next().unwrap_or_default()
 }
 
-/// Finds the tasks that match a page's filter. Leaves out tasks that were created after the page was rendered.
-async fn find_matching_tasks(request: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
+/// Finds the tasks that match a page's filter. Leaves out tasks that were created after the page
+/// was rendered.
+async fn find_matching_tasks(
+    request: &PageRequest,
+    form: &Fields,
+) -> Result<(Vec<String>, String), Problem> {
     let filter = Fields::parse(form.get("filter").as_bytes());
     let rendered = filter.get("before").parse().unwrap_or(i64::MAX);
     let call = v1::ListTasksRequest {
@@ -439,8 +543,12 @@ async fn find_matching_tasks(request: &PageRequest, form: &Fields) -> Result<(Ve
     Ok((old.map(|task| task.id.to_string()).collect(), reply.cursor))
 }
 
-/// Finds the runs that match a page's filter. If the form has a `reason` field, keeps only the runs whose `group_hash` equals that field.
-async fn find_matching_runs(request: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
+/// Finds the runs that match a page's filter. If the form has a `reason` field, keeps only the runs
+/// whose `group_hash` equals that field.
+async fn find_matching_runs(
+    request: &PageRequest,
+    form: &Fields,
+) -> Result<(Vec<String>, String), Problem> {
     let filter = Fields::parse(form.get("filter").as_bytes());
     let rendered = parse_instant("until", filter.get("until"), &request.clock)?.unwrap_or(i64::MAX);
     let mut call = build_runs_request(&filter, &request.clock)?;
@@ -490,18 +598,27 @@ async fn show_confirmation(
         ([item], Task) => {
             let found = request.fetch_task(item).await.unwrap_or_default().task;
             let causes = found.iter().flat_map(|task| &task.job).flat_map(|job| &job.causes);
-            let named = causes.filter(|cause| action.fields.get("do").split_whitespace().nth(2) == Some(&cause.id));
-            lines.extend(named.map(|cause| format!("{} × {}", format_number(cause.count), cause.title)));
+            let named = causes.filter(|cause| {
+                action.fields.get("do").split_whitespace().nth(2) == Some(&cause.id)
+            });
+            lines.extend(
+                named.map(|cause| format!("{} × {}", format_number(cause.count), cause.title)),
+            );
             found.as_ref().map_or_else(|| format!("task {item}"), task_name)
         }
-        ([item], _) if action.spec.name == "retry-from" => format!("run {item} from {}", action.step().0),
+        ([item], _) if action.spec.name == "retry-from" => {
+            format!("run {item} from {}", action.step().0)
+        }
         ([item], Run) => format!("run {item}"),
         ([item], Queue) => split_pair(item).1,
         ([item], _) => item.clone(),
         _ => format_count(all as u64, subject.as_ref()),
     };
     if !action.cursor.is_empty() {
-        lines.push(format!("These are the first {}. The others follow step by step.", format_number(all as u64)));
+        lines.push(format!(
+            "These are the first {}. The others follow step by step.",
+            format_number(all as u64)
+        ));
     }
     let page = ConfirmPage {
         question: format!("{question} {what}"),
@@ -510,7 +627,11 @@ async fn show_confirmation(
         number: all,
         back,
     };
-    Ok(request.respond_with(&PageContent::new(&format!("{}?", page.question), &page)?, &action.key, back))
+    Ok(request.respond_with(
+        &PageContent::new(&format!("{}?", page.question), &page)?,
+        &action.key,
+        back,
+    ))
 }
 
 #[derive(Template)]
@@ -546,7 +667,9 @@ mod tests {
         for page in ["now", "tasks?q=a%20b", "runs/42:1?from=7", "tasks/42", "channels"] {
             assert_eq!(of(page), page);
         }
-        for foreign in ["", "//example.org", "https://example.org", "/ui/now", "../login", "nowhere"] {
+        for foreign in
+            ["", "//example.org", "https://example.org", "/ui/now", "../login", "nowhere"]
+        {
             assert_eq!(of(foreign), "now", "{foreign}");
         }
     }

@@ -1,13 +1,16 @@
 //! The page that lists and edits channels, which are the destinations of alerts.
 
-use crate::dashboard::components::{fields::Fields, renders::PageContent, request::PageRequest, session::CsrfToken};
-use crate::problem::Problem;
 use askama::Template;
 use axum::response::Response;
 use sched_core::alerts::channel::Format;
 use sched_core::call::Call;
 use sched_core::config::NOTIFY;
 use sched_proto::v1;
+
+use crate::dashboard::components::{
+    fields::Fields, renders::PageContent, request::PageRequest, session::CsrfToken,
+};
+use crate::problem::Problem;
 
 #[derive(Template)]
 #[template(path = "channels.html")]
@@ -24,20 +27,27 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
 
 /// Handles a form that is posted from the channels page.
 pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: &CsrfToken) -> Response {
-    let (is_good, message) =
-        execute(request, key, form).await.unwrap_or_else(|problem| (false, problem.failure.message));
+    let (is_good, message) = execute(request, key, form)
+        .await
+        .unwrap_or_else(|problem| (false, problem.failure.message));
     request.redirect("channels", is_good, &message)
 }
 
 /// Carries out the form's action. Returns whether it succeeded, and a message for the user.
-async fn execute(request: &PageRequest, key: &CsrfToken, form: &Fields) -> Result<(bool, String), Problem> {
+async fn execute(
+    request: &PageRequest,
+    key: &CsrfToken,
+    form: &Fields,
+) -> Result<(bool, String), Problem> {
     let (verb, channel) = form.get("do").split_once(' ').unwrap_or(("set", form.get("name")));
     let name = channel.to_owned();
     let step_key = key.step_request_key(&format!("{verb} {channel}"));
     match verb {
         "set" => {
             let (address, format) = (form.get("address").to_owned(), form.get("format").to_owned());
-            request.send(v1::SetChannelRequest { request: step_key, name, address, format }).await?;
+            request
+                .send(v1::SetChannelRequest { request: step_key, name, address, format })
+                .await?;
             if form.has("default") {
                 set_default(request, key, channel, true).await?;
             }
@@ -50,7 +60,10 @@ async fn execute(request: &PageRequest, key: &CsrfToken, form: &Fields) -> Resul
         "test" => {
             let test = request.send(v1::TestChannelRequest { name }).await?;
             let verdict = if test.accepted { "has accepted" } else { "has not accepted" };
-            return Ok((test.accepted, format!("{channel} {verdict} the test message: {}", test.answer)));
+            return Ok((
+                test.accepted,
+                format!("{channel} {verdict} the test message: {}", test.answer),
+            ));
         }
         _ => return Err(Problem::malformed("do", "Unknown action.")),
     }
@@ -58,10 +71,16 @@ async fn execute(request: &PageRequest, key: &CsrfToken, form: &Fields) -> Resul
 }
 
 /// Adds a channel to the cluster's default alert channels, or removes it from them.
-async fn set_default(request: &PageRequest, key: &CsrfToken, name: &str, is_default: bool) -> Result<(), Problem> {
+async fn set_default(
+    request: &PageRequest,
+    key: &CsrfToken,
+    name: &str,
+    is_default: bool,
+) -> Result<(), Problem> {
     let channels = request.read_local(v1::ListChannelsRequest {}).await?.channels;
     let others = channels.iter().filter(|channel| channel.is_default && channel.name != name);
-    let names: Vec<&str> = others.map(|channel| channel.name.as_str()).chain(is_default.then_some(name)).collect();
+    let names: Vec<&str> =
+        others.map(|channel| channel.name.as_str()).chain(is_default.then_some(name)).collect();
     let call = v1::SetConfigRequest {
         request: key.step_request_key(&format!("default {name}")),
         set: Vec::from_iter((!names.is_empty()).then(|| v1::Param::new(NOTIFY, names.join(",")))),

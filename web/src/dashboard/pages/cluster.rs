@@ -1,15 +1,16 @@
 //! The cluster page: findings and nodes.
 
+use askama::Template;
+use sched_core::alerts::problem::ProblemKind::{Approval, Failing, Missed, Queue, Slow, Waiting};
+use sched_core::call::Call;
+use sched_proto::v1::{self, NodeRole, Severity};
+
 use crate::dashboard::components::{
     format::{Html, format_count, state_badge},
     renders::PageContent,
     request::PageRequest,
 };
 use crate::problem::Problem;
-use askama::Template;
-use sched_core::alerts::problem::ProblemKind::{Approval, Failing, Missed, Queue, Slow, Waiting};
-use sched_core::call::Call;
-use sched_proto::v1::{self, NodeRole, Severity};
 
 #[derive(Template)]
 #[template(path = "cluster.html")]
@@ -23,13 +24,17 @@ struct Page {
 }
 
 pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
-    let (status, check) = tokio::try_join!(request.read_from_leader(v1::StatusRequest {}), run_quick_check(request))?;
+    let (status, check) =
+        tokio::try_join!(request.read_from_leader(v1::StatusRequest {}), run_quick_check(request))?;
     let is_shut_down = status.state() == v1::SchedulerState::Shutdown;
     let page = Page {
         is_bad: check.findings.iter().any(is_serious) || !request.is_confirmed || is_shut_down,
         headline: match (request.is_confirmed, check.findings.len() as u64, is_shut_down) {
             (false, ..) => "The cluster was not checked, because no quorum answers.".to_owned(),
-            (_, _, true) => format!("The scheduler is shut down, and starts nothing. {}", status.shutdown_message),
+            (_, _, true) => format!(
+                "The scheduler is shut down, and starts nothing. {}",
+                status.shutdown_message
+            ),
             (_, 0, _) => "The cluster is healthy.".to_owned(),
             (_, findings, _) => format!("{}.", format_count(findings, "finding")),
         },
@@ -48,7 +53,9 @@ async fn run_quick_check(request: &PageRequest) -> Result<v1::CheckReply, Proble
     let mut check = request.send(v1::CheckRequest { quick: true }).await?;
     // The problems of tasks are on the page Now.
     check.findings.retain(|finding| {
-        [Failing, Waiting, Missed, Slow, Queue, Approval].iter().all(|kind| kind.as_str() != finding.area)
+        [Failing, Waiting, Missed, Slow, Queue, Approval]
+            .iter()
+            .all(|kind| kind.as_str() != finding.area)
     });
     for finding in &mut check.findings {
         finding.text = request.clock.localize_instants(&finding.text);

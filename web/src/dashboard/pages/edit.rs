@@ -1,8 +1,18 @@
-//! The task editor. Its two tabs show the same task document: one as a form ([`task_form`]), and the other in the YAML format that
-//! `schedcli enqueue -f` reads.
+//! The task editor. Its two tabs show the same task document: one as a form ([`task_form`]), and
+//! the other in the YAML format that `schedcli enqueue -f` reads.
 //!
-//! The browser sends the whole document with each request, so the node keeps no draft. Both tabs show the task's next run times before
-//! anything is saved.
+//! The browser sends the whole document with each request, so the node keeps no draft. Both tabs
+//! show the task's next run times before anything is saved.
+
+use std::collections::BTreeSet;
+
+use askama::Template;
+use axum::http::StatusCode;
+use axum::response::Response;
+use sched_core::call::Call;
+use sched_core::{Rejection, Timestamp};
+use sched_document::{Context, Document, Task, name};
+use sched_proto::v1::{self, FailureKind};
 
 use crate::backend::run_blocking_with_result;
 use crate::dashboard::components::{
@@ -19,18 +29,11 @@ use crate::dashboard::components::{
 };
 use crate::occurrences::explain_schedule;
 use crate::problem::Problem;
-use askama::Template;
-use axum::http::StatusCode;
-use axum::response::Response;
-use sched_core::call::Call;
-use sched_core::{Rejection, Timestamp};
-use sched_document::{Context, Document, Task, name};
-use sched_proto::v1::{self, FailureKind};
-use std::collections::BTreeSet;
 
 /// Number of upcoming starts in the preview.
 const PREVIEW_STARTS_MAX: u32 = 5;
-/// Maximum number of worker labels that the form suggests. It also limits how many workers are read to collect the labels.
+/// Maximum number of worker labels that the form suggests. It also limits how many workers are read
+/// to collect the labels.
 const SUGGESTED_LABELS_MAX: u32 = 200;
 
 #[derive(Template)]
@@ -65,29 +68,37 @@ struct Draft {
     /// Generation of the stored task when editing began.
     generation: u64,
     yaml: String,
-    /// The values of the form, which override those in `yaml`. This is `None` if the user is editing in the YAML tab.
+    /// The values of the form, which override those in `yaml`. This is `None` if the user is
+    /// editing in the YAML tab.
     form: Option<Fields>,
 }
 
 impl Draft {
     fn read_yaml(&self) -> Result<Document, Problem> {
-        // If the user has not changed the YAML, use the stored document, because the conversion to YAML loses binary contents.
+        // If the user has not changed the YAML, use the stored document, because the conversion to
+        // YAML loses binary contents.
         if let Some(stored) = self.stored.as_ref().map(to_document).transpose()?
             && to_yaml(&stored)? == self.yaml
         {
             return Ok(stored);
         }
-        let invalid = |problem: &str| Problem::new(FailureKind::Invalid, problem.trim_start_matches("task.yaml: "));
-        let documents =
-            sched_document::read_without_aliases("task.yaml", &self.yaml).map_err(|problem| invalid(&problem))?;
-        let [document] = <[Document; 1]>::try_from(documents)
-            .map_err(|all| invalid(&format!("This describes {} tasks; expected one.", all.len())))?;
+        let invalid = |problem: &str| {
+            Problem::new(FailureKind::Invalid, problem.trim_start_matches("task.yaml: "))
+        };
+        let documents = sched_document::read_without_aliases("task.yaml", &self.yaml)
+            .map_err(|problem| invalid(&problem))?;
+        let [document] = <[Document; 1]>::try_from(documents).map_err(|all| {
+            invalid(&format!("This describes {} tasks; expected one.", all.len()))
+        })?;
         Ok(document)
     }
 
-    /// Returns the task document with the form's values applied. Also returns whether the task has a plain command, which the form can
-    /// edit.
-    async fn resolve(&self, request: &PageRequest) -> Result<(Result<Document, Problem>, bool), Problem> {
+    /// Returns the task document with the form's values applied. Also returns whether the task has
+    /// a plain command, which the form can edit.
+    async fn resolve(
+        &self,
+        request: &PageRequest,
+    ) -> Result<(Result<Document, Problem>, bool), Problem> {
         let (draft, zone) = (self.clone(), request.clock.name.clone());
         let resolve = move || {
             let document = draft.read_yaml();
@@ -101,15 +112,24 @@ impl Draft {
         run_blocking_with_result(&*request.ui.node, request.access.principal, resolve).await
     }
 
-    /// Loads a task document into the editor. `tab` selects whether it appears as YAML or as a form.
-    fn open(&mut self, request: &PageRequest, document: &Document, tab: &str) -> Result<(), Problem> {
+    /// Loads a task document into the editor. `tab` selects whether it appears as YAML or as a
+    /// form.
+    fn open(
+        &mut self,
+        request: &PageRequest,
+        document: &Document,
+        tab: &str,
+    ) -> Result<(), Problem> {
         self.yaml = to_yaml(document)?;
         self.form = (tab != "yaml").then(|| task_form::read(document, &request.clock.name));
         Ok(())
     }
 }
 
-async fn fetch_stored_task(request: &PageRequest, task: Option<&String>) -> Result<Option<v1::Task>, Problem> {
+async fn fetch_stored_task(
+    request: &PageRequest,
+    task: Option<&String>,
+) -> Result<Option<v1::Task>, Problem> {
     request.access.check_call(Call::Submit, None)?;
     let Some(task) = task else {
         return Ok(None);
@@ -120,14 +140,23 @@ async fn fetch_stored_task(request: &PageRequest, task: Option<&String>) -> Resu
 /// Returns the initial document that the editor shows for a new task.
 fn new_document(request: &PageRequest) -> Result<Document, Problem> {
     let namespace = request.access.rights.namespaces.names().and_then(|names| names.iter().next());
-    let form = Fields::default().with("schedule", schedule_words::EXAMPLES[0]).with("zone", &request.clock.name);
+    let form = Fields::default()
+        .with("schedule", schedule_words::EXAMPLES[0])
+        .with("zone", &request.clock.name);
     let mut document = Document::default();
-    task_form::write(&mut document, &form.with("namespace", namespace.map_or("", String::as_str)), "")?;
+    task_form::write(
+        &mut document,
+        &form.with("namespace", namespace.map_or("", String::as_str)),
+        "",
+    )?;
     Ok(document)
 }
 
 /// Shows the editor.
-pub(crate) async fn show(request: &PageRequest, task: Option<&String>) -> Result<PageContent, Problem> {
+pub(crate) async fn show(
+    request: &PageRequest,
+    task: Option<&String>,
+) -> Result<PageContent, Problem> {
     let stored = fetch_stored_task(request, task).await?;
     let document = stored.as_ref().map_or_else(|| new_document(request), to_document)?;
     let mut draft = Draft {
@@ -161,31 +190,43 @@ pub(crate) async fn submit(
         }
         check_required_fields(&draft, &document)?;
         let task = read_task(request, document).await?;
-        if verb == "save" { save_task(request, &key, &draft, task).await.map(Some) } else { Ok(None) }
+        if verb == "save" {
+            save_task(request, &key, &draft, task).await.map(Some)
+        } else {
+            Ok(None)
+        }
     };
     Ok(match carry_out.await {
         Ok(Some(redirection)) => redirection,
         outcome => {
             let problem = outcome.err();
-            // If the outcome of saving is unknown, keep the form's request key, so that saving again is safe. If the task was rejected,
-            // generate a new key for the corrected task.
-            let is_refused = problem.as_ref().is_some_and(|problem| problem.status.is_client_error());
+            // If the outcome of saving is unknown, keep the form's request key, so that saving
+            // again is safe. If the task was rejected, generate a new key for the corrected task.
+            let is_refused =
+                problem.as_ref().is_some_and(|problem| problem.status.is_client_error());
             let key = if is_refused { CsrfToken::new(&request.parts.headers) } else { key };
             request.respond_with(&render(request, &draft, problem).await?, &key, form.get("back"))
         }
     })
 }
 
-/// Rejects a form without a command. A new task also needs a name, because the dashboard's task list looks tasks up by name.
+/// Rejects a form without a command. A new task also needs a name, because the dashboard's task
+/// list looks tasks up by name.
 fn check_required_fields(draft: &Draft, document: &Document) -> Result<(), Rejection> {
     if draft.form.is_none() {
         return Ok(());
     }
     if draft.stored.is_none() && !document.has(name::NAME) {
-        return Err(Rejection::invalid(name::NAME, "is missing; expected for example nightly-backup"));
+        return Err(Rejection::invalid(
+            name::NAME,
+            "is missing; expected for example nightly-backup",
+        ));
     }
     if lacks_action(document) {
-        return Err(Rejection::invalid(name::ACTION_COMMAND, "is missing; expected a line as for a shell"));
+        return Err(Rejection::invalid(
+            name::ACTION_COMMAND,
+            "is missing; expected a line as for a shell",
+        ));
     }
     Ok(())
 }
@@ -200,7 +241,11 @@ async fn read_task(request: &PageRequest, document: Document) -> Result<Task, Pr
     Ok(run_blocking_with_result(&*request.ui.node, request.access.principal, read).await??)
 }
 
-async fn render(request: &PageRequest, draft: &Draft, problem: Option<Problem>) -> Result<PageContent, Problem> {
+async fn render(
+    request: &PageRequest,
+    draft: &Draft,
+    problem: Option<Problem>,
+) -> Result<PageContent, Problem> {
     let (document, has_command) = draft.resolve(request).await?;
     let mut groups = match &draft.form {
         Some(form) => build_groups(request, form, has_command, draft.stored.is_none()).await,
@@ -209,7 +254,8 @@ async fn render(request: &PageRequest, draft: &Draft, problem: Option<Problem>) 
     let status = problem.as_ref().map_or(StatusCode::OK, |_| StatusCode::UNPROCESSABLE_ENTITY);
     let failure = problem.map(|problem| problem.failure).unwrap_or_default();
     let mut params = draft.form.as_ref().map(param_rows::build_inputs).unwrap_or_default();
-    let wrong_param = draft.form.as_ref().and_then(|form| param_rows::field_at(form, &failure.field));
+    let wrong_param =
+        draft.form.as_ref().and_then(|form| param_rows::field_at(form, &failure.field));
     let wrong = match failure.kind() {
         FailureKind::NameTaken => Some("name"),
         _ => task_form::field_at(&failure.field).or(wrong_param.as_deref()),
@@ -231,7 +277,9 @@ async fn render(request: &PageRequest, draft: &Draft, problem: Option<Problem>) 
         ),
         None => ("New task".to_owned(), format!("{up}tasks/new"), format!("{up}tasks")),
     };
-    let preview = async { build_preview(request, document?).await }.await.map_err(|problem| problem.failure.message);
+    let preview = async { build_preview(request, document?).await }
+        .await
+        .map_err(|problem| problem.failure.message);
     let page = Page {
         heading,
         action: Fields::default().with("tz", &request.clock.name).to_url(&action),
@@ -261,34 +309,45 @@ async fn build_groups(
     };
     // Ignore errors: workers are read only to suggest labels.
     let workers = request.fetch_workers(SUGGESTED_LABELS_MAX, "").await.unwrap_or_default().workers;
-    let labels: BTreeSet<String> =
-        workers.iter().flat_map(|worker| &worker.labels).map(|(key, value)| format!("{key}={value}")).collect();
+    let labels: BTreeSet<String> = workers
+        .iter()
+        .flat_map(|worker| &worker.labels)
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
     let mut what = vec![input("name", "Name", "")];
     what.extend(is_new.then(|| input("namespace", "Namespace", "").with_placeholder("default")));
     what.push(if has_command {
         input("command", "Command", "As in a shell: pipes, variables and several lines work.")
             .with_kind(InputKind::Lines)
     } else {
-        input("command", "Command", "Change this kind of action in the YAML tab.").with_kind(InputKind::Absent)
+        input("command", "Command", "Change this kind of action in the YAML tab.")
+            .with_kind(InputKind::Absent)
     });
     what.push(
-        input("description", "Description", "What it is for, and what to do when it fails. Addresses become links.")
-            .with_kind(InputKind::Lines),
+        input(
+            "description",
+            "Description",
+            "What it is for, and what to do when it fails. Addresses become links.",
+        )
+        .with_kind(InputKind::Lines),
     );
     let schedule = "Such as “every weekday at 8:30”, “every 15 minutes”, “on request”, or cron.";
     let when = vec![
         input("schedule", "Schedule", schedule)
             .with_placeholder("As in the YAML tab")
             .with_choices(schedule_words::EXAMPLES),
-        input("zone", "Time zone", "").with_choices(BTreeSet::from([request.clock.name.as_str(), "UTC"])),
+        input("zone", "Time zone", "")
+            .with_choices(BTreeSet::from([request.clock.name.as_str(), "UTC"])),
     ];
-    let channels = request.read_local(v1::ListChannelsRequest {}).await.unwrap_or_default().channels;
+    let channels =
+        request.read_local(v1::ListChannelsRequest {}).await.unwrap_or_default().channels;
     let how = vec![
         input("worker", "Worker", "Labels that it must have, such as host=web1.")
             .with_placeholder("Any")
             .with_choices(labels.iter().take(SUGGESTED_LABELS_MAX as usize)),
         input("limit", "Time limit", "A longer run is ended: 30m, 2h.").with_placeholder("Default"),
-        input("tries", "Tries", "With more than 1, a failed run is tried again.").with_placeholder("Default"),
+        input("tries", "Tries", "With more than 1, a failed run is tried again.")
+            .with_placeholder("Default"),
         input("channel", "Channel", "It hears of failures and of the recovery.")
             .with_choices(channels.iter().map(|channel| &channel.name))
             .with_kind(InputKind::Select)
@@ -297,8 +356,14 @@ async fn build_groups(
     vec![("What it does", what), ("When it runs", when), ("How it runs", how)]
 }
 
-/// Stores the task, and redirects to its page. Fails if the name is taken, or if the task has changed since the form was shown.
-async fn save_task(request: &PageRequest, key: &CsrfToken, draft: &Draft, task: Task) -> Result<Response, Problem> {
+/// Stores the task, and redirects to its page. Fails if the name is taken, or if the task has
+/// changed since the form was shown.
+async fn save_task(
+    request: &PageRequest,
+    key: &CsrfToken,
+    draft: &Draft,
+    task: Task,
+) -> Result<Response, Problem> {
     let redirect_to_task = |id: u64, message: &str, warnings: &[String]| {
         request.redirect(
             &format!("{}tasks/{id}", request.up),
@@ -327,7 +392,9 @@ async fn save_task(request: &PageRequest, key: &CsrfToken, draft: &Draft, task: 
     };
     let reply = request.send(call).await?;
     let message = match reply.result() {
-        v1::ApplyResult::Created => "It had ended with the tasks that it follows, and was created anew.",
+        v1::ApplyResult::Created => {
+            "It had ended with the tasks that it follows, and was created anew."
+        }
         v1::ApplyResult::Unchanged => "Nothing was changed.",
         _ if reply.changed.is_empty() => "Saved.",
         _ => &format!("Changed: {}.", reply.changed.join(", ")),

@@ -1,5 +1,9 @@
 //! The page that lists the jobs of applications, and the queues below them.
 
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::v1;
+
 use crate::dashboard::components::{
     fields::Fields,
     format::{Html, format_duration, format_number, link},
@@ -10,9 +14,6 @@ use crate::dashboard::components::{
     sorting::{ROWS_PER_PAGE, cursor_link},
 };
 use crate::problem::Problem;
-use askama::Template;
-use sched_core::call::Call;
-use sched_proto::v1;
 
 #[derive(Template)]
 #[template(path = "jobs.html")]
@@ -35,12 +36,18 @@ struct Row {
 }
 
 pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
-    // Both lists have pages. The cursor belongs to the queues if the query has the field `queues`, and otherwise to the jobs.
+    // Both lists have pages. The cursor belongs to the queues if the query has the field `queues`,
+    // and otherwise to the jobs.
     let mut jobs = v1::ListTasksRequest { jobs: true, ..build_tasks_request(&request.query) };
-    let cursor = if request.query.has("queues") { std::mem::take(&mut jobs.cursor) } else { String::new() };
+    let cursor =
+        if request.query.has("queues") { std::mem::take(&mut jobs.cursor) } else { String::new() };
     let jobs = request.read_local(jobs).await?;
-    let reply = request.read_local(v1::ListQueuesRequest { limit: ROWS_PER_PAGE, cursor, namespace: None }).await?;
-    let more = |queues, cursor| cursor_link(&request.query.with("queues", queues), "jobs", cursor, "Next page");
+    let reply = request
+        .read_local(v1::ListQueuesRequest { limit: ROWS_PER_PAGE, cursor, namespace: None })
+        .await?;
+    let more = |queues, cursor| {
+        cursor_link(&request.query.with("queues", queues), "jobs", cursor, "Next page")
+    };
     let page = Page {
         jobs: jobs.tasks.iter().map(|task| TaskRow::new(request, task)).collect(),
         more_jobs: more("", &jobs.cursor),

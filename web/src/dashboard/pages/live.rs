@@ -1,4 +1,19 @@
-//! Live updates. Each browser gets a stream that tells it when something has changed, but not what. The page then reloads itself.
+//! Live updates. Each browser gets a stream that tells it when something has changed, but not what.
+//! The page then reloads itself.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::request::Parts;
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use futures::{FutureExt, StreamExt};
+use tokio::sync::watch;
+use tokio::task::unconstrained;
+use tokio::time::sleep;
+use tokio_stream::wrappers::WatchStream;
 
 use crate::backend::Backend;
 use crate::dashboard::components::{
@@ -6,35 +21,30 @@ use crate::dashboard::components::{
     request::{DashboardState, PageRequest, confirm_quorum},
 };
 use crate::problem::Problem;
-use axum::extract::State;
-use axum::http::request::Parts;
-use axum::response::sse::{Event, KeepAlive, Sse};
-use axum::response::{IntoResponse, Response};
-use futures::{FutureExt, StreamExt};
-use std::convert::Infallible;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::watch;
-use tokio::task::unconstrained;
-use tokio::time::sleep;
-use tokio_stream::wrappers::WatchStream;
 
 /// Viewers are notified of changes at most this often.
 const NOTIFY_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// The pause between notifications is the duration of the last render multiplied by this factor. Slow pages thus reload less often, and
-/// rendering takes at most a tenth of the time.
+/// The pause between notifications is the duration of the last render multiplied by this factor.
+/// Slow pages thus reload less often, and rendering takes at most a tenth of the time.
 const RENDER_TIME_FACTOR: u32 = 10;
-/// Longest pause between notifications. A page should render in 100 ms. One that takes seconds is waiting for a worker or node that does
-/// not answer, which costs nothing and must not delay the updates of all viewers.
+/// Longest pause between notifications. A page should render in 100 ms. One that takes seconds is
+/// waiting for a worker or node that does not answer, which costs nothing and must not delay the
+/// updates of all viewers.
 const NOTIFY_INTERVAL_MAX: Duration = Duration::from_secs(3);
-/// Pages are refreshed this often even without changes, because they show relative times such as "2 min ago".
+/// Pages are refreshed this often even without changes, because they show relative times such as "2
+/// min ago".
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval at which a node checks for a quorum while nothing changes. An isolated follower stays a follower, so it would not otherwise
-/// notice that the quorum is lost.
+/// Interval at which a node checks for a quorum while nothing changes. An isolated follower stays a
+/// follower, so it would not otherwise notice that the quorum is lost.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Increments the `changes` counter whenever pages should reload, but at most once a second. Runs until the node stops.
-pub(crate) async fn count_changes(node: Arc<dyn Backend>, renders: Arc<PageCache>, changes: watch::Sender<u64>) {
+/// Increments the `changes` counter whenever pages should reload, but at most once a second. Runs
+/// until the node stops.
+pub(crate) async fn count_changes(
+    node: Arc<dyn Backend>,
+    renders: Arc<PageCache>,
+    changes: watch::Sender<u64>,
+) {
     let mut of_node = node.subscribe_to_changes();
     let mut has_quorum = true;
     loop {
@@ -59,7 +69,8 @@ pub(crate) async fn count_changes(node: Arc<dyn Backend>, renders: Arc<PageCache
     }
 }
 
-/// Waits until the quorum is lost or regained. Also returns if a page was rendered with a "no quorum" warning that no longer applies.
+/// Waits until the quorum is lost or regained. Also returns if a page was rendered with a "no
+/// quorum" warning that no longer applies.
 async fn wait_for_quorum_change(node: &dyn Backend, renders: &PageCache, has_quorum: &mut bool) {
     loop {
         sleep(QUORUM_CHECK_INTERVAL).await;
@@ -72,7 +83,10 @@ async fn wait_for_quorum_change(node: &dyn Backend, renders: &PageCache, has_quo
 }
 
 /// Notifies a browser of changes until its login ends.
-pub(crate) async fn stream_events(State(ui): State<DashboardState>, parts: Parts) -> Result<Response, Problem> {
+pub(crate) async fn stream_events(
+    State(ui): State<DashboardState>,
+    parts: Parts,
+) -> Result<Response, Problem> {
     let request = PageRequest::authenticate(ui.clone(), parts).await?;
     let (node, principal) = (ui.node.clone(), request.access.principal);
     let end = async move {
@@ -82,7 +96,8 @@ pub(crate) async fn stream_events(State(ui): State<DashboardState>, parts: Parts
         }
     };
     let changes = WatchStream::new(ui.changes);
-    let events = changes.map(|change| Ok::<_, Infallible>(Event::default().data(change.to_string())));
+    let events =
+        changes.map(|change| Ok::<_, Infallible>(Event::default().data(change.to_string())));
     let events = Sse::new(events.take_until(Box::pin(end))).keep_alive(KeepAlive::default());
     // Without this header, reverse proxies would buffer the events.
     Ok(([("x-accel-buffering", "no")], events).into_response())

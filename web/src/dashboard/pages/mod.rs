@@ -1,5 +1,5 @@
-//! The pages of the dashboard, and the handlers of their forms. A page module may use the shared components, but must not use another page
-//! module.
+//! The pages of the dashboard, and the handlers of their forms. A page module may use the shared
+//! components, but must not use another page module.
 
 pub(super) mod actions;
 pub(super) mod channels;

@@ -1,4 +1,14 @@
-//! The dashboard's home page. It shows open problems, and charts of the runs in the last and the next 24 hours.
+//! The dashboard's home page. It shows open problems, and charts of the runs in the last and the
+//! next 24 hours.
+
+use askama::Template;
+use sched_core::alerts::problem::ProblemKind;
+use sched_core::call::Call;
+use sched_core::ids::DEFAULT_NAMESPACE;
+use sched_core::text::shortened_to;
+use sched_core::time::rewrite_instants;
+use sched_proto::show::format_run_id;
+use sched_proto::v1;
 
 use crate::dashboard::components::{
     charts::{DAY_MS, MINUTE_MS, Range, draw_starts_chart},
@@ -10,18 +20,11 @@ use crate::dashboard::components::{
     steps::step_target,
 };
 use crate::problem::Problem;
-use askama::Template;
-use sched_core::alerts::problem::ProblemKind;
-use sched_core::call::Call;
-use sched_core::ids::DEFAULT_NAMESPACE;
-use sched_core::text::shortened_to;
-use sched_core::time::rewrite_instants;
-use sched_proto::show::format_run_id;
-use sched_proto::v1;
 
 /// Maximum number of rows in each section, unless the viewer asks to see all rows.
 const ROWS_MAX: usize = 10;
-/// The sections of the page. Each entry has a problem kind, a heading, and a link to the page with details.
+/// The sections of the page. Each entry has a problem kind, a heading, and a link to the page with
+/// details.
 const SECTIONS: [(ProblemKind, &str, &str); 7] = [
     (ProblemKind::Undelivered, "Alerts that do not arrive", "channels"),
     (ProblemKind::Failing, "Failing", "tasks?show=failing"),
@@ -31,8 +34,8 @@ const SECTIONS: [(ProblemKind, &str, &str); 7] = [
     (ProblemKind::Queue, "Failures in queues", "jobs#list"),
     (ProblemKind::Approval, "Waiting for an answer", "runs?state=pending"),
 ];
-/// The page advises spreading out start times if the busiest minute has at least this many starts, and also has far more starts than an
-/// average minute.
+/// The page advises spreading out start times if the busiest minute has at least this many starts,
+/// and also has far more starts than an average minute.
 const PEAK_STARTS_MIN: u64 = 20;
 const PEAK_TO_AVERAGE_RATIO: u64 = 10;
 
@@ -96,7 +99,9 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         request.read_local(v1::ListChannelsRequest {}),
         draw_day_charts(request)
     )?;
-    let of_kind = |kind: ProblemKind| status.problems.iter().filter(move |problem| problem.kind == kind.as_str());
+    let of_kind = |kind: ProblemKind| {
+        status.problems.iter().filter(move |problem| problem.kind == kind.as_str())
+    };
     let rows_max = if !request.query.has("all") { ROWS_MAX } else { usize::MAX };
     let sections = SECTIONS.into_iter().map(|(kind, heading, link)| Section {
         id: kind.as_str(),
@@ -120,7 +125,11 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         verdict: match faults as u64 + status.problems_omitted {
             _ if faults == 0 => "The scheduler is healthy.".to_owned(),
             count if status.problems_omitted > 0 => {
-                format!("{}, {} not listed.", format_count(count, "open problem"), status.problems_omitted)
+                format!(
+                    "{}, {} not listed.",
+                    format_count(count, "open problem"),
+                    status.problems_omitted
+                )
             }
             count => format!("{}.", format_count(count, "open problem")),
         },
@@ -144,7 +153,10 @@ fn describe(request: &PageRequest, problem: &v1::Problem) -> String {
 }
 
 impl Row {
-    fn for_pause(request: &PageRequest, MissedStarts { task, starts, is_paused }: &MissedStarts) -> Self {
+    fn for_pause(
+        request: &PageRequest,
+        MissedStarts { task, starts, is_paused }: &MissedStarts,
+    ) -> Self {
         let (id, first, last) = (task.id, starts.first_unix_ms, starts.last_unix_ms);
         let (call, action, text) = if *is_paused {
             (Call::Resume, format!("resume {id}"), "Resume")
@@ -173,18 +185,32 @@ impl Row {
         let run = problem.run.map(format_run_id);
         let is_waiting = problem.kind == ProblemKind::Waiting.as_str() || problem.step.is_some();
         let mut actions = Vec::from_iter(
-            run.as_ref().map(|run| run_link(request, run, if is_waiting { "Details" } else { "Output" })),
+            run.as_ref()
+                .map(|run| run_link(request, run, if is_waiting { "Details" } else { "Output" })),
         );
         let mut add_button = |applies: bool, call: Call, action: String, text: &str| {
             if applies && request.is_allowed(call) {
-                actions.push(format!("<button name=\"do\" value=\"{}\">{text}</button>", escape(&action)));
+                actions.push(format!(
+                    "<button name=\"do\" value=\"{}\">{text}</button>",
+                    escape(&action)
+                ));
             }
         };
         if let (Some(task), Some(cause)) = (problem.task, &problem.cause) {
-            add_button(true, Call::ChangeCalls, format!("retry-calls {task} {cause}"), "Retry these calls");
+            add_button(
+                true,
+                Call::ChangeCalls,
+                format!("retry-calls {task} {cause}"),
+                "Retry these calls",
+            );
         } else if let (Some(run), Some(step)) = (problem.run, &problem.step) {
             for (value, text) in [(true, "Approve"), (false, "Reject")] {
-                add_button(true, Call::Answer, format!("answer {}{value}", step_target(run, step)), text);
+                add_button(
+                    true,
+                    Call::Answer,
+                    format!("answer {}{value}", step_target(run, step)),
+                    text,
+                );
             }
         } else if let Some(run) = &run {
             add_button(problem.can_retry, Call::Retry, format!("retry {run}"), "Retry");
@@ -195,19 +221,27 @@ impl Row {
         {
             add_button(true, Call::Backfill, format!("backfill {task} {first} {last}"), "Catch up");
         }
-        let item =
-            form_urlencoded::Serializer::new(String::new()).append_pair(&problem.namespace, &problem.id).finish();
+        let item = form_urlencoded::Serializer::new(String::new())
+            .append_pair(&problem.namespace, &problem.id)
+            .finish();
         add_button(problem.can_dismiss, Call::DismissProblem, format!("dismiss {item}"), "Dismiss");
         let own_task = problem.task.filter(|_| problem.kind != ProblemKind::Queue.as_str());
         Self {
             id: run.filter(|_| problem.cause.is_none() && problem.step.is_none()).unwrap_or(item),
             name: problem.name.clone(),
-            namespace: Some(problem.namespace.clone()).filter(|name| name != DEFAULT_NAMESPACE).unwrap_or_default(),
+            namespace: Some(problem.namespace.clone())
+                .filter(|name| name != DEFAULT_NAMESPACE)
+                .unwrap_or_default(),
             link: own_task.map(|task| format!("tasks/{task}")).unwrap_or_default(),
-            since: problem.since_unix_ms.map(|since| request.clock.short_html(since)).unwrap_or_default(),
+            since: problem
+                .since_unix_ms
+                .map(|since| request.clock.short_html(since))
+                .unwrap_or_default(),
             text: describe(request, problem),
             last_line: shortened_to(problem.output.lines().last().unwrap_or_default(), 200),
-            can_retry: problem.can_retry && problem.cause.is_none() && request.is_allowed(Call::Retry),
+            can_retry: problem.can_retry
+                && problem.cause.is_none()
+                && request.is_allowed(Call::Retry),
             actions: Html(actions.join(" ")),
         }
     }
@@ -217,20 +251,27 @@ fn format_activity(status: &v1::StatusReply) -> String {
     if status.counts_hidden {
         return String::new();
     }
-    let (running, paused) = (format_count(status.running, "run"), format_count(status.paused, "task"));
+    let (running, paused) =
+        (format_count(status.running, "run"), format_count(status.paused, "task"));
     format!(
-        "<a href=\"runs?state=running\">{running} in progress</a>, <a href=\"tasks?show=paused\">{paused} paused</a>."
+        "<a href=\"runs?state=running\">{running} in progress</a>, <a \
+         href=\"tasks?show=paused\">{paused} paused</a>."
     )
 }
 
 fn format_health(status: &v1::StatusReply) -> String {
     let reachable = status.nodes.iter().filter(|node| node.reachable).count();
-    let mut parts = vec![format!("{reachable} of {}", format_count(status.nodes.len() as u64, "node"))];
+    let mut parts =
+        vec![format!("{reachable} of {}", format_count(status.nodes.len() as u64, "node"))];
     if status.slots > 0 {
         let free = u64::from(status.slots).saturating_sub(status.running);
         parts.push(format_count(status.workers.into(), "worker"));
         if !status.counts_hidden {
-            parts.push(format!("{} of {} slots free", format_number(free), format_number(status.slots.into())));
+            parts.push(format!(
+                "{} of {} slots free",
+                format_number(free),
+                format_number(status.slots.into())
+            ));
         }
     }
     parts.extend(format_p99_lateness(&status.lateness));
@@ -246,11 +287,14 @@ fn format_p99_lateness(lateness: &[v1::LatenessBucket]) -> Option<String> {
         seen > 0 && seen >= all - all / 100
     });
     let most = bucket?.late_ms_max;
-    Some(most.map_or_else(|| "late starts".to_owned(), |ms| format!("starts within {}", format_duration(ms))))
+    Some(most.map_or_else(
+        || "late starts".to_owned(),
+        |ms| format!("starts within {}", format_duration(ms)),
+    ))
 }
 
-/// Draws the charts for the last and the next 24 hours. Returns `None` if the caller is limited to some namespaces, because the charts
-/// count all tasks.
+/// Draws the charts for the last and the next 24 hours. Returns `None` if the caller is limited to
+/// some namespaces, because the charts count all tasks.
 async fn draw_day_charts(request: &PageRequest) -> Result<Option<DayCharts>, Problem> {
     if !request.is_allowed(Call::Minutes) {
         return Ok(None);
@@ -266,20 +310,32 @@ async fn draw_day_charts(request: &PageRequest) -> Result<Option<DayCharts>, Pro
         None => "no starts".to_owned(),
         Some((starts, at)) => {
             let link = format!("timeline?from={at}&amp;to={}", at + MINUTE_MS);
-            let spread = if starts >= PEAK_STARTS_MIN && starts > PEAK_TO_AVERAGE_RATIO * (all / 1440) {
-                ". To spread them, write <code>H</code> in place of the minute in cron, or set a jitter"
-            } else {
-                ""
-            };
+            let spread =
+                if starts >= PEAK_STARTS_MIN && starts > PEAK_TO_AVERAGE_RATIO * (all / 1440) {
+                    ". To spread them, write <code>H</code> in place of the minute in cron, or \
+                     set a jitter"
+                } else {
+                    ""
+                };
             let (time, starts) = (clock.short_html(at), format_count(starts, "start"));
-            format!("most at {time}: <a href=\"{link}\">{starts} in one minute</a>{estimated}{spread}")
+            format!(
+                "most at {time}: <a href=\"{link}\">{starts} in one minute</a>{estimated}{spread}"
+            )
         }
     };
     let only = |past, ahead| v1::MinutesReply { past, ahead, ..v1::MinutesReply::default() };
     Ok(Some(DayCharts {
-        past: draw_starts_chart(&only(past, Vec::new()), Range { from: minute - DAY_MS, to: minute }, clock),
+        past: draw_starts_chart(
+            &only(past, Vec::new()),
+            Range { from: minute - DAY_MS, to: minute },
+            clock,
+        ),
         ahead_note: Html(ahead_note),
-        ahead: draw_starts_chart(&only(Vec::new(), ahead), Range { from: minute, to: minute + DAY_MS }, clock),
+        ahead: draw_starts_chart(
+            &only(Vec::new(), ahead),
+            Range { from: minute, to: minute + DAY_MS },
+            clock,
+        ),
     }))
 }
 

@@ -1,4 +1,11 @@
-//! The page for one run. It shows why the run failed, the end of its output, and how it differs from the task's last successful run.
+//! The page for one run. It shows why the run failed, the end of its output, and how it differs
+//! from the task's last successful run.
+
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::show::{State, format_memory, format_run_id};
+use sched_proto::v1::explain_request::Subject;
+use sched_proto::v1::{self, RunState};
 
 use crate::dashboard::components::{
     fields::Fields,
@@ -10,11 +17,6 @@ use crate::dashboard::components::{
     steps::render_steps,
 };
 use crate::problem::Problem;
-use askama::Template;
-use sched_core::call::Call;
-use sched_proto::show::{State, format_memory, format_run_id};
-use sched_proto::v1::explain_request::Subject;
-use sched_proto::v1::{self, RunState};
 
 /// Maximum number of attempts that get a link to their output. A run can have hundreds.
 const ATTEMPTS_MAX: u32 = 10;
@@ -69,7 +71,12 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
     let state = run.state();
     let is_over = matches!(state, RunState::Finished | RunState::Failed | RunState::Terminated);
     let query = &request.query;
-    let attempt = query.get("attempt").parse().ok().filter(|attempt| *attempt > 0).unwrap_or(run.attempts_count);
+    let attempt = query
+        .get("attempt")
+        .parse()
+        .ok()
+        .filter(|attempt| *attempt > 0)
+        .unwrap_or(run.attempts_count);
     let is_newest = attempt == run.attempts_count;
     // Output is fetched through the leader, so it needs a quorum.
     let read = if run.attempts_count > 0 && request.is_confirmed {
@@ -78,11 +85,16 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         None
     };
     let has_worker = read.is_some();
-    // Fall back to the output tail in the run's record. Do so only for the newest attempt, because the stored tail comes from that attempt.
-    let output = read.or_else(|| is_newest.then(|| OutputExcerpt::from_record(reply.output_tail))).unwrap_or_default();
+    // Fall back to the output tail in the run's record. Do so only for the newest attempt, because
+    // the stored tail comes from that attempt.
+    let output = read
+        .or_else(|| is_newest.then(|| OutputExcerpt::from_record(reply.output_tail)))
+        .unwrap_or_default();
     let success = success.into_iter().find(|success| success.id != run.id && run.parent.is_none());
-    let differences =
-        success.as_ref().map(|success| diff_with_last_success(request, &run, success)).unwrap_or_default();
+    let differences = success
+        .as_ref()
+        .map(|success| diff_with_last_success(request, &run, success))
+        .unwrap_or_default();
 
     let file = format!("{}runs/{}/output?attempt={attempt}", request.up, format_run_id(id));
     let is_followed = !is_over && has_worker && is_newest && output.window == Window::End;
@@ -95,7 +107,8 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         lines: if is_over { Vec::new() } else { lines },
         may_run_again: !run.params.is_empty() && request.is_allowed(Call::Trigger),
         buttons: buttons(request, &run),
-        // Parent and child runs get no links to the previous or next run, because the adjacent run numbers belong to child runs.
+        // Parent and child runs get no links to the previous or next run, because the adjacent run
+        // numbers belong to child runs.
         neighbours: Html(match run.parent.or(run.subtask_of) {
             Some(parent) => format!("parent: {}", run_link(request, parent)),
             None if run.children.is_some() => String::new(),
@@ -107,7 +120,11 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         output_links: Html(output_links(&run, attempt, &output)),
         has_output: !output.lines.is_empty() || is_followed,
         is_end: matches!(output.window, Window::End | Window::Before(_)),
-        follow: if is_followed { format!("{file}&lines=1&from={}", output.end_offset) } else { String::new() },
+        follow: if is_followed {
+            format!("{file}&lines=1&from={}", output.end_offset)
+        } else {
+            String::new()
+        },
         file,
         output: output.to_html(attempt, &request.clock),
         no_output: match output.window {
@@ -122,11 +139,18 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         children: fetch_child_rows(request, &run).await?,
         args: match &run.call {
             // Viewers get no arguments, and a finished call keeps only the beginning of large ones.
-            Some(call) if reply.args.is_empty() && call.args_bytes > 0 => format!("{}…", call.args_preview),
+            Some(call) if reply.args.is_empty() && call.args_bytes > 0 => {
+                format!("{}…", call.args_preview)
+            }
             _ => String::from_utf8_lossy(&reply.args).into_owned(),
         },
         result: String::from_utf8_lossy(&reply.result).into_owned(),
-        success: Html(success.and_then(|success| success.id).map(|id| run_link(request, id)).unwrap_or_default()),
+        success: Html(
+            success
+                .and_then(|success| success.id)
+                .map(|id| run_link(request, id))
+                .unwrap_or_default(),
+        ),
         differences,
     };
     PageContent::new(&page.run.id, &page)
@@ -162,8 +186,8 @@ async fn fetch_child_rows(request: &PageRequest, run: &v1::Run) -> Result<Vec<De
     }
 }
 
-/// Reads a run from this node's tables. If the run is in progress, also asks the leader and prefers its reply, because only the leader
-/// knows the run's progress.
+/// Reads a run from this node's tables. If the run is in progress, also asks the leader and prefers
+/// its reply, because only the leader knows the run's progress.
 async fn fetch_run(request: &PageRequest, run: v1::RunId) -> Result<v1::GetRunReply, Problem> {
     let call = v1::GetRunRequest { run: Some(run) };
     let reply = request.read_local(call).await?;
@@ -189,7 +213,9 @@ fn summary(request: &PageRequest, run: &v1::Run) -> String {
 
 fn buttons(request: &PageRequest, run: &v1::Run) -> Vec<(&'static str, &'static str)> {
     match run.state() {
-        RunState::Failed | RunState::Terminated if request.is_allowed(Call::Retry) && run.parent.is_none() => {
+        RunState::Failed | RunState::Terminated
+            if request.is_allowed(Call::Retry) && run.parent.is_none() =>
+        {
             vec![("retry", "Retry")]
         }
         RunState::Pending | RunState::Assigned | RunState::Running
@@ -198,7 +224,11 @@ fn buttons(request: &PageRequest, run: &v1::Run) -> Vec<(&'static str, &'static 
             vec![("cancel", "Cancel…")]
         }
         RunState::Lost if request.is_allowed(Call::Resolve) => {
-            vec![("failed", "It has failed"), ("finished", "It has finished"), ("again", "Start it again…")]
+            vec![
+                ("failed", "It has failed"),
+                ("finished", "It has finished"),
+                ("again", "Start it again…"),
+            ]
         }
         _ => Vec::new(),
     }
@@ -225,19 +255,26 @@ fn neighbour_links(
     links.join(" ")
 }
 
-/// Returns a note on the displayed output: the number of search matches, or the reason why only the end of the output is shown.
+/// Returns a note on the displayed output: the number of search matches, or the reason why only the
+/// end of the output is shown.
 fn describe_excerpt(output: &OutputExcerpt, has_worker: bool) -> String {
     let found = format_count(output.lines.len() as u64, "matching line");
     match output.window {
-        Window::Search(..) if output.is_tail => format!("{found} in the end of the output. The rest is out of reach."),
+        Window::Search(..) if output.is_tail => {
+            format!("{found} in the end of the output. The rest is out of reach.")
+        }
         Window::Search(..) if output.has_more => format!("{found} so far."),
         Window::Search(..) => format!("{found}."),
-        _ if output.all_attempts => "This is what remains of the output of all attempts.".to_owned(),
-        _ if !output.is_tail || output.lines.is_empty() => String::new(),
-        _ if has_worker => {
-            "This is the end of the output. Its worker is not connected, or has deleted the rest.".to_owned()
+        _ if output.all_attempts => {
+            "This is what remains of the output of all attempts.".to_owned()
         }
-        _ => "This is the end of the output. Its worker did not answer in time; reload to ask again.".to_owned(),
+        _ if !output.is_tail || output.lines.is_empty() => String::new(),
+        _ if has_worker => "This is the end of the output. Its worker is not connected, or has \
+                            deleted the rest."
+            .to_owned(),
+        _ => "This is the end of the output. Its worker did not answer in time; reload to ask \
+              again."
+            .to_owned(),
     }
 }
 
@@ -320,7 +357,11 @@ fn build_detail_rows(request: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
             v1::AttemptEnd::Unspecified => "under way".to_owned(),
             end => State(end).to_string().replace('_', " "),
         };
-        let value = format!("{}, {}, {end}", clock.short_html(attempt.assigned_at_unix_ms), escape(&attempt.worker));
+        let value = format!(
+            "{}, {}, {end}",
+            clock.short_html(attempt.assigned_at_unix_ms),
+            escape(&attempt.worker)
+        );
         facts.push((format!("Attempt {number}"), value));
     }
     facts.extend(run.params.iter().map(|param| (param.key.clone(), escape(&param.value))));
@@ -328,8 +369,13 @@ fn build_detail_rows(request: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
 }
 
 /// Returns the differences between `run` and `success`, the task's last successful run.
-fn diff_with_last_success(request: &PageRequest, run: &v1::Run, success: &v1::Run) -> Vec<DetailRow> {
-    let ran = |run: &v1::Run| run_duration_ms(request, run).map(format_duration).unwrap_or_default();
+fn diff_with_last_success(
+    request: &PageRequest,
+    run: &v1::Run,
+    success: &v1::Run,
+) -> Vec<DetailRow> {
+    let ran =
+        |run: &v1::Run| run_duration_ms(request, run).map(format_duration).unwrap_or_default();
     let params = |run: &v1::Run| {
         let params = run.params.iter().map(|param| format!("{}={}", param.key, param.value));
         params.collect::<Vec<_>>().join(" ")
@@ -344,7 +390,11 @@ fn diff_with_last_success(request: &PageRequest, run: &v1::Run, success: &v1::Ru
     let shown = |text: &str| {
         if text.is_empty() { "none".to_owned() } else { escape(text) }
     };
-    different.map(|(name, then, now)| (name.to_owned(), Html(format!("{} → {}", shown(&then), shown(&now))))).collect()
+    different
+        .map(|(name, then, now)| {
+            (name.to_owned(), Html(format!("{} → {}", shown(&then), shown(&now))))
+        })
+        .collect()
 }
 
 /// Returns the progress of a run, as HTML.
@@ -356,7 +406,8 @@ fn format_progress(run: &v1::Run) -> String {
     match progress.percent {
         Some(percent) => {
             format!(
-                "<progress max=\"100\" value=\"{percent}\" aria-label=\"Progress\"></progress> {percent} % {message}"
+                "<progress max=\"100\" value=\"{percent}\" aria-label=\"Progress\"></progress> \
+                 {percent} % {message}"
             )
         }
         None => message,

@@ -1,5 +1,13 @@
-//! The page that lists runs. Runs that may need the user's attention are grouped by state and reason. Without this grouping, a task that
-//! runs every minute would crowd out a task that runs every night.
+//! The page that lists runs. Runs that may need the user's attention are grouped by state and
+//! reason. Without this grouping, a task that runs every minute would crowd out a task that runs
+//! every night.
+
+use std::collections::{BTreeSet, HashMap};
+
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::v1::{self, RunState};
 
 use crate::dashboard::components::{
     fields::Fields,
@@ -7,17 +15,16 @@ use crate::dashboard::components::{
     items::{RunRow, run_duration_ms, task_name_of_run},
     renders::PageContent,
     request::PageRequest,
-    search::{RUN_STATES as FILTER_TABS, build_runs_request, effective_since, group_hash, normalized_reason},
+    search::{
+        RUN_STATES as FILTER_TABS, build_runs_request, effective_since, group_hash,
+        normalized_reason,
+    },
     sorting::{ROWS_PER_PAGE, Sorting, cursor_link},
 };
 use crate::problem::Problem;
-use askama::Template;
-use sched_core::call::Call;
-use sched_proto::limits::PAGE_ITEMS_MAX;
-use sched_proto::v1::{self, RunState};
-use std::collections::{BTreeSet, HashMap};
 
-/// Maximum number of runs shown for each group. The limit does not apply to a group that the viewer has selected.
+/// Maximum number of runs shown for each group. The limit does not apply to a group that the viewer
+/// has selected.
 const ROWS_MAX: usize = 10;
 /// Maximum number of groups shown. The largest groups come first.
 const GROUPS_MAX: usize = 50;
@@ -70,7 +77,8 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     let since = call.since_unix_ms.map(|ms| ms.to_string()).unwrap_or_default();
     let mut filter = fields.with("reason", "").with("since", &since);
     if !fields.has("until") {
-        // End the filter's time range at the current time, so that an action on all matching runs skips runs that are newer than this page.
+        // End the filter's time range at the current time, so that an action on all matching runs
+        // skips runs that are newer than this page.
         filter = filter.with("until", &clock.now.to_string());
     }
     let v1::ListRunsReply { mut runs, cursor } = request.read_local(call).await?;
@@ -81,7 +89,8 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         "ran" => sorting.sort(&mut runs, |run| run_duration_ms(request, run)),
         _ => {}
     }
-    let (groups, mut count) = if is_grouped { group_by_reason(request, &runs) } else { Default::default() };
+    let (groups, mut count) =
+        if is_grouped { group_by_reason(request, &runs) } else { Default::default() };
     let (shown, more) = if is_grouped {
         (&[][..], cursor_link(fields, "runs", &cursor, "Older runs"))
     } else {
@@ -90,7 +99,8 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     let is_whole = cursor.is_empty() && !fields.has("cursor");
     if !is_whole && (is_grouped || !sorting.column.is_empty()) {
         let verb = if is_grouped { "grouped" } else { "sorted" };
-        count += &format!(" Only {} runs are {verb} at a time.", format_number(PAGE_ITEMS_MAX.into()));
+        count +=
+            &format!(" Only {} runs are {verb} at a time.", format_number(PAGE_ITEMS_MAX.into()));
     }
     let page = Page {
         since: format_time_filter(effective_since(fields), clock),
@@ -106,7 +116,8 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     PageContent::new("Runs", &page)
 }
 
-/// Groups runs by their reason. Returns the largest groups, and a sentence with the total numbers of runs, tasks and reasons.
+/// Groups runs by their reason. Returns the largest groups, and a sentence with the total numbers
+/// of runs, tasks and reasons.
 fn group_by_reason(request: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSameReason>, String) {
     let (chosen, state) = (request.query.get("reason"), request.query.get("state"));
     let mut groups: HashMap<String, Vec<&v1::Run>> = HashMap::new();
@@ -129,11 +140,13 @@ fn group_by_reason(request: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSame
     let mut groups: Vec<_> = groups.into_iter().collect();
     // Largest first. The hash breaks ties, so that the order is stable across reloads.
     groups.sort_by(|(a, few), (b, many)| many.len().cmp(&few.len()).then_with(|| a.cmp(b)));
-    let largest = groups.iter().take(GROUPS_MAX).map(|(hash, runs)| build_group(request, hash, runs));
+    let largest =
+        groups.iter().take(GROUPS_MAX).map(|(hash, runs)| build_group(request, hash, runs));
     (largest.collect(), count)
 }
 
-/// Formats a time filter for its input field: milliseconds since 1970 become local time, and any other text is returned unchanged.
+/// Formats a time filter for its input field: milliseconds since 1970 become local time, and any
+/// other text is returned unchanged.
 fn format_time_filter(text: &str, clock: &ViewerClock) -> String {
     text.parse().map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
 }
@@ -148,10 +161,13 @@ fn build_group(request: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWith
     let size = format_number(runs.len() as u64);
     let (all, label) = match state {
         RunState::Failed | RunState::Terminated => ("all retry", format!("Retry {size}")),
-        RunState::Pending | RunState::Assigned | RunState::Running => ("all cancel", format!("Cancel {size}…")),
+        RunState::Pending | RunState::Assigned | RunState::Running => {
+            ("all cancel", format!("Cancel {size}…"))
+        }
         _ => ("", String::new()),
     };
-    let shown = if request.query.get("reason") == hash { runs.len() } else { ROWS_MAX.min(runs.len()) };
+    let shown =
+        if request.query.get("reason") == hash { runs.len() } else { ROWS_MAX.min(runs.len()) };
     let rest = (runs.len() - shown) as u64;
     RunsWithSameReason {
         hash: hash.to_owned(),

@@ -1,21 +1,9 @@
-//! Login and logout. A user logs in with a one-time token, or at `/sign-on/PROVIDER`. That URL redirects the browser to an identity
-//! provider, and also handles the provider's callback.
+//! Login and logout. A user logs in with a one-time token, or at `/sign-on/PROVIDER`. That URL
+//! redirects the browser to an identity provider, and also handles the provider's callback.
 //!
-//! Each provider has its own URL, so that one provider cannot pass off another provider's authorization code as its own (RFC 9700, 4.4).
+//! Each provider has its own URL, so that one provider cannot pass off another provider's
+//! authorization code as its own (RFC 9700, 4.4).
 
-use crate::backend::{InProcessTransport, SignOnGoal};
-use crate::dashboard::components::{
-    assets::{self, respond},
-    calls::{RETRY_TIMEOUT, retry_until},
-    fields::Fields,
-    renders::render_template,
-    request::{DashboardState, confirm_quorum, read_form},
-    session::{
-        self, CsrfToken, base_path, redirect, request_host, safe_redirect_target, secret_cookie, session_cookie_name,
-        set_authorization_from_cookie, set_bearer_token, to_request_key, with_cookie, with_session,
-    },
-};
-use crate::problem::Problem;
 use askama::Template;
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -27,6 +15,21 @@ use sched_proto::rpc::UnaryRpc;
 use sched_proto::v1::{FailureKind, LoginRequest, LogoutRequest};
 use sched_trust::{Secret, Token};
 use tokio::time::Instant;
+
+use crate::backend::{InProcessTransport, SignOnGoal};
+use crate::dashboard::components::{
+    assets::{self, respond},
+    calls::{RETRY_TIMEOUT, retry_until},
+    fields::Fields,
+    renders::render_template,
+    request::{DashboardState, confirm_quorum, read_form},
+    session::{
+        self, CsrfToken, base_path, redirect, request_host, safe_redirect_target, secret_cookie,
+        session_cookie_name, set_authorization_from_cookie, set_bearer_token, to_request_key,
+        with_cookie, with_session,
+    },
+};
+use crate::problem::Problem;
 
 /// Maximum length of the URL to open after the sign-on. It has to fit into a cookie.
 const TARGET_BYTES_MAX: usize = 1024;
@@ -53,18 +56,29 @@ pub(crate) async fn handle(
     };
     let response = step.unwrap_or_else(|problem| {
         let text = format!("The sign-on failed: {}", problem.failure.message);
-        LoginPage { up: "../", ..LoginPage::new(&ui, query.get("to"), &text) }.respond(problem.status)
+        LoginPage { up: "../", ..LoginPage::new(&ui, query.get("to"), &text) }
+            .respond(problem.status)
     });
     ([(header::CACHE_CONTROL, "no-store")], response).into_response()
 }
 
-async fn begin(ui: &DashboardState, parts: &Parts, provider: &str, query: &Fields) -> Result<Response, Problem> {
-    let host = request_host(parts).ok_or_else(|| Problem::malformed("host", "the request names no host"))?;
+async fn begin(
+    ui: &DashboardState,
+    parts: &Parts,
+    provider: &str,
+    query: &Fields,
+) -> Result<Response, Problem> {
+    let host = request_host(parts)
+        .ok_or_else(|| Problem::malformed("host", "the request names no host"))?;
     let back = sign_on_url(ui.node.public_url(), host.as_str(), provider);
-    // The sign-on cookie must be set on the host to which the identity provider sends the browser back, so redirect to that host first. The
-    // query parameter `moved` prevents a redirect loop behind a proxy that rewrites the host.
+    // The sign-on cookie must be set on the host to which the identity provider sends the browser
+    // back, so redirect to that host first. The query parameter `moved` prevents a redirect loop
+    // behind a proxy that rewrites the host.
     let is_elsewhere = Uri::try_from(&back).is_ok_and(|back| back.host() != Some(host.host()));
-    if is_elsewhere && !query.has("moved") && ui.node.sign_on().providers().iter().any(|name| name == provider) {
+    if is_elsewhere
+        && !query.has("moved")
+        && ui.node.sign_on().providers().iter().any(|name| name == provider)
+    {
         return Ok(redirect(&query.with("moved", "1").to_url(&back)));
     }
     let goal = match (query.get("for"), query.get("to")) {
@@ -80,25 +94,37 @@ async fn begin(ui: &DashboardState, parts: &Parts, provider: &str, query: &Field
     ))
 }
 
-async fn finish(ui: &DashboardState, parts: &mut Parts, provider: &str, query: &Fields) -> Result<Response, Problem> {
+async fn finish(
+    ui: &DashboardState,
+    parts: &mut Parts,
+    provider: &str,
+    query: &Fields,
+) -> Result<Response, Problem> {
     let root = base_path(&*ui.node, parts);
-    let ticket = session::cookie(&parts.headers, &ticket_cookie_name(&root)).unwrap_or_default().to_owned();
-    // If the browser has a session cookie but no sign-on cookie (the ticket), the page was reloaded after a successful sign-on. Go on to
-    // the dashboard.
+    let ticket =
+        session::cookie(&parts.headers, &ticket_cookie_name(&root)).unwrap_or_default().to_owned();
+    // If the browser has a session cookie but no sign-on cookie (the ticket), the page was reloaded
+    // after a successful sign-on. Go on to the dashboard.
     if ticket.is_empty() && set_authorization_from_cookie(parts, &root) {
         return Ok(redirect("../ui/now"));
     }
     let code = match query.get("error") {
         "" => Ok(query.get("code")),
-        error => Err(format!("the provider answers {error:.50} {:.300}", query.get("error_description"))),
+        error => {
+            Err(format!("the provider answers {error:.50} {:.300}", query.get("error_description")))
+        }
     };
     let service = ui.node.sign_on();
-    let response = match service.finish(parts, provider, &ticket, (query.get("state"), code)).await? {
+    let response = match service
+        .finish(parts, provider, &ticket, (query.get("state"), code))
+        .await?
+    {
         (token, SignOnGoal::Page(to)) => {
             with_session(redirect(&format!("../{}", safe_redirect_target(&to))), &root, &token)
         }
         (token, SignOnGoal::CommandLine) => {
-            let command = &format!("echo {} | schedcli login {}", *token.to_text(), service.client_address());
+            let command =
+                &format!("echo {} | schedcli login {}", *token.to_text(), service.client_address());
             LoginPage { up: "../", command, ..LoginPage::new(ui, "", "") }.respond(StatusCode::OK)
         }
     };
@@ -118,13 +144,20 @@ struct LoginPage<'a> {
     /// Page to open after the login.
     to: &'a str,
     providers: Vec<String>,
-    /// The login command for `schedcli`. If this field is not empty, the page shows the command instead of the login form.
+    /// The login command for `schedcli`. If this field is not empty, the page shows the command
+    /// instead of the login form.
     command: &'a str,
 }
 
 impl<'a> LoginPage<'a> {
     fn new(ui: &DashboardState, to: &'a str, problem: &'a str) -> Self {
-        Self { up: "", problem, to: safe_redirect_target(to), providers: ui.node.sign_on().providers(), command: "" }
+        Self {
+            up: "",
+            problem,
+            to: safe_redirect_target(to),
+            providers: ui.node.sign_on().providers(),
+            command: "",
+        }
     }
 
     fn sign_on_link(&self, provider: &str) -> String {
@@ -154,8 +187,14 @@ pub(crate) async fn log_in(
     let form = read_form(body).await?;
     let to = form.get("to");
     match exchange_login_token_for_session(&ui, &mut parts, form.get("token")).await {
-        Ok(token) => Ok(with_session(redirect(safe_redirect_target(to)), &base_path(&*ui.node, &parts), &token)),
-        Err(problem) => Ok(LoginPage::new(&ui, to, &problem.failure.message).respond(problem.status)),
+        Ok(token) => Ok(with_session(
+            redirect(safe_redirect_target(to)),
+            &base_path(&*ui.node, &parts),
+            &token,
+        )),
+        Err(problem) => {
+            Ok(LoginPage::new(&ui, to, &problem.failure.message).respond(problem.status))
+        }
     }
 }
 
@@ -165,7 +204,8 @@ async fn exchange_login_token_for_session(
     given: &str,
 ) -> Result<Token, Problem> {
     let refused = |problem: String| Problem::new(FailureKind::Unauthenticated, problem);
-    let one_time: Token = given.parse().map_err(|problem: sched_trust::TokenError| refused(problem.to_string()))?;
+    let one_time: Token =
+        given.parse().map_err(|problem: sched_trust::TokenError| refused(problem.to_string()))?;
     // The text of a token is always valid in a header.
     set_bearer_token(parts, &one_time.to_text());
     let secret = Secret::generate().map_err(Problem::internal)?;
@@ -185,8 +225,8 @@ pub(crate) async fn log_out(
     body: Body,
 ) -> Result<Response, Problem> {
     let root = base_path(&*ui.node, &parts);
-    // Revoke the access token only if it came from the session cookie. The token that `schedcli ui` uses does not belong to a session, so
-    // it stays valid.
+    // Revoke the access token only if it came from the session cookie. The token that `schedcli ui`
+    // uses does not belong to a session, so it stays valid.
     let is_session = set_authorization_from_cookie(&mut parts, &root);
     let form = read_form(body).await?;
     CsrfToken::from_form(&parts.headers, &form)?;
@@ -194,28 +234,36 @@ pub(crate) async fn log_out(
     let response = match ended {
         Ok(()) => redirect("login"),
         Err(problem) => {
-            let text = "You are logged out here, but the session could not be ended for others who may have its cookie";
-            LoginPage::new(&ui, "", &format!("{text}: {}", problem.failure.message)).respond(problem.status)
+            let text = "You are logged out here, but the session could not be ended for others \
+                        who may have its cookie";
+            LoginPage::new(&ui, "", &format!("{text}: {}", problem.failure.message))
+                .respond(problem.status)
         }
     };
     Ok(with_cookie(response, secret_cookie(session_cookie_name(&root), &root, "", 0)))
 }
 
-/// Repeats a call while the cluster cannot serve it. Each try has the same request key, so the call takes effect once.
+/// Repeats a call while the cluster cannot serve it. Each try has the same request key, so the call
+/// takes effect once.
 async fn call_with_retries<R: UnaryRpc + Clone>(
     ui: &DashboardState,
     parts: &Parts,
     message: R,
 ) -> Result<R::Reply, Problem> {
-    retry_until(Instant::now() + RETRY_TIMEOUT, || InProcessTransport::new(&ui.node, parts).unary(message.clone()))
-        .await
+    retry_until(Instant::now() + RETRY_TIMEOUT, || {
+        InProcessTransport::new(&ui.node, parts).unary(message.clone())
+    })
+    .await
 }
 
 /// Revokes the token of a session.
 async fn revoke_session(ui: &DashboardState, parts: &Parts) -> Result<(), Problem> {
-    let request = LogoutRequest { request: to_request_key(format!("logout-{:032x}", rand::random::<u128>())) };
+    let request = LogoutRequest {
+        request: to_request_key(format!("logout-{:032x}", rand::random::<u128>())),
+    };
     match call_with_retries(ui, parts, request).await {
-        // `Unauthenticated` counts as success: the token is already revoked, perhaps by a try whose reply was lost.
+        // `Unauthenticated` counts as success: the token is already revoked, perhaps by a try whose
+        // reply was lost.
         Err(problem) if !problem.has_kind(FailureKind::Unauthenticated) => Err(problem),
         _ => Ok(()),
     }

@@ -1,5 +1,17 @@
-//! The page for one task. It shows the task's health, last and next run, and action, followed by its run durations, history and definition.
-//! For a job it shows the backlog, the failures by cause and the calls instead of the last run and the durations.
+//! The page for one task. It shows the task's health, last and next run, and action, followed by
+//! its run durations, history and definition. For a job it shows the backlog, the failures by cause
+//! and the calls instead of the last run and the durations.
+
+use askama::Template;
+use sched_core::Timestamp;
+use sched_core::call::Call;
+use sched_core::task::{catch_panic, compile_schedule};
+use sched_core::text::mask_passwords;
+use sched_document::name;
+use sched_proto::action::Action;
+use sched_proto::show::{Condition, State, decode_task_spec, format_action, format_run_id};
+use sched_proto::v1::explain_request::Subject;
+use sched_proto::v1::{self, LedgerFact, RunState};
 
 use crate::dashboard::components::{
     charts::{DAY_MS, Occurrence, draw_calls_chart, draw_durations},
@@ -14,16 +26,6 @@ use crate::dashboard::components::{
     task_form::{shell_script, to_document, to_yaml},
 };
 use crate::problem::Problem;
-use askama::Template;
-use sched_core::Timestamp;
-use sched_core::call::Call;
-use sched_core::task::{catch_panic, compile_schedule};
-use sched_core::text::mask_passwords;
-use sched_document::name;
-use sched_proto::action::Action;
-use sched_proto::show::{Condition, State, decode_task_spec, format_action, format_run_id};
-use sched_proto::v1::explain_request::Subject;
-use sched_proto::v1::{self, LedgerFact, RunState};
 
 /// Maximum number of runs in the chart of durations.
 const RUNS_MAX: u32 = 50;
@@ -31,7 +33,8 @@ const RUNS_MAX: u32 = 50;
 const HISTORY_LINES_MAX: usize = 20;
 /// Maximum number of unfinished runs shown at the top of the page.
 const RUNS_UNDER_WAY_MAX: usize = 2;
-/// Fields of the task definition that are shown beside the task's action, as pairs of label and field name.
+/// Fields of the task definition that are shown beside the task's action, as pairs of label and
+/// field name.
 const SHOWN_FIELDS: [(&str, &str); 8] = [
     ("Owner", name::OWNER),
     ("User", name::ACTION_USER),
@@ -44,7 +47,8 @@ const SHOWN_FIELDS: [(&str, &str); 8] = [
 ];
 /// Number of future occurrences to list.
 const UPCOMING_LISTED_MAX: usize = 5;
-/// How far into the future the page lists start times. The next start time is always shown, even if it is further away.
+/// How far into the future the page lists start times. The next start time is always shown, even if
+/// it is further away.
 const UPCOMING_HORIZON_MS: i64 = 14 * DAY_MS;
 /// How far into the future the page looks for daylight saving changes.
 const CLOCK_CHANGES_HORIZON_MS: i64 = 60 * DAY_MS;
@@ -71,7 +75,8 @@ struct Page {
     last: Option<RunRow>,
     description: Html,
     action: String,
-    /// The task's main policies, as pairs of label and value. The labels match those in the task editor.
+    /// The task's main policies, as pairs of label and value. The labels match those in the task
+    /// editor.
     policies: Vec<(&'static str, String)>,
     zone: String,
     lines: Vec<String>,
@@ -86,11 +91,14 @@ struct Page {
     revisions: Vec<(Html, v1::Revision)>,
 }
 
-/// A row in the task's history table. It shows a run, or a ledger line (a record of an event such as a missed start).
+/// A row in the task's history table. It shows a run, or a ledger line (a record of an event such
+/// as a missed start).
 struct HistoryLine {
-    /// Due time. For a ledger line that covers several occurrences, this is the due time of the last one.
+    /// Due time. For a ledger line that covers several occurrences, this is the due time of the
+    /// last one.
     due: i64,
-    /// Link to the run, as HTML. For a ledger line that covers several starts, this is the number of starts.
+    /// Link to the run, as HTML. For a ledger line that covers several starts, this is the number
+    /// of starts.
     run: Html,
     row: RunRow,
 }
@@ -100,8 +108,12 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
     let task = reply.task.unwrap_or_default();
     let (id, query, is_job) = (task.id.to_string(), &request.query, task.job.is_some());
     // Only the page of a job has filters.
-    let (filter, limit) = if is_job { (query, HISTORY_LINES_MAX as u32) } else { (&Fields::default(), RUNS_MAX) };
-    let list = v1::ListRunsRequest { limit, ..build_runs_request(&filter.with("task", &id), &request.clock)? };
+    let (filter, limit) =
+        if is_job { (query, HISTORY_LINES_MAX as u32) } else { (&Fields::default(), RUNS_MAX) };
+    let list = v1::ListRunsRequest {
+        limit,
+        ..build_runs_request(&filter.with("task", &id), &request.clock)?
+    };
     // Ledger lines match no filter.
     let is_filtered = list.calls.is_some() || filter.has("state") || filter.has("cursor");
     let ledger = if is_filtered { Vec::new() } else { reply.ledger };
@@ -121,7 +133,9 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         history.truncate(HISTORY_LINES_MAX);
     }
     let since = task.pause.as_ref().map(|pause| pause.since_unix_ms).or(task.failing_since_unix_ms);
-    let last = runs.iter().filter(|run| run.ended_at_unix_ms.is_some() && run.state() != RunState::Terminated);
+    let last = runs
+        .iter()
+        .filter(|run| run.ended_at_unix_ms.is_some() && run.state() != RunState::Terminated);
     let last = last.max_by_key(|run| run.ended_at_unix_ms);
     let mut row = TaskRow::new(request, &task);
     // The times in the task's record leave out backfills.
@@ -135,19 +149,24 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         task: row,
         run_form: RunForm::dialog(request, &task),
         // A run on request has no arguments, and only a job with a schedule is known to need none.
-        may_run: !(is_job && document.has(name::SCHEDULE_MANUAL)) && request.is_allowed_for(Call::Trigger, &task),
+        may_run: !(is_job && document.has(name::SCHEDULE_MANUAL))
+            && request.is_allowed_for(Call::Trigger, &task),
         may_change: request.is_allowed_for(Call::Pause, &task),
         is_periodic: task.periodic && !document.has(name::SCHEDULE_MANUAL),
         condition: Condition::of(&task),
         pause_note: task.pause.as_ref().map(|pause| pause.note.clone()).unwrap_or_default(),
-        under_way: under_way.take(RUNS_UNDER_WAY_MAX).map(|run| RunRow::new(request, run)).collect(),
+        under_way: under_way
+            .take(RUNS_UNDER_WAY_MAX)
+            .map(|run| RunRow::new(request, run))
+            .collect(),
         since: since.map(|at| clock.short_html(at)).unwrap_or_default(),
         last: last.map(|run| RunRow::new(request, run)),
         description: link_addresses(document.text(name::DESCRIPTION).unwrap_or_default()),
         action: describe_action(&task),
         policies: policies.map(|(label, field)| (label, document.list(field).join(", "))).collect(),
         zone: clock.name.clone(),
-        // Skip the first line of the explanation, because the page already shows the task's name, schedule and state.
+        // Skip the first line of the explanation, because the page already shows the task's name,
+        // schedule and state.
         lines: lines.into_iter().skip(1).collect(),
         chart,
         next: ahead.iter().take(UPCOMING_LISTED_MAX).map(|at| clock.start_html(*at)).collect(),
@@ -167,9 +186,11 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
     PageContent::new(&page.task.name, &page)
 }
 
-/// Describes a task's action. If the action runs a shell script, returns the script. Otherwise returns a one-line summary.
+/// Describes a task's action. If the action runs a shell script, returns the script. Otherwise
+/// returns a one-line summary.
 fn describe_action(task: &v1::Task) -> String {
-    let Some(action) = task.spec.as_ref().and_then(|spec| spec.action.as_ref()?.kind.as_ref()) else {
+    let Some(action) = task.spec.as_ref().and_then(|spec| spec.action.as_ref()?.kind.as_ref())
+    else {
         return String::new();
     };
     let script = match action {
@@ -209,14 +230,20 @@ fn describe_daylight_saving_effects(request: &PageRequest, task: &v1::Task) -> V
         let zone = spec.time_zone().unwrap_or("UTC");
         let recurrence = compile_schedule(&spec, &*request.ui.node.time_zones()).ok()?;
         let now = Timestamp::from_millis(request.clock.now);
-        let changes = recurrence.clock_changes(now, now.plus_millis(CLOCK_CHANGES_HORIZON_MS), zone);
+        let changes =
+            recurrence.clock_changes(now, now.plus_millis(CLOCK_CHANGES_HORIZON_MS), zone);
         Some(changes.into_iter().map(|change| change.text).collect())
     };
     catch_panic(changes).flatten().unwrap_or_default()
 }
 
-/// Returns the marks for the chart of run durations, oldest first. A mark stands for a run, or for missed or skipped starts.
-fn build_chart_marks(request: &PageRequest, runs: &[v1::Run], ledger: &[v1::LedgerLine]) -> Vec<Occurrence> {
+/// Returns the marks for the chart of run durations, oldest first. A mark stands for a run, or for
+/// missed or skipped starts.
+fn build_chart_marks(
+    request: &PageRequest,
+    runs: &[v1::Run],
+    ledger: &[v1::LedgerLine],
+) -> Vec<Occurrence> {
     let clock = &request.clock;
     let mut marks = Vec::with_capacity(runs.len());
     for run in runs {
@@ -229,7 +256,11 @@ fn build_chart_marks(request: &PageRequest, runs: &[v1::Run], ledger: &[v1::Ledg
             RunState::Failed | RunState::Lost => "no",
             RunState::Terminated | RunState::Unspecified => "open",
         };
-        let title = format!("{id} {state}, {}, {}", clock.format_short(run.scheduled_at_unix_ms), format_duration(ms));
+        let title = format!(
+            "{id} {state}, {}, {}",
+            clock.format_short(run.scheduled_at_unix_ms),
+            format_duration(ms)
+        );
         let link = format!("{}runs/{id}", request.up);
         marks.push(Occurrence { class, due: run.scheduled_at_unix_ms, ms, link, title });
     }
@@ -243,7 +274,8 @@ fn build_chart_marks(request: &PageRequest, runs: &[v1::Run], ledger: &[v1::Ledg
         };
         let at = line.last_unix_ms();
         if at >= oldest {
-            let title = format!("{} {}, {}", line.count, State(line.fact()), clock.format_short(at));
+            let title =
+                format!("{} {}, {}", line.count, State(line.fact()), clock.format_short(at));
             marks.push(Occurrence { class, due: at, ms: 0, link: "#runs".to_owned(), title });
         }
     }
@@ -252,28 +284,44 @@ fn build_chart_marks(request: &PageRequest, runs: &[v1::Run], ledger: &[v1::Ledg
 }
 
 /// Merges runs and ledger lines into one list, newest first.
-fn build_history(request: &PageRequest, task: u64, runs: &[v1::Run], ledger: Vec<v1::LedgerLine>) -> Vec<HistoryLine> {
+fn build_history(
+    request: &PageRequest,
+    task: u64,
+    runs: &[v1::Run],
+    ledger: Vec<v1::LedgerLine>,
+) -> Vec<HistoryLine> {
     let of_run = |run: &v1::Run| {
         let row = RunRow::new(request, run);
-        HistoryLine { due: run.scheduled_at_unix_ms, run: Html(run_link(request, &row.id, &row.id)), row }
+        HistoryLine {
+            due: run.scheduled_at_unix_ms,
+            run: Html(run_link(request, &row.id, &row.id)),
+            row,
+        }
     };
     let mut lines: Vec<HistoryLine> = runs.iter().map(of_run).collect();
-    let oldest =
-        runs.last().filter(|_| runs.len() >= HISTORY_LINES_MAX).map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
+    let oldest = runs
+        .last()
+        .filter(|_| runs.len() >= HISTORY_LINES_MAX)
+        .map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
     let of_ledger = ledger.into_iter().filter_map(|line| ledger_history_line(request, task, line));
     lines.extend(of_ledger.filter(|line| line.due >= oldest));
     lines.sort_by_key(|line| std::cmp::Reverse(line.due));
     lines
 }
 
-fn ledger_history_line(request: &PageRequest, task: u64, line: v1::LedgerLine) -> Option<HistoryLine> {
+fn ledger_history_line(
+    request: &PageRequest,
+    task: u64,
+    line: v1::LedgerLine,
+) -> Option<HistoryLine> {
     let (state, kind) = match line.fact() {
         LedgerFact::Unspecified => return None,
         LedgerFact::Missed => ("MISSED", "missed"),
         LedgerFact::Skipped => ("SKIPPED", "off"),
         LedgerFact::DrainFailed | LedgerFact::StaleReport | LedgerFact::Resolved => ("NOTE", "off"),
     };
-    let [first, last] = [line.first_unix_ms, line.last_unix_ms].map(|at| at.unwrap_or(line.at_unix_ms));
+    let [first, last] =
+        [line.first_unix_ms, line.last_unix_ms].map(|at| at.unwrap_or(line.at_unix_ms));
     let has_action = kind == "missed" && request.is_allowed(Call::Backfill);
     Some(HistoryLine {
         due: last,

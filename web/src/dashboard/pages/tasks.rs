@@ -1,5 +1,13 @@
 //! The list of tasks.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::show::{Condition, sort_failing_first};
+use sched_proto::v1;
+
 use crate::dashboard::components::{
     fields::Fields,
     format::{Html, format_count, format_number, link},
@@ -10,12 +18,6 @@ use crate::dashboard::components::{
     sorting::{ROWS_PER_PAGE, Sorting},
 };
 use crate::problem::Problem;
-use askama::Template;
-use sched_core::call::Call;
-use sched_proto::limits::PAGE_ITEMS_MAX;
-use sched_proto::show::{Condition, sort_failing_first};
-use sched_proto::v1;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// Name of the query parameter that holds the selected filter tab.
 const FILTER_FIELD: &str = "show";
@@ -41,7 +43,8 @@ struct Page {
     namespaces: BTreeSet<String>,
     sorting: Sorting,
     count: String,
-    /// Number of tasks in each condition, which comes with its CSS class. Empty if only a part of the list was read.
+    /// Number of tasks in each condition, which comes with its CSS class. Empty if only a part of
+    /// the list was read.
     conditions: BTreeMap<(Condition, &'static str), usize>,
     filter: String,
     rows: Vec<TaskRow>,
@@ -67,7 +70,8 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         reply = request.read_local(call(&fields)).await?;
     }
     let sorting = Sorting::new("tasks", &fields);
-    // The other tabs have orders of their own. Sorting by a column is stable, so failing tasks also come first for each host.
+    // The other tabs have orders of their own. Sorting by a column is stable, so failing tasks also
+    // come first for each host.
     if !fields.has("show") {
         sort_failing_first(&mut reply.tasks);
     }
@@ -78,9 +82,11 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         let within = fields.with("within", "1").with("cursor", "").with("skip", "").to_url("tasks");
         more.0 += &link(&within, "Names that contain this text");
     }
-    let (read, is_whole) = (reply.tasks.len() as u64, reply.cursor.is_empty() && !fields.has("cursor"));
+    let (read, is_whole) =
+        (reply.tasks.len() as u64, reply.cursor.is_empty() && !fields.has("cursor"));
     let all = is_whole.then_some(read).or(total_task_count(&fields, &status));
-    let namespaces = reply.tasks.iter().filter_map(|task| Some(task.spec.as_ref()?.namespace.clone()));
+    let namespaces =
+        reply.tasks.iter().filter_map(|task| Some(task.spec.as_ref()?.namespace.clone()));
     let allowed = request.access.rights.all_namespaces();
     let allowed = allowed.names().into_iter().flatten().cloned();
     let page = Page {
@@ -90,20 +96,29 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         namespaces: namespaces.chain(allowed).chain(call(&fields).namespace).collect(),
         count: match all {
             _ if !is_whole && !sorting.column.is_empty() => {
-                format!("Sorted among {} only. Narrow the search to sort all.", format_count(read, "task"))
+                format!(
+                    "Sorted among {} only. Narrow the search to sort all.",
+                    format_count(read, "task")
+                )
             }
             Some(all) => format_count(all, "task"),
             None if status.counts_hidden => format!("{read} on this page"),
-            None => format!("{} on this page; the cluster has {}", rows.len(), format_count(status.tasks, "task")),
+            None => format!(
+                "{} on this page; the cluster has {}",
+                rows.len(),
+                format_count(status.tasks, "task")
+            ),
         },
         conditions: count_conditions(if is_whole { &reply.tasks } else { &[] }),
         sorting,
-        // Add the current time to the filter, so that an action on all matching tasks skips tasks that are newer than this page.
+        // Add the current time to the filter, so that an action on all matching tasks skips tasks
+        // that are newer than this page.
         filter: fields.with("cursor", "").with("before", &request.clock.now.to_string()).to_query(),
         rows,
         has_hosts: reply.tasks.iter().any(|task| task.host().is_some()),
         has_exact_count: all.is_some(),
-        all_count: all.map_or_else(|| format!("the first {}", format_number(at_most)), format_number),
+        all_count: all
+            .map_or_else(|| format!("the first {}", format_number(at_most)), format_number),
         more,
     };
     PageContent::new("Tasks", &page)
@@ -130,7 +145,8 @@ fn count_conditions(tasks: &[v1::Task]) -> BTreeMap<(Condition, &'static str), u
     counts
 }
 
-/// Returns the number of matching tasks across all pages. Returns `None` if the cluster's status has no count for this filter.
+/// Returns the number of matching tasks across all pages. Returns `None` if the cluster's status
+/// has no count for this filter.
 fn total_task_count(fields: &Fields, status: &v1::StatusReply) -> Option<u64> {
     if status.counts_hidden || fields.has("q") || fields.has("namespace") {
         return None;

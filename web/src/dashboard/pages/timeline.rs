@@ -1,5 +1,11 @@
 //! The timeline page. It shows the past and future runs of all tasks on a shared time axis.
 
+use askama::Template;
+use sched_core::TaskId;
+use sched_core::call::Call;
+use sched_core::run::queue::display_name;
+use sched_proto::v1;
+
 use crate::dashboard::components::{
     charts::{DAY_MS, Range, draw_starts_chart, draw_time_axis, draw_timeline_row},
     format::{Html, ViewerClock, format_count, link},
@@ -8,14 +14,10 @@ use crate::dashboard::components::{
     search::{Search, parse_instant, runs_filter},
 };
 use crate::problem::Problem;
-use askama::Template;
-use sched_core::TaskId;
-use sched_core::call::Call;
-use sched_core::run::queue::display_name;
-use sched_proto::v1;
 
 const HOUR_MS: i64 = 3_600_000;
-/// Half the length of the default time range. If the URL specifies no range, the timeline covers one day, centred on the current time.
+/// Half the length of the default time range. If the URL specifies no range, the timeline covers
+/// one day, centred on the current time.
 const DEFAULT_HALF_RANGE_MS: i64 = 12 * HOUR_MS;
 /// Maximum number of tasks shown. If there are more, tasks with failures take priority.
 const ROWS_MAX: u32 = 100;
@@ -47,7 +49,8 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     let from = parse_instant("from", fields.get("from"), clock)?;
     let to = parse_instant("to", fields.get("to"), clock)?;
     let is_default = from.is_none() && to.is_none();
-    let from = from.unwrap_or(if is_default { clock.now - DEFAULT_HALF_RANGE_MS } else { clock.now });
+    let from =
+        from.unwrap_or(if is_default { clock.now - DEFAULT_HALF_RANGE_MS } else { clock.now });
     let range = Range { from, to: to.unwrap_or(from.saturating_add(DAY_MS)) };
     let search = Search::parse(fields.get("q"));
     let call = v1::TimelineRequest {
@@ -67,7 +70,9 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     };
     let hint = match (reply.more, fields.has("q")) {
         (true, false) => "; there are more. Choose a shorter time, or search.",
-        (true, true) => "; there may be more. Choose a shorter time, or search for the beginning of a name.",
+        (true, true) => {
+            "; there may be more. Choose a shorter time, or search for the beginning of a name."
+        }
         (false, _) => "",
     };
     let page = Page {
@@ -91,7 +96,10 @@ fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
     }
     if !task.ahead_unix_ms.is_empty() {
         let more = if task.more_ahead { "more than " } else { "" };
-        parts.push(format!("{more}{} to come", format_count(task.ahead_unix_ms.len() as u64, "start")));
+        parts.push(format!(
+            "{more}{} to come",
+            format_count(task.ahead_unix_ms.len() as u64, "start")
+        ));
     }
     Row {
         id: task.id,
@@ -124,11 +132,13 @@ fn range_links(request: &PageRequest, range: Range) -> String {
     .join(" ")
 }
 
-/// Returns the start and end of the current night (18:00 to 08:00). During the day, returns the coming night.
+/// Returns the start and end of the current night (18:00 to 08:00). During the day, returns the
+/// coming night.
 fn night_range(clock: &ViewerClock) -> (i64, i64) {
     let at = |unix_ms: i64, time: &str| {
         let day = clock.format_with(unix_ms, "%Y-%m-%d");
-        sched_document::parse_instant(&format!("{day} {time}"), Some(&clock.zone)).map_or(unix_ms, |at| at.as_millis())
+        sched_document::parse_instant(&format!("{day} {time}"), Some(&clock.zone))
+            .map_or(unix_ms, |at| at.as_millis())
     };
     let morning = at(clock.now, "08:00");
     if clock.now < morning {
@@ -139,8 +149,9 @@ fn night_range(clock: &ViewerClock) -> (i64, i64) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use jiff::tz::TimeZone;
+
+    use super::*;
 
     fn clock(now: &str) -> ViewerClock {
         ViewerClock {

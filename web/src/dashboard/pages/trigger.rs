@@ -1,5 +1,11 @@
-//! The form that starts a run with parameters. The form normally appears as a dialog on the task's page, but gets its own page after an
-//! input error and for "Run again". Validating the parameter values is left to the node.
+//! The form that starts a run with parameters. The form normally appears as a dialog on the task's
+//! page, but gets its own page after an input error and for "Run again". Validating the parameter
+//! values is left to the node.
+
+use axum::response::Response;
+use sched_core::call::Call;
+use sched_proto::show::format_run_id;
+use sched_proto::v1;
 
 use crate::dashboard::components::{
     fields::Fields,
@@ -12,12 +18,9 @@ use crate::dashboard::components::{
     session::CsrfToken,
 };
 use crate::problem::Problem;
-use axum::response::Response;
-use sched_core::call::Call;
-use sched_proto::show::format_run_id;
-use sched_proto::v1;
 
-/// Shows the form. If the query parameter `like` names an earlier run, the form is prefilled with that run's parameters.
+/// Shows the form. If the query parameter `like` names an earlier run, the form is prefilled with
+/// that run's parameters.
 pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageContent, Problem> {
     request.access.check_call(Call::Trigger, None)?;
     let task = request.fetch_task(task).await?.task.unwrap_or_default();
@@ -39,14 +42,17 @@ pub(crate) async fn submit(
     let task = request.fetch_task(task).await?.task.unwrap_or_default();
     let params = read_values(&task, fields);
     let mut form = RunForm::new(request, &task, &params);
-    // Include the parameter values in the request key. The browser's back button restores a form with its old key, and submitting that form
-    // with different values must still start a new run.
+    // Include the parameter values in the request key. The browser's back button restores a form
+    // with its old key, and submitting that form with different values must still start a new run.
     let values = params.iter().map(|param| (&param.key, &param.value));
-    let step_key = key.step_request_key(&serde_json::json!([task.id, Vec::from_iter(values)]).to_string());
+    let step_key =
+        key.step_request_key(&serde_json::json!([task.id, Vec::from_iter(values)]).to_string());
     let call = v1::TriggerRequest { request: step_key, task: task_ref_by_id(task.id), params };
     let (page, message) = match request.send(call).await.map(|reply| reply.run.map(format_run_id)) {
         Ok(Some(run)) => (format!("runs/{run}"), format!("Run {run} was created.")),
-        Ok(None) => (format!("tasks/{}", task.id), "It runs when the scheduler is started.".to_owned()),
+        Ok(None) => {
+            (format!("tasks/{}", task.id), "It runs when the scheduler is started.".to_owned())
+        }
         Err(Problem { status, failure }) => {
             match form.inputs.iter_mut().find(|input| input.name == failure.field) {
                 Some(input) => input.set_error(&failure),
@@ -59,12 +65,13 @@ pub(crate) async fn submit(
     Ok(request.redirect(&format!("{}{page}", request.up), true, &message))
 }
 
-/// Returns the parameter values that the user entered in the form. An empty required field is omitted, so that the node reports it as
-/// missing.
+/// Returns the parameter values that the user entered in the form. An empty required field is
+/// omitted, so that the node reports it as missing.
 fn read_values(task: &v1::Task, fields: &Fields) -> Vec<v1::Param> {
     let values = fields.iter().filter_map(|(field, value)| {
         let name = field.strip_prefix(FIELD_PREFIX)?;
-        let has_default = task.spec.as_ref()?.params.get(name).is_some_and(|spec| spec.default.is_some());
+        let has_default =
+            task.spec.as_ref()?.params.get(name).is_some_and(|spec| spec.default.is_some());
         (has_default || !value.is_empty()).then(|| v1::Param::new(name, normalize_line_ends(value)))
     });
     values.collect()

@@ -1,5 +1,11 @@
 //! The page that lists workers, with each worker's current runs.
 
+use askama::Template;
+use sched_core::call::Call;
+use sched_core::run::queue::NODE_QUEUE;
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::v1::{self, RunState, WorkerState};
+
 use crate::dashboard::components::{
     fields::Fields,
     format::{Html, format_count, format_duration, link},
@@ -9,11 +15,6 @@ use crate::dashboard::components::{
     sorting::{ROWS_PER_PAGE, cursor_link},
 };
 use crate::problem::Problem;
-use askama::Template;
-use sched_core::call::Call;
-use sched_core::run::queue::NODE_QUEUE;
-use sched_proto::limits::PAGE_ITEMS_MAX;
-use sched_proto::v1::{self, RunState, WorkerState};
 
 /// Maximum number of runs on a worker's card. A link leads to the rest.
 const RUNS_SHOWN_MAX: usize = 5;
@@ -44,9 +45,13 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         request.fetch_workers(ROWS_PER_PAGE, request.query.get("cursor")),
         request.fetch_newest_runs(None, &[RunState::Assigned, RunState::Running], PAGE_ITEMS_MAX),
     )?;
-    // The worker of a node that only makes backups gets a card only while there is something to see or to undo.
+    // The worker of a node that only makes backups gets a card only while there is something to see
+    // or to undo.
     reply.workers.retain(|worker| {
-        worker.queues != [NODE_QUEUE] || worker.running > 0 || worker.drain.is_some() || !worker.fault.is_empty()
+        worker.queues != [NODE_QUEUE]
+            || worker.running > 0
+            || worker.drain.is_some()
+            || !worker.fault.is_empty()
     });
     let page = Page {
         may_drain: request.is_allowed(Call::DrainWorker),
@@ -75,7 +80,10 @@ fn build_card(request: &PageRequest, worker: v1::Worker, held: &[v1::Run]) -> Wo
             .unwrap_or_default(),
         other_runs: Html(match u64::from(worker.running).saturating_sub(runs.len() as u64) {
             0 => String::new(),
-            others => link(&query.with("state", "running").to_url("runs"), &format_count(others, "other run")),
+            others => link(
+                &query.with("state", "running").to_url("runs"),
+                &format_count(others, "other run"),
+            ),
         }),
         history: query.to_url("runs"),
         runs,

@@ -1,10 +1,18 @@
-//! The client of a container engine. Docker and Podman share an API, and this module hides the remaining differences between them.
+//! The client of a container engine. Docker and Podman share an API, and this module hides the
+//! remaining differences between them.
 //!
-//! A response can be lost after the engine has carried out the request. So every step is checked by inspecting the container.
+//! A response can be lost after the engine has carried out the request. So every step is checked by
+//! inspecting the container.
 
-use super::registry::credentials;
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::Duration;
+
 use bollard::errors::Error;
-use bollard::models::{ContainerCreateBody, ContainerInspectResponse, ContainerStateStatusEnum as Status};
+use bollard::models::{
+    ContainerCreateBody, ContainerInspectResponse, ContainerStateStatusEnum as Status,
+};
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, CreateImageOptionsBuilder, RemoveContainerOptionsBuilder,
     StopContainerOptionsBuilder,
@@ -12,11 +20,9 @@ use bollard::query_parameters::{
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::StreamExt;
 use sched_core::text::format_error_chain;
-use std::collections::HashMap;
-use std::path::{Path, PathBuf};
-use std::pin::pin;
-use std::time::Duration;
 use tokio::time::{Instant, sleep};
+
+use super::registry::credentials;
 
 /// Timeout of a request. On a busy machine, an engine needs seconds to create a container.
 const RESPONSE_TIMEOUT_S: u64 = 60;
@@ -42,7 +48,9 @@ pub(super) enum EngineError {
 impl From<Error> for EngineError {
     fn from(error: Error) -> Self {
         match error {
-            Error::DockerResponseServerError { message, .. } => Self::Refused(message.trim().to_owned()),
+            Error::DockerResponseServerError { message, .. } => {
+                Self::Refused(message.trim().to_owned())
+            }
             Error::DockerStreamError { error } => Self::Refused(error),
             other => Self::Silent(format_error_chain(&other)),
         }
@@ -62,7 +70,8 @@ pub(super) struct ContainerInfo {
 /// The state of a container.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum State {
-    /// The container has not started. The engines also report this state if the container's program is missing.
+    /// The container has not started. The engines also report this state if the container's program
+    /// is missing.
     Created,
     /// The container is running.
     Running,
@@ -79,7 +88,10 @@ impl ContainerInfo {
         let state = found.state.unwrap_or_default();
         let config = found.config.unwrap_or_default();
         // For a container that has not started, the engines report a start time in the year 1.
-        let has_started = state.started_at.as_deref().is_some_and(|at| !at.is_empty() && !at.starts_with("0001-"));
+        let has_started = state
+            .started_at
+            .as_deref()
+            .is_some_and(|at| !at.is_empty() && !at.starts_with("0001-"));
         let ended = || State::Ended {
             code: state.exit_code.and_then(|code| i32::try_from(code).ok()).unwrap_or(-1),
             out_of_memory: state.oom_killed == Some(true),
@@ -108,8 +120,9 @@ pub(super) struct Engine {
 impl Engine {
     /// Creates a client for the engine that listens on `socket`.
     pub(super) fn connect(socket: &Path) -> Result<Self, EngineError> {
-        let path =
-            socket.to_str().ok_or_else(|| EngineError::Refused("the path of its socket is not UTF-8".to_owned()))?;
+        let path = socket.to_str().ok_or_else(|| {
+            EngineError::Refused("the path of its socket is not UTF-8".to_owned())
+        })?;
         Ok(Self {
             docker: Docker::connect_with_unix(path, RESPONSE_TIMEOUT_S, API_DEFAULT_VERSION)?,
             socket: socket.to_owned(),
@@ -133,9 +146,11 @@ impl Engine {
         }
     }
 
-    /// Pulls an image from its registry. Uses the credentials that `docker login` has stored for this process's user.
+    /// Pulls an image from its registry. Uses the credentials that `docker login` has stored for
+    /// this process's user.
     pub(super) async fn pull(&self, image: &str) -> Result<(), EngineError> {
-        let options = CreateImageOptionsBuilder::default().from_image(&with_default_tag(image)).build();
+        let options =
+            CreateImageOptionsBuilder::default().from_image(&with_default_tag(image)).build();
         let mut progress = pin!(self.docker.create_image(Some(options), None, credentials(image)));
         while let Some(step) = progress.next().await {
             step?;
@@ -144,18 +159,27 @@ impl Engine {
     }
 
     /// Looks up a container by name or id. Returns `None` if it does not exist.
-    pub(super) async fn inspect(&self, container: &str) -> Result<Option<ContainerInfo>, EngineError> {
+    pub(super) async fn inspect(
+        &self,
+        container: &str,
+    ) -> Result<Option<ContainerInfo>, EngineError> {
         match self.docker.inspect_container(container, None).await {
             Ok(found) => Ok(Some(ContainerInfo::from_inspect_response(found))),
             Err(Error::DockerResponseServerError { status_code: 404, .. }) => Ok(None),
-            // Only 404 proves that the container is missing. Any other error leaves its state unknown.
+            // Only 404 proves that the container is missing. Any other error leaves its state
+            // unknown.
             Err(error) => Err(EngineError::Silent(format_error_chain(&error))),
         }
     }
 
-    /// Creates a container, and returns its id. If a container with the same name and labels already exists, returns that container's id,
-    /// because an earlier request succeeded and only its response was lost.
-    pub(super) async fn create(&self, name: &str, body: &ContainerCreateBody) -> Result<String, EngineError> {
+    /// Creates a container, and returns its id. If a container with the same name and labels
+    /// already exists, returns that container's id, because an earlier request succeeded and only
+    /// its response was lost.
+    pub(super) async fn create(
+        &self,
+        name: &str,
+        body: &ContainerCreateBody,
+    ) -> Result<String, EngineError> {
         let give_up = Instant::now() + RETRY_TIMEOUT;
         loop {
             let options = CreateContainerOptionsBuilder::default().name(name).build();
@@ -165,7 +189,11 @@ impl Engine {
             };
             match self.inspect(name).await {
                 Ok(Some(found)) if labels_match(body, &found) => return Ok(found.id),
-                Ok(Some(_)) => return Err(EngineError::Refused(format!("another container has the name {name}"))),
+                Ok(Some(_)) => {
+                    return Err(EngineError::Refused(format!(
+                        "another container has the name {name}"
+                    )));
+                }
                 Ok(None) if matches!(problem, EngineError::Refused(_)) => return Err(problem),
                 _ if Instant::now() >= give_up => return Err(problem),
                 _ => sleep(RETRY_INTERVAL).await,
@@ -173,8 +201,9 @@ impl Engine {
         }
     }
 
-    /// Starts a container. The request is never repeated, because that would rerun a container that has already ended. Returns `false` if
-    /// the outcome is unknown: the container may have started, or may still start.
+    /// Starts a container. The request is never repeated, because that would rerun a container that
+    /// has already ended. Returns `false` if the outcome is unknown: the container may have
+    /// started, or may still start.
     pub(super) async fn start(&self, id: &str) -> Result<bool, EngineError> {
         let problem = match self.docker.start_container(id, None).await {
             Ok(()) => return Ok(true),
@@ -196,24 +225,28 @@ impl Engine {
         }
     }
 
-    /// Waits until a container has exited, even across a restart of the engine. Returns its final state, or `None` if the container was
-    /// removed.
+    /// Waits until a container has exited, even across a restart of the engine. Returns its final
+    /// state, or `None` if the container was removed.
     pub(super) async fn wait_for_exit(&self, id: &str) -> Option<State> {
         loop {
             {
-                // Docker and Podman respond differently to a wait request, so ignore the response and inspect the container afterwards.
+                // Docker and Podman respond differently to a wait request, so ignore the response
+                // and inspect the container afterwards.
                 let mut waiting = pin!(self.docker.wait_container(id, None));
                 while waiting.next().await.is_some() {}
             }
             match self.inspect(id).await {
-                Ok(Some(found)) if matches!(found.state, State::Ended { .. }) => return Some(found.state),
+                Ok(Some(found)) if matches!(found.state, State::Ended { .. }) => {
+                    return Some(found.state);
+                }
                 Ok(None) => return None,
                 _ => sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
-    /// Asks a container to stop, and kills it if it still runs after `grace`. Returns once all the container's processes are gone.
+    /// Asks a container to stop, and kills it if it still runs after `grace`. Returns once all the
+    /// container's processes are gone.
     pub(super) async fn stop(&self, id: &str, grace: Duration) {
         let seconds = i32::try_from(grace.as_secs()).unwrap_or(i32::MAX);
         let options = StopContainerOptionsBuilder::default().t(seconds).build();
@@ -221,20 +254,25 @@ impl Engine {
             match self.docker.stop_container(id, Some(options.clone())).await {
                 Ok(()) | Err(Error::DockerResponseServerError { status_code: 404, .. }) => return,
                 Err(error) => {
-                    tracing::warn!(container = id, error = %error, "a container was not stopped; trying again");
+                    tracing::warn!(
+                        container = id,
+                        error = %error,
+                        "a container was not stopped; trying again"
+                    );
                     sleep(RETRY_INTERVAL).await;
                 }
             }
         }
     }
 
-    /// Removes a container and its anonymous volumes. A running container is killed. If the engine is still processing a request to start
-    /// the container, the removal makes that request fail.
+    /// Removes a container and its anonymous volumes. A running container is killed. If the engine
+    /// is still processing a request to start the container, the removal makes that request fail.
     pub(super) async fn remove(&self, container: &str) -> Result<(), EngineError> {
         let give_up = Instant::now() + RETRY_TIMEOUT;
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
         loop {
-            let problem = match self.docker.remove_container(container, Some(options.clone())).await {
+            let problem = match self.docker.remove_container(container, Some(options.clone())).await
+            {
                 Ok(()) => return Ok(()),
                 Err(error) => EngineError::from(error),
             };
@@ -247,14 +285,15 @@ impl Engine {
     }
 }
 
-/// Whether the existing container `found` has all the labels that the create request `body` specifies. If so, the container was created
-/// from that request.
+/// Whether the existing container `found` has all the labels that the create request `body`
+/// specifies. If so, the container was created from that request.
 fn labels_match(body: &ContainerCreateBody, found: &ContainerInfo) -> bool {
     let mut labels = body.labels.iter().flatten();
     labels.all(|(name, value)| found.labels.get(name) == Some(value))
 }
 
-/// Appends `:latest` if the image name has no tag or digest. Otherwise Docker would pull all tags of the image.
+/// Appends `:latest` if the image name has no tag or digest. Otherwise Docker would pull all tags
+/// of the image.
 fn with_default_tag(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
     if last.contains([':', '@']) { image.to_owned() } else { format!("{image}:latest") }
@@ -262,8 +301,9 @@ fn with_default_tag(image: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use bollard::models::ContainerState;
+
+    use super::*;
 
     #[test]
     fn container_without_start_time_counts_as_created() {
@@ -284,8 +324,15 @@ mod tests {
                 exit_code: Some(code),
                 ..ContainerState::default()
             };
-            let found = ContainerInspectResponse { state: Some(state), ..ContainerInspectResponse::default() };
-            assert_eq!(ContainerInfo::from_inspect_response(found).state, expected, "{status:?} {started_at}");
+            let found = ContainerInspectResponse {
+                state: Some(state),
+                ..ContainerInspectResponse::default()
+            };
+            assert_eq!(
+                ContainerInfo::from_inspect_response(found).state,
+                expected,
+                "{status:?} {started_at}"
+            );
         }
     }
 

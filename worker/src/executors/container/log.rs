@@ -1,23 +1,30 @@
 //! Copies a container's output from the log that the container engine keeps.
 //!
-//! Docker and Podman sometimes drop the last part of a log that is streamed with `follow`. So the log is read again after the container has
-//! exited, and any missing part is appended. The `attach` API does not have this problem, but it blocks the container whenever nobody reads
-//! its output.
+//! Docker and Podman sometimes drop the last part of a log that is streamed with `follow`. So the
+//! log is read again after the container has exited, and any missing part is appended. The `attach`
+//! API does not have this problem, but it blocks the container whenever nobody reads its output.
 
-use crate::executors::written::LogCopier;
+use std::pin::pin;
+use std::time::Duration;
+
 use bollard::Docker;
 use bollard::container::LogOutput;
 use bollard::query_parameters::LogsOptionsBuilder;
 use futures::StreamExt;
-use std::pin::pin;
-use std::time::Duration;
 use tokio::time::sleep;
+
+use crate::executors::written::LogCopier;
 
 /// Delay before reconnecting if the log stream ends while the container is still running.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps copying new output from a container's log. Never returns.
-pub(super) async fn follow<T>(docker: &Docker, id: &str, is_replaying: bool, copier: &mut LogCopier) -> T {
+pub(super) async fn follow<T>(
+    docker: &Docker,
+    id: &str,
+    is_replaying: bool,
+    copier: &mut LogCopier,
+) -> T {
     // A followed log does not show where the output from before the adoption ends.
     if is_replaying {
         read(docker, id, false, copier).await;

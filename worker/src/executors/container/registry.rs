@@ -1,10 +1,12 @@
-//! Reads credentials for image registries from the file that `docker login` writes for this process's user.
+//! Reads credentials for image registries from the file that `docker login` writes for this
+//! process's user.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use bollard::auth::DockerCredentials;
 use data_encoding::BASE64;
 use serde::Deserialize;
-use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 /// The key under which Docker's `config.json` stores the credentials for Docker Hub.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
@@ -20,17 +22,21 @@ struct Login {
     auth: String,
 }
 
-/// Returns the stored credentials for an image's registry, if any. Does not find credentials that an external credential helper stores.
+/// Returns the stored credentials for an image's registry, if any. Does not find credentials that
+/// an external credential helper stores.
 pub(super) fn credentials(image: &str) -> Option<DockerCredentials> {
     let folder = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
-    let folder = folder.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".docker")))?;
+    let folder =
+        folder.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".docker")))?;
     find_login(&std::fs::read_to_string(folder.join("config.json")).ok()?, image)
 }
 
 fn find_login(config: &str, image: &str) -> Option<DockerCredentials> {
     let config: Config = serde_json::from_str(config).ok()?;
     let registry = match image.split_once('/') {
-        Some((host @ ("docker.io" | "index.docker.io"), _)) if !config.auths.contains_key(host) => DOCKER_HUB,
+        Some((host @ ("docker.io" | "index.docker.io"), _)) if !config.auths.contains_key(host) => {
+            DOCKER_HUB
+        }
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
         _ => DOCKER_HUB,
     };
@@ -53,9 +59,12 @@ mod tests {
     fn login_is_selected_by_image_registry() {
         let login = |text: &str| format!(r#"{{"auth": "{}"}}"#, BASE64.encode(text.as_bytes()));
         let (ghcr, hub) = (login("ann:a:b"), login("bob:c"));
-        let config =
-            format!(r#"{{"auths": {{"ghcr.io": {ghcr}, "{DOCKER_HUB}": {hub}, "x.io": {{}}}}, "credsStore": "x"}}"#);
-        let name = |image: &str| find_login(&config, image).and_then(|found| found.username.zip(found.password));
+        let config = format!(
+            r#"{{"auths": {{"ghcr.io": {ghcr}, "{DOCKER_HUB}": {hub}, "x.io": {{}}}}, "credsStore": "x"}}"#
+        );
+        let name = |image: &str| {
+            find_login(&config, image).and_then(|found| found.username.zip(found.password))
+        };
         let pair = |name: &str, password: &str| Some((name.to_owned(), password.to_owned()));
         assert_eq!(name("ghcr.io/acme/backup:1.4"), pair("ann", "a:b"));
         assert_eq!(name("alpine"), pair("bob", "c"));

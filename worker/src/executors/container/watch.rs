@@ -1,30 +1,36 @@
-//! Manages a container's supervisor: a separate process that stops the container if the worker cannot.
+//! Manages a container's supervisor: a separate process that stops the container if the worker
+//! cannot.
 
-use crate::detached::{AttemptRecord, DetachedAttempts};
-use crate::supervisor_client::{Lease, SupervisorManager};
-use crate::wire::Job;
-use sched_core::task::DeliveryGuarantee;
-use sched_supervisor::container::ContainerSpec;
-use sched_supervisor::{AttemptFile, SupervisorCommand};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+use sched_core::task::DeliveryGuarantee;
+use sched_supervisor::container::ContainerSpec;
+use sched_supervisor::{AttemptFile, SupervisorCommand};
 use tokio::task::spawn_blocking;
 
-/// Keeps a supervisor process running for a container, until the supervisor is [released](Self::release).
+use crate::detached::{AttemptRecord, DetachedAttempts};
+use crate::supervisor_client::{Lease, SupervisorManager};
+use crate::wire::Job;
+
+/// Keeps a supervisor process running for a container, until the supervisor is
+/// [released](Self::release).
 pub(super) struct ContainerSupervision<'a> {
     outside: &'a DetachedAttempts,
     supervision: &'a SupervisorManager,
     job: &'a Job,
     file: Arc<AttemptFile>,
     spec: ContainerSpec,
-    /// Whether supervision of the container has begun. While this is set, a supervisor that dies is replaced.
+    /// Whether supervision of the container has begun. While this is set, a supervisor that dies is
+    /// replaced.
     has_begun: AtomicBool,
 }
 
 impl<'a> ContainerSupervision<'a> {
-    /// Prepares the supervision of a container. Returns `None` if there is neither a lease nor a time limit to enforce.
+    /// Prepares the supervision of a container. Returns `None` if there is neither a lease nor a
+    /// time limit to enforce.
     pub(super) fn new(
         outside: &'a DetachedAttempts,
         supervision: &'a SupervisorManager,
@@ -33,8 +39,8 @@ impl<'a> ContainerSupervision<'a> {
         container: &str,
     ) -> Option<Self> {
         let job = &record.job;
-        // If the worker has not heard from a leader yet, the lease counts from the attempt's start. The supervisor reads later renewals
-        // from the attempt file.
+        // If the worker has not heard from a leader yet, the lease counts from the attempt's start.
+        // The supervisor reads later renewals from the attempt file.
         let lease = Lease { since: record.started.boot, length: job.lease };
         let spec = ContainerSpec {
             engine: engine.to_owned(),
@@ -63,8 +69,8 @@ impl<'a> ContainerSupervision<'a> {
         }
     }
 
-    /// Renews the container's lease by writing the time of each contact with the leader to the attempt file. Also replaces the supervisor
-    /// if it has died. Never returns.
+    /// Renews the container's lease by writing the time of each contact with the leader to the
+    /// attempt file. Also replaces the supervisor if it has died. Never returns.
     pub(super) async fn keep_renewing_lease<T>(&self) -> T {
         let mut leases = self.supervision.watch_lease();
         leases.mark_changed();
@@ -77,19 +83,27 @@ impl<'a> ContainerSupervision<'a> {
                 renewed = renewed.and(self.ensure_supervisor());
             }
             if let Err(e) = renewed {
-                tracing::warn!(container = self.spec.container, error = %e, "supervision of a container not renewed");
+                tracing::warn!(
+                    container = self.spec.container,
+                    error = %e,
+                    "supervision of a container not renewed"
+                );
             }
         }
         std::future::pending().await
     }
 
-    /// Tells the supervisor to exit, because the container has ended. If this fails, the supervisor exits when the attempt file is deleted.
+    /// Tells the supervisor to exit, because the container has ended. If this fails, the supervisor
+    /// exits when the attempt file is deleted.
     pub(super) async fn release(&self) {
         self.has_begun.store(false, Ordering::Relaxed);
         let _ = self.write(|file| file.set_order(SupervisorCommand::Release)).await;
     }
 
-    async fn write(&self, write: impl FnOnce(&AttemptFile) -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    async fn write(
+        &self,
+        write: impl FnOnce(&AttemptFile) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<()> {
         let file = self.file.clone();
         spawn_blocking(move || write(&file)).await?
     }

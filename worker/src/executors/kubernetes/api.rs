@@ -1,5 +1,7 @@
-//! A client for the parts of the Kubernetes API that running a Job needs. Objects are kept as untyped JSON, so that fields from newer
-//! Kubernetes releases are preserved.
+//! A client for the parts of the Kubernetes API that running a Job needs. Objects are kept as
+//! untyped JSON, so that fields from newer Kubernetes releases are preserved.
+
+use std::time::Duration;
 
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
@@ -7,7 +9,6 @@ use kube::client::Body;
 use kube::{Client, Config};
 use sched_core::text::format_error_chain;
 use serde_json::Value;
-use std::time::Duration;
 use tokio::time::timeout;
 
 /// Timeout of a request.
@@ -48,7 +49,8 @@ pub(super) async fn connect() -> Result<Client, String> {
     };
     client.await.map_err(|reason| {
         format!(
-            "this worker cannot connect to Kubernetes: {reason}; it needs a kubeconfig, or a pod with a service account"
+            "this worker cannot connect to Kubernetes: {reason}; it needs a kubeconfig, or a pod \
+             with a service account"
         )
     })
 }
@@ -61,14 +63,18 @@ pub struct Api {
 }
 
 impl Api {
-    /// Returns a client for the namespace of the pod in which this process runs. The client uses the pod's service account.
+    /// Returns a client for the namespace of the pod in which this process runs. The client uses
+    /// the pod's service account.
     ///
     /// # Errors
     /// Fails if this process has no service account.
     pub fn in_cluster() -> Result<Self, String> {
         let config = Config::incluster().map_err(|e| format_error_chain(&e))?;
         let namespace = config.default_namespace.clone();
-        Ok(Self { client: Client::try_from(config).map_err(|e| format_error_chain(&e))?, namespace })
+        Ok(Self {
+            client: Client::try_from(config).map_err(|e| format_error_chain(&e))?,
+            namespace,
+        })
     }
 
     /// Returns the name of the namespace.
@@ -84,12 +90,14 @@ impl Api {
         format!("/api/v1/namespaces/{}/pods", self.namespace)
     }
 
-    /// Creates a Job, and returns it as Kubernetes has stored it. Requests strict validation, because Kubernetes would otherwise drop a
-    /// misspelt field.
+    /// Creates a Job, and returns it as Kubernetes has stored it. Requests strict validation,
+    /// because Kubernetes would otherwise drop a misspelt field.
     pub(super) async fn create(&self, job: &Value) -> Result<Value, ApiError> {
         let path = format!("{}?fieldValidation=Strict", self.jobs_path());
         match self.call(Method::POST, path, job.to_string()).await {
-            Err(ApiError::Missing) => Err(ApiError::Refused(format!("there is no namespace {}", self.namespace))),
+            Err(ApiError::Missing) => {
+                Err(ApiError::Refused(format!("there is no namespace {}", self.namespace)))
+            }
             answer => answer,
         }
     }
@@ -101,7 +109,8 @@ impl Api {
 
     /// Requests the deletion of a Job. Kubernetes removes the Job only after its pods are gone.
     pub(super) async fn delete(&self, name: &str) -> Result<(), ApiError> {
-        let options = r#"{"apiVersion":"v1","kind":"DeleteOptions","propagationPolicy":"Foreground"}"#;
+        let options =
+            r#"{"apiVersion":"v1","kind":"DeleteOptions","propagationPolicy":"Foreground"}"#;
         let path = format!("{}/{name}", self.jobs_path());
         self.call(Method::DELETE, path, options.to_owned()).await.map(drop)
     }
@@ -112,14 +121,19 @@ impl Api {
         let mut list = self.call(Method::GET, path, String::new()).await?;
         let pods = list["items"].as_array_mut().map(std::mem::take).unwrap_or_default();
         // These timestamps sort correctly as strings.
-        let created = |pod: &Value| pod["metadata"]["creationTimestamp"].as_str().unwrap_or_default().to_owned();
+        let created = |pod: &Value| {
+            pod["metadata"]["creationTimestamp"].as_str().unwrap_or_default().to_owned()
+        };
         Ok(pods.into_iter().max_by_key(created))
     }
 
     /// Returns the newest Kubernetes event about `object`, or JSON null if there is none.
     pub(super) async fn last_event(&self, object: &Value) -> Result<Value, ApiError> {
-        let (namespace, uid) = (&self.namespace, object["metadata"]["uid"].as_str().unwrap_or_default());
-        let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid%3D{uid}");
+        let (namespace, uid) =
+            (&self.namespace, object["metadata"]["uid"].as_str().unwrap_or_default());
+        let path = format!(
+            "/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid%3D{uid}"
+        );
         let list = self.call(Method::GET, path, String::new()).await?;
         let events = list["items"].as_array().into_iter().flatten();
         let last = events.max_by_key(|event| event["lastTimestamp"].as_str());
@@ -127,7 +141,12 @@ impl Api {
     }
 
     /// Begins to read the log of a container.
-    pub(super) async fn log(&self, pod: &str, container: &str, follow: bool) -> Result<Body, ApiError> {
+    pub(super) async fn log(
+        &self,
+        pod: &str,
+        container: &str,
+        follow: bool,
+    ) -> Result<Body, ApiError> {
         let path = format!("{}/{pod}/log?container={container}&follow={follow}", self.pods_path());
         let response = self.send(Method::GET, path, String::new()).await?;
         if response.status().is_success() {
@@ -141,7 +160,12 @@ impl Api {
     ///
     /// # Errors
     /// Fails if Kubernetes rejects the request, or does not respond.
-    pub async fn call(&self, method: Method, path: String, body: String) -> Result<Value, ApiError> {
+    pub async fn call(
+        &self,
+        method: Method,
+        path: String,
+        body: String,
+    ) -> Result<Value, ApiError> {
         let response = self.send(method, path, body).await?;
         let status = response.status();
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect();
@@ -156,20 +180,30 @@ impl Api {
             _ if status.is_success() && answer.is_object() => Ok(answer),
             StatusCode::NOT_FOUND => Err(ApiError::Missing),
             StatusCode::CONFLICT => Err(ApiError::Exists),
-            StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT => Err(ApiError::Silent(said())),
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT => {
+                Err(ApiError::Silent(said()))
+            }
             _ if status.is_client_error() => Err(ApiError::Refused(said())),
             _ => Err(ApiError::Silent(said())),
         }
     }
 
-    async fn send(&self, method: Method, path: String, body: String) -> Result<Response<Body>, ApiError> {
+    async fn send(
+        &self,
+        method: Method,
+        path: String,
+        body: String,
+    ) -> Result<Response<Body>, ApiError> {
         let request = Request::builder().method(method).uri(path);
-        let request = request.header("content-type", "application/json").body(Body::from(body.into_bytes()));
+        let request =
+            request.header("content-type", "application/json").body(Body::from(body.into_bytes()));
         let request = request.map_err(|e| ApiError::Refused(e.to_string()))?;
         match timeout(RESPONSE_TIMEOUT, self.client.send(request)).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(e)) => Err(ApiError::Silent(format_error_chain(&e))),
-            Err(_) => Err(ApiError::Silent(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()))),
+            Err(_) => {
+                Err(ApiError::Silent(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs())))
+            }
         }
     }
 }

@@ -1,13 +1,15 @@
-//! Copies a Kubernetes Job's output, which is the log of the first container in the Job's pod. Kubernetes deletes the log together with the
-//! pod, so the worker copies the log as it is written.
+//! Copies a Kubernetes Job's output, which is the log of the first container in the Job's pod.
+//! Kubernetes deletes the log together with the pod, so the worker copies the log as it is written.
+
+use std::time::Duration;
+
+use http_body_util::BodyExt;
+use serde_json::Value;
+use tokio::time::sleep;
 
 use super::api::Api;
 use super::pod::{container_state, first_failed_container, main_container};
 use crate::executors::written::LogCopier;
-use http_body_util::BodyExt;
-use serde_json::Value;
-use std::time::Duration;
-use tokio::time::sleep;
 
 /// How often to poll a pod whose log is not available yet.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,7 +26,8 @@ pub(super) async fn follow<T>(api: &Api, job: &str, copier: &mut LogCopier) -> T
     }
 }
 
-/// Copies the rest of the main container's log after the pod has ended. If another container in the pod has failed, appends its log too.
+/// Copies the rest of the main container's log after the pod has ended. If another container in the
+/// pod has failed, appends its log too.
 pub(super) async fn copy_remaining(api: &Api, pod: &Value, copier: &mut LogCopier) {
     let main = main_container(pod);
     read(api, pod, main, false, copier).await;

@@ -1,10 +1,13 @@
 //! Interprets a pod's status, to explain why the pod does not start or why it has failed.
 
-use super::api::Api;
-use serde_json::Value;
 use std::time::Duration;
 
-/// If a pod keeps failing to start for this long, the run's current try fails. Kubernetes itself would retry for ever.
+use serde_json::Value;
+
+use super::api::Api;
+
+/// If a pod keeps failing to start for this long, the run's current try fails. Kubernetes itself
+/// would retry for ever.
 const START_ERROR_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// How long a pod may wait for a node, or for its images.
 pub(super) const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(60 * 60);
@@ -29,33 +32,44 @@ impl WaitReason {
             return Some(Self::Suspended);
         }
         match pod.map_or(Some(Self::Usual), Self::from_pod) {
-            // Check the newest event, because Kubernetes reports rejected pods and missing volumes only in events.
+            // Check the newest event, because Kubernetes reports rejected pods and missing volumes
+            // only in events.
             Some(Self::Usual) => {
                 let event = api.last_event(pod.unwrap_or(job)).await.unwrap_or_default();
-                Some(if event["type"] == "Warning" { Self::Error(format_reason(&event)) } else { Self::Usual })
+                Some(if event["type"] == "Warning" {
+                    Self::Error(format_reason(&event))
+                } else {
+                    Self::Usual
+                })
             }
             wait => wait,
         }
     }
 
     fn from_pod(pod: &Value) -> Option<Self> {
-        let is_unscheduled = |condition: &&Value| condition["type"] == "PodScheduled" && condition["status"] == "False";
-        if let Some(condition) = json_array_items(&pod["status"]["conditions"]).find(is_unscheduled) {
+        let is_unscheduled = |condition: &&Value| {
+            condition["type"] == "PodScheduled" && condition["status"] == "False"
+        };
+        if let Some(condition) = json_array_items(&pod["status"]["conditions"]).find(is_unscheduled)
+        {
             return Some(Self::Unscheduled(format_reason(condition)));
         }
         let states = || container_statuses(pod).map(|status| &status["state"]);
-        // Report a container that cannot start even if other containers are running, because the Job ends only when all its containers have
-        // ended.
+        // Report a container that cannot start even if other containers are running, because the
+        // Job ends only when all its containers have ended.
         let is_stuck = |waiting: &&Value| {
             let reason = waiting["reason"].as_str();
-            // A crashing sidecar does not count as stuck, because the other containers keep working.
-            let is_sidecar = reason == Some("CrashLoopBackOff") && pod["status"]["phase"] == "Running";
+            // A crashing sidecar does not count as stuck, because the other containers keep
+            // working.
+            let is_sidecar =
+                reason == Some("CrashLoopBackOff") && pod["status"]["phase"] == "Running";
             !is_sidecar && !matches!(reason, None | Some("ContainerCreating" | "PodInitializing"))
         };
         if let Some(waiting) = states().map(|state| &state["waiting"]).find(is_stuck) {
             return Some(Self::Error(format_reason(waiting)));
         }
-        let is_pending = pod["status"]["phase"] == "Pending" && !states().any(|state| state["running"].is_object());
+        let is_pending = pod["status"]["phase"] == "Pending"
+            && !states().any(|state| state["running"].is_object());
         is_pending.then_some(Self::Usual)
     }
 
@@ -82,8 +96,8 @@ fn json_array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// Returns the status of each container, init containers first. Kubernetes lists the regular containers by name, not in the order of the
-/// template.
+/// Returns the status of each container, init containers first. Kubernetes lists the regular
+/// containers by name, not in the order of the template.
 fn container_statuses(pod: &Value) -> impl Iterator<Item = &Value> {
     json_array_items(&pod["status"]["initContainerStatuses"])
         .chain(json_array_items(&pod["status"]["containerStatuses"]))
@@ -111,16 +125,20 @@ pub(super) fn container_state<'a>(pod: &'a Value, container: &str) -> &'a Value 
 pub(super) struct FailedContainer<'a> {
     pub(super) name: &'a str,
     pub(super) code: i32,
-    /// Description of the failure. It names the failed container, unless that is the main container.
+    /// Description of the failure. It names the failed container, unless that is the main
+    /// container.
     pub(super) reason: String,
 }
 
-/// Returns the first failed container, in the order of the pod's spec. Ignores sidecars, because Kubernetes itself terminates them.
+/// Returns the first failed container, in the order of the pod's spec. Ignores sidecars, because
+/// Kubernetes itself terminates them.
 pub(super) fn first_failed_container(pod: &Value) -> Option<FailedContainer<'_>> {
-    let init =
-        json_array_items(&pod["spec"]["initContainers"]).filter(|container| container["restartPolicy"] != "Always");
+    let init = json_array_items(&pod["spec"]["initContainers"])
+        .filter(|container| container["restartPolicy"] != "Always");
     let init = init.map(|container| ("init container", container));
-    let mut all = init.chain(json_array_items(&pod["spec"]["containers"]).map(|container| ("container", container)));
+    let mut all = init.chain(
+        json_array_items(&pod["spec"]["containers"]).map(|container| ("container", container)),
+    );
     all.find_map(|(kind, container)| {
         let name = container["name"].as_str()?;
         let end = &container_state(pod, name)["terminated"];
@@ -136,20 +154,25 @@ pub(super) fn first_failed_container(pod: &Value) -> Option<FailedContainer<'_>>
     })
 }
 
-/// If Kubernetes itself terminated the pod, returns the reason: eviction, preemption, or a deadline.
+/// If Kubernetes itself terminated the pod, returns the reason: eviction, preemption, or a
+/// deadline.
 pub(super) fn disruption_reason(pod: &Value) -> Option<String> {
     let status = &pod["status"];
-    let is_disruption = |condition: &&Value| condition["type"] == "DisruptionTarget" && condition["status"] == "True";
+    let is_disruption = |condition: &&Value| {
+        condition["type"] == "DisruptionTarget" && condition["status"] == "True"
+    };
     let found = Some(status).filter(|status| status["reason"].is_string());
     found.or_else(|| json_array_items(&status["conditions"]).find(is_disruption)).map(format_reason)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
 
-    /// Returns a pod with the init container `i`, the sidecar `s`, and the containers `main` and `a`, in these states.
+    use super::*;
+
+    /// Returns a pod with the init container `i`, the sidecar `s`, and the containers `main` and
+    /// `a`, in these states.
     fn pod(phase: &str, [i, s, main, a]: [&Value; 4]) -> Value {
         let status = |name: &str, state: &Value| json!({ "name": name, "state": state });
         json!({

@@ -1,26 +1,41 @@
 //! Builds the Kubernetes Job from the Job template in a task.
 
+use std::time::Duration;
+
+use serde_json::{Map, Value, json};
+
 use super::pod::SCHEDULING_TIMEOUT;
 use crate::executors::command::{run_identity_env_vars, trace_variable};
 use crate::wire::Job;
-use serde_json::{Map, Value, json};
-use std::time::Duration;
 
-/// Names of the labels on each Job and its pod. They hold the cluster's id, the run's id, and the try number.
+/// Names of the labels on each Job and its pod. They hold the cluster's id, the run's id, and the
+/// try number.
 const LABELS: [&str; 3] = ["sched.cluster", "sched.run", "sched.try"];
-/// Minimum and default time for which Kubernetes keeps an ended Job, in seconds. As long as the Job exists, a delayed request cannot create
-/// it a second time.
+/// Minimum and default time for which Kubernetes keeps an ended Job, in seconds. As long as the Job
+/// exists, a delayed request cannot create it a second time.
 const FINISHED_JOB_TTL_S: (u64, u64) = (600, 3600);
-/// Fields that are removed from the Job template. Some are meaningless for a single pod that is never replaced. The others are removed
-/// because, in a template copied from an existing Job, they would still refer to that Job.
-const REMOVED_FIELDS: [&str; 6] =
-    ["podFailurePolicy", "backoffLimitPerIndex", "maxFailedIndexes", "selector", "manualSelector", "managedBy"];
-/// Labels that Kubernetes adds to a Job's pods. They are removed from the template, because in a copied template they refer to the original
-/// Job.
-const CONTROLLER_LABELS: [&str; 4] =
-    ["controller-uid", "job-name", "batch.kubernetes.io/controller-uid", "batch.kubernetes.io/job-name"];
+/// Fields that are removed from the Job template. Some are meaningless for a single pod that is
+/// never replaced. The others are removed because, in a template copied from an existing Job, they
+/// would still refer to that Job.
+const REMOVED_FIELDS: [&str; 6] = [
+    "podFailurePolicy",
+    "backoffLimitPerIndex",
+    "maxFailedIndexes",
+    "selector",
+    "manualSelector",
+    "managedBy",
+];
+/// Labels that Kubernetes adds to a Job's pods. They are removed from the template, because in a
+/// copied template they refer to the original Job.
+const CONTROLLER_LABELS: [&str; 4] = [
+    "controller-uid",
+    "job-name",
+    "batch.kubernetes.io/controller-uid",
+    "batch.kubernetes.io/job-name",
+];
 
-/// Returns the name of the Job for one try of a run. All workers compute the same name for the same try.
+/// Returns the name of the Job for one try of a run. All workers compute the same name for the same
+/// try.
 pub(super) fn job_name(cluster: &str, job: &Job) -> String {
     let cluster = cluster.get(..8).unwrap_or(cluster);
     let run = job.run;
@@ -50,14 +65,18 @@ fn ensure_object_at<'a>(object: &'a mut Value, path: &[&str]) -> &'a mut Map<Str
     }
 }
 
-/// Builds the Kubernetes Job from the template. The Job always has exactly one pod, which is never replaced, because this scheduler handles
-/// retries itself.
+/// Builds the Kubernetes Job from the template. The Job always has exactly one pod, which is never
+/// replaced, because this scheduler handles retries itself.
 pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
     let given = &template["metadata"];
     let mut object = json!({
         "apiVersion": "batch/v1",
         "kind": "Job",
-        "metadata": { "name": job_name(cluster, job), "labels": given["labels"], "annotations": given["annotations"] },
+        "metadata": {
+            "name": job_name(cluster, job),
+            "labels": given["labels"],
+            "annotations": given["annotations"],
+        },
         "spec": template["spec"],
     });
     let limit_s = job.time_limit.map(|limit| limit.max(Duration::from_secs(1)).as_secs());
@@ -70,15 +89,23 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
         "parallelism": 1,
         "completions": 1,
         "backoffLimit": 0,
-        // Without this policy, Kubernetes would immediately replace a pod that was deleted or evicted.
+        // Without this policy, Kubernetes would immediately replace a pod that was deleted or
+        // evicted.
         "podReplacementPolicy": "Failed",
         "suspend": false,
-        "ttlSecondsAfterFinished": kept.map_or(FINISHED_JOB_TTL_S.1, |kept| kept.max(FINISHED_JOB_TTL_S.0)),
+        "ttlSecondsAfterFinished": kept.map_or(
+            FINISHED_JOB_TTL_S.1,
+            |kept| kept.max(FINISHED_JOB_TTL_S.0)
+        ),
     });
     spec.extend(fixed.as_object().cloned().unwrap_or_default());
     if let Some(limit) = limit_s {
-        // Kubernetes measures this deadline from the Job's creation, so add the time that the pod may spend waiting to be scheduled.
-        spec.insert("activeDeadlineSeconds".to_owned(), json!(limit.saturating_add(SCHEDULING_TIMEOUT.as_secs())));
+        // Kubernetes measures this deadline from the Job's creation, so add the time that the pod
+        // may spend waiting to be scheduled.
+        spec.insert(
+            "activeDeadlineSeconds".to_owned(),
+            json!(limit.saturating_add(SCHEDULING_TIMEOUT.as_secs())),
+        );
     }
     let pod = ensure_object_at(&mut object, &["spec", "template", "spec"]);
     pod.insert("restartPolicy".to_owned(), json!("Never"));
@@ -94,22 +121,26 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
         of_pod.remove(name);
     }
     for path in [&["metadata", "labels"][..], &["spec", "template", "metadata", "labels"]] {
-        let labels = labels(cluster, job).map(|(name, value)| (name.to_owned(), Value::from(value)));
+        let labels =
+            labels(cluster, job).map(|(name, value)| (name.to_owned(), Value::from(value)));
         ensure_object_at(&mut object, path).extend(labels);
     }
     object
 }
 
-/// Adds the environment variables that identify the run to a container. Leaves out the `SCHED_ATTEMPT*` variables, because another worker
-/// can take over the Job under a new attempt.
+/// Adds the environment variables that identify the run to a container. Leaves out the
+/// `SCHED_ATTEMPT*` variables, because another worker can take over the Job under a new attempt.
 fn add_run_identity_env_vars(container: &mut Value, job: &Job) {
     let is_of_run = |name: &str| !name.starts_with("SCHED_ATTEMPT");
     let mut own = container["env"].as_array().into_iter().flatten();
-    let trace = trace_variable(job).filter(|(name, _)| !own.any(|variable| variable["name"] == name.as_str()));
-    let identity = run_identity_env_vars(job).into_iter().filter(|(name, _)| is_of_run(name)).chain(trace);
-    // Escape `$` as `$$`. Otherwise Kubernetes would expand `$(NAME)` in a parameter to the value of another variable, which may hold a
-    // secret.
-    let variables = identity.map(|(name, value)| json!({ "name": name, "value": value.replace('$', "$$") }));
+    let trace = trace_variable(job)
+        .filter(|(name, _)| !own.any(|variable| variable["name"] == name.as_str()));
+    let identity =
+        run_identity_env_vars(job).into_iter().filter(|(name, _)| is_of_run(name)).chain(trace);
+    // Escape `$` as `$$`. Otherwise Kubernetes would expand `$(NAME)` in a parameter to the value
+    // of another variable, which may hold a secret.
+    let variables =
+        identity.map(|(name, value)| json!({ "name": name, "value": value.replace('$', "$$") }));
     match container["env"].as_array_mut() {
         Some(env) => env.extend(variables),
         None => container["env"] = variables.collect(),
@@ -141,27 +172,50 @@ mod tests {
                 "selector": { "matchLabels": { "controller-uid": "x" } },
                 "template": {
                     "metadata": { "labels": { "controller-uid": "x", "app": "backup" } },
-                    "spec": { "restartPolicy": "OnFailure", "containers": [{ "image": "alpine", "env": [{ "name": "A" }] }, {}] },
+                    "spec": {
+                        "restartPolicy": "OnFailure",
+                        "containers": [{ "image": "alpine", "env": [{ "name": "A" }] }, {}],
+                    },
                 },
             },
         });
-        let limited = Job { time_limit: Some(Duration::from_secs(90)), try_number: 2, ..attempt(3, command(&["x"])) };
+        let limited = Job {
+            time_limit: Some(Duration::from_secs(90)),
+            try_number: 2,
+            ..attempt(3, command(&["x"]))
+        };
         let found = build_job("0123456789abcdef", &limited, &template);
         assert_eq!(found["metadata"]["name"], "sched-01234567-7-3-2");
-        assert!(found["metadata"]["uid"].is_null() && labels_match("0123456789abcdef", &limited, &found));
+        assert!(
+            found["metadata"]["uid"].is_null()
+                && labels_match("0123456789abcdef", &limited, &found)
+        );
         let spec = &found["spec"];
         let part = |name: &str| spec[name].clone();
         assert_eq!((part("backoffLimit"), part("suspend")), (json!(0), json!(false)));
-        assert_eq!((part("podReplacementPolicy"), part("selector")), (json!("Failed"), Value::Null));
-        assert_eq!((part("ttlSecondsAfterFinished"), part("future")), (json!(600), json!({ "a": 1 })));
+        assert_eq!(
+            (part("podReplacementPolicy"), part("selector")),
+            (json!("Failed"), Value::Null)
+        );
+        assert_eq!(
+            (part("ttlSecondsAfterFinished"), part("future")),
+            (json!(600), json!({ "a": 1 }))
+        );
         assert_eq!(part("activeDeadlineSeconds"), json!(90 + 3600));
         let pod = &spec["template"]["spec"];
-        assert_eq!((&pod["restartPolicy"], &pod["activeDeadlineSeconds"]), (&json!("Never"), &json!(90)));
+        assert_eq!(
+            (&pod["restartPolicy"], &pod["activeDeadlineSeconds"]),
+            (&json!("Never"), &json!(90))
+        );
         let labels = &spec["template"]["metadata"]["labels"];
         assert_eq!((&labels["app"], &labels["sched.run"]), (&json!("backup"), &json!("7-3")));
         assert!(labels["controller-uid"].is_null());
         let env = |container: usize| pod["containers"][container]["env"].to_string();
-        assert!(env(0).contains("SCHED_RUN") && env(0).contains("\"A\"") && env(1).contains("SCHED_TASK"));
+        assert!(
+            env(0).contains("SCHED_RUN")
+                && env(0).contains("\"A\"")
+                && env(1).contains("SCHED_TASK")
+        );
         assert!(!env(0).contains("ATTEMPT"));
 
         let unlimited = build_job("c", &attempt(3, command(&["x"])), &template);

@@ -1,14 +1,27 @@
-//! Pings tell an external monitoring service that the scheduler works, and when runs start and end. The service raises an alarm if the
-//! pings stop.
+//! Pings tell an external monitoring service that the scheduler works, and when runs start and end.
+//! The service raises an alarm if the pings stop.
 //!
-//! The requests follow the convention of Healthchecks.io: `URL/start` when a run is first assigned, `URL` when it has finished, `URL/fail`
-//! when it has failed, each with the run's id as `rid`. The cluster's own URL (the nodes' `--heartbeat-url`) gets only a plain success
-//! ping, once a minute.
+//! The requests follow the convention of Healthchecks.io: `URL/start` when a run is first assigned,
+//! `URL` when it has finished, `URL/fail` when it has failed, each with the run's id as `rid`. The
+//! cluster's own URL (the nodes' `--heartbeat-url`) gets only a plain success ping, once a minute.
 //!
-//! A lost ping can cause a false alarm, but never hides a real failure. Pings are therefore not stored, and a new leader sends pings only
-//! for new events.
+//! A lost ping can cause a false alarm, but never hides a real failure. Pings are therefore not
+//! stored, and a new leader sends pings only for new events.
 
 mod signal;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use reqwest::StatusCode;
+use sched_core::task::NotifyTarget;
+use sched_core::text::format_error_chain;
+use sched_core::{LeaderHint, StorageFault};
+use sched_worker::executors::{egress_client, on_behalf_of};
+use signal::{MonitorPing, ping_for_run};
+use tokio::sync::broadcast::{Receiver, error::RecvError};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
 use super::notify::{Answer, CALM_MS, is_temporary, record_receiver};
 use super::outbox::{InFlight, Outbox, OutboxLimits, Route};
@@ -17,28 +30,18 @@ use crate::leader::LeaderTerm;
 use crate::leader::cluster::health_snapshot;
 use crate::shared::shares::{Permit, QuotaKey, Shares};
 use crate::shared::{SharedNodeState, StopOnFault};
-use reqwest::StatusCode;
-use sched_core::task::NotifyTarget;
-use sched_core::text::format_error_chain;
-use sched_core::{LeaderHint, StorageFault};
-use sched_worker::executors::{egress_client, on_behalf_of};
-use signal::{MonitorPing, ping_for_run};
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::broadcast::{Receiver, error::RecvError};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
 /// Ping interval. Monitoring services accept no period below one minute.
 const CLUSTER_PING_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay before a new leader's first ping. It gives the leader time to compare clocks and to start the tasks that became due before its
-/// term.
+/// Delay before a new leader's first ping. It gives the leader time to compare clocks and to start
+/// the tasks that became due before its term.
 const FIRST_PING_DELAY: Duration = Duration::from_secs(5);
 /// Timeout for one request.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum attempts per ping.
 const TRIES_MAX: u32 = 4;
-/// Delay before the first retry of a ping. Each further delay is four times as long as the previous delay.
+/// Delay before the first retry of a ping. Each further delay is four times as long as the previous
+/// delay.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Most pings go to the same monitoring service, so the limit per host is high.
 const LIMITS: OutboxLimits = OutboxLimits { waiting: 8192, in_flight: 64, in_flight_per_host: 32 };
@@ -59,7 +62,11 @@ async fn send_cluster_pings(term: &LeaderTerm) {
         period.tick().await;
         match unhealthy_reason(term).await {
             Some(reason) => {
-                tracing::warn!(reason, term = term.number, "no heartbeat, because the scheduler does not work")
+                tracing::warn!(
+                    reason,
+                    term = term.number,
+                    "no heartbeat, because the scheduler does not work"
+                )
             }
             None => send_with_retry(term, &MonitorPing::for_cluster(url)).await,
         }
@@ -69,7 +76,8 @@ async fn send_cluster_pings(term: &LeaderTerm) {
 /// Returns the reason why the scheduler is not starting tasks, or `None` if it is working.
 async fn unhealthy_reason(term: &LeaderTerm) -> Option<String> {
     let mut snapshot = health_snapshot::take(term, Some(term));
-    snapshot.quorum_error = term.replica.confirm_leadership().await.err().map(|error| error.to_string());
+    snapshot.quorum_error =
+        term.replica.confirm_leadership().await.err().map(|error| error.to_string());
     snapshot.is_overdue = health_snapshot::is_overdue(term).await;
     health::examine(&snapshot).into_iter().find(Finding::stops_ping).map(|finding| finding.text)
 }
@@ -82,14 +90,19 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
             batch = effects.recv() => match batch {
                 Ok(batch) => enqueue_pings(term, &batch, &mut outbox).or_stop(),
                 Err(RecvError::Lagged(lost)) => {
-                    tracing::warn!(lost, term = term.number, "effects missed, some heartbeats of runs are lost");
+                    tracing::warn!(
+                        lost,
+                        term = term.number,
+                        "effects missed, some heartbeats of runs are lost"
+                    );
                     false
                 }
                 // The replica has stopped, so just wait: this loop will soon be cancelled too.
                 Err(RecvError::Closed) => std::future::pending().await,
             },
             Some(sent) = in_flight.join_next() => {
-                // An error means that the tokio task sending this ping panicked. Log it and continue with the other pings.
+                // An error means that the tokio task sending this ping panicked. Log it and
+                // continue with the other pings.
                 if let Err(error) = sent {
                     tracing::error!(%error, "heartbeat task failed");
                 }
@@ -99,21 +112,25 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
         if !has_changed {
             continue;
         }
-        // Send pings to the same URL one at a time, to keep their order. If a run's start ping arrived after its end ping, the service
-        // would count it as a new start.
-        while let Some(((address, signal), permits)) = outbox.take(|(address, _)| addresses.held_by(*address) == 0) {
+        // Send pings to the same URL one at a time, to keep their order. If a run's start ping
+        // arrived after its end ping, the service would count it as a new start.
+        while let Some(((address, signal), permits)) =
+            outbox.take(|(address, _)| addresses.held_by(*address) == 0)
+        {
             let (shared, permits) = (term.shared.clone(), (permits, addresses.take(address)));
             in_flight.spawn(async move {
                 send_with_retry(&shared, &signal).await;
-                // Return the permits, so that the main loop releases them. Releasing them here could unblock the URL while that loop is
-                // searching the outbox, and a later ping could then overtake an earlier one.
+                // Return the permits, so that the main loop releases them. Releasing them here
+                // could unblock the URL while that loop is searching the outbox, and a later ping
+                // could then overtake an earlier one.
                 permits
             });
         }
     }
 }
 
-/// Adds a ping to the outbox for each run start or end in `batch`. Returns whether the batch contained any such event.
+/// Adds a ping to the outbox for each run start or end in `batch`. Returns whether the batch
+/// contained any such event.
 fn enqueue_pings(
     shared: &SharedNodeState,
     batch: &[LeaderHint],
@@ -138,9 +155,11 @@ fn enqueue_pings(
     Ok(view.is_some())
 }
 
-/// Sends a ping, and retries with increasing delays after a temporary failure. A lasting failure opens a problem.
+/// Sends a ping, and retries with increasing delays after a temporary failure. A lasting failure
+/// opens a problem.
 async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
-    // Each event has its own problem. Otherwise a service that accepts only successes would open and close the problem with every run.
+    // Each event has its own problem. Otherwise a service that accepts only successes would open
+    // and close the problem with every run.
     let to = NotifyTarget::Address(format!("{}/{}", signal.url, signal.event));
     let receiver = (signal.namespace.as_str(), &to);
     let mut tries = 1;
@@ -162,7 +181,8 @@ async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
         tries += 1;
     };
     shared.counters.heartbeats_failed.add(1);
-    // Do not log the URL. Anyone who knows it could send fake pings, and so keep the monitoring service from raising an alarm.
+    // Do not log the URL. Anyone who knows it could send fake pings, and so keep the monitoring
+    // service from raising an alarm.
     tracing::warn!(subject = signal.subject, event = signal.event, problem, "heartbeat given up");
     if is_lasting {
         let failure = Answer::new(format!("heartbeat URL/{}: {problem}", signal.event));

@@ -1,6 +1,5 @@
 //! Pings to monitoring services.
 
-use crate::state;
 use reqwest::Url;
 use sched_core::access::NamespaceRules;
 use sched_core::ids::RunId;
@@ -9,6 +8,8 @@ use sched_core::run::{Run, RunState};
 use sched_core::tables::View;
 use sched_core::task::trace::TraceContext;
 use sched_core::{StorageFault, Timestamp};
+
+use crate::state;
 
 /// A ping to a monitoring service.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -53,10 +54,16 @@ impl MonitorPing {
     }
 }
 
-/// Returns the ping for the start or the end of a run. Returns `None` if the run or its task was deleted meanwhile, or has changed so that
-/// no ping is needed.
-pub(super) fn ping_for_run(view: &impl View, id: RunId, ended: bool) -> Result<Option<MonitorPing>, StorageFault> {
-    let (Some(run), Some(status)) = (state::read_run(view, id)?, state::read_task_status(view, id.task)?) else {
+/// Returns the ping for the start or the end of a run. Returns `None` if the run or its task was
+/// deleted meanwhile, or has changed so that no ping is needed.
+pub(super) fn ping_for_run(
+    view: &impl View,
+    id: RunId,
+    ended: bool,
+) -> Result<Option<MonitorPing>, StorageFault> {
+    let (Some(run), Some(status)) =
+        (state::read_run(view, id)?, state::read_task_status(view, id.task)?)
+    else {
         return Ok(None);
     };
     let Some(url) = status.policy.heartbeat_url else {
@@ -66,8 +73,8 @@ pub(super) fn ping_for_run(view: &impl View, id: RunId, ended: bool) -> Result<O
         _ if !ended => "start",
         RunState::Finished => "",
         RunState::Failed => "fail",
-        // A cancelled run is neither a success nor a failure. On a `log` ping, the monitoring service records the event and keeps waiting
-        // for a success.
+        // A cancelled run is neither a success nor a failure. On a `log` ping, the monitoring
+        // service records the event and keeps waiting for a success.
         RunState::Terminated => "log",
         // The run is active again because an operator retried it. Send no ping until it ends again.
         _ => return Ok(None),
@@ -92,7 +99,8 @@ fn describe_run(run: &Run) -> String {
     text
 }
 
-/// Returns a deterministic version 8 UUID for a run. `round` changes when an operator retries the run, so the retry gets a new UUID.
+/// Returns a deterministic version 8 UUID for a run. `round` changes when an operator retries the
+/// run, so the retry gets a new UUID.
 fn run_uuid((run, round): (RunId, u32), scheduled_at: Timestamp) -> String {
     let seed = format!("{run} {round} {scheduled_at}");
     let bits = TraceContext::new(seed.as_bytes(), false).trace;
@@ -107,7 +115,11 @@ mod tests {
     use super::*;
 
     fn signal(url: &str, event: &'static str) -> MonitorPing {
-        MonitorPing { event, run_id: (event != "log").then(|| "1".to_owned()), ..MonitorPing::for_cluster(url) }
+        MonitorPing {
+            event,
+            run_id: (event != "log").then(|| "1".to_owned()),
+            ..MonitorPing::for_cluster(url)
+        }
     }
 
     #[test]
@@ -115,7 +127,11 @@ mod tests {
         for (url, event, expected) in [
             ("https://hc-ping.com/uuid", "", "https://hc-ping.com/uuid?rid=1"),
             ("https://hc-ping.com/uuid/", "start", "https://hc-ping.com/uuid/start?rid=1"),
-            ("https://hc-ping.com/key/slug?create=1", "fail", "https://hc-ping.com/key/slug/fail?create=1&rid=1"),
+            (
+                "https://hc-ping.com/key/slug?create=1",
+                "fail",
+                "https://hc-ping.com/key/slug/fail?create=1&rid=1",
+            ),
             ("http://127.0.0.1:8000", "log", "http://127.0.0.1:8000/log"),
         ] {
             assert_eq!(signal(url, event).address().unwrap().as_str(), expected);
@@ -126,10 +142,15 @@ mod tests {
     #[test]
     fn each_run_has_its_own_uuid() {
         let task = sched_core::TaskId(1);
-        let [one, other] = [1, 2].map(|number| run_uuid((RunId::new(task, number), 0), Timestamp::EPOCH));
+        let [one, other] =
+            [1, 2].map(|number| run_uuid((RunId::new(task, number), 0), Timestamp::EPOCH));
         assert_ne!(one, other);
         let lengths: Vec<usize> = one.split('-').map(str::len).collect();
         assert_eq!(lengths, [8, 4, 4, 4, 12]);
-        assert!(one[14..].starts_with('8') && ['8', '9', 'a', 'b'].contains(&one.chars().nth(19).unwrap()), "{one}");
+        assert!(
+            one[14..].starts_with('8')
+                && ['8', '9', 'a', 'b'].contains(&one.chars().nth(19).unwrap()),
+            "{one}"
+        );
     }
 }

@@ -1,9 +1,5 @@
 //! The URL and message format of a notification receiver.
 
-use crate::auth::rules::check_recipient;
-use crate::keys::secrets::may_send_to;
-use crate::leader::workers::starts::decrypt_secret;
-use crate::shared::{SharedNodeState, StopOnFault};
 use bytes::Bytes;
 use reqwest::Url;
 use sched_core::access::NamespaceRules;
@@ -13,16 +9,24 @@ use sched_core::tables::View;
 use sched_core::task::{NotifyTarget, check_address, signing_secrets};
 use sched_core::text::MASK;
 
+use crate::auth::rules::check_recipient;
+use crate::keys::secrets::may_send_to;
+use crate::leader::workers::starts::decrypt_secret;
+use crate::shared::{SharedNodeState, StopOnFault};
+
 const ALERTMANAGER_PATH: &str = "/api/v2/alerts";
-/// Minimum length at which a URL segment is masked as a possible token. Shorter segments are ordinary words such as `hooks`.
+/// Minimum length at which a URL segment is masked as a possible token. Shorter segments are
+/// ordinary words such as `hooks`.
 const SECRET_PART_BYTES_MIN: usize = 8;
 
-/// A receiver's validated URL and message format. The type does not implement `Debug`, because the URL is secret.
+/// A receiver's validated URL and message format. The type does not implement `Debug`, because the
+/// URL is secret.
 pub(crate) struct Endpoint {
     pub(crate) format: Format,
     /// Where requests go.
     pub(super) url: Url,
-    /// The part of the configured URL that is sent inside the message: the ntfy topic, the PagerDuty routing key, or the mail recipient.
+    /// The part of the configured URL that is sent inside the message: the ntfy topic, the
+    /// PagerDuty routing key, or the mail recipient.
     pub(super) recipient: String,
     /// Keys that sign a webhook.
     pub(super) secrets: Vec<Bytes>,
@@ -31,7 +35,8 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Parses and validates a receiver's URL. If `format` is `None`, the format is guessed from the URL.
+    /// Parses and validates a receiver's URL. If `format` is `None`, the format is guessed from the
+    /// URL.
     pub(crate) fn parse(address: &str, format: Option<Format>) -> Result<Self, String> {
         check_address(address)?;
         let mut url = Url::parse(address).map_err(|error| format!("is not an address: {error}"))?;
@@ -45,37 +50,49 @@ impl Endpoint {
         match format {
             Format::Ntfy => {
                 let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
-                let parts = path.rsplit_once('/').filter(|(_, topic)| topic.len() <= 64 && topic.chars().all(is_plain));
-                let (root, topic) =
-                    parts.ok_or("does not end with a topic; expected for example https://ntfy.sh/my-topic")?;
+                let parts = path
+                    .rsplit_once('/')
+                    .filter(|(_, topic)| topic.len() <= 64 && topic.chars().all(is_plain));
+                let (root, topic) = parts.ok_or(
+                    "does not end with a topic; expected for example https://ntfy.sh/my-topic",
+                )?;
                 topic.clone_into(&mut recipient);
-                // Remove the topic from the path, because ntfy accepts JSON messages only at its root URL.
+                // Remove the topic from the path, because ntfy accepts JSON messages only at its
+                // root URL.
                 url.set_path(&format!("{root}/"));
             }
             Format::PagerDuty => {
-                let key = url.fragment().and_then(|part| part.strip_prefix("key=")).filter(|key| !key.is_empty());
+                let key = url
+                    .fragment()
+                    .and_then(|part| part.strip_prefix("key="))
+                    .filter(|key| !key.is_empty());
                 key.ok_or("has no integration key; expected https://events.pagerduty.com/v2/enqueue#key=KEY")?
                     .clone_into(&mut recipient);
                 url.set_fragment(None);
             }
-            Format::Alertmanager if !path.ends_with(ALERTMANAGER_PATH) => url.set_path(&(path + ALERTMANAGER_PATH)),
+            Format::Alertmanager if !path.ends_with(ALERTMANAGER_PATH) => {
+                url.set_path(&(path + ALERTMANAGER_PATH))
+            }
             _ => {}
         }
         signing_secrets(url.as_str())?;
         Ok(Self { format, url, recipient, secrets: Vec::new(), rules: NamespaceRules::default() })
     }
 
-    /// Parses a receiver URL that a task specifies directly. Rejects Alertmanager and PagerDuty URLs, because these services track
-    /// incidents, and incident tracking requires a channel.
+    /// Parses a receiver URL that a task specifies directly. Rejects Alertmanager and PagerDuty
+    /// URLs, because these services track incidents, and incident tracking requires a channel.
     pub(crate) fn parse_own(address: &str) -> Result<Self, String> {
         let format = Url::parse(address).ok().map(|url| guess_format(&url));
         if format.is_some_and(Format::tracks_incidents) {
-            return Err("Alertmanager and PagerDuty need a channel: `schedcli channel set`".to_owned());
+            return Err(
+                "Alertmanager and PagerDuty need a channel: `schedcli channel set`".to_owned()
+            );
         }
         Self::parse(address, format)
     }
 
-    /// Looks up a receiver's endpoint. Namespace rules do not apply to a channel's URL, because an operator chose that URL.
+    /// Looks up a receiver's endpoint. Namespace rules do not apply to a channel's URL, because an
+    /// operator chose that URL.
     pub(super) fn resolve(
         shared: &SharedNodeState,
         view: &impl View,
@@ -85,7 +102,8 @@ impl Endpoint {
         match to {
             NotifyTarget::Channel(name) => {
                 let channel = Channel::read(view, name).or_stop().ok_or("it does not exist")?;
-                let address = decrypt_secret(shared, view, ADDRESS_NAMESPACE, name, |_| true).or_stop();
+                let address =
+                    decrypt_secret(shared, view, ADDRESS_NAMESPACE, name, |_| true).or_stop();
                 let address = address.map_err(|problem| format!("its address {problem}"))?;
                 Self::parse(&String::from_utf8_lossy(&address), Some(channel.format))?.with_secrets(
                     shared,
@@ -101,7 +119,8 @@ impl Endpoint {
         }
     }
 
-    /// Loads the secrets that sign webhook requests. Takes the secrets' names from the endpoint's URL, and looks them up in `namespace`.
+    /// Loads the secrets that sign webhook requests. Takes the secrets' names from the endpoint's
+    /// URL, and looks them up in `namespace`.
     pub(crate) fn with_secrets(
         mut self,
         shared: &SharedNodeState,
@@ -109,9 +128,10 @@ impl Endpoint {
         namespace: &str,
     ) -> Result<Self, String> {
         for name in signing_secrets(self.url.as_str())? {
-            let value =
-                decrypt_secret(shared, view, namespace, name, |secret| may_send_to(&secret.hosts, self.url.as_str()))
-                    .or_stop();
+            let value = decrypt_secret(shared, view, namespace, name, |secret| {
+                may_send_to(&secret.hosts, self.url.as_str())
+            })
+            .or_stop();
             self.secrets.push(value.map_err(|problem| format!("secret {name:?} {problem}"))?);
         }
         Ok(self)
@@ -125,11 +145,17 @@ impl Endpoint {
         }
     }
 
-    /// Masks the secret parts of the URL in a response body. Web servers often echo the path in error messages, and users with the viewer
-    /// role can read these messages.
+    /// Masks the secret parts of the URL in a response body. Web servers often echo the path in
+    /// error messages, and users with the viewer role can read these messages.
     pub(super) fn mask(&self, answer: &str) -> String {
         let (path, query) = (self.url.path(), self.url.query().unwrap_or_default());
-        let whole = [path, query, self.url.username(), self.url.password().unwrap_or_default(), &self.recipient];
+        let whole = [
+            path,
+            query,
+            self.url.username(),
+            self.url.password().unwrap_or_default(),
+            &self.recipient,
+        ];
         let parts = whole.into_iter().flat_map(|text| text.split(['/', '&', '=']));
         let parts = parts.filter(|part| part.len() >= SECRET_PART_BYTES_MIN);
         let secrets = whole.into_iter().filter(|text| text.len() > 1).chain(parts);
@@ -143,8 +169,12 @@ fn guess_format(url: &Url) -> Format {
     match () {
         () if url.scheme() == "mailto" => Format::Mail,
         () if is_at(&[".hooks.slack.com"]) => Format::Slack,
-        () if is_at(&[".discord.com", ".discordapp.com"]) && !path.ends_with("/slack") => Format::Discord,
-        () if is_at(&[".logic.azure.com", ".api.powerplatform.com", ".webhook.office.com"]) => Format::Teams,
+        () if is_at(&[".discord.com", ".discordapp.com"]) && !path.ends_with("/slack") => {
+            Format::Discord
+        }
+        () if is_at(&[".logic.azure.com", ".api.powerplatform.com", ".webhook.office.com"]) => {
+            Format::Teams
+        }
         () if is_at(&[".pagerduty.com"]) => Format::PagerDuty,
         () if host.starts_with(".ntfy.") => Format::Ntfy,
         () if path.ends_with(ALERTMANAGER_PATH) => Format::Alertmanager,
@@ -159,15 +189,27 @@ mod tests {
     #[test]
     fn addresses_give_format_target_and_recipient() {
         for (address, format, expected) in [
-            ("https://hooks.slack.com/services/a", None, "slack https://hooks.slack.com/services/a "),
+            (
+                "https://hooks.slack.com/services/a",
+                None,
+                "slack https://hooks.slack.com/services/a ",
+            ),
             ("https://notdiscord.com/a", None, "webhook https://notdiscord.com/a "),
-            ("https://ntfy.example.org/push/ops/?auth=a", None, "ntfy https://ntfy.example.org/push/?auth=a ops"),
+            (
+                "https://ntfy.example.org/push/ops/?auth=a",
+                None,
+                "ntfy https://ntfy.example.org/push/?auth=a ops",
+            ),
             (
                 "https://events.eu.pagerduty.com/v2/enqueue#key=K",
                 None,
                 "pagerduty https://events.eu.pagerduty.com/v2/enqueue K",
             ),
-            ("http://am:9093/", Some(Format::Alertmanager), "alertmanager http://am:9093/api/v2/alerts "),
+            (
+                "http://am:9093/",
+                Some(Format::Alertmanager),
+                "alertmanager http://am:9093/api/v2/alerts ",
+            ),
             ("mailto:a#b@example.org", None, "mail mailto:a#b@example.org a#b@example.org"),
             ("https://ntfy.sh/", None, "does not end with a topic"),
             ("https://events.pagerduty.com/v2/enqueue", None, "has no integration key"),
@@ -184,8 +226,10 @@ mod tests {
 
     #[test]
     fn answer_does_not_show_the_address() {
-        let endpoint = Endpoint::parse("https://example.org/hooks/canary-1?token=canary-2", None).unwrap();
-        let masked = endpoint.mask("Cannot POST /hooks/canary-1, bad token canary-2 for \\/hooks\\/canary-1");
+        let endpoint =
+            Endpoint::parse("https://example.org/hooks/canary-1?token=canary-2", None).unwrap();
+        let masked = endpoint
+            .mask("Cannot POST /hooks/canary-1, bad token canary-2 for \\/hooks\\/canary-1");
         assert_eq!(masked, "Cannot POST ***, bad token *** for \\/hooks\\/***");
     }
 }

@@ -1,24 +1,29 @@
-//! Builds the message body for each [`Format`]. The size limits come from the services' documentation: Slack's Block Kit,
-//! Discord's Execute Webhook, Teams' incoming webhooks, and PagerDuty's Events API v2.
+//! Builds the message body for each [`Format`]. The size limits come from the services'
+//! documentation: Slack's Block Kit, Discord's Execute Webhook, Teams' incoming webhooks, and
+//! PagerDuty's Events API v2.
 
-use super::endpoint::Endpoint;
-use super::message::{Item, Message, Text, defuse, hash_to_id};
+use std::convert::identity;
+
 use sched_core::alerts::channel::Format;
 use sched_core::alerts::notice::Event;
 use sched_core::text::shortened_to;
 use serde_json::{Value, json};
-use std::convert::identity;
 
-/// How long Alertmanager keeps an alert active unless we send it again. The lifetime is short, because we cannot reduce it afterwards:
-/// Alertmanager accepts an earlier end time only if that time has already passed.
+use super::endpoint::Endpoint;
+use super::message::{Item, Message, Text, defuse, hash_to_id};
+
+/// How long Alertmanager keeps an alert active unless we send it again. The lifetime is short,
+/// because we cannot reduce it afterwards: Alertmanager accepts an earlier end time only if that
+/// time has already passed.
 const ALERT_LIFETIME_MS: i64 = 5 * 60_000;
-/// The end time of a closed alert is set this far in the past, in case Alertmanager's clock is behind.
+/// The end time of a closed alert is set this far in the past, in case Alertmanager's clock is
+/// behind.
 const ALERT_END_MARGIN_MS: i64 = 10_000;
 const SLACK_SECTION_CHARS_MAX: usize = 3000;
 const DISCORD_CONTENT_CHARS_MAX: usize = 2000;
 const TEAMS_BODY_BYTES_MAX: usize = 28_000;
-/// ntfy turns a message of 4,096 bytes or more into an attachment. Applying this limit to the whole request body also satisfies ntfy's size
-/// limit for JSON.
+/// ntfy turns a message of 4,096 bytes or more into an attachment. Applying this limit to the whole
+/// request body also satisfies ntfy's size limit for JSON.
 const NTFY_BODY_BYTES_MAX: usize = 4095;
 const PAGERDUTY_SUMMARY_BYTES_MAX: usize = 1024;
 const MAIL_SUBJECT_CHARS_MAX: usize = 150;
@@ -33,8 +38,8 @@ pub(super) enum Body {
 pub(super) fn items_max(format: Format) -> usize {
     match format {
         Format::PagerDuty => 1,
-        // Use a lower limit for these formats, because they include all details of each notification, and web servers usually accept a body
-        // of at most 1 MiB.
+        // Use a lower limit for these formats, because they include all details of each
+        // notification, and web servers usually accept a body of at most 1 MiB.
         Format::Webhook | Format::Alertmanager => 200,
         _ => 2000,
     }
@@ -47,8 +52,12 @@ pub(super) fn write(to: &Endpoint, message: &Message) -> Body {
         Format::Discord => discord(message),
         Format::Teams => teams(message),
         Format::Ntfy => ntfy(message, &to.recipient),
-        Format::PagerDuty => message.items.iter().find_map(|item| pagerduty(message, item, &to.recipient)).into(),
-        Format::Alertmanager => message.items.iter().filter_map(|item| alertmanager(message, item)).collect(),
+        Format::PagerDuty => {
+            message.items.iter().find_map(|item| pagerduty(message, item, &to.recipient)).into()
+        }
+        Format::Alertmanager => {
+            message.items.iter().filter_map(|item| alertmanager(message, item)).collect()
+        }
         Format::Mail => return message.fit(mail, |_| true),
     })
 }
@@ -79,9 +88,15 @@ fn chat_text(message: &Message, chars_max: usize, escape: fn(String) -> String) 
 fn webhook(message: &Message) -> Value {
     let mut body = match &message.items[..] {
         [item] if matches!(item.notice.event, Event::End { .. }) => webhook_fields(item),
-        items => json!({"event": "problems", "problems": items.iter().map(webhook_fields).collect::<Value>()}),
+        items => {
+            json!({
+                "event": "problems",
+                "problems": items.iter().map(webhook_fields).collect::<Value>(),
+            })
+        }
     };
-    // Add a `text` field in case the webhook belongs to a chat service. Use Discord's length limit, because it is the lowest.
+    // Add a `text` field in case the webhook belongs to a chat service. Use Discord's length limit,
+    // because it is the lowest.
     body["text"] = chat_text(message, DISCORD_CONTENT_CHARS_MAX, identity).into();
     body
 }
@@ -117,35 +132,61 @@ fn webhook_fields(item: &Item) -> Value {
     fields
 }
 
-/// Builds the body for Slack and Mattermost. The message appears twice, because Slack displays `blocks` and Mattermost displays `text`.
-/// `verbatim` stops Slack from turning host names into links.
+/// Builds the body for Slack and Mattermost. The message appears twice, because Slack displays
+/// `blocks` and Mattermost displays `text`. `verbatim` stops Slack from turning host names into
+/// links.
 fn slack(message: &Message) -> Value {
-    let escape = |text: String| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    let escape =
+        |text: String| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     let text = chat_text(message, SLACK_SECTION_CHARS_MAX, escape);
-    let section = json!({"type": "section", "text": {"type": "mrkdwn", "text": text, "verbatim": true}});
+    let section =
+        json!({"type": "section", "text": {"type": "mrkdwn", "text": text, "verbatim": true}});
     json!({"text": text, "blocks": [section], "unfurl_links": false})
 }
 
 fn discord(message: &Message) -> Value {
-    json!({"content": chat_text(message, DISCORD_CONTENT_CHARS_MAX, identity), "allowed_mentions": {"parse": []}})
+    json!({
+        "content": chat_text(message, DISCORD_CONTENT_CHARS_MAX, identity),
+        "allowed_mentions": {"parse": []},
+    })
 }
 
-/// Returns a card for Teams. It uses `TextRun`, because a `TextBlock` would interpret the output of a run as Markdown.
+/// Returns a card for Teams. It uses `TextRun`, because a `TextBlock` would interpret the output of
+/// a run as Markdown.
 fn teams(message: &Message) -> Value {
-    let block = |text: &str, font: &str| json!({"type": "RichTextBlock", "spacing": "Small", "inlines": [{"type": "TextRun", "text": text, "fontType": font}]});
+    let block = |text: &str, font: &str| {
+        json!({
+            "type": "RichTextBlock",
+            "spacing": "Small",
+            "inlines": [{"type": "TextRun", "text": text, "fontType": font}],
+        })
+    };
     let write = |text: &Text| {
-        let details = text.details.lines().filter(|line| !line.is_empty()).map(|line| block(line, "Monospace"));
+        let details = text
+            .details
+            .lines()
+            .filter(|line| !line.is_empty())
+            .map(|line| block(line, "Monospace"));
         let body: Value = [block(&text.headline, "Default")].into_iter().chain(details).collect();
-        let open = json!({"type": "Action.OpenUrl", "title": "Open the dashboard", "url": text.url});
+        let open =
+            json!({"type": "Action.OpenUrl", "title": "Open the dashboard", "url": text.url});
         let actions = Vec::from_iter((!text.url.is_empty()).then_some(open));
-        let card = json!({"type": "AdaptiveCard", "version": "1.2", "body": body, "actions": actions});
-        json!({"type": "message", "attachments": [{"contentType": "application/vnd.microsoft.card.adaptive", "content": card}]})
+        let card =
+            json!({"type": "AdaptiveCard", "version": "1.2", "body": body, "actions": actions});
+        json!({
+            "type": "message",
+            "attachments": [{
+                "contentType": "application/vnd.microsoft.card.adaptive",
+                "content": card,
+            }],
+        })
     };
     message.fit(write, |body| body.to_string().len() <= TEAMS_BODY_BYTES_MAX)
 }
 
 fn ntfy(message: &Message, topic: &str) -> Value {
-    let is_urgent = message.items.iter().any(|item| !item.is_closed() && item.severity() == "critical");
+    let is_urgent =
+        message.items.iter().any(|item| !item.is_closed() && item.severity() == "critical");
     // ntfy shows these tags as icons.
     let (priority, tag) = match () {
         () if is_urgent => (4, "rotating_light"),
@@ -173,7 +214,8 @@ fn pagerduty(message: &Message, item: &Item, routing_key: &str) -> Option<Value>
     let Event::Problem { id, .. } = &item.notice.event else {
         return None;
     };
-    let link = (!item.url.is_empty()).then(|| json!({"href": item.url, "text": "Open the dashboard"}));
+    let link =
+        (!item.url.is_empty()).then(|| json!({"href": item.url, "text": "Open the dashboard"}));
     let summary = defuse(&item.sentence);
     Some(json!({
         "routing_key": routing_key,
@@ -194,7 +236,11 @@ fn alertmanager(message: &Message, item: &Item) -> Option<Value> {
     let Event::Problem { id, since, .. } = &item.notice.event else {
         return None;
     };
-    let ends_at = message.now.plus_millis(if item.is_closed() { -ALERT_END_MARGIN_MS } else { ALERT_LIFETIME_MS });
+    let ends_at = message.now.plus_millis(if item.is_closed() {
+        -ALERT_END_MARGIN_MS
+    } else {
+        ALERT_LIFETIME_MS
+    });
     Some(json!({
         "labels": {
             "alertname": "SchedProblem",
@@ -205,7 +251,10 @@ fn alertmanager(message: &Message, item: &Item) -> Option<Value> {
             "name": item.notice.report.subject(),
             "severity": item.severity(),
         },
-        "annotations": {"summary": defuse(&item.sentence), "description": defuse(&item.notice.report.last_lines())},
+        "annotations": {
+            "summary": defuse(&item.sentence),
+            "description": defuse(&item.notice.report.last_lines()),
+        },
         "startsAt": since.to_string(),
         "endsAt": ends_at.max(*since).to_string(),
         "generatorURL": item.url,
@@ -213,18 +262,22 @@ fn alertmanager(message: &Message, item: &Item) -> Option<Value> {
 }
 
 fn mail(text: &Text) -> Body {
-    Body::Mail { subject: shortened_to(&text.headline, MAIL_SUBJECT_CHARS_MAX), text: plain(text) + "\n" }
+    Body::Mail {
+        subject: shortened_to(&text.headline, MAIL_SUBJECT_CHARS_MAX),
+        text: plain(text) + "\n",
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use jiff::tz::TimeZone;
     use sched_core::alerts::notice::{Notification, Stage};
     use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
     use sched_core::alerts::report::Report;
     use sched_core::task::NotifyTarget;
     use sched_core::{RunId, TaskId, Timestamp};
+
+    use super::*;
 
     const DASHBOARD: &str = "https://sched.example.org/ui";
 
@@ -236,9 +289,17 @@ mod tests {
                 run: Some(RunId::new(TaskId(task), 87)),
                 ..Report::observed(text, "")
             };
-            let problem = Problem::new(ProblemId::new(ProblemKind::Failing, "shop", task), report, Timestamp::EPOCH);
-            let notice =
-                Notification::for_problem(&NotifyTarget::Channel("ops".into()), &problem, stage, Timestamp::EPOCH);
+            let problem = Problem::new(
+                ProblemId::new(ProblemKind::Failing, "shop", task),
+                report,
+                Timestamp::EPOCH,
+            );
+            let notice = Notification::for_problem(
+                &NotifyTarget::Channel("ops".into()),
+                &problem,
+                stage,
+                Timestamp::EPOCH,
+            );
             Item::new(notice, &TimeZone::get("Europe/Zurich").unwrap(), DASHBOARD)
         };
         Message {
@@ -252,15 +313,21 @@ mod tests {
     #[test]
     fn failure_has_local_time_output_and_link() {
         let message = message(1, Stage::Opened, "failed at 2027-01-05T01:31:07.000Z.", "disk full");
-        let expected =
-            format!("[shop] backup failed at 02:31 CET (5 Jan).\n```\ndisk full\n```\n<{DASHBOARD}/runs/1:87>");
+        let expected = format!(
+            "[shop] backup failed at 02:31 CET (5 Jan).\n\
+             ```\n\
+             disk full\n\
+             ```\n\
+             <{DASHBOARD}/runs/1:87>"
+        );
         assert_eq!(slack(&message)["text"], expected);
         assert_eq!(discord(&message)["content"], expected);
     }
 
     #[test]
     fn ntfy_has_a_title_and_a_tag() {
-        for (stage, tag) in [(Stage::Opened, "rotating_light"), (Stage::Closed, "white_check_mark")] {
+        for (stage, tag) in [(Stage::Opened, "rotating_light"), (Stage::Closed, "white_check_mark")]
+        {
             let body = ntfy(&message(1, stage, "failed", ""), "t");
             assert_eq!([&body["title"], &body["tags"][0]], ["sched backup", tag]);
         }
@@ -270,11 +337,19 @@ mod tests {
     fn message_has_no_link_without_a_web_url() {
         for mut message in [1, 2].map(|count| message(count, Stage::Opened, "failed", "")) {
             message.dashboard.clear();
-            message.items = message.items.into_iter().map(|item| Item::new(item.notice, &TimeZone::UTC, "")).collect();
+            message.items = message
+                .items
+                .into_iter()
+                .map(|item| Item::new(item.notice, &TimeZone::UTC, ""))
+                .collect();
             let incident = pagerduty(&message, &message.items[0], "k").unwrap();
-            for body in [slack(&message), discord(&message), teams(&message), ntfy(&message, "t"), incident] {
+            for body in
+                [slack(&message), discord(&message), teams(&message), ntfy(&message, "t"), incident]
+            {
                 assert!(
-                    ["<", "/runs", "/now", "dashboard"].iter().all(|part| !body.to_string().contains(part)),
+                    ["<", "/runs", "/now", "dashboard"]
+                        .iter()
+                        .all(|part| !body.to_string().contains(part)),
                     "{body}"
                 );
             }
@@ -286,14 +361,24 @@ mod tests {
         let units = |text: &Value| text.as_str().unwrap().encode_utf16().count();
         for filler in ["x", "&", "@", "\"", "\u{1f4be}"] {
             for count in [1, 2, 500] {
-                let message =
-                    message(count, Stage::Opened, &filler.repeat(1500), &(filler.repeat(1000 / filler.len()) + "END"));
-                let bodies = [slack(&message), discord(&message), teams(&message), ntfy(&message, "t")];
+                let message = message(
+                    count,
+                    Stage::Opened,
+                    &filler.repeat(1500),
+                    &(filler.repeat(1000 / filler.len()) + "END"),
+                );
+                let bodies =
+                    [slack(&message), discord(&message), teams(&message), ntfy(&message, "t")];
                 assert!(units(&bodies[0]["blocks"][0]["text"]["text"]) <= 3000);
                 assert!(units(&bodies[1]["content"]) <= 2000);
-                assert!(bodies[2].to_string().len() <= 28_000 && bodies[3].to_string().len() < 4096);
+                assert!(
+                    bodies[2].to_string().len() <= 28_000 && bodies[3].to_string().len() < 4096
+                );
                 for body in bodies.map(|body| body.to_string()) {
-                    assert!(body.contains(DASHBOARD) && (count > 1 || body.contains("END")), "{body}");
+                    assert!(
+                        body.contains(DASHBOARD) && (count > 1 || body.contains("END")),
+                        "{body}"
+                    );
                 }
                 let event = pagerduty(&message, &message.items[0], "k").unwrap();
                 assert!(event["payload"]["summary"].as_str().unwrap().len() <= 1024);
@@ -323,12 +408,18 @@ mod tests {
 
     #[test]
     fn closing_resolves_the_same_incident() {
-        let stages = [Stage::Opened, Stage::Closed].map(|stage| message(2, stage, stage.as_str(), ""));
-        let [opened, closed] = stages.each_ref().map(|message| pagerduty(message, &message.items[0], "k").unwrap());
+        let stages =
+            [Stage::Opened, Stage::Closed].map(|stage| message(2, stage, stage.as_str(), ""));
+        let [opened, closed] =
+            stages.each_ref().map(|message| pagerduty(message, &message.items[0], "k").unwrap());
         assert_eq!([&opened["event_action"], &closed["event_action"]], ["trigger", "resolve"]);
         assert_eq!(opened["dedup_key"], closed["dedup_key"]);
-        assert_ne!(opened["dedup_key"], pagerduty(&stages[0], &stages[0].items[1], "k").unwrap()["dedup_key"]);
-        let [opened, closed] = stages.each_ref().map(|message| alertmanager(message, &message.items[0]).unwrap());
+        assert_ne!(
+            opened["dedup_key"],
+            pagerduty(&stages[0], &stages[0].items[1], "k").unwrap()["dedup_key"]
+        );
+        let [opened, closed] =
+            stages.each_ref().map(|message| alertmanager(message, &message.items[0]).unwrap());
         assert_eq!(opened["labels"], closed["labels"]);
         assert_eq!(closed["endsAt"], closed["startsAt"], "an end before the start is refused");
     }
@@ -344,7 +435,8 @@ mod tests {
 
     #[test]
     fn text_of_a_webhook_is_not_escaped() {
-        let text = webhook(&message(1, Stage::Opened, "failed", "a && b < c <!here>"))["text"].to_string();
+        let text =
+            webhook(&message(1, Stage::Opened, "failed", "a && b < c <!here>"))["text"].to_string();
         assert!(text.contains("a && b < c") && !text.contains("<!"), "{text}");
     }
 }

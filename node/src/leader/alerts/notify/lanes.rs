@@ -1,14 +1,18 @@
-//! A lane is a queue of notifications for one receiver. It keeps them in order and batches them into messages.
+//! A lane is a queue of notifications for one receiver. It keeps them in order and batches them
+//! into messages.
 //!
-//! A lane sends its next message only after all attempts to send the previous message are over. A receiver therefore never learns that a
-//! problem was closed before it learns that the problem was opened.
+//! A lane sends its next message only after all attempts to send the previous message are over. A
+//! receiver therefore never learns that a problem was closed before it learns that the problem was
+//! opened.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use sched_core::task::NotifyTarget;
+use tokio::time::Instant;
 
 use crate::leader::alerts::outbox::Route;
 use crate::shared::shares::{Permit, QuotaKey, Shares};
-use sched_core::task::NotifyTarget;
-use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// A batch of notifications is sent once no new notification has arrived for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
@@ -27,12 +31,13 @@ pub(super) struct Destination {
     pub(super) items_max: usize,
     /// Whether the notification reports the end of a run, rather than a problem.
     pub(super) is_end: bool,
-    /// Whether to send a separate message for each namespace. This is set after the receiver rejects a message that combined several
-    /// namespaces.
+    /// Whether to send a separate message for each namespace. This is set after the receiver
+    /// rejects a message that combined several namespaces.
     pub(super) is_split: bool,
 }
 
-/// The notifications that are sent as one message. The batch holds only their numbers; their content is in the tables.
+/// The notifications that are sent as one message. The batch holds only their numbers; their
+/// content is in the tables.
 pub(super) struct Batch {
     pub(super) destination: Destination,
     pub(super) numbers: Vec<u64>,
@@ -40,16 +45,18 @@ pub(super) struct Batch {
     pub(super) tries: u32,
     /// Earliest time of the next attempt.
     pub(super) not_before: Instant,
-    /// Whether `not_before` comes from the receiver's `Retry-After` header. If so, all messages to that receiver wait until then.
+    /// Whether `not_before` comes from the receiver's `Retry-After` header. If so, all messages to
+    /// that receiver wait until then.
     pub(super) pauses_receiver: bool,
 }
 
 struct Lane {
     destination: Destination,
-    /// The waiting notifications. Each entry has the notification's number, its namespace, and a permit that counts against that
-    /// namespace's quota.
+    /// The waiting notifications. Each entry has the notification's number, its namespace, and a
+    /// permit that counts against that namespace's quota.
     waiting: VecDeque<(u64, QuotaKey, Permit)>,
-    /// Arrival times of the first and the last waiting notification. It is `None` if there is nothing to send.
+    /// Arrival times of the first and the last waiting notification. It is `None` if there is
+    /// nothing to send.
     arrivals: Option<(Instant, Instant)>,
 }
 
@@ -71,17 +78,23 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
-    /// Creates an empty set of lanes. `share` limits the number of waiting notifications per namespace.
+    /// Creates an empty set of lanes. `share` limits the number of waiting notifications per
+    /// namespace.
     pub(super) fn new(share: usize) -> Self {
         Self { lanes: BTreeMap::new(), idle: Vec::new(), waiting: Shares::default(), share }
     }
 
-    /// Queues the notification with this `number` in the lane for `destination`, and schedules a message. If `number` is `None`, only the
-    /// message is scheduled.
+    /// Queues the notification with this `number` in the lane for `destination`, and schedules a
+    /// message. If `number` is `None`, only the message is scheduled.
     ///
-    /// If the destination's namespace has used up its quota, this drops the namespace's oldest notification in the lane, and returns the
-    /// dropped notification's number.
-    pub(super) fn push(&mut self, destination: Destination, number: Option<u64>, now: Instant) -> Option<u64> {
+    /// If the destination's namespace has used up its quota, this drops the namespace's oldest
+    /// notification in the lane, and returns the dropped notification's number.
+    pub(super) fn push(
+        &mut self,
+        destination: Destination,
+        number: Option<u64>,
+        now: Instant,
+    ) -> Option<u64> {
         let namespace = QuotaKey::from_name(&destination.namespace);
         let lane = self.lanes.entry(destination.lane).or_insert_with(|| {
             self.idle.push(destination.lane);
@@ -100,11 +113,13 @@ impl Lanes {
         self.idle.iter().filter_map(|key| self.lanes.get(key)?.due_at()).min()
     }
 
-    /// Removes and returns the batches that are due. A lane yields no further batch until [`Lanes::finish`] is called for it.
+    /// Removes and returns the batches that are due. A lane yields no further batch until
+    /// [`Lanes::finish`] is called for it.
     pub(super) fn take_due(&mut self, now: Instant) -> Vec<Batch> {
         let mut batches = Vec::new();
         self.idle.retain(|key| {
-            let Some(lane) = self.lanes.get_mut(key).filter(|lane| lane.due_at() <= Some(now)) else {
+            let Some(lane) = self.lanes.get_mut(key).filter(|lane| lane.due_at() <= Some(now))
+            else {
                 return true;
             };
             let count = lane.waiting.len().min(lane.destination.items_max);
@@ -182,8 +197,9 @@ mod tests {
     fn flood_in_a_shared_lane_drops_only_its_own_oldest_notifications() {
         let mut lanes = Lanes::new(3);
         let pushed = (0..).zip(["b", "a", "a", "a", "a", "a", "b"]);
-        let dropped =
-            pushed.filter_map(|(number, namespace)| lanes.push(destination(namespace), Some(number), Instant::now()));
+        let dropped = pushed.filter_map(|(number, namespace)| {
+            lanes.push(destination(namespace), Some(number), Instant::now())
+        });
         assert_eq!(dropped.collect::<Vec<_>>(), [1, 2]);
     }
 }

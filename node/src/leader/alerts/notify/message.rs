@@ -1,7 +1,7 @@
 //! Turns one or more notifications into a human-readable message for a receiver.
 
-use crate::shared::{SharedNodeState, StopOnFault};
-use crate::state;
+use std::collections::BTreeMap;
+
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use sched_core::alerts::notice::{Event, Notification, Stage};
@@ -13,17 +13,22 @@ use sched_core::schedule::Zones;
 use sched_core::tables::View;
 use sched_core::text::{is_safe_to_display, shortened_to};
 use sched_core::time::rewrite_instants;
-use std::collections::BTreeMap;
 
-/// Maximum number of notifications that a message describes individually. For the rest, it shows only a count.
+use crate::shared::{SharedNodeState, StopOnFault};
+use crate::state;
+
+/// Maximum number of notifications that a message describes individually. For the rest, it shows
+/// only a count.
 const DESCRIBED_ITEMS_MAX: usize = 20;
-/// A message that combines several notifications shows one line of run output for each of them. This is the maximum length of that line.
+/// A message that combines several notifications shows one line of run output for each of them.
+/// This is the maximum length of that line.
 const OUTPUT_LINE_CHARS_MAX: usize = 120;
 
 /// A stored notification, together with the text and the link that the leader generates for it.
 pub(super) struct Item {
     pub(super) notice: Notification,
-    /// Description of the event. Times are shown in the time zone of the message's first task that has a zone.
+    /// Description of the event. Times are shown in the time zone of the message's first task that
+    /// has a zone.
     pub(super) sentence: String,
     /// URL of the dashboard page that the notification links to; empty without `--web-url`.
     pub(super) url: String,
@@ -43,14 +48,16 @@ impl Item {
         }
         sentence += &report.sentence();
         if !report.advice().is_empty() {
-            sentence = format!("{}. What to do: {}.", sentence.trim_end_matches('.'), report.advice());
+            sentence =
+                format!("{}. What to do: {}.", sentence.trim_end_matches('.'), report.advice());
         }
         let local = |at: Timestamp| match jiff::Timestamp::from_millisecond(at.as_millis()) {
             Ok(instant) => instant.to_zoned(zone.clone()).strftime("%H:%M %Z (%-d %b)").to_string(),
             Err(_) => at.to_string(),
         };
         // Failed calls are retried on the page of their job.
-        let is_about_job = matches!(report.incident, Incident::CallsFailed { .. } | Incident::CallsSettled(_));
+        let is_about_job =
+            matches!(report.incident, Incident::CallsFailed { .. } | Incident::CallsSettled(_));
         let url = match (report.run.filter(|_| !is_about_job), report.task) {
             _ if dashboard.is_empty() => String::new(),
             (Some(run), _) => format!("{dashboard}/runs/{run}"),
@@ -78,11 +85,15 @@ impl Item {
         matches!(self.notice.event, Event::Problem { stage: Stage::Closed, .. })
     }
 
-    /// Returns `critical` or `warning`. These severity names work for both Alertmanager and PagerDuty.
+    /// Returns `critical` or `warning`. These severity names work for both Alertmanager and
+    /// PagerDuty.
     pub(super) fn severity(&self) -> &'static str {
         match &self.notice.event {
             Event::Problem { id, .. }
-                if !matches!(id.kind, ProblemKind::Slow | ProblemKind::Undelivered | ProblemKind::Approval) =>
+                if !matches!(
+                    id.kind,
+                    ProblemKind::Slow | ProblemKind::Undelivered | ProblemKind::Approval
+                ) =>
             {
                 "critical"
             }
@@ -107,8 +118,8 @@ pub(super) struct Message {
     pub(super) now: Timestamp,
 }
 
-/// A human-readable message. The headline and the details include text that comes from tasks, so any `@` mentions and links in these two
-/// fields are disabled.
+/// A human-readable message. The headline and the details include text that comes from tasks, so
+/// any `@` mentions and links in these two fields are disabled.
 pub(super) struct Text {
     pub(super) headline: String,
     /// Lines to display in a monospace font.
@@ -117,9 +128,14 @@ pub(super) struct Text {
 }
 
 impl Message {
-    pub(super) fn new(shared: &SharedNodeState, view: &impl View, notices: Vec<Notification>) -> Self {
+    pub(super) fn new(
+        shared: &SharedNodeState,
+        view: &impl View,
+        notices: Vec<Notification>,
+    ) -> Self {
         let dashboard = match shared.config.web_url.as_str() {
-            // The node's own address is no substitute: browsers reject its certificate, and a phone may not know its name.
+            // The node's own address is no substitute: browsers reject its certificate, and a phone
+            // may not know its name.
             "" => String::new(),
             url => format!("{url}/ui"),
         };
@@ -138,26 +154,33 @@ impl Message {
         }
     }
 
-    /// Returns the message's id, which is derived from its notifications. A new leader may group the notifications differently, and so
-    /// produce different ids.
+    /// Returns the message's id, which is derived from its notifications. A new leader may group
+    /// the notifications differently, and so produce different ids.
     pub(super) fn id(&self) -> String {
         hash_to_id(&self.items.iter().map(Item::id).collect::<String>())
     }
 
-    /// Formats the message with `write`, shortening it until `fits` accepts the result. If the message holds one notification, the
-    /// beginning of the run's output is cut off. If it holds several, the last ones are left out.
+    /// Formats the message with `write`, shortening it until `fits` accepts the result. If the
+    /// message holds one notification, the beginning of the run's output is cut off. If it holds
+    /// several, the last ones are left out.
     pub(super) fn fit<T>(&self, write: impl Fn(&Text) -> T, fits: impl Fn(&T) -> bool) -> T {
         let mut candidates = (1..=DESCRIBED_ITEMS_MAX).rev().map(|size| write(&self.text(size)));
         candidates.find(fits).unwrap_or_else(|| write(&self.text(0)))
     }
 
-    /// Returns the message text. `size` sets the amount of detail, from 0 (shortest) to [`DESCRIBED_ITEMS_MAX`] (longest).
+    /// Returns the message text. `size` sets the amount of detail, from 0 (shortest) to
+    /// [`DESCRIBED_ITEMS_MAX`] (longest).
     fn text(&self, size: usize) -> Text {
         let (headline, details, url) = match &self.items[..] {
             [item] => {
                 let output = &item.notice.report.last_lines();
-                let start = output.ceil_char_boundary(output.len() - output.len() * size / DESCRIBED_ITEMS_MAX);
-                (shortened_to(&item.sentence, 100 + 40 * size), output[start..].to_owned(), item.url.clone())
+                let start = output
+                    .ceil_char_boundary(output.len() - output.len() * size / DESCRIBED_ITEMS_MAX);
+                (
+                    shortened_to(&item.sentence, 100 + 40 * size),
+                    output[start..].to_owned(),
+                    item.url.clone(),
+                )
             }
             _ if self.dashboard.is_empty() => (self.count_stages(), self.list(size), String::new()),
             _ => (self.count_stages(), self.list(size), format!("{}/now", self.dashboard)),
@@ -167,16 +190,26 @@ impl Message {
 
     fn count_stages(&self) -> String {
         let count = |(wanted, words): (Stage, &str)| {
-            let has_stage = |item: &&Item| matches!(item.notice.event, Event::Problem { stage, .. } if stage == wanted);
+            let has_stage = |item: &&Item| {
+                matches!(
+                    item.notice.event,
+                    Event::Problem { stage, .. } if stage == wanted
+                )
+            };
             let count = self.items.iter().filter(has_stage).count();
             (count > 0).then(|| format!("{count} {words}"))
         };
-        let stages = [(Stage::Opened, "new"), (Stage::Reminder, "still open"), (Stage::Closed, "closed")];
-        format!("Problems: {}.", stages.into_iter().filter_map(count).collect::<Vec<_>>().join(", "))
+        let stages =
+            [(Stage::Opened, "new"), (Stage::Reminder, "still open"), (Stage::Closed, "closed")];
+        format!(
+            "Problems: {}.",
+            stages.into_iter().filter_map(count).collect::<Vec<_>>().join(", ")
+        )
     }
 
     fn list(&self, size: usize) -> String {
-        // List namespaces with few notifications first, so that a noisy namespace cannot push them out of the message.
+        // List namespaces with few notifications first, so that a noisy namespace cannot push them
+        // out of the message.
         let mut counts = BTreeMap::<&str, usize>::new();
         for item in &self.items {
             *counts.entry(&item.notice.namespace).or_default() += 1;
@@ -187,7 +220,9 @@ impl Message {
             lines.push(item.sentence.clone());
             let output = item.notice.report.last_lines();
             let last = output.lines().last();
-            lines.extend(last.map(|line| format!("  {}", shortened_to(line, OUTPUT_LINE_CHARS_MAX))));
+            lines.extend(
+                last.map(|line| format!("  {}", shortened_to(line, OUTPUT_LINE_CHARS_MAX))),
+            );
         }
         if self.items.len() > size {
             lines.push(format!("and {} more", self.items.len() - size));
@@ -196,7 +231,8 @@ impl Message {
     }
 }
 
-/// Alters untrusted text so that it cannot mention users, form links, close a code block, or call Adaptive Card functions.
+/// Alters untrusted text so that it cannot mention users, form links, close a code block, or call
+/// Adaptive Card functions.
 pub(super) fn defuse(text: &str) -> String {
     const REPLACEMENTS: [(&str, &str); 7] = [
         ("@", "@\u{200b}"),

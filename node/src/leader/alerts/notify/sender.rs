@@ -1,23 +1,27 @@
 //! Sends a message once and interprets the response.
 
-use super::endpoint::Endpoint;
-use super::formats::{self, Body};
-use super::message::Message;
-use super::signature::sign;
-use crate::clock;
-use crate::shared::SharedNodeState;
+use std::fmt;
+use std::time::Duration;
+
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Response, StatusCode};
 use sched_core::run::Verdict;
 use sched_core::text::{format_error_chain, is_safe_to_display, shortened_to};
 use sched_proto::action::{Action, MailAction};
 use sched_worker::WorkerClock;
-use sched_worker::executors::{MailExecutor, MailOptions, Outcome, egress_client, message_id, requested_delay_ms};
-use std::fmt;
-use std::time::Duration;
+use sched_worker::executors::{
+    MailExecutor, MailOptions, Outcome, egress_client, message_id, requested_delay_ms,
+};
 
-/// Timeout for sending one request and receiving its response. It exceeds the client's connect timeout, so that a failure to connect is
-/// reported as such.
+use super::endpoint::Endpoint;
+use super::formats::{self, Body};
+use super::message::Message;
+use super::signature::sign;
+use crate::clock;
+use crate::shared::SharedNodeState;
+
+/// Timeout for sending one request and receiving its response. It exceeds the client's connect
+/// timeout, so that a failure to connect is reported as such.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(11);
 /// Limits for a response body: the number of bytes read, and the number of characters shown.
 const ANSWER_BYTES_MAX: usize = 4096;
@@ -36,10 +40,11 @@ pub(super) enum SendOutcome {
 /// The receiver's response, or the reason why there was none.
 #[derive(Default)]
 pub(crate) struct Answer {
-    /// This node's own summary of the outcome, such as the HTTP status. Unlike `body`, this summary may be shown to everyone who sends
-    /// notifications to this receiver.
+    /// This node's own summary of the outcome, such as the HTTP status. Unlike `body`, this summary
+    /// may be shown to everyone who sends notifications to this receiver.
     pub(super) status: String,
-    /// The response body. It may quote our message, so it is as confidential as the runs that the message describes.
+    /// The response body. It may quote our message, so it is as confidential as the runs that the
+    /// message describes.
     pub(super) body: String,
     /// The delay that the receiver requested with `Retry-After`.
     pub(super) retry_after: Option<Duration>,
@@ -69,7 +74,9 @@ pub(super) struct Sender {
 /// Checks that a node can send mails.
 pub(crate) fn check_relay(options: &MailOptions) -> Result<(), String> {
     if options.relay.is_none() || options.from.is_none() {
-        return Err("mails need a relay: start the nodes with --smtp-relay and --smtp-from".to_owned());
+        return Err(
+            "mails need a relay: start the nodes with --smtp-relay and --smtp-from".to_owned()
+        );
     }
     Ok(())
 }
@@ -81,8 +88,8 @@ impl Sender {
         Self { mail: MailExecutor::new(options.clone(), clock), options }
     }
 
-    /// Sends messages in order, and stops at the first temporary failure. If a message is rejected, the remaining messages are still sent,
-    /// but the overall outcome is a rejection.
+    /// Sends messages in order, and stops at the first temporary failure. If a message is rejected,
+    /// the remaining messages are still sent, but the overall outcome is a rejection.
     pub(super) async fn send_all(&self, to: &Endpoint, messages: &[Message]) -> SendOutcome {
         let mut outcome = SendOutcome::Taken(Answer::default());
         for message in messages {
@@ -100,7 +107,11 @@ impl Sender {
             Body::Json(body) => post(to, &message.id(), body.to_string()).await,
             Body::Mail { subject, text } => {
                 let to = vec![to.recipient.clone()];
-                self.send_mail(&message.id(), MailAction { to, subject, text, ..MailAction::default() }).await
+                self.send_mail(
+                    &message.id(),
+                    MailAction { to, subject, text, ..MailAction::default() },
+                )
+                .await
             }
         }
     }
@@ -110,8 +121,14 @@ impl Sender {
             // Try again later, because the next leader may have a mail relay.
             return SendOutcome::Later(Answer::new(problem));
         }
-        let (mail, id) = (Action::Mail(mail), message_id(&format!("notify-{id}"), &(self.options.cluster)()));
-        match tokio::time::timeout(self.options.timeout, self.mail.deliver(&mail, &id, &mut Vec::new())).await {
+        let (mail, id) =
+            (Action::Mail(mail), message_id(&format!("notify-{id}"), &(self.options.cluster)()));
+        match tokio::time::timeout(
+            self.options.timeout,
+            self.mail.deliver(&mail, &id, &mut Vec::new()),
+        )
+        .await
+        {
             Ok(Ok(_)) => SendOutcome::Taken(Answer::new("the relay accepted the mail")),
             Ok(Err(outcome)) => classify_mail_outcome(outcome),
             Err(_) => SendOutcome::Later(Answer::new("the relay did not answer in time")),
@@ -121,7 +138,8 @@ impl Sender {
 
 /// Posts a message with the headers that the Standard Webhooks specification defines.
 async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
-    // This HTTP client checks the IP addresses that the host name resolves to, and connects only if the egress rules allow them.
+    // This HTTP client checks the IP addresses that the host name resolves to, and connects only if
+    // the egress rules allow them.
     let client = match egress_client(&to.rules, &to.url).await {
         Ok(client) => client,
         Err(problem) => return SendOutcome::Refused(Answer::new(problem)),
@@ -140,8 +158,10 @@ async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
         Ok(response) => {
             let status = response.status();
             let retry_after =
-                requested_delay_ms(status, response.headers(), clock::wall_clock_now()).map(Duration::from_millis);
-            let body = shortened_to(to.mask(&read_answer(response).await).trim(), ANSWER_CHARS_MAX).to_string();
+                requested_delay_ms(status, response.headers(), clock::wall_clock_now())
+                    .map(Duration::from_millis);
+            let body = shortened_to(to.mask(&read_answer(response).await).trim(), ANSWER_CHARS_MAX)
+                .to_string();
             classify_http_status(
                 status,
                 Answer {
@@ -153,7 +173,9 @@ async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
             )
         }
         // Strip the URL from errors, because webhook URLs are secret and must not be logged.
-        Err(e) if e.is_builder() => SendOutcome::Refused(Answer::new(format_error_chain(&e.without_url()))),
+        Err(e) if e.is_builder() => {
+            SendOutcome::Refused(Answer::new(format_error_chain(&e.without_url())))
+        }
         Err(e) => SendOutcome::Later(Answer {
             is_in_doubt: !e.is_connect(),
             ..Answer::new(format_error_chain(&e.without_url()))
@@ -174,7 +196,8 @@ async fn read_answer(mut answer: Response) -> String {
 
 /// Whether a request that failed with this status is worth another attempt.
 pub(crate) fn is_temporary(status: StatusCode) -> bool {
-    status.is_server_error() || [StatusCode::TOO_MANY_REQUESTS, StatusCode::REQUEST_TIMEOUT].contains(&status)
+    status.is_server_error()
+        || [StatusCode::TOO_MANY_REQUESTS, StatusCode::REQUEST_TIMEOUT].contains(&status)
 }
 
 fn classify_http_status(status: StatusCode, answer: Answer) -> SendOutcome {
@@ -194,8 +217,11 @@ fn classify_mail_outcome(outcome: Outcome) -> SendOutcome {
     };
     match outcome.verdict {
         Some(Verdict::Snooze { reason, .. }) => SendOutcome::Later(answer(reason)),
-        // `exit_code` holds the relay's SMTP reply code. If it is missing, the connection failed, so retry later.
-        Some(Verdict::Failure { reason }) if outcome.exit_code.is_none() => SendOutcome::Later(answer(reason)),
+        // `exit_code` holds the relay's SMTP reply code. If it is missing, the connection failed,
+        // so retry later.
+        Some(Verdict::Failure { reason }) if outcome.exit_code.is_none() => {
+            SendOutcome::Later(answer(reason))
+        }
         Some(Verdict::Failure { reason }) => SendOutcome::Refused(answer(reason)),
         _ => SendOutcome::Refused(Answer::new("the mail was not sent")),
     }
@@ -208,14 +234,32 @@ mod tests {
     #[test]
     fn only_temporary_failures_are_retried() {
         use SendOutcome::{Later, Refused, Taken};
-        for (status, again) in [(500, true), (503, true), (429, true), (301, false), (400, false), (404, false)] {
+        for (status, again) in
+            [(500, true), (503, true), (429, true), (301, false), (400, false), (404, false)]
+        {
             let status = StatusCode::from_u16(status).unwrap_or_default();
-            assert_eq!(matches!(classify_http_status(status, Answer::default()), Later(_)), again, "{status}");
-            assert!(!matches!(classify_http_status(status, Answer::default()), Taken(_)), "{status}");
+            assert_eq!(
+                matches!(classify_http_status(status, Answer::default()), Later(_)),
+                again,
+                "{status}"
+            );
+            assert!(
+                !matches!(classify_http_status(status, Answer::default()), Taken(_)),
+                "{status}"
+            );
         }
-        assert!(matches!(classify_http_status(StatusCode::NO_CONTENT, Answer::default()), Taken(_)));
-        assert!(matches!(classify_mail_outcome(Outcome::snooze(1, "4xx").with_code(451)), Later(_)));
+        assert!(matches!(
+            classify_http_status(StatusCode::NO_CONTENT, Answer::default()),
+            Taken(_)
+        ));
+        assert!(matches!(
+            classify_mail_outcome(Outcome::snooze(1, "4xx").with_code(451)),
+            Later(_)
+        ));
         assert!(matches!(classify_mail_outcome(Outcome::failure("no connection")), Later(_)));
-        assert!(matches!(classify_mail_outcome(Outcome::failure("5xx").with_code(550)), Refused(_)));
+        assert!(matches!(
+            classify_mail_outcome(Outcome::failure("5xx").with_code(550)),
+            Refused(_)
+        ));
     }
 }

@@ -1,7 +1,9 @@
-//! Signs webhooks according to the Standard Webhooks specification, so that receivers can verify them with an existing library.
+//! Signs webhooks according to the Standard Webhooks specification, so that receivers can verify
+//! them with an existing library.
 //!
-//! The receiver and the cluster share a secret, which is `whsec_` followed by a base64 key. The signature covers the id, the time and the
-//! body. While the secret is being rotated, each notification is signed with both the old and the new secret.
+//! The receiver and the cluster share a secret, which is `whsec_` followed by a base64 key. The
+//! signature covers the id, the time and the body. While the secret is being rotated, each
+//! notification is signed with both the old and the new secret.
 
 use bytes::Bytes;
 use data_encoding::{BASE64, BASE64_NOPAD};
@@ -10,7 +12,8 @@ use ring::hmac;
 /// Prefix of a signing secret. The base64-encoded key follows it.
 const SECRET_PREFIX: &str = "whsec_";
 
-/// Decodes the HMAC key from a signing secret. If the secret is not valid base64, its raw bytes are used as the key.
+/// Decodes the HMAC key from a signing secret. If the secret is not valid base64, its raw bytes are
+/// used as the key.
 fn hmac_key(secret: &[u8]) -> hmac::Key {
     let text = secret.strip_prefix(SECRET_PREFIX.as_bytes()).unwrap_or(secret);
     let text = text.trim_ascii();
@@ -51,7 +54,8 @@ mod tests {
     #[test]
     fn base64_secret_is_accepted_without_padding() {
         for secret in ["whsec_AAECAwQFBgcICQoLDA0ODw==", "whsec_AAECAwQFBgcICQoLDA0ODw"] {
-            let signature = sign(&[Bytes::from_static(secret.as_bytes())], "a", 1_767_225_600, "{}");
+            let signature =
+                sign(&[Bytes::from_static(secret.as_bytes())], "a", 1_767_225_600, "{}");
             assert_eq!(signature, "v1,ng9RTyO4QY/D4Efx3Re64bZEg5120kYQA0Tm7/eWetY=", "{secret}");
         }
     }

@@ -1,17 +1,18 @@
-//! Detects stalled application queues. A queue is stalled if due runs have been waiting for five minutes and no run has ended in that time.
-//! Each job counts as a queue of its own.
+//! Detects stalled application queues. A queue is stalled if due runs have been waiting for five
+//! minutes and no run has ended in that time. Each job counts as a queue of its own.
 //!
-//! A stall has too many possible causes to test for each of them. For example, a worker can be connected and still get nothing done. A run
-//! waits in a [line](Run::queue_line), which is its queue or its group. For each line, one waiting run is remembered as the *witness*, so
-//! that a check need not read the whole backlog.
+//! A stall has too many possible causes to test for each of them. For example, a worker can be
+//! connected and still get nothing done. A run waits in a [line](Run::queue_line), which is its
+//! queue or its group. For each line, one waiting run is remembered as the *witness*, so that a
+//! check need not read the whole backlog.
 //!
-//! The problem stays open until no run is waiting, or until runs have kept ending for five minutes. Otherwise a backlog of long or
-//! rate-limited runs would open and close the problem for every run.
+//! The problem stays open until no run is waiting, or until runs have kept ending for five minutes.
+//! Otherwise a backlog of long or rate-limited runs would open and close the problem for every run.
 //!
 //! A new leader restarts the five-minute timer, but keeps the open problems.
 
-use super::{OBSERVED_PER_KIND_MAX, WAIT_MS_MAX};
-use crate::state;
+use std::collections::{BTreeMap, BTreeSet};
+
 use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::alerts::report::{Incident, Report};
 use sched_core::ids::RunId;
@@ -21,12 +22,16 @@ use sched_core::run::{Run, RunState};
 use sched_core::tables::{GroupCapacity, Key, Pair, Table, View, keys, read_record};
 use sched_core::text::shortened_to;
 use sched_core::{StorageFault, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Limits for a stall report: how many runs in progress are read, and how many of them are listed by name.
+use super::{OBSERVED_PER_KIND_MAX, WAIT_MS_MAX};
+use crate::state;
+
+/// Limits for a stall report: how many runs in progress are read, and how many of them are listed
+/// by name.
 const HOLDERS_READ_MAX: usize = 2000;
 const HOLDERS_NAMED_MAX: usize = 3;
-/// A stall report says why the waiting run's last attempt ended. That reason is truncated to this many characters.
+/// A stall report says why the waiting run's last attempt ended. That reason is truncated to this
+/// many characters.
 const REASON_CHARS_MAX: usize = 200;
 
 /// The lines (queues and groups) in which a run is waiting, keyed by line id.
@@ -35,10 +40,11 @@ pub(super) struct Lines(BTreeMap<u64, Line>);
 
 struct Line {
     witness: RunId,
-    /// Start of the current period without progress. Since this time, the queue or group has had waiting runs, but none of its runs has
-    /// ended.
+    /// Start of the current period without progress. Since this time, the queue or group has had
+    /// waiting runs, but none of its runs has ended.
     since: Timestamp,
-    /// The time at which the last stall ended. It is cleared once the queue or group has made progress for five minutes.
+    /// The time at which the last stall ended. It is cleared once the queue or group has made
+    /// progress for five minutes.
     resumed_at: Option<Timestamp>,
 }
 
@@ -59,8 +65,9 @@ impl Line {
 }
 
 impl Lines {
-    /// Rebuilds the set of lines in which a run is waiting. A line is a queue or a group. This method looks for waiting runs in three
-    /// places: the runs remembered from the last round, the first ready and blocked runs, and the unfinished runs in `page`.
+    /// Rebuilds the set of lines in which a run is waiting. A line is a queue or a group. This
+    /// method looks for waiting runs in three places: the runs remembered from the last round, the
+    /// first ready and blocked runs, and the unfinished runs in `page`.
     pub(super) fn update(
         &mut self,
         view: &impl View,
@@ -81,7 +88,10 @@ impl Lines {
             runs.extend(state::read_run(view, state::decode_run_id(key)?)?);
         }
         for run in runs.iter().filter(|run| run.application_queue().is_some()) {
-            let id = run.group_line().filter(|_| run.state == RunState::Pending(Blocked)).or_else(|| run.queue_line());
+            let id = run
+                .group_line()
+                .filter(|_| run.state == RunState::Pending(Blocked))
+                .or_else(|| run.queue_line());
             let Some(id) = id.filter(|id| !self.0.contains_key(id)) else {
                 continue;
             };
@@ -106,8 +116,9 @@ impl Lines {
         Ok(())
     }
 
-    /// Returns one report for each queue that is stalled or is recovering from a stall. A queue is skipped if its waiting run is ready but
-    /// has no suitable worker, because the lack of a worker is reported as a separate problem.
+    /// Returns one report for each queue that is stalled or is recovering from a stall. A queue is
+    /// skipped if its waiting run is ready but has no suitable worker, because the lack of a worker
+    /// is reported as a separate problem.
     pub(super) fn report_stalls(
         &self,
         view: &impl View,
@@ -116,25 +127,36 @@ impl Lines {
         has_worker: impl Fn(&Run) -> bool,
     ) -> Result<Vec<(ProblemId, Report)>, StorageFault> {
         let open = known.iter().filter(|problem| problem.id.kind == ProblemKind::Waiting);
-        let open: BTreeMap<_, _> = open.filter_map(|problem| Some((problem.report.run?, problem))).collect();
-        let mut stalled =
-            Vec::from_iter(self.0.values().filter(|line| line.is_stalled(now) || line.resumed_at.is_some()));
+        let open: BTreeMap<_, _> =
+            open.filter_map(|problem| Some((problem.report.run?, problem))).collect();
+        let mut stalled = Vec::from_iter(
+            self.0.values().filter(|line| line.is_stalled(now) || line.resumed_at.is_some()),
+        );
         stalled.sort_by_key(|line| (!line.is_stalled(now), !open.contains_key(&line.witness)));
         let (mut queues, mut reports) = (BTreeSet::new(), Vec::new());
         for line in stalled {
-            let found = state::read_run(view, line.witness)?.zip(state::read_task_status(view, line.witness.task)?);
+            let found = state::read_run(view, line.witness)?
+                .zip(state::read_task_status(view, line.witness.task)?);
             let Some((run, status)) = found else { continue };
             let is_paused = run.call.is_some() && status.pause.is_some();
-            if is_paused || !queues.insert(run.queue_line()) || run.state.is_ready() && !has_worker(&run) {
+            if is_paused
+                || !queues.insert(run.queue_line())
+                || run.state.is_ready() && !has_worker(&run)
+            {
                 continue;
             }
             let id = ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status);
             let report = match (line.is_stalled(now), open.get(&run.id)) {
-                (true, Some(problem)) if matches!(problem.report.incident, Incident::Stalled(_)) => {
+                (true, Some(problem))
+                    if matches!(problem.report.incident, Incident::Stalled(_)) =>
+                {
                     Some(problem.report.clone())
                 }
                 (true, _) => Some(describe_stall(view, &run, line)?),
-                (false, _) => known.iter().any(|problem| problem.id == id).then_some(describe_recovery(view, &run)?),
+                (false, _) => known
+                    .iter()
+                    .any(|problem| problem.id == id)
+                    .then_some(describe_recovery(view, &run)?),
             };
             reports.extend(report.map(|report| (id, report)));
         }
@@ -142,13 +164,18 @@ impl Lines {
     }
 }
 
-fn is_reported_as_recovering(view: &impl View, run: &Run, known: &[Problem]) -> Result<bool, StorageFault> {
+fn is_reported_as_recovering(
+    view: &impl View,
+    run: &Run,
+    known: &[Problem],
+) -> Result<bool, StorageFault> {
     let status = state::read_task_status(view, run.id.task)?;
     let id = status.map(|status| ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status));
     Ok(known.iter().any(|problem| problem.report.run.is_none() && Some(&problem.id) == id.as_ref()))
 }
 
-/// Whether a run is due but makes no progress. Pauses, delays and the rate limit of a job do not count, because those waits are intended.
+/// Whether a run is due but makes no progress. Pauses, delays and the rate limit of a job do not
+/// count, because those waits are intended.
 fn is_waiting(view: &impl View, run: &Run) -> Result<bool, StorageFault> {
     Ok(match (run.state, &run.attempts[..]) {
         (RunState::Pending(Blocked), _) if run.releases.is_some() => {
@@ -166,25 +193,32 @@ fn is_waiting(view: &impl View, run: &Run) -> Result<bool, StorageFault> {
     })
 }
 
-/// Returns the report for a queue that is making progress again after a stall. The report names no run, so it need not be rewritten when
-/// the waiting runs change.
+/// Returns the report for a queue that is making progress again after a stall. The report names no
+/// run, so it need not be rewritten when the waiting runs change.
 fn describe_recovery(view: &impl View, witness: &Run) -> Result<Report, StorageFault> {
-    let message =
-        "has stood still, and moves again. This is over when no run waits, or after five minutes of progress.";
+    let message = "has stood still, and moves again. This is over when no run waits, or after \
+                   five minutes of progress.";
     report_line(view, witness, Report::observed(message, "").incident)
 }
 
 /// Returns a report about the job of `witness`, or else about its queue.
-fn report_line(view: &impl View, witness: &Run, incident: Incident) -> Result<Report, StorageFault> {
+fn report_line(
+    view: &impl View,
+    witness: &Run,
+    incident: Incident,
+) -> Result<Report, StorageFault> {
     let queue = witness.queue.clone().filter(|_| witness.releases.is_none());
     Ok(Report { queue, ..Report::for_task(view, witness.id.task, incident)? })
 }
 
 fn describe_stall(view: &impl View, witness: &Run, line: &Line) -> Result<Report, StorageFault> {
-    let mut text = format!("stands still: run {} waits, and none has ended since {}.", witness.id, line.since);
+    let mut text =
+        format!("stands still: run {} waits, and none has ended since {}.", witness.id, line.since);
     let (workers, mut holders) = find_slot_holders(view, witness)?;
     let mut held = "The slots of its workers are".to_owned();
-    if let Some(group) = witness.policy.group.as_ref().filter(|_| witness.state == RunState::Pending(Blocked)) {
+    if let Some(group) =
+        witness.policy.group.as_ref().filter(|_| witness.state == RunState::Pending(Blocked))
+    {
         text += &format!(" It waits for the group {}", group.name);
         text.extend(witness.policy.rate.map(|rate| format!(", which has the rate {rate}")));
         text += ".";
@@ -196,7 +230,9 @@ fn describe_stall(view: &impl View, witness: &Run, line: &Line) -> Result<Report
     }
     text += &match workers.first() {
         None => " No worker is connected.".to_owned(),
-        Some(worker) if holders.is_empty() => format!(" Its workers, such as {worker}, run nothing."),
+        Some(worker) if holders.is_empty() => {
+            format!(" Its workers, such as {worker}, run nothing.")
+        }
         Some(_) => format!(" {held} held by {}.", name_holders(view, &witness.namespace, holders)?),
     };
     let reason = shortened_to(&witness.reason.to_string(), REASON_CHARS_MAX);
@@ -206,9 +242,14 @@ fn describe_stall(view: &impl View, witness: &Run, line: &Line) -> Result<Report
     Ok(Report { run: Some(witness.id), ..report_line(view, witness, Incident::Stalled(text))? })
 }
 
-/// Returns the workers that could take the waiting run `witness`, and the other runs that occupy these workers' slots.
-fn find_slot_holders(view: &impl View, witness: &Run) -> Result<(Vec<String>, Vec<Run>), StorageFault> {
-    let (demands, mut workers, mut holders) = (WorkerRequirements::from_run(witness), Vec::new(), Vec::new());
+/// Returns the workers that could take the waiting run `witness`, and the other runs that occupy
+/// these workers' slots.
+fn find_slot_holders(
+    view: &impl View,
+    witness: &Run,
+) -> Result<(Vec<String>, Vec<Run>), StorageFault> {
+    let (demands, mut workers, mut holders) =
+        (WorkerRequirements::from_run(witness), Vec::new(), Vec::new());
     for (id, session) in state::sessions(view)? {
         if demands.allows_session(&session) && holders.len() < HOLDERS_READ_MAX {
             workers.push(session.worker);
@@ -220,15 +261,22 @@ fn find_slot_holders(view: &impl View, witness: &Run) -> Result<(Vec<String>, Ve
     Ok((workers, holders))
 }
 
-/// Lists the oldest runs in `holders` by name, for a stall report. Runs from other namespaces are only counted, because the report's
-/// recipient is not allowed to see them.
-fn name_holders(view: &impl View, namespace: &str, mut holders: Vec<Run>) -> Result<String, StorageFault> {
+/// Lists the oldest runs in `holders` by name, for a stall report. Runs from other namespaces are
+/// only counted, because the report's recipient is not allowed to see them.
+fn name_holders(
+    view: &impl View,
+    namespace: &str,
+    mut holders: Vec<Run>,
+) -> Result<String, StorageFault> {
     holders.sort_by_key(|run| run.attempts.last().map(|attempt| attempt.token));
     let own = holders.iter().filter(|run| run.namespace == namespace);
     let mut names = Vec::new();
-    for (id, attempt) in own.filter_map(|run| Some((run.id, run.attempts.last()?))).take(HOLDERS_NAMED_MAX) {
+    for (id, attempt) in
+        own.filter_map(|run| Some((run.id, run.attempts.last()?))).take(HOLDERS_NAMED_MAX)
+    {
         let name = Report::for_task(view, id.task, Incident::default())?.subject();
-        names.push(format!("{name} (run {id}) on {} since {}", attempt.worker, attempt.assigned_at));
+        names
+            .push(format!("{name} (run {id}) on {} since {}", attempt.worker, attempt.assigned_at));
     }
     match holders.len() - names.len() {
         0 => {}
@@ -240,8 +288,9 @@ fn name_holders(view: &impl View, namespace: &str, mut holders: Vec<Run>) -> Res
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use sched_core::ids::TaskId;
+
+    use super::*;
 
     #[test]
     fn line_recovers_only_when_runs_keep_ending_for_five_minutes() {
@@ -252,8 +301,11 @@ mod tests {
             (&[10, 11, 20, 21], true),
             (&[10, 13, 15], false),
         ] {
-            let mut line =
-                Line { witness: RunId::new(TaskId(1), 1), since: Timestamp::from_millis(0), resumed_at: None };
+            let mut line = Line {
+                witness: RunId::new(TaskId(1), 1),
+                since: Timestamp::from_millis(0),
+                resumed_at: None,
+            };
             for minute in end_minutes {
                 line.advance(Timestamp::from_millis(minute * 60_000));
             }

@@ -1,20 +1,21 @@
 //! The dispatcher records workers' reports, and assigns ready runs to free slots.
 //!
-//! Each round, or batch, does both in one log entry: it records the results, then assigns new runs to the freed slots. While one batch is
-//! being committed, the next batch fills up. So many runs share one entry under load, but on an idle cluster a run does not have to wait.
-//! If results arrive frequently, the dispatcher holds a result back for the next log entry, unless something is waiting for that result.
+//! Each round, or batch, does both in one log entry: it records the results, then assigns new runs
+//! to the freed slots. While one batch is being committed, the next batch fills up. So many runs
+//! share one entry under load, but on an idle cluster a run does not have to wait. If results
+//! arrive frequently, the dispatcher holds a result back for the next log entry, unless something
+//! is waiting for that result.
 //!
-//! The effects of applied commands tell the dispatcher which runs have become ready, and which attempts have begun and ended. It therefore
-//! reads only the partitions of the ready list that have changed ([`ready`]).
+//! The effects of applied commands tell the dispatcher which runs have become ready, and which
+//! attempts have begun and ended. It therefore reads only the partitions of the ready list that
+//! have changed ([`ready`]).
 
 mod ready;
 
-use crate::leader::workers::registry::Slots;
-use crate::leader::workers::reports::{self, Report, ReportKind};
-use crate::leader::{BATCH_INTERVAL, LeaderTerm, RETRY_DELAY};
-use crate::shared::shares::QuotaKey;
-use crate::shared::{SharedNodeState, StopOnFault};
-use crate::state;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use ready::{PlannedAssignment, ReadyList};
@@ -23,34 +24,43 @@ use sched_core::limits::{ENTRY_BYTES_MAX, RESULT_BYTES_MAX};
 use sched_core::tables::View;
 use sched_core::{LeaderHint, StorageFault};
 use sched_raft::ProposeError;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-/// Maximum number of worker reports per batch. A batch fills only a small part of a log entry, so several batches can share one disk sync
-/// and no batch waits long.
+use crate::leader::workers::registry::Slots;
+use crate::leader::workers::reports::{self, Report, ReportKind};
+use crate::leader::{BATCH_INTERVAL, LeaderTerm, RETRY_DELAY};
+use crate::shared::shares::QuotaKey;
+use crate::shared::{SharedNodeState, StopOnFault};
+use crate::state;
+
+/// Maximum number of worker reports per batch. A batch fills only a small part of a log entry, so
+/// several batches can share one disk sync and no batch waits long.
 const REPORTS_PER_BATCH_MAX: usize = 256;
-/// Maximum number of batches that are proposed but not yet applied. While any batch is in flight, a further batch starts only if at least
-/// half of [`REPORTS_PER_BATCH_MAX`] reports are waiting.
+/// Maximum number of batches that are proposed but not yet applied. While any batch is in flight, a
+/// further batch starts only if at least half of [`REPORTS_PER_BATCH_MAX`] reports are waiting.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
-/// Maximum number of batches that may be held back so that they can share a log entry with later commands. They do not count towards
-/// [`BATCHES_IN_FLIGHT_MAX`].
+/// Maximum number of batches that may be held back so that they can share a log entry with later
+/// commands. They do not count towards [`BATCHES_IN_FLIGHT_MAX`].
 const DEFERRED_BATCHES_MAX: usize = 256;
-/// If two batches start within this time of each other, workers' results count as frequent. The dispatcher may delay results only while
-/// they are frequent. The delay lets several results share a log entry.
+/// If two batches start within this time of each other, workers' results count as frequent. The
+/// dispatcher may delay results only while they are frequent. The delay lets several results share
+/// a log entry.
 const FREQUENT_RESULTS_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval between full scans of the ready list. Normally, effects from `apply` announce every ready run. The scan is a safety net in case
-/// an effect is missing.
+/// Interval between full scans of the ready list. Normally, effects from `apply` announce every
+/// ready run. The scan is a safety net in case an effect is missing.
 const FULL_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 
 type EffectReceiver = Receiver<Arc<[LeaderHint]>>;
 
 /// Records reports and assigns runs until the term ends.
-pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: EffectReceiver, mut queue: mpsc::Receiver<Report>) {
+pub(crate) async fn run(
+    term: Arc<LeaderTerm>,
+    mut effects: EffectReceiver,
+    mut queue: mpsc::Receiver<Report>,
+) {
     let (mut list, mut reports) = (ReadyList::default(), Vec::new());
     let mut in_flight = FuturesUnordered::new();
     let mut searches = interval(FULL_SEARCH_INTERVAL);
@@ -63,23 +73,28 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: EffectReceiver, mut 
             batch = effects.recv() => received = Some(match batch {
                 Ok(batch) => Ok(batch),
                 Err(RecvError::Lagged(missed)) => Err(TryRecvError::Lagged(missed)),
-                // The replica has stopped. Just wait, because all leader duties, including this loop, will be stopped soon.
+                // The replica has stopped. Just wait, because all leader duties, including this
+                // loop, will be stopped soon.
                 Err(RecvError::Closed) => std::future::pending().await,
             }),
-            // This call never sees a closed queue, because the `LeaderTerm` holds the sender until this duty is stopped.
+            // This call never sees a closed queue, because the `LeaderTerm` holds the sender until
+            // this duty is stopped.
             _ = queue.recv_many(&mut reports, room), if room > 0 => {}
             Some(round) = in_flight.next() => ended = Some(round),
             () = term.registry.slots_changed.notified() => {}
             _ = searches.tick() => list.start_full_scan(),
-            // More work is left. Yield before the next batch, so that other async tasks on this thread can run.
+            // More work is left. Yield before the next batch, so that other async tasks on this
+            // thread can run.
             () = tokio::task::yield_now(), if pace.may_begin_batch(0) && list.needs_another_batch() => {}
         }
-        // Collect all completed batches now. Otherwise they would still count as in flight, which would delay the next batch.
+        // Collect all completed batches now. Otherwise they would still count as in flight, which
+        // would delay the next batch.
         let finished = std::iter::from_fn(|| in_flight.next().now_or_never().flatten());
         let ended: Vec<DispatchBatch> = ended.into_iter().chain(finished).collect();
         let mut slots = term.registry.slots();
         apply_effects(&term, &mut slots, &mut list, received, &mut effects);
-        // Release the slot reservations only after applying the effects, so that each newly assigned attempt already occupies its slot.
+        // Release the slot reservations only after applying the effects, so that each newly
+        // assigned attempt already occupies its slot.
         slots.end_reservations();
         for round in ended {
             *pace.in_flight_count_mut(&round) -= 1;
@@ -95,8 +110,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: EffectReceiver, mut 
         if pace.may_begin_batch(reports.len()) {
             let mut round = plan_dispatch_batch(&term, &mut slots, &mut list, &mut reports);
             if !round.reports.is_empty() || !round.planned.is_empty() {
-                round.rides =
-                    pace.record_batch_and_check_if_frequent() && !has_waiters_for_batch(&term, &round).or_stop();
+                round.rides = pace.record_batch_and_check_if_frequent()
+                    && !has_waiters_for_batch(&term, &round).or_stop();
                 *pace.in_flight_count_mut(&round) += 1;
                 in_flight.push(propose_dispatch_batch(&term, round));
             }
@@ -116,8 +131,8 @@ struct InFlightBatchLimiter {
 
 impl InFlightBatchLimiter {
     fn may_begin_batch(&self, reports: usize) -> bool {
-        let is_worth_it =
-            self.proposed == 0 || (self.proposed < BATCHES_IN_FLIGHT_MAX && reports >= REPORTS_PER_BATCH_MAX / 2);
+        let is_worth_it = self.proposed == 0
+            || (self.proposed < BATCHES_IN_FLIGHT_MAX && reports >= REPORTS_PER_BATCH_MAX / 2);
         is_worth_it && self.riding < DEFERRED_BATCHES_MAX
     }
 
@@ -125,14 +140,21 @@ impl InFlightBatchLimiter {
         if round.rides { &mut self.riding } else { &mut self.proposed }
     }
 
-    /// Records that a batch starts now. Returns whether the previous batch started less than `FREQUENT_RESULTS_INTERVAL` ago.
+    /// Records that a batch starts now. Returns whether the previous batch started less than
+    /// `FREQUENT_RESULTS_INTERVAL` ago.
     fn record_batch_and_check_if_frequent(&mut self) -> bool {
-        self.last.replace(Instant::now()).is_some_and(|last| last.elapsed() < FREQUENT_RESULTS_INTERVAL)
+        self.last
+            .replace(Instant::now())
+            .is_some_and(|last| last.elapsed() < FREQUENT_RESULTS_INTERVAL)
     }
 }
 
-/// Whether delaying this batch would hold up a run, a worker, a watcher on this node, or a downstream task.
-fn has_waiters_for_batch(shared: &SharedNodeState, round: &DispatchBatch) -> Result<bool, StorageFault> {
+/// Whether delaying this batch would hold up a run, a worker, a watcher on this node, or a
+/// downstream task.
+fn has_waiters_for_batch(
+    shared: &SharedNodeState,
+    round: &DispatchBatch,
+) -> Result<bool, StorageFault> {
     if !round.planned.is_empty() {
         return Ok(true);
     }
@@ -166,7 +188,8 @@ fn blocks_other_runs(view: &impl View, report: &Report) -> Result<bool, StorageF
         || task.policy.run.group.is_some())
 }
 
-/// Updates the slots and the ready list with all pending effects. `first` holds effects that the caller has already taken from the channel.
+/// Updates the slots and the ready list with all pending effects. `first` holds effects that the
+/// caller has already taken from the channel.
 fn apply_effects(
     shared: &SharedNodeState,
     slots: &mut Slots<'_>,
@@ -197,7 +220,8 @@ fn apply_effects(
     }
 }
 
-/// Whether the effect announces a ready run that the next command has assigned. Searching the ready list for it would only delay its start.
+/// Whether the effect announces a ready run that the next command has assigned. Searching the ready
+/// list for it would only delay its start.
 fn is_assigned_at_once(effect: &LeaderHint, following: &[LeaderHint]) -> bool {
     const LOOKAHEAD: usize = 8;
     let LeaderHint::RunReady(place) = effect else { return false };
@@ -215,14 +239,16 @@ fn apply_effect(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &LeaderHint
             slots.hold_attempt(*session, *run, *token, QuotaKey(*namespace));
             list.mark_assigned(*run);
         }
-        LeaderHint::AttemptEnded { run, token, session } => slots.release(*session, *run, Some(*token)),
+        LeaderHint::AttemptEnded { run, token, session } => {
+            slots.release(*session, *run, Some(*token))
+        }
         LeaderHint::WorkerDrained { worker, drained } => slots.set_drained(worker, *drained),
         _ => {}
     }
 }
 
-/// A batch of reports and assignments that are proposed together. Once the batch has been proposed, it holds only the reports that must be
-/// retried and the assignments that failed.
+/// A batch of reports and assignments that are proposed together. Once the batch has been proposed,
+/// it holds only the reports that must be retried and the assignments that failed.
 struct DispatchBatch {
     reports: Vec<Report>,
     planned: Vec<PlannedAssignment>,
@@ -236,7 +262,8 @@ fn plan_dispatch_batch(
     list: &mut ReadyList,
     waiting: &mut Vec<Report>,
 ) -> DispatchBatch {
-    // Take only about one log entry of large results, because the batch's assignments wait for them. Small results overtake the rest.
+    // Take only about one log entry of large results, because the batch's assignments wait for
+    // them. Small results overtake the rest.
     let mut room = ENTRY_BYTES_MAX;
     let fits = |report: &mut Report| match &report.item.command {
         Command::Complete { result, .. } if result.result.len() > RESULT_BYTES_MAX => {
@@ -247,8 +274,9 @@ fn plan_dispatch_batch(
         _ => true,
     };
     let reports: Vec<Report> = waiting.extract_if(.., fits).take(REPORTS_PER_BATCH_MAX).collect();
-    // Free the slots of the ended attempts now, so that this batch can reuse them. Reuse is safe, because the slots are already free on the
-    // worker, and the batch's reports are applied before its assignments.
+    // Free the slots of the ended attempts now, so that this batch can reuse them. Reuse is safe,
+    // because the slots are already free on the worker, and the batch's reports are applied before
+    // its assignments.
     for report in reports.iter().filter(|report| report.kind.ends_attempt()) {
         slots.release(report.session, report.run, Some(report.token));
     }
@@ -257,7 +285,8 @@ fn plan_dispatch_batch(
     if list.has_changes() {
         let view = shared.replica.shared_view();
         if state::read_counters_and_flags(&view).or_stop().shutdown.is_some() {
-            // Forget the ready runs during a shutdown. Starting the scheduler triggers a full scan, which finds them again.
+            // Forget the ready runs during a shutdown. Starting the scheduler triggers a full scan,
+            // which finds them again.
             *list = ReadyList::default();
         }
         planned = list.plan_assignments(&view, slots).or_stop();
@@ -266,19 +295,24 @@ fn plan_dispatch_batch(
     DispatchBatch { reports, planned, rides: false }
 }
 
-/// Proposes a batch, and replies to the workers whose reports it contains. Returns the reports that must be proposed again, and the runs
-/// that were not assigned.
+/// Proposes a batch, and replies to the workers whose reports it contains. Returns the reports that
+/// must be proposed again, and the runs that were not assigned.
 async fn propose_dispatch_batch(
     term: &LeaderTerm,
     DispatchBatch { reports, planned, rides }: DispatchBatch,
 ) -> DispatchBatch {
-    let mut items: Vec<CommandWithOrigin> = reports.iter().map(|report| report.item.clone()).collect();
+    let mut items: Vec<CommandWithOrigin> =
+        reports.iter().map(|report| report.item.clone()).collect();
     if !planned.is_empty() {
         let assignments = planned.iter().map(|planned| planned.item).collect();
         items.push(CommandWithOrigin::from_leader(Command::Assign { items: assignments }));
     }
     let mut results = if rides {
-        let delay = if reports.iter().all(can_wait_long) { term.replica.batching_delay() } else { BATCH_INTERVAL };
+        let delay = if reports.iter().all(can_wait_long) {
+            term.replica.batching_delay()
+        } else {
+            BATCH_INTERVAL
+        };
         term.replica.propose_within_delay(delay, items).await
     } else {
         term.replica.propose_internal(items).await
@@ -287,8 +321,9 @@ async fn propose_dispatch_batch(
     let reports = reports::answer_all(term, &term.reports, reports, results);
     let count = planned.len();
     let planned = unassigned_items(term, planned, assigned).await;
-    // Pause before retrying, to avoid a busy loop if every try is rejected. That happens, for example, if a worker's token has expired.
-    // Runs that are blocked by their group's limit need no pause, because they are not retried.
+    // Pause before retrying, to avoid a busy loop if every try is rejected. That happens, for
+    // example, if a worker's token has expired. Runs that are blocked by their group's limit need
+    // no pause, because they are not retried.
     let is_ready = |planned: &PlannedAssignment| {
         let run = state::read_run(&term.replica.shared_view(), planned.item.run).or_stop();
         run.is_some_and(|run| run.state.is_ready())
@@ -299,8 +334,8 @@ async fn propose_dispatch_batch(
     DispatchBatch { reports, planned, rides }
 }
 
-/// Returns the items of an `Assign` that were rejected, or whose outcome is unknown. Successful assignments are handled separately, through
-/// the effects that `apply` emits.
+/// Returns the items of an `Assign` that were rejected, or whose outcome is unknown. Successful
+/// assignments are handled separately, through the effects that `apply` emits.
 pub(crate) async fn unassigned_items<T>(
     term: &LeaderTerm,
     mut items: Vec<T>,
@@ -314,7 +349,8 @@ pub(crate) async fn unassigned_items<T>(
         }
         Some(Err(ProposeError::Unknown { reason })) => {
             tracing::warn!(reason, term = term.number, "outcome of assignment unknown");
-            // Keep the slots reserved until the tables are up to date and show whether the runs were assigned.
+            // Keep the slots reserved until the tables are up to date and show whether the runs
+            // were assigned.
             while let Err(e) = term.replica.read_barrier().await {
                 tracing::info!(error = %e, term = term.number, "read barrier failed, retrying");
                 sleep(RETRY_DELAY).await;

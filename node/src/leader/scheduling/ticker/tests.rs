@@ -1,17 +1,26 @@
-use super::*;
-use crate::testing::{TestState, fire_command, fire_item, submit_command};
+use std::sync::atomic::AtomicI64;
+
 use futures::FutureExt;
 use sched_core::calendar::CalendarSpec;
 use sched_core::schedule::{Bounds, DstPolicy, Interval, Schedule};
 use sched_core::task::{EncodedAction, MissedRunPolicy, Policy, TaskSpec};
-use std::sync::atomic::AtomicI64;
+
+use super::*;
+use crate::testing::{TestState, fire_command, fire_item, submit_command};
 
 impl TestState {
     fn submit(&mut self, now: i64, schedule: Schedule, first: i64) -> TaskId {
         self.submit_with(now, schedule, first, Policy::default(), Bounds::default())
     }
 
-    fn submit_with(&mut self, now: i64, schedule: Schedule, first: i64, policy: Policy, bounds: Bounds) -> TaskId {
+    fn submit_with(
+        &mut self,
+        now: i64,
+        schedule: Schedule,
+        first: i64,
+        policy: Policy,
+        bounds: Bounds,
+    ) -> TaskId {
         let spec = TaskSpec { bounds, ..TaskSpec::new(schedule, EncodedAction::default()) };
         match self.apply(now, submit_command(spec, policy, NextRun::At(at(first)))) {
             Reply::Task { id, .. } => id,
@@ -19,7 +28,8 @@ impl TestState {
         }
     }
 
-    /// Submits a periodic task and creates its run that is due at 1000. The search for the next one gives up until 7000.
+    /// Submits a periodic task and creates its run that is due at 1000. The search for the next one
+    /// gives up until 7000.
     fn submit_with_abandoned_search(&mut self) -> TaskId {
         let task = self.submit(0, every(1000), 1000);
         let next = NextRun::GaveUp { retry_at: at(7000), searched_until: at(90_000) };
@@ -28,7 +38,9 @@ impl TestState {
     }
 
     fn plan(&self, planner: &mut Planner, head: i64, now: i64) -> DueBatch {
-        planner.plan_due_batch(&self.tables, [(0, at(head))].into(), at(now), false, Selection::Front).unwrap()
+        planner
+            .plan_due_batch(&self.tables, [(0, at(head))].into(), at(now), false, Selection::Front)
+            .unwrap()
     }
 }
 
@@ -54,7 +66,8 @@ fn every(ms: u64) -> Schedule {
     Schedule::Every { every_ms: ms, anchor: Timestamp::EPOCH }
 }
 
-/// Fires four rounds of hourly tasks that are due at once, at these times, and returns how many are missed. Each round has a new leader.
+/// Fires four rounds of hourly tasks that are due at once, at these times, and returns how many are
+/// missed. Each round has a new leader.
 fn missed_in_burst(rounds: [i64; 4]) -> u64 {
     const HOUR_MS: i64 = 3_600_000;
     let mut cluster = TestState::default();
@@ -65,7 +78,9 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
     for now in rounds.map(|seconds| HOUR_MS + 1000 * seconds) {
         let round = cluster.plan(&mut planner(), 0, now);
         let (leader_since, items) = (at(now), round.fires.clone());
-        let Reply::Fired { runs, refused: 0, .. } = cluster.apply(now, Command::Fire { leader_since, items }) else {
+        let Reply::Fired { runs, refused: 0, .. } =
+            cluster.apply(now, Command::Fire { leader_since, items })
+        else {
             panic!("not fired at {now}");
         };
         for run in runs {
@@ -81,14 +96,18 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
 #[test]
 fn occurrences_are_missed_after_an_outage_but_not_during_a_backlog() {
     let round = ITEMS_PER_COMMAND_MAX as u64;
-    for (rounds, missed) in
-        [([0, 14, 28, 42], 0), ([14, 28, 42, 56], 0), ([0, 14, 29, 30], 2 * round), ([15, 16, 17, 18], 4 * round)]
-    {
+    for (rounds, missed) in [
+        ([0, 14, 28, 42], 0),
+        ([14, 28, 42, 56], 0),
+        ([0, 14, 29, 30], 2 * round),
+        ([15, 16, 17, 18], 4 * round),
+    ] {
         assert_eq!(missed_in_burst(rounds), missed, "rounds at {rounds:?} s");
     }
 }
 
-/// Fires a task that is due every 10 s, after it has waited in a burst until `now`. Returns how many occurrences are missed.
+/// Fires a task that is due every 10 s, after it has waited in a burst until `now`. Returns how
+/// many occurrences are missed.
 fn missed_after_burst(now: i64, finish_within_ms: Option<u64>) -> u64 {
     let mut cluster = TestState::default();
     let mut policy = missed_policy(MissedRunPolicy::Skip);
@@ -142,9 +161,15 @@ fn due_tasks_are_fired_and_the_next_due_time_sets_the_timer() {
     );
 
     let round = cluster.plan(&mut planner, 1000, 1000);
-    assert!(round.is_empty() && round.next_due() == Some(at(2000)), "the periodic task is due again");
+    assert!(
+        round.is_empty() && round.next_due() == Some(at(2000)),
+        "the periodic task is due again"
+    );
     let round = cluster.plan(&mut planner, 1000, 2000);
-    assert!(round.first_runs.is_empty(), "its run is still live: the overlap policy skips the next one");
+    assert!(
+        round.first_runs.is_empty(),
+        "its run is still live: the overlap policy skips the next one"
+    );
     assert_eq!(round.fires.len(), 1);
 }
 
@@ -167,7 +192,8 @@ fn due_tasks_beyond_the_batch_limit_go_into_the_next_batch() {
 fn a_pause_ends_at_its_time() {
     let mut cluster = TestState::default();
     let id = cluster.submit(0, every(1000), 1000);
-    let pause = Command::Pause { task: TaskRef::Id(id), until: Some(at(3500)), note: String::new() };
+    let pause =
+        Command::Pause { task: TaskRef::Id(id), until: Some(at(3500)), note: String::new() };
     cluster.apply(0, pause);
     let mut planner = planner();
     let round = cluster.plan(&mut planner, 0, 3000);
@@ -187,7 +213,9 @@ fn abandoned_next_run_search_continues_later() {
     cluster.submit_with_abandoned_search();
     let mut planner = planner();
     let round = cluster.plan(&mut planner, 1000, 7000);
-    let [Command::SearchedAgain { next, .. }] = round.others.as_slice() else { panic!("{:?}", round.others) };
+    let [Command::SearchedAgain { next, .. }] = round.others.as_slice() else {
+        panic!("{:?}", round.others)
+    };
     assert_eq!(*next, NextRun::At(at(91_000)));
 }
 
@@ -196,7 +224,9 @@ fn nothing_is_fired_during_a_shutdown_or_while_clocks_differ() {
     let mut cluster = TestState::default();
     cluster.submit(0, Schedule::At(at(1)), 1);
     let mut planner = planner();
-    let held = planner.plan_due_batch(&cluster.tables, [(0, at(0))].into(), at(10), true, Selection::Front).unwrap();
+    let held = planner
+        .plan_due_batch(&cluster.tables, [(0, at(0))].into(), at(10), true, Selection::Front)
+        .unwrap();
     assert!(held.shut_down && held.is_empty());
     cluster.apply(5, Command::Shutdown { message: "m".into() });
     let round = cluster.plan(&mut planner, 0, 10);
@@ -227,23 +257,40 @@ fn higher_priority_task_overtakes_a_backlog_of_due_tasks() {
     let wake = TickerWaker::default();
     wake.request_full_scan();
     let round = planner()
-        .plan_due_batch(&cluster.tables, wake.take_due_priorities(at(1500)), at(1500), false, Selection::Front)
+        .plan_due_batch(
+            &cluster.tables,
+            wake.take_due_priorities(at(1500)),
+            at(1500),
+            false,
+            Selection::Front,
+        )
         .unwrap();
     let fired: Vec<TaskId> = round.fires.iter().map(|item| item.task).collect();
     assert_eq!(fired[..3], [urgent, plain, burst[0]]);
     assert_eq!(round.heads, [(-1, at(1000)), (100, at(9000))].into());
 
-    // Once the backlog has begun, they get a batch of their own, for which the backlog waits a moment.
+    // Once the backlog has begun, they get a batch of their own, for which the backlog waits a
+    // moment.
     wake.request_full_scan();
     let heads = wake.take_due_priorities(at(1500));
-    let round = planner().plan_due_batch(&cluster.tables, heads, at(1500), false, Selection::Above(-1)).unwrap();
+    let round = planner()
+        .plan_due_batch(&cluster.tables, heads, at(1500), false, Selection::Above(-1))
+        .unwrap();
     assert_eq!(Vec::from_iter(round.fires.iter().map(|item| item.task)), [urgent, plain]);
     assert!(round.full && highest_due_priority(&round.heads, at(1500)) == Some(-1));
     wake.merge_earliest_due_times(round.heads);
-    for (backlog, now, wait_ms) in
-        [(-1, 8899, None), (-1, 8900, Some(100)), (-1, 9001, Some(0)), (100, 9000, None), (i8::MAX, 9000, None)]
-    {
-        assert_eq!(wake.time_until_urgent(backlog, at(now)), wait_ms.map(Duration::from_millis), "{backlog} at {now}");
+    for (backlog, now, wait_ms) in [
+        (-1, 8899, None),
+        (-1, 8900, Some(100)),
+        (-1, 9001, Some(0)),
+        (100, 9000, None),
+        (i8::MAX, 9000, None),
+    ] {
+        assert_eq!(
+            wake.time_until_urgent(backlog, at(now)),
+            wait_ms.map(Duration::from_millis),
+            "{backlog} at {now}"
+        );
     }
 }
 
@@ -265,10 +312,18 @@ fn turns_reach_each_namespace_behind_a_backlog_and_leave_its_order_alone() {
     }
     let beside = submit("bank", 1, 1500);
     let below = [("bank", 0, 1000), ("bank", 0, 1100), ("blog", -1, 900), ("blog", -1, 2001)];
-    let [first, second, of_blog, _not_due] = below.map(|(namespace, priority, due)| submit(namespace, priority, due));
-    let (mut planner, heads) = (planner(), BTreeMap::from([-1, 0, 1, 2].map(|priority| (priority, at(0)))));
+    let [first, second, of_blog, _not_due] =
+        below.map(|(namespace, priority, due)| submit(namespace, priority, due));
+    let (mut planner, heads) =
+        (planner(), BTreeMap::from([-1, 0, 1, 2].map(|priority| (priority, at(0)))));
     for expected in [&[beside][..], &[first, of_blog, second], &[beside]] {
-        let round = planner.plan_due_batch(&cluster.tables, heads.clone(), at(2000), false, Selection::OtherNamespaces);
+        let round = planner.plan_due_batch(
+            &cluster.tables,
+            heads.clone(),
+            at(2000),
+            false,
+            Selection::OtherNamespaces,
+        );
         let round = round.unwrap();
         assert_eq!(Vec::from_iter(round.fires.iter().map(|item| item.task)), expected);
         assert_eq!(round.heads, heads);
@@ -307,7 +362,11 @@ async fn ticker_wakes_soon_for_tasks_that_became_due_during_suspend() {
 
 /// Submits a task with a missing time zone, due at 1000.
 fn submit_with_missing_zone(cluster: &mut TestState, policy: Policy) -> TaskId {
-    let cron = Schedule::Cron { expr: "0 9 * * *".into(), zone: "Mars/Olympus".into(), dst: DstPolicy::Shift };
+    let cron = Schedule::Cron {
+        expr: "0 9 * * *".into(),
+        zone: "Mars/Olympus".into(),
+        dst: DstPolicy::Shift,
+    };
     cluster.submit_with(0, cron, 1000, policy, Bounds::default())
 }
 
@@ -358,7 +417,10 @@ fn next_run_search_is_retried_even_after_a_shutdown() {
     assert_eq!(round.others.len(), 1);
     cluster.apply(7000, round.others.remove(0));
     let round = cluster.plan(&mut planner, 7000, 7000);
-    assert!(round.is_empty() && round.next_due() == Some(at(91_000)), "found, and not searched again");
+    assert!(
+        round.is_empty() && round.next_due() == Some(at(91_000)),
+        "found, and not searched again"
+    );
     let status = state::read_task_status(&cluster.tables, id).unwrap().unwrap();
     assert_eq!(status.generation, 1, "the task's definition is unchanged");
 }
@@ -383,7 +445,8 @@ fn a_changed_calendar_applies_to_run_times_computed_earlier() {
     let mut planner = planner();
     let open = cluster.plan(&mut planner, 0, 1000);
     assert_eq!(open.fires[0].runs, [at(1000)]);
-    // The calendar changes between the plan and its log entry: the plan is rejected and computed again.
+    // The calendar changes between the plan and its log entry: the plan is rejected and computed
+    // again.
     cluster.apply(1000, set(1000, 3000));
     let refused = cluster.apply(1000, fire_command(open.fires));
     assert_eq!(refused, Reply::Fired { runs: Vec::new(), refused: 1, missed: 0, closed: 0 });

@@ -1,4 +1,29 @@
-//! Adapts a polling worker to the streaming protocol, by emulating the worker's end of a stream inside the leader.
+//! Adapts a polling worker to the streaming protocol, by emulating the worker's end of a stream
+//! inside the leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use prost::Message as _;
+use sched_core::Timestamp;
+use sched_core::apply::decide_held_attempt_action;
+use sched_core::limits::SESSION_ATTEMPT_TOKENS_MAX;
+use sched_core::run::queue::{ACTION_KIND_QUEUE_PREFIX, Isolation, NODE_QUEUE};
+use sched_core::run::{Run, RunState};
+use sched_core::workers::session::HeldAttemptAction;
+use sched_proto::convert;
+use sched_proto::convert::worker::{attempt_from_wire, attempt_to_wire};
+use sched_proto::limits::BATCH_BYTES_TARGET;
+use sched_proto::v1::FailureKind;
+use sched_proto::worker::{
+    self as pb, Attempt, FromWorker, Hello, PollReply, PollRequest, ToWorker,
+};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
+use tonic::Status;
 
 use super::AttemptKey;
 use super::readers::OutputReaders;
@@ -11,41 +36,27 @@ use crate::leader::workers::sessions::{WorkerConnection, open_session};
 use crate::leader::workers::starts::{fill_in_call, is_large_call};
 use crate::shared::StopOnFault;
 use crate::{state, status};
-use prost::Message as _;
-use sched_core::Timestamp;
-use sched_core::apply::decide_held_attempt_action;
-use sched_core::limits::SESSION_ATTEMPT_TOKENS_MAX;
-use sched_core::run::queue::{ACTION_KIND_QUEUE_PREFIX, Isolation, NODE_QUEUE};
-use sched_core::run::{Run, RunState};
-use sched_core::workers::session::HeldAttemptAction;
-use sched_proto::convert;
-use sched_proto::convert::worker::{attempt_from_wire, attempt_to_wire};
-use sched_proto::limits::BATCH_BYTES_TARGET;
-use sched_proto::v1::FailureKind;
-use sched_proto::worker::{self as pb, Attempt, FromWorker, Hello, PollReply, PollRequest, ToWorker};
-use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
-use tonic::Status;
 
-/// Longest time that the leader holds a poll open while the worker has attempts. The wait must be short, because the worker's lease has to
-/// outlast two such waits: the lease starts when the worker sends a poll, and is renewed only by the reply to the following poll.
+/// Longest time that the leader holds a poll open while the worker has attempts. The wait must be
+/// short, because the worker's lease has to outlast two such waits: the lease starts when the
+/// worker sends a poll, and is renewed only by the reply to the following poll.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long a poll with only results waits for a start, so that one reply can carry both. It is longer than a result waits for a log entry.
+/// How long a poll with only results waits for a start, so that one reply can carry both. It is
+/// longer than a result waits for a log entry.
 const REPORT_WAIT_MAX: Duration = Duration::from_millis(280);
-/// The waits of polls end at multiples of this time. One quorum round and one wake-up of the node then serve many idle workers.
+/// The waits of polls end at multiples of this time. One quorum round and one wake-up of the node
+/// then serve many idle workers.
 const WAIT_STEP: Duration = Duration::from_millis(500);
-/// Size from which a poll reply takes no further run. The limit lets the reply arrive in time even over a slow network. The remaining runs
-/// are sent in the next reply. Large calls count against the [`SendWindow`] instead, so that they hold back no other run.
+/// Size from which a poll reply takes no further run. The limit lets the reply arrive in time even
+/// over a slow network. The remaining runs are sent in the next reply. Large calls count against
+/// the [`SendWindow`] instead, so that they hold back no other run.
 const START_BYTES_MAX: usize = 256 * 1024;
-/// On a fast network, a reply carries as many large calls as the worker receives in this time. Each poll waits for a quorum, so with only
-/// one large call in each reply, a worker would fall behind their callers.
+/// On a fast network, a reply carries as many large calls as the worker receives in this time. Each
+/// poll waits for a quorum, so with only one large call in each reply, a worker would fall behind
+/// their callers.
 const TRANSFER_TIME: Duration = Duration::from_millis(250);
-/// A run that must execute alone waits at most this long for its worker's other runs to end. The worker's free slots stay unused meanwhile.
+/// A run that must execute alone waits at most this long for its worker's other runs to end. The
+/// worker's free slots stay unused meanwhile.
 const LONE_RUN_WAIT_MS_MAX: i64 = 60_000;
 
 /// A validated poll request.
@@ -60,21 +71,26 @@ pub(super) struct Poll {
 impl Poll {
     pub(super) fn read(mut request: PollRequest) -> Result<Self, Status> {
         let mut hello = request.hello.take().unwrap_or_default();
-        let is_reserved = |queue: &String| queue.starts_with(ACTION_KIND_QUEUE_PREFIX) || queue == NODE_QUEUE;
+        let is_reserved =
+            |queue: &String| queue.starts_with(ACTION_KIND_QUEUE_PREFIX) || queue == NODE_QUEUE;
         if hello.queues.is_empty() || hello.queues.iter().any(is_reserved) {
             let problem = format!(
-                "expected at least one; {NODE_QUEUE} and names that begin with {ACTION_KIND_QUEUE_PREFIX} are reserved"
+                "expected at least one; {NODE_QUEUE} and names that begin with \
+                 {ACTION_KIND_QUEUE_PREFIX} are reserved"
             );
             return Err(status::invalid_field("queues", problem));
         }
         let held = mem::take(&mut hello.held);
         let running: BTreeSet<_> = keys(&held).collect();
         let completed = request.completed.iter().flat_map(|completed| &completed.attempt);
-        let ended: BTreeSet<_> = keys(completed.chain(request.nacks.iter().flat_map(|nack| &nack.attempt))).collect();
+        let ended: BTreeSet<_> =
+            keys(completed.chain(request.nacks.iter().flat_map(|nack| &nack.attempt))).collect();
         let count = held.len() + request.completed.len() + request.nacks.len();
         if count > SESSION_ATTEMPT_TOKENS_MAX || running.union(&ended).count() != count {
-            let problem =
-                format!("expected each attempt once in running and ended, and at most {SESSION_ATTEMPT_TOKENS_MAX}");
+            let problem = format!(
+                "expected each attempt once in running and ended, and at most \
+                 {SESSION_ATTEMPT_TOKENS_MAX}"
+            );
             return Err(status::invalid_field("running", problem));
         }
         if request.leave && count > 0 {
@@ -99,8 +115,8 @@ impl Poll {
         self.running.contains(key) || self.ended.contains(key)
     }
 
-    /// Whether the worker loses nothing if its results are confirmed late. A worker sends no further results while it waits for that, but
-    /// this one has no attempt that could end.
+    /// Whether the worker loses nothing if its results are confirmed late. A worker sends no
+    /// further results while it waits for that, but this one has no attempt that could end.
     fn is_patient(&self) -> bool {
         self.running.is_empty()
             && !self.hello.draining
@@ -108,7 +124,11 @@ impl Poll {
     }
 
     fn longest_wait(&self, clock: &Clock) -> Duration {
-        let most = if self.running.is_empty() && self.ended.is_empty() { HEARTBEAT_INTERVAL } else { BUSY_WAIT_MAX };
+        let most = if self.running.is_empty() && self.ended.is_empty() {
+            HEARTBEAT_INTERVAL
+        } else {
+            BUSY_WAIT_MAX
+        };
         let aligned = (most - WAIT_STEP + clock.until_tick(WAIT_STEP)).min(most);
         self.request.wait_ms.map_or(aligned, |ms| Duration::from_millis(ms).min(most))
     }
@@ -123,23 +143,27 @@ fn to_wire((token, run): &AttemptKey) -> Attempt {
     attempt_to_wire(*run, *token)
 }
 
-/// Limits the bytes of large calls in a reply, based on how fast the worker received the previous reply.
+/// Limits the bytes of large calls in a reply, based on how fast the worker received the previous
+/// reply.
 #[derive(Default)]
 struct SendWindow {
-    /// When the last reply with runs was sent, one of its attempts, and its size. `None` after the following poll.
+    /// When the last reply with runs was sent, one of its attempts, and its size. `None` after the
+    /// following poll.
     unconfirmed: Option<(Instant, AttemptKey, usize)>,
     /// The estimated number of bytes that the worker receives in [`TRANSFER_TIME`].
     bytes: usize,
 }
 
 impl SendWindow {
-    /// Measures the speed when a poll arrives. If the poll does not list the attempt, the reply was lost or too slow.
+    /// Measures the speed when a poll arrives. If the poll does not list the attempt, the reply was
+    /// lost or too slow.
     fn confirm(&mut self, now: Instant, is_listed: impl Fn(&AttemptKey) -> bool) {
         if let Some((sent_at, key, bytes)) = self.unconfirmed.take() {
             // The window at most doubles, because buffers make a short reply look fast.
             let growth = TRANSFER_TIME.div_duration_f64(now - sent_at).min(2.0);
             let estimate = (bytes as f64 * growth) as usize;
-            // A quick reply does not shrink the window, because it may have been small only for lack of waiting runs.
+            // A quick reply does not shrink the window, because it may have been small only for
+            // lack of waiting runs.
             let least = if growth >= 1.0 { self.bytes } else { 0 };
             self.bytes = if is_listed(&key) { estimate.max(least) } else { 0 };
         }
@@ -151,7 +175,8 @@ impl SendWindow {
     }
 }
 
-/// A polling worker's open session, together with the leader's messages that the worker has not yet acknowledged.
+/// A polling worker's open session, together with the leader's messages that the worker has not yet
+/// acknowledged.
 pub(super) struct PolledConnection {
     term: Arc<LeaderTerm>,
     hello: Hello,
@@ -167,7 +192,8 @@ pub(super) struct PolledConnection {
     running: BTreeSet<AttemptKey>,
     /// Attempts that the worker must stop. The value is true once a reply has told the worker so.
     stopping: BTreeMap<AttemptKey, bool>,
-    /// Attempts that the worker must give back unless they have started. The value is as for `stopping`.
+    /// Attempts that the worker must give back unless they have started. The value is as for
+    /// `stopping`.
     recalled: BTreeMap<AttemptKey, bool>,
     recorded: BTreeSet<AttemptKey>,
     readers: OutputReaders,
@@ -182,10 +208,17 @@ impl Drop for PolledConnection {
 }
 
 impl PolledConnection {
-    pub(super) async fn open(term: Arc<LeaderTerm>, caller: &Caller, poll: &Poll) -> Result<Self, Status> {
+    pub(super) async fn open(
+        term: Arc<LeaderTerm>,
+        caller: &Caller,
+        poll: &Poll,
+    ) -> Result<Self, Status> {
         let (link, messages) = Link::new();
         link.is_polled.store(true, Ordering::Relaxed);
-        let hello = Hello { held: poll.running.union(&poll.ended).map(to_wire).collect(), ..poll.hello.clone() };
+        let hello = Hello {
+            held: poll.running.union(&poll.ended).map(to_wire).collect(),
+            ..poll.hello.clone()
+        };
         let opened = open_session(&term, caller, hello, &link).await;
         Ok(Self {
             worker: opened.map_err(|failure| convert::status_from_failure(&failure))?,
@@ -209,13 +242,16 @@ impl PolledConnection {
         self.hello == poll.hello && !self.worker.link.is_closed()
     }
 
-    /// Handles a poll as if it were a stream message. The reply waits until there is something to tell the worker, or the poll's wait time
-    /// is over. Before any reply is sent, a quorum must confirm that this node is still the leader. The future is safe to cancel at any
-    /// await point.
+    /// Handles a poll as if it were a stream message. The reply waits until there is something to
+    /// tell the worker, or the poll's wait time is over. Before any reply is sent, a quorum must
+    /// confirm that this node is still the leader. The future is safe to cancel at any await point.
     pub(super) async fn answer(&mut self, mut poll: Poll) -> Result<PollReply, Status> {
-        // Do not hold the first poll open, because a worker that has just found the leader needs a prompt reply to renew its lease.
-        let until = Instant::now() + if self.is_new { Duration::ZERO } else { poll.longest_wait(&self.term.clock) };
-        let report_at = until.min(Instant::now() + if poll.is_patient() { REPORT_WAIT_MAX } else { Duration::ZERO });
+        // Do not hold the first poll open, because a worker that has just found the leader needs a
+        // prompt reply to renew its lease.
+        let until = Instant::now()
+            + if self.is_new { Duration::ZERO } else { poll.longest_wait(&self.term.clock) };
+        let report_at = until
+            .min(Instant::now() + if poll.is_patient() { REPORT_WAIT_MAX } else { Duration::ZERO });
         self.worker.link.awaits_reports.store(!poll.is_patient(), Ordering::Relaxed);
         self.receive_queued(&poll);
         let message = self.accept(&mut poll);
@@ -224,8 +260,9 @@ impl PolledConnection {
             self.leave(poll).await?;
             return Ok(PollReply::default());
         }
-        // The entry of a reserved run was sent too early to confirm this poll. A round that began only after its commit would delay the
-        // start by a round trip, and the next poll would be late in turn.
+        // The entry of a reserved run was sent too early to confirm this poll. A round that began
+        // only after its commit would delay the start by a round trip, and the next poll would be
+        // late in turn.
         let mut is_urgent = self.term.registry.has_reservation(self.worker.session);
         if is_urgent {
             self.term.registry.urgent_beat.notify_one();
@@ -258,12 +295,18 @@ impl PolledConnection {
         Err(closed_error())
     }
 
-    /// Closes the session. If the worker never received some of its attempts, this method first rejects them on the worker's behalf.
-    /// Otherwise, those that already had permission to start would become LOST.
+    /// Closes the session. If the worker never received some of its attempts, this method first
+    /// rejects them on the worker's behalf. Otherwise, those that already had permission to start
+    /// would become LOST.
     async fn leave(&mut self, mut poll: Poll) -> Result<(), Status> {
         poll.ended.extend(self.offered.keys());
-        let refuse = |key| pb::Nack { attempt: Some(to_wire(key)), reason: "it has left".to_owned() };
-        self.send(FromWorker { nacks: poll.ended.iter().map(refuse).collect(), ..FromWorker::default() }).await;
+        let refuse =
+            |key| pb::Nack { attempt: Some(to_wire(key)), reason: "it has left".to_owned() };
+        self.send(FromWorker {
+            nacks: poll.ended.iter().map(refuse).collect(),
+            ..FromWorker::default()
+        })
+        .await;
         while self.recorded != poll.ended {
             self.receive_next(&poll).await?;
         }
@@ -272,12 +315,16 @@ impl PolledConnection {
         Ok(())
     }
 
-    /// Records which attempts the worker has, and converts the poll into the equivalent stream message.
+    /// Records which attempts the worker has, and converts the poll into the equivalent stream
+    /// message.
     fn accept(&mut self, poll: &mut Poll) -> FromWorker {
         let view = self.term.replica.shared_view();
-        // If the worker lists an attempt for the first time, check in the tables whether that attempt may continue. Opening a session does
-        // the same check, but this session may have been opened by an older, delayed poll that did not list the attempt.
-        for key @ (token, run) in poll.running.difference(&self.running).filter(|key| !self.offered.contains_key(key)) {
+        // If the worker lists an attempt for the first time, check in the tables whether that
+        // attempt may continue. Opening a session does the same check, but this session may have
+        // been opened by an older, delayed poll that did not list the attempt.
+        for key @ (token, run) in
+            poll.running.difference(&self.running).filter(|key| !self.offered.contains_key(key))
+        {
             let run = state::read_run(&view, *run).or_stop();
             if decide_held_attempt_action(run.as_ref(), *token, self.worker.session, poll.journal())
                 != HeldAttemptAction::Continue
@@ -292,21 +339,25 @@ impl PolledConnection {
         }
         self.recorded.retain(|key| poll.ended.contains(key));
         let tails = mem::take(&mut poll.request.outputs);
-        let tails: BTreeMap<_, _> = tails.iter().flat_map(|tail| keys(&tail.attempt).zip([tail])).collect();
+        let tails: BTreeMap<_, _> =
+            tails.iter().flat_map(|tail| keys(&tail.attempt).zip([tail])).collect();
         for (key, tail) in &tails {
             self.readers.deliver(*key, tail, poll.ended.contains(key));
         }
         self.readers.expire(&poll.running);
         let mut completed = mem::take(&mut poll.request.completed);
-        completed.retain(|completed| !keys(&completed.attempt).any(|key| self.recorded.contains(&key)));
+        completed
+            .retain(|completed| !keys(&completed.attempt).any(|key| self.recorded.contains(&key)));
         for pb::Completed { attempt, result } in &mut completed {
-            if let Some((result, tail)) = result.as_mut().zip(keys(&*attempt).find_map(|key| tails.get(&key))) {
+            if let Some((result, tail)) =
+                result.as_mut().zip(keys(&*attempt).find_map(|key| tails.get(&key)))
+            {
                 result.output_tail = tail.data.clone();
             }
         }
         let before = mem::replace(&mut self.running, poll.running.clone());
-        // If the worker's previous poll listed an attempt and this poll does not, report that attempt as lost. Otherwise its run would hang
-        // for as long as the worker keeps polling.
+        // If the worker's previous poll listed an attempt and this poll does not, report that
+        // attempt as lost. Otherwise its run would hang for as long as the worker keeps polling.
         completed.extend(before.iter().filter(|key| !poll.lists(key)).map(report_forgotten));
         FromWorker {
             completed,
@@ -335,8 +386,9 @@ impl PolledConnection {
         }
     }
 
-    /// Stores a message from the leader for the next poll reply. A grant (permission to start an attempt) only wakes the waiting poll.
-    /// Grants need not be stored, because `find_starts` reads them from the tables.
+    /// Stores a message from the leader for the next poll reply. A grant (permission to start an
+    /// attempt) only wakes the waiting poll. Grants need not be stored, because `find_starts` reads
+    /// them from the tables.
     fn receive(&mut self, message: ToWorker, poll: &Poll) {
         self.confirmed_seq = self.confirmed_seq.max(message.heartbeat_ack.map(|ack| ack.seq));
         self.recorded.extend(keys(&message.recorded).filter(|key| poll.ended.contains(key)));
@@ -344,8 +396,12 @@ impl PolledConnection {
             let unlisted = keys(&run.attempt).find(|key| !poll.lists(key));
             self.offered.extend(unlisted.map(|key| (key, run)));
         }
-        for (attempts, orders) in [(&message.kills, &mut self.stopping), (&message.recalls, &mut self.recalled)] {
-            for key in keys(attempts).filter(|key| poll.running.contains(key) || self.offered.contains_key(key)) {
+        for (attempts, orders) in
+            [(&message.kills, &mut self.stopping), (&message.recalls, &mut self.recalled)]
+        {
+            for key in keys(attempts)
+                .filter(|key| poll.running.contains(key) || self.offered.contains_key(key))
+            {
                 orders.entry(key).or_default();
             }
         }
@@ -354,13 +410,16 @@ impl PolledConnection {
         }
     }
 
-    /// Whether there is anything new to tell the worker, apart from runs to start and recorded results.
+    /// Whether there is anything new to tell the worker, apart from runs to start and recorded
+    /// results.
     fn has_news(&self) -> bool {
-        let has_order = self.stopping.values().chain(self.recalled.values()).any(|is_told| !is_told);
+        let has_order =
+            self.stopping.values().chain(self.recalled.values()).any(|is_told| !is_told);
         has_order || self.readers.has_new()
     }
 
-    /// Finds the results that are in the tables, but whose acknowledgements are still on their way here. Each would cost another poll.
+    /// Finds the results that are in the tables, but whose acknowledgements are still on their way
+    /// here. Each would cost another poll.
     fn find_recorded(&mut self, poll: &Poll) {
         let view = self.term.replica.shared_view();
         let is_recorded = |(token, run): &&AttemptKey| {
@@ -368,30 +427,36 @@ impl PolledConnection {
             decide_held_attempt_action(run.as_ref(), *token, self.worker.session, poll.journal())
                 == HeldAttemptAction::Recorded
         };
-        let found = Vec::from_iter(poll.ended.difference(&self.recorded).filter(is_recorded).copied());
+        let found =
+            Vec::from_iter(poll.ended.difference(&self.recorded).filter(is_recorded).copied());
         self.recorded.extend(found);
     }
 
-    /// Looks up each offered attempt in the tables, and returns the attempts that may start. Also requests a grant (permission to start)
-    /// for the attempts that still need one.
+    /// Looks up each offered attempt in the tables, and returns the attempts that may start. Also
+    /// requests a grant (permission to start) for the attempts that still need one.
     async fn find_starts(&mut self) -> Vec<pb::Run> {
         let (mut start, mut message) = (Vec::new(), FromWorker::default());
         let mut bytes_left = [START_BYTES_MAX, self.window.bytes_max()];
         let view = self.term.replica.shared_view();
-        // Do not request grants (permissions to start) during the poll that created the session. That poll may have arrived late, when its
-        // worker had already left. Any run that got a grant would then become LOST.
+        // Do not request grants (permissions to start) during the poll that created the session.
+        // That poll may have arrived late, when its worker had already left. Any run that got a
+        // grant would then become LOST.
         let may_grant = !self.is_new || self.worker.opened_at_position != self.worker.session.0;
         let has_several = self.running.len() + self.offered.len() > 1;
         self.offered.retain(|key @ (token, run), offer| {
             let run = state::read_run(&view, *run).or_stop();
-            let Some(run) =
-                run.filter(|run| run.state.current_attempt_and_session() == Some((*token, self.worker.session)))
-            else {
+            let Some(run) = run.filter(|run| {
+                run.state.current_attempt_and_session() == Some((*token, self.worker.session))
+            }) else {
                 return false;
             };
             let bytes_left = &mut bytes_left[usize::from(is_large_call(&run))];
-            // A recalled attempt that the worker has not received is stopped instead, which makes the worker refuse it.
-            if self.recalled.remove(key).is_some() || run.stopping.is_some() || self.stopping.contains_key(key) {
+            // A recalled attempt that the worker has not received is stopped instead, which makes
+            // the worker refuse it.
+            if self.recalled.remove(key).is_some()
+                || run.stopping.is_some()
+                || self.stopping.contains_key(key)
+            {
                 self.stopping.entry(*key).or_default();
             } else if matches!(run.state, RunState::Assigned { .. }) {
                 let must_wait = has_several && waits_to_be_alone(&run, self.term.clock.now());
@@ -414,8 +479,12 @@ impl PolledConnection {
     fn build_reply(&mut self, start: Vec<pb::Run>) -> PollReply {
         self.is_new = false;
         let first = start.iter().flat_map(|run| keys(&run.attempt)).next();
-        self.window.unconfirmed = first.map(|key| (Instant::now(), key, start.iter().map(pb::Run::encoded_len).sum()));
-        self.stopping.values_mut().chain(self.recalled.values_mut()).for_each(|is_told| *is_told = true);
+        self.window.unconfirmed =
+            first.map(|key| (Instant::now(), key, start.iter().map(pb::Run::encoded_len).sum()));
+        self.stopping
+            .values_mut()
+            .chain(self.recalled.values_mut())
+            .for_each(|is_told| *is_told = true);
         PollReply {
             start,
             stop: self.stopping.keys().map(to_wire).collect(),
@@ -432,11 +501,14 @@ fn waits_to_be_alone(run: &Run, now: Timestamp) -> bool {
 }
 
 fn closed_error() -> Status {
-    status::failure(FailureKind::OutcomeUnknown, "the leader has changed, or the session has expired; poll again")
+    status::failure(
+        FailureKind::OutcomeUnknown,
+        "the leader has changed, or the session has expired; poll again",
+    )
 }
 
-/// Builds a "lost" report for an attempt that its worker has stopped listing. The report has no effect if the attempt's result is already
-/// recorded.
+/// Builds a "lost" report for an attempt that its worker has stopped listing. The report has no
+/// effect if the attempt's result is already recorded.
 fn report_forgotten(key: &AttemptKey) -> pb::Completed {
     pb::Completed {
         attempt: Some(to_wire(key)),
@@ -455,7 +527,10 @@ mod tests {
     #[test]
     fn window_grows_after_a_quick_reply_and_shrinks_after_a_slow_or_lost_reply() {
         let (mut window, now) = (SendWindow::default(), Instant::now());
-        let key = (sched_core::ids::AttemptToken { index: 1, position: 0 }, "1:1".parse().expect("a run"));
+        let key = (
+            sched_core::ids::AttemptToken { index: 1, position: 0 },
+            "1:1".parse().expect("a run"),
+        );
         assert_eq!(window.bytes_max(), START_BYTES_MAX);
         for (kib, ms, is_listed, expected_kib) in [
             (300, 0, true, 600),

@@ -1,45 +1,50 @@
 //! Workers that poll. To the rest of the leader, a polling worker looks like a streaming worker.
 //!
-//! Each poll lists all attempts that the worker currently has. This module keeps the polls of each worker in order, and ends the connection
-//! of a worker that has stopped polling. [`connection`] turns a poll into the messages of a stream, and the leader's messages into the
-//! reply.
+//! Each poll lists all attempts that the worker currently has. This module keeps the polls of each
+//! worker in order, and ends the connection of a worker that has stopped polling. [`connection`]
+//! turns a poll into the messages of a stream, and the leader's messages into the reply.
 //!
-//! The worker does not remember past attempt tokens. Two rules keep it from starting an attempt twice. First, it uses only the reply to its
-//! newest poll. Second, that reply is checked against the tables after a quorum has confirmed this leader. `tests/tests/model/polls.rs`
-//! shows that both rules are needed.
+//! The worker does not remember past attempt tokens. Two rules keep it from starting an attempt
+//! twice. First, it uses only the reply to its newest poll. Second, that reply is checked against
+//! the tables after a quorum has confirmed this leader. `tests/tests/model/polls.rs` shows that
+//! both rules are needed.
 
 mod connection;
 mod readers;
 
-use crate::auth::{Caller, origin};
-use crate::leader::{LeaderTerm, Leadership};
-use crate::shared::shares::{Permit, Pool, QuotaKey};
-use crate::status;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
 use connection::{Poll, PolledConnection};
 use parking_lot::Mutex;
 use sched_core::access::Principal;
 use sched_core::ids::{AttemptToken, RunId};
 use sched_proto::v1::FailureKind;
 use sched_proto::worker::{PollReply, PollRequest};
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-/// Interval between checks for workers that have stopped polling. After one to two intervals without a poll, a worker gets no more runs,
-/// but its session stays open.
+use crate::auth::{Caller, origin};
+use crate::leader::{LeaderTerm, Leadership};
+use crate::shared::shares::{Permit, Pool, QuotaKey};
+use crate::status;
+
+/// Interval between checks for workers that have stopped polling. After one to two intervals
+/// without a poll, a worker gets no more runs, but its session stays open.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for answering a poll. It is below the 4 s after which the worker abandons the poll.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(3500);
 /// Retry delay for a worker that is rejected because too many workers are polling.
 const RETRY_AFTER_MS: u64 = 1000;
 
-/// Identifies an attempt. The token comes first, so that attempts sort in the order in which they were assigned.
+/// Identifies an attempt. The token comes first, so that attempts sort in the order in which they
+/// were assigned.
 type AttemptKey = (AttemptToken, RunId);
-/// Identifies a polling worker by its principal and journal id. Because the key includes the principal, a worker that switches to another
-/// access token must reopen its session. `apply` then checks the worker's rights again.
+/// Identifies a polling worker by its principal and journal id. Because the key includes the
+/// principal, a worker that switches to another access token must reopen its session. `apply` then
+/// checks the worker's rights again.
 type PollerKey = (Principal, u128);
 /// A polling worker's connection. The mutex lets only one poll use it at a time.
 type SharedConnection = Arc<tokio::sync::Mutex<Option<PolledConnection>>>;
@@ -66,16 +71,21 @@ struct Poller {
 }
 
 /// Answers a poll.
-pub(crate) async fn answer(leadership: &Leadership, caller: Caller, request: PollRequest) -> Result<PollReply, Status> {
+pub(crate) async fn answer(
+    leadership: &Leadership,
+    caller: Caller,
+    request: PollRequest,
+) -> Result<PollReply, Status> {
     let poll = Poll::read(request)?;
     let term = leadership.term().ok_or_else(|| status::not_leader(None))?;
     let ended = CancellationToken::new();
     let _ends_with_this_call = ended.clone().drop_guard();
     let connection = register_poll(&term, (caller.principal, poll.journal()), poll.seq(), &ended)?;
-    // Do the work in a separate tokio task, so that cancelling the call cannot leave a session half opened. Such a session would be missing
-    // from the registry, and so would never expire.
+    // Do the work in a separate tokio task, so that cancelling the call cannot leave a session half
+    // opened. Such a session would be missing from the registry, and so would never expire.
     let answered = tokio::spawn(async move {
-        let mut slot = ended.run_until_cancelled(connection.lock()).await.ok_or_else(replaced_error)?;
+        let mut slot =
+            ended.run_until_cancelled(connection.lock()).await.ok_or_else(replaced_error)?;
         let connection = match slot.take().filter(|connection| connection.can_serve(&poll)) {
             Some(connection) => connection,
             None => PolledConnection::open(term, &caller, &poll).await?,
@@ -85,15 +95,21 @@ pub(crate) async fn answer(leadership: &Leadership, caller: Caller, request: Pol
     });
     match timeout(ANSWER_TIMEOUT, answered).await {
         Ok(answer) => answer.map_err(|error| status::internal_error(&error.to_string()))?,
-        Err(_) => Err(status::failure(FailureKind::NoQuorum, "no quorum has confirmed the poll in time")),
+        Err(_) => {
+            Err(status::failure(FailureKind::NoQuorum, "no quorum has confirmed the poll in time"))
+        }
     }
 }
 
 fn replaced_error() -> Status {
-    status::failure(FailureKind::WrongState, "another poll of this instance has the same or a higher seq")
+    status::failure(
+        FailureKind::WrongState,
+        "another poll of this instance has the same or a higher seq",
+    )
 }
 
-/// Registers a poll as its worker's newest poll, and cancels the previous poll. Returns the worker's connection.
+/// Registers a poll as its worker's newest poll, and cancels the previous poll. Returns the
+/// worker's connection.
 fn register_poll(
     term: &Arc<LeaderTerm>,
     key: PollerKey,
@@ -109,8 +125,9 @@ fn register_poll(
         }
         None => {
             let permit = term.pollers.permits.try_take(QuotaKey(origin::current().0));
-            let permit = permit
-                .ok_or_else(|| status::overloaded("too many workers poll; raise connections_max", RETRY_AFTER_MS))?;
+            let permit = permit.ok_or_else(|| {
+                status::overloaded("too many workers poll; raise connections_max", RETRY_AFTER_MS)
+            })?;
             tokio::spawn(remove_when_idle(term.clone(), key, permit));
             SharedConnection::default()
         }
@@ -119,14 +136,16 @@ fn register_poll(
     Ok(connection)
 }
 
-/// Drops a worker's connection once the worker has stopped polling. This function checks periodically. The worker counts as stopped if one
-/// check finds that its newest poll has finished, and the next check finds no newer poll.
+/// Drops a worker's connection once the worker has stopped polling. This function checks
+/// periodically. The worker counts as stopped if one check finds that its newest poll has finished,
+/// and the next check finds no newer poll.
 async fn remove_when_idle(term: Arc<LeaderTerm>, key: PollerKey, _permit: Permit) {
     let mut last_ended = None;
     loop {
         term.clock.tick(IDLE_CHECK_INTERVAL).await;
         let mut pollers = term.pollers.newest.lock();
-        let is_idle = |poller: &&Poller| poller.ended.is_cancelled() && poller.connection.try_lock().is_ok();
+        let is_idle =
+            |poller: &&Poller| poller.ended.is_cancelled() && poller.connection.try_lock().is_ok();
         let ended = pollers.get(&key).filter(is_idle).map(|poller| poller.seq);
         if ended.is_some() && ended == last_ended {
             pollers.remove(&key);

@@ -1,20 +1,22 @@
-//! Serves requests for run output from a polling worker. While a reader is waiting, the worker includes the tail of the output in its
-//! polls, so the leader does not need to store any output.
+//! Serves requests for run output from a polling worker. While a reader is waiting, the worker
+//! includes the tail of the output in its polls, so the leader does not need to store any output.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sched_core::tables::View;
+use sched_proto::convert::worker::run_id_from_wire;
+use sched_proto::worker::{OutputChunk, OutputRequest, OutputStatus, OutputTail};
+use tokio::time::Instant;
 
 use super::AttemptKey;
 use crate::leader::workers::link::Link;
 use crate::shared::StopOnFault;
 use crate::state;
-use sched_core::tables::View;
-use sched_proto::convert::worker::run_id_from_wire;
-use sched_proto::worker::{OutputChunk, OutputRequest, OutputStatus, OutputTail};
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
 
-/// How long to wait for a worker to send a run's output before assuming that there is no output. This timeout is added to the wait time
-/// that the reader requested.
+/// How long to wait for a worker to send a run's output before assuming that there is no output.
+/// This timeout is added to the wait time that the reader requested.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct Reader {
@@ -36,10 +38,16 @@ impl OutputReaders {
         Self { link, waiting: Vec::new(), has_new: false }
     }
 
-    /// Queues a request for the output of a running attempt. If the attempt is not running, the reply is `NotFound`, so that the reader
-    /// falls back to the output in the run's record.
-    pub(super) fn add(&mut self, view: &impl View, request: OutputRequest, running: &BTreeSet<AttemptKey>) {
-        let run = run_id_from_wire(request.run).ok().and_then(|run| state::read_run(view, run).or_stop());
+    /// Queues a request for the output of a running attempt. If the attempt is not running, the
+    /// reply is `NotFound`, so that the reader falls back to the output in the run's record.
+    pub(super) fn add(
+        &mut self,
+        view: &impl View,
+        request: OutputRequest,
+        running: &BTreeSet<AttemptKey>,
+    ) {
+        let run =
+            run_id_from_wire(request.run).ok().and_then(|run| state::read_run(view, run).or_stop());
         let newest = run.filter(|run| run.attempts_count == request.attempt_number);
         let attempt = newest.and_then(|run| Some((run.attempts.last()?.token, run.id)));
         let Some(attempt) = attempt.filter(|attempt| running.contains(attempt)) else {
@@ -61,13 +69,14 @@ impl OutputReaders {
         self.waiting.iter().map(|reader| reader.attempt).collect()
     }
 
-    /// Sends `tail` to the readers that wait for this attempt's output. A reader that already has all the output keeps waiting, until its
-    /// wait time is over or the attempt ends.
+    /// Sends `tail` to the readers that wait for this attempt's output. A reader that already has
+    /// all the output keeps waiting, until its wait time is over or the attempt ends.
     pub(super) fn deliver(&mut self, attempt: AttemptKey, tail: &OutputTail, has_ended: bool) {
         let size = tail.size.max(tail.data.len() as u64);
         let first = size - tail.data.len() as u64;
         let is_served = |reader: &mut Reader| {
-            reader.attempt == attempt && (has_ended || reader.request.offset < size || reader.until <= Instant::now())
+            reader.attempt == attempt
+                && (has_ended || reader.request.offset < size || reader.until <= Instant::now())
         };
         for Reader { request, .. } in self.waiting.extract_if(.., is_served) {
             let offset = request.offset.clamp(first, size);
@@ -82,10 +91,12 @@ impl OutputReaders {
         }
     }
 
-    /// Replies `NotFound` to each reader whose attempt has ended, or whose worker has not sent any output in time.
+    /// Replies `NotFound` to each reader whose attempt has ended, or whose worker has not sent any
+    /// output in time.
     pub(super) fn expire(&mut self, running: &BTreeSet<AttemptKey>) {
-        let is_over =
-            |reader: &mut Reader| !running.contains(&reader.attempt) || reader.until.elapsed() >= OUTPUT_TIMEOUT;
+        let is_over = |reader: &mut Reader| {
+            !running.contains(&reader.attempt) || reader.until.elapsed() >= OUTPUT_TIMEOUT
+        };
         for reader in self.waiting.extract_if(.., is_over) {
             self.link.deliver_output(empty_chunk(&reader.request, OutputStatus::NotFound));
         }

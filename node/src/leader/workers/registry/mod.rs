@@ -1,15 +1,14 @@
 //! The session registry: connected workers, their free slots and their leases.
 //!
-//! The registry is rebuilt from the tables at the start of each term. Its lock is held for at most a few table reads, and never across an
-//! await.
+//! The registry is rebuilt from the tables at the start of each term. Its lock is held for at most
+//! a few table reads, and never across an await.
 
 mod slots;
 
-pub(crate) use slots::Slots;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::link::Link;
-use crate::clock::Clock;
-use crate::state;
 use parking_lot::Mutex;
 use sched_core::StorageFault;
 use sched_core::access::AllowList;
@@ -21,31 +20,37 @@ use sched_core::workers::lease;
 use sched_core::workers::session::{WorkerContactLoss, serves_users};
 use sched_proto::v1::Progress;
 use sched_proto::worker::{HeartbeatAck, Redirect, Refused, ToWorker};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
-use std::time::Duration;
+pub(crate) use slots::Slots;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+
+use super::link::Link;
+use crate::clock::Clock;
+use crate::state;
 
 /// Lease of a session, as announced to workers.
 pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(lease::SESSION_LEASE_MS);
 /// Heartbeat interval of workers.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
-/// The lease duration that the leader enforces. It is longer than the duration announced to workers: it allows for clock rates that differ
-/// by up to 1 %, and adds a safety margin.
-const LEASE_WITH_MARGIN: Duration = Duration::from_millis(lease::with_margin_ms(lease::SESSION_LEASE_MS));
-/// Extra lease time that workers get when they all reconnect at once, per session in the cluster. For example, with 1000 sessions, every
-/// lease is extended by 2 s. The value is about twice the time that the leader needs to accept one connection.
+/// The lease duration that the leader enforces. It is longer than the duration announced to
+/// workers: it allows for clock rates that differ by up to 1 %, and adds a safety margin.
+const LEASE_WITH_MARGIN: Duration =
+    Duration::from_millis(lease::with_margin_ms(lease::SESSION_LEASE_MS));
+/// Extra lease time that workers get when they all reconnect at once, per session in the cluster.
+/// For example, with 1000 sessions, every lease is extended by 2 s. The value is about twice the
+/// time that the leader needs to accept one connection.
 const RECONNECT_TIME_PER_SESSION: Duration = Duration::from_millis(2);
 /// If a worker has been silent for this long, it has missed a heartbeat.
 const MISSED_HEARTBEAT_THRESHOLD: Duration = Duration::from_millis(2500);
-/// Longest normal gap between two quorum confirmations. A longer gap means that this node was frozen or had no quorum, so the gap does not
-/// count against the workers' leases.
+/// Longest normal gap between two quorum confirmations. A longer gap means that this node was
+/// frozen or had no quorum, so the gap does not count against the workers' leases.
 const QUORUM_GAP_MAX: Duration = Duration::from_secs(4);
-/// Interval at which the leader commits how long a worker has been silent. A new leader keeps counting from the last committed value.
+/// Interval at which the leader commits how long a worker has been silent. A new leader keeps
+/// counting from the last committed value.
 const WORKER_SILENCE_COMMIT_INTERVAL: Duration = Duration::from_secs(5);
-/// The leader regularly commits how long a worker has been silent. This constant is the delay between the leader's election and the first
-/// such commit. It is short, so that the committed value keeps growing even if leaders change often.
+/// The leader regularly commits how long a worker has been silent. This constant is the delay
+/// between the leader's election and the first such commit. It is short, so that the committed
+/// value keeps growing even if leaders change often.
 const FIRST_SILENCE_RECORD_DELAY: Duration = Duration::from_secs(1);
 
 /// Session state that only the leader has.
@@ -72,20 +77,23 @@ pub(crate) struct SessionParams {
     pub(crate) namespaces: AllowList,
     /// Whether the session gets no new runs.
     pub(crate) draining: bool,
-    /// Log position at which the session was last opened. `SessionExpire` includes this position, so that it cannot expire a session that
-    /// was reopened since.
+    /// Log position at which the session was last opened. `SessionExpire` includes this position,
+    /// so that it cannot expire a session that was reopened since.
     pub(crate) opened_at_position: AttemptToken,
 }
 
 struct SessionEntry {
     params: SessionParams,
-    /// The runs that occupy this worker's slots. A slot has no attempt token yet while its run is still being assigned.
+    /// The runs that occupy this worker's slots. A slot has no attempt token yet while its run is
+    /// still being assigned.
     held: HashMap<RunId, slots::HeldSlot>,
-    /// The run on this worker that is suspected of crashing workers, and how that run is isolated. `None` if there is no such run.
+    /// The run on this worker that is suspected of crashing workers, and how that run is isolated.
+    /// `None` if there is no such run.
     suspect: Option<(RunId, Isolation)>,
     /// Number of slots that [`Reservation`]s occupy.
     reserved: u32,
-    /// The latest progress report for each run on this worker, with the token of the attempt that sent it.
+    /// The latest progress report for each run on this worker, with the token of the attempt that
+    /// sent it.
     progress: HashMap<RunId, (AttemptToken, Progress)>,
 
     /// Whether an operator has drained the worker, so that it gets no new runs.
@@ -94,8 +102,9 @@ struct SessionEntry {
     link: Option<Arc<Link>>,
 }
 
-/// A worker slot that is reserved for a run whose id is not known yet. The caller proposes the command that creates the run, and must drop
-/// the reservation when the reply arrives. From then on, the assigned attempt occupies the slot.
+/// A worker slot that is reserved for a run whose id is not known yet. The caller proposes the
+/// command that creates the run, and must drop the reservation when the reply arrives. From then
+/// on, the assigned attempt occupies the slot.
 pub(crate) struct Reservation<'a> {
     registry: &'a WorkerRegistry,
     pub(crate) session: SessionId,
@@ -103,8 +112,9 @@ pub(crate) struct Reservation<'a> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        // Do not free the reserved slot here. The dispatcher first processes the effects of the assignment, which make the new attempt
-        // occupy a slot, and only then frees the reservation.
+        // Do not free the reserved slot here. The dispatcher first processes the effects of the
+        // assignment, which make the new attempt occupy a slot, and only then frees the
+        // reservation.
         self.registry.state.lock().ended_reservations.push(self.session);
         self.registry.slots_changed.notify_one();
     }
@@ -115,11 +125,13 @@ impl Drop for Reservation<'_> {
 struct Lease {
     /// The time from which the worker's silence is measured, as time since boot.
     since: Duration,
-    /// How long the worker had already been silent before `since`, for example under an earlier leader.
+    /// How long the worker had already been silent before `since`, for example under an earlier
+    /// leader.
     before: Duration,
     /// The next `SessionExpire` is proposed once the worker has been silent for this long.
     due: Duration,
-    /// Whether the session's lease has expired. If so, heartbeats no longer renew it, and the worker must reopen the session.
+    /// Whether the session's lease has expired. If so, heartbeats no longer renew it, and the
+    /// worker must reopen the session.
     expired: bool,
 }
 
@@ -128,18 +140,25 @@ impl Lease {
         Self { since, before: Duration::ZERO, due: LEASE_WITH_MARGIN, expired: false }
     }
 
-    /// Returns a lease that is longer than usual, because a worker may have to wait while all other workers reconnect. The extra time is
-    /// proportional to the number of sessions.
+    /// Returns a lease that is longer than usual, because a worker may have to wait while all other
+    /// workers reconnect. The extra time is proportional to the number of sessions.
     fn with_reconnect_time(since: Duration, sessions: usize) -> Self {
-        let wait = RECONNECT_TIME_PER_SESSION.saturating_mul(u32::try_from(sessions).unwrap_or(u32::MAX));
+        let wait =
+            RECONNECT_TIME_PER_SESSION.saturating_mul(u32::try_from(sessions).unwrap_or(u32::MAX));
         Self { due: LEASE_WITH_MARGIN.saturating_add(wait), ..Self::with_full_duration(since) }
     }
 
-    /// Returns an expired lease for a worker that had already lost contact under an earlier leader. `silence` says how long the worker had
-    /// been silent by then, and the new leader continues counting from that value.
+    /// Returns an expired lease for a worker that had already lost contact under an earlier leader.
+    /// `silence` says how long the worker had been silent by then, and the new leader continues
+    /// counting from that value.
     fn from_recorded_silence(since: Duration, silence: WorkerContactLoss) -> Self {
         let before = Duration::from_millis(silence.ms);
-        Self { since, before, due: before.saturating_add(FIRST_SILENCE_RECORD_DELAY), expired: true }
+        Self {
+            since,
+            before,
+            due: before.saturating_add(FIRST_SILENCE_RECORD_DELAY),
+            expired: true,
+        }
     }
 
     fn worker_silence_duration(&self, now: Duration) -> Duration {
@@ -153,8 +172,8 @@ pub(crate) struct DueSessionExpiry {
     pub(crate) opened_at_position: AttemptToken,
     pub(crate) worker: String,
     pub(crate) silence: Duration,
-    /// True if the session's lease has just expired. It is false for the follow-up commands that are proposed while the worker stays
-    /// silent.
+    /// True if the session's lease has just expired. It is false for the follow-up commands that
+    /// are proposed while the worker stays silent.
     pub(crate) is_first: bool,
 }
 
@@ -163,7 +182,8 @@ pub(crate) struct PendingHeartbeat {
     link: Arc<Link>,
     seq: u64,
     received: Duration,
-    /// Arrival of the oldest unconfirmed heartbeat that this one has replaced, so that frequent ones cannot postpone their confirmation.
+    /// Arrival of the oldest unconfirmed heartbeat that this one has replaced, so that frequent
+    /// ones cannot postpone their confirmation.
     waits_since: Instant,
     /// The same time as `received`, on the clock of consensus.
     arrived_at: Instant,
@@ -192,22 +212,28 @@ pub(crate) struct WorkerRegistry {
     state: Mutex<State>,
     /// Notified when a heartbeat waits for confirmation.
     pub(crate) beat: Notify,
-    /// Notified when a heartbeat must be confirmed without delay, because the reply to a polling worker is waiting for the confirmation.
+    /// Notified when a heartbeat must be confirmed without delay, because the reply to a polling
+    /// worker is waiting for the confirmation.
     pub(crate) urgent_beat: Notify,
     /// Notified when a slot was freed outside of the dispatcher.
     pub(crate) slots_changed: Notify,
 }
 
 impl WorkerRegistry {
-    /// Builds the registry from the sessions in the tables. Each session gets a full lease, unless its lease already expired under an
-    /// earlier leader.
+    /// Builds the registry from the sessions in the tables. Each session gets a full lease, unless
+    /// its lease already expired under an earlier leader.
     pub(crate) fn load(view: &impl View, clock: Arc<Clock>) -> Result<Self, StorageFault> {
         let now = clock.since_boot();
-        let mut state = State { quorum_at: now, drained: state::drained_worker_names(view)?, ..State::default() };
+        let mut state = State {
+            quorum_at: now,
+            drained: state::drained_worker_names(view)?,
+            ..State::default()
+        };
         let sessions = state::sessions(view)?;
         let full = Lease::with_reconnect_time(now, sessions.len());
         for (id, session) in sessions {
-            let lease = session.silence.map_or(full, |silence| Lease::from_recorded_silence(now, silence));
+            let lease =
+                session.silence.map_or(full, |silence| Lease::from_recorded_silence(now, silence));
             let opened = SessionParams {
                 worker: session.worker,
                 journal: session.journal,
@@ -237,10 +263,11 @@ impl WorkerRegistry {
         self.state.lock().sessions.len()
     }
 
-    /// Binds a connection to a newly opened session and ends the session's older connection. Returns false if this leader's term is over.
+    /// Binds a connection to a newly opened session and ends the session's older connection.
+    /// Returns false if this leader's term is over.
     ///
-    /// This method calls `view` while it holds the registry's lock, so that the returned tables are at least as current as the in-memory
-    /// state of the workers' slots.
+    /// This method calls `view` while it holds the registry's lock, so that the returned tables are
+    /// at least as current as the in-memory state of the workers' slots.
     pub(crate) fn attach_link<V: View>(
         &self,
         id: SessionId,
@@ -253,7 +280,8 @@ impl WorkerRegistry {
             link.send_and_close(redirect_message(leader.clone()));
             return Ok(false);
         }
-        // The command that opened the session was just committed, which proves that a quorum exists.
+        // The command that opened the session was just committed, which proves that a quorum
+        // exists.
         let now = self.clock.since_boot();
         state.record_quorum(now);
         let known = state.remove(id);
@@ -273,13 +301,21 @@ impl WorkerRegistry {
         Ok(true)
     }
 
-    /// Returns the sessions of other connected workers that have the same name and serve the same namespaces. Disconnected sessions are
-    /// ignored, because such a session may belong to this same worker, which is now returning with a new journal. `apply` resolves name
-    /// conflicts between workers that serve different namespaces.
-    pub(crate) fn namesakes(&self, worker: &str, journal: u128, namespaces: &AllowList) -> Vec<SessionId> {
+    /// Returns the sessions of other connected workers that have the same name and serve the same
+    /// namespaces. Disconnected sessions are ignored, because such a session may belong to this
+    /// same worker, which is now returning with a new journal. `apply` resolves name conflicts
+    /// between workers that serve different namespaces.
+    pub(crate) fn namesakes(
+        &self,
+        worker: &str,
+        journal: u128,
+        namespaces: &AllowList,
+    ) -> Vec<SessionId> {
         let state = self.state.lock();
         let is_namesake = |entry: &SessionEntry| {
-            entry.link.is_some() && entry.params.journal != journal && entry.params.namespaces == *namespaces
+            entry.link.is_some()
+                && entry.params.journal != journal
+                && entry.params.namespaces == *namespaces
         };
         let ids = state.by_name.get(worker).into_iter().flatten().copied();
         ids.filter(|id| state.sessions.get(id).is_some_and(is_namesake)).collect()
@@ -287,12 +323,17 @@ impl WorkerRegistry {
 
     /// Detaches `link` from its session. Does nothing if a newer connection has replaced `link`.
     pub(crate) fn detach_link(&self, id: SessionId, link: &Arc<Link>) {
-        self.state.lock().update_session(id, |entry| entry.link.take_if(|current| Arc::ptr_eq(current, link)));
+        self.state
+            .lock()
+            .update_session(id, |entry| entry.link.take_if(|current| Arc::ptr_eq(current, link)));
     }
 
-    /// Stops assigning runs to a session after its worker has sent `Goodbye`. Does nothing if a newer connection has replaced `link`.
+    /// Stops assigning runs to a session after its worker has sent `Goodbye`. Does nothing if a
+    /// newer connection has replaced `link`.
     pub(crate) fn drain(&self, id: SessionId, link: &Arc<Link>) {
-        self.state.lock().update_session(id, |entry| entry.params.draining |= entry.uses_connection(link));
+        self.state
+            .lock()
+            .update_session(id, |entry| entry.params.draining |= entry.uses_connection(link));
     }
 
     /// Returns a session's connection state, and the time since its last confirmed heartbeat.
@@ -306,7 +347,8 @@ impl WorkerRegistry {
         })
     }
 
-    /// Restarts a session's lease. This is needed if the worker reopened the session while the leader was expiring the session.
+    /// Restarts a session's lease. This is needed if the worker reopened the session while the
+    /// leader was expiring the session.
     pub(crate) fn restart_lease(&self, id: SessionId, opened_at_position: AttemptToken) {
         if let Some(entry) = self.state.lock().sessions.get_mut(&id)
             && entry.params.opened_at_position <= opened_at_position
@@ -316,8 +358,9 @@ impl WorkerRegistry {
         }
     }
 
-    /// Schedules the next `SessionExpire` for a session whose lease has expired. Such a session is kept while some of its attempts have
-    /// longer leases. This method also closes the connection, so that the worker must reopen the session.
+    /// Schedules the next `SessionExpire` for a session whose lease has expired. Such a session is
+    /// kept while some of its attempts have longer leases. This method also closes the connection,
+    /// so that the worker must reopen the session.
     pub(crate) fn schedule_next_expiry(
         &self,
         id: SessionId,
@@ -328,10 +371,14 @@ impl WorkerRegistry {
             && entry.params.opened_at_position == opened_at_position
             && entry.lease.expired
         {
-            let record_at = Duration::from_millis(silence.ms).saturating_add(WORKER_SILENCE_COMMIT_INTERVAL);
+            let record_at =
+                Duration::from_millis(silence.ms).saturating_add(WORKER_SILENCE_COMMIT_INTERVAL);
             entry.lease.due = record_at.min(Duration::from_millis(silence.next_ms));
             if let Some(link) = entry.link.take() {
-                link.send_and_close(refusal_message("the lease expired: no heartbeat was confirmed in time", 1));
+                link.send_and_close(refusal_message(
+                    "the lease expired: no heartbeat was confirmed in time",
+                    1,
+                ));
             }
         }
     }
@@ -373,19 +420,29 @@ impl WorkerRegistry {
         self.state.lock().sessions.values().filter_map(named).collect()
     }
 
-    /// Returns the number of workers, their total slots and their free slots. Only connected workers that run users' tasks are counted.
+    /// Returns the number of workers, their total slots and their free slots. Only connected
+    /// workers that run users' tasks are counted.
     pub(crate) fn capacity(&self) -> (u32, u64, u64) {
         let state = self.state.lock();
-        let linked = state.sessions.values().filter(|entry| entry.link.is_some() && serves_users(&entry.params.queues));
+        let linked = state
+            .sessions
+            .values()
+            .filter(|entry| entry.link.is_some() && serves_users(&entry.params.queues));
         linked.fold((0, 0, 0), |(workers, slots, free), entry| {
-            (workers + 1, slots + u64::from(entry.params.slots), free + u64::from(entry.free_slots()))
+            (
+                workers + 1,
+                slots + u64::from(entry.params.slots),
+                free + u64::from(entry.free_slots()),
+            )
         })
     }
 
-    /// Whether any connected, undrained worker meets `demands`, regardless of whether it has a free slot.
+    /// Whether any connected, undrained worker meets `demands`, regardless of whether it has a free
+    /// slot.
     pub(crate) fn has_matching_worker(&self, demands: &WorkerRequirements) -> bool {
-        let could =
-            |entry: &SessionEntry| entry.link.is_some() && !entry.is_drained && entry.meets_requirements(demands);
+        let could = |entry: &SessionEntry| {
+            entry.link.is_some() && !entry.is_drained && entry.meets_requirements(demands)
+        };
         self.state.lock().sessions.values().any(could)
     }
 
@@ -394,8 +451,8 @@ impl WorkerRegistry {
         Slots(self.state.lock())
     }
 
-    /// Reserves a slot for a run that is about to be submitted. Returns `None` if no slot is free, or if ready runs may be waiting for the
-    /// free slots.
+    /// Reserves a slot for a run that is about to be submitted. Returns `None` if no slot is free,
+    /// or if ready runs may be waiting for the free slots.
     pub(crate) fn reserve(&self, demands: &WorkerRequirements) -> Option<Reservation<'_>> {
         let mut slots = self.slots();
         let session = slots.choose_for_new_run(demands)?;
@@ -408,22 +465,36 @@ impl WorkerRegistry {
         self.state.lock().sessions.get(&id).is_some_and(|entry| entry.reserved > 0)
     }
 
-    /// Stores an attempt's progress. To bound memory use, progress is stored only if the run could be occupying one of the session's slots.
+    /// Stores an attempt's progress. To bound memory use, progress is stored only if the run could
+    /// be occupying one of the session's slots.
     ///
-    /// A slot held by a [`Reservation`] also counts, because the worker can report progress before the dispatcher has seen the assignment.
-    pub(crate) fn record_progress(&self, id: SessionId, run: RunId, token: AttemptToken, progress: Progress) {
+    /// A slot held by a [`Reservation`] also counts, because the worker can report progress before
+    /// the dispatcher has seen the assignment.
+    pub(crate) fn record_progress(
+        &self,
+        id: SessionId,
+        run: RunId,
+        token: AttemptToken,
+        progress: Progress,
+    ) {
         let mut state = self.state.lock();
         let Some(entry) = state.sessions.get_mut(&id) else {
             return;
         };
-        let may_be_reserved = entry.reserved > 0 && entry.progress.len() < entry.used_slots() as usize;
+        let may_be_reserved =
+            entry.reserved > 0 && entry.progress.len() < entry.used_slots() as usize;
         if entry.held.contains_key(&run) || entry.progress.contains_key(&run) || may_be_reserved {
             entry.progress.insert(run, (token, progress));
         }
     }
 
     /// Returns the latest progress of an attempt.
-    pub(crate) fn progress(&self, run: RunId, token: AttemptToken, id: SessionId) -> Option<Progress> {
+    pub(crate) fn progress(
+        &self,
+        run: RunId,
+        token: AttemptToken,
+        id: SessionId,
+    ) -> Option<Progress> {
         let state = self.state.lock();
         let (said_by, progress) = state.sessions.get(&id)?.progress.get(&run)?;
         (*said_by == token).then(|| progress.clone())
@@ -431,9 +502,13 @@ impl WorkerRegistry {
 
     /// Stores a heartbeat until a quorum has confirmed that this node is still the leader.
     pub(crate) fn record_heartbeat(&self, id: SessionId, link: &Arc<Link>, seq: u64) {
-        let (received, arrived_at, beats) = (self.clock.since_boot(), Instant::now(), &mut self.state.lock().beats);
+        let (received, arrived_at, beats) =
+            (self.clock.since_boot(), Instant::now(), &mut self.state.lock().beats);
         let waits_since = beats.get(&id).map_or(arrived_at, |replaced| replaced.waits_since);
-        beats.insert(id, PendingHeartbeat { link: link.clone(), seq, received, waits_since, arrived_at });
+        beats.insert(
+            id,
+            PendingHeartbeat { link: link.clone(), seq, received, waits_since, arrived_at },
+        );
         self.beat.notify_one();
     }
 
@@ -442,11 +517,13 @@ impl WorkerRegistry {
         std::mem::take(&mut self.state.lock().beats)
     }
 
-    /// Confirms the heartbeats that arrived before this leader sent a message that a quorum has acknowledged. Returns since when the
-    /// remaining ones wait.
+    /// Confirms the heartbeats that arrived before this leader sent a message that a quorum has
+    /// acknowledged. Returns since when the remaining ones wait.
     pub(crate) fn confirm_heartbeats_before(&self, sent_at: Option<Instant>) -> Option<Instant> {
         let mut state = self.state.lock();
-        let proven = BTreeMap::from_iter(state.beats.extract_if(.., |_, beat| Some(beat.arrived_at) < sent_at));
+        let proven = BTreeMap::from_iter(
+            state.beats.extract_if(.., |_, beat| Some(beat.arrived_at) < sent_at),
+        );
         let oldest = state.beats.values().map(|beat| beat.waits_since).min();
         drop(state);
         if !proven.is_empty() {
@@ -455,14 +532,16 @@ impl WorkerRegistry {
         oldest
     }
 
-    /// For each confirmed heartbeat, extends the session's lease and sends an acknowledgement to the worker.
+    /// For each confirmed heartbeat, extends the session's lease and sends an acknowledgement to
+    /// the worker.
     pub(crate) fn confirm_heartbeats(&self, beats: BTreeMap<SessionId, PendingHeartbeat>) {
         let mut state = self.state.lock();
         state.record_quorum(self.clock.since_boot());
         for (id, beat) in beats {
-            // Do not acknowledge heartbeats of an expired session. Its runs are being taken back, and the worker would treat an
-            // acknowledgement as a renewed lease.
-            let Some(entry) = state.sessions.get_mut(&id).filter(|entry| !entry.lease.expired) else {
+            // Do not acknowledge heartbeats of an expired session. Its runs are being taken back,
+            // and the worker would treat an acknowledgement as a renewed lease.
+            let Some(entry) = state.sessions.get_mut(&id).filter(|entry| !entry.lease.expired)
+            else {
                 continue;
             };
             entry.lease = Lease::with_full_duration(entry.lease.since.max(beat.received));
@@ -481,11 +560,14 @@ impl WorkerRegistry {
     /// Whether a worker has missed a heartbeat.
     pub(crate) fn has_worker_missed_heartbeat(&self, now: Duration) -> bool {
         let state = self.state.lock();
-        state.sessions.values().any(|entry| entry.lease.worker_silence_duration(now) >= MISSED_HEARTBEAT_THRESHOLD)
+        state
+            .sessions
+            .values()
+            .any(|entry| entry.lease.worker_silence_duration(now) >= MISSED_HEARTBEAT_THRESHOLD)
     }
 
-    /// Returns the sessions that are due to expire, and stops assigning runs to them. Call this only right after a quorum has confirmed
-    /// this node's leadership.
+    /// Returns the sessions that are due to expire, and stops assigning runs to them. Call this
+    /// only right after a quorum has confirmed this node's leadership.
     pub(crate) fn expire_due_leases(&self, now: Duration) -> Vec<DueSessionExpiry> {
         let mut state = self.state.lock();
         state.record_quorum(now);
@@ -511,8 +593,8 @@ impl WorkerRegistry {
 }
 
 impl State {
-    /// Records that this leader has a quorum. If the quorum was missing for a while, each live session gets a full new lease, because no
-    /// worker could renew its lease during that time.
+    /// Records that this leader has a quorum. If the quorum was missing for a while, each live
+    /// session gets a full new lease, because no worker could renew its lease during that time.
     fn record_quorum(&mut self, now: Duration) {
         let last = self.quorum_at;
         self.quorum_at = last.max(now);
@@ -587,7 +669,8 @@ pub(crate) fn redirect_message(leader: String) -> ToWorker {
 #[cfg(test)]
 mod tests;
 
-/// Returns a message that ends a worker's connection. The message tells the worker how long to wait before opening a session again.
+/// Returns a message that ends a worker's connection. The message tells the worker how long to wait
+/// before opening a session again.
 pub(crate) fn refusal_message(reason: impl Into<String>, retry_after_ms: u32) -> ToWorker {
     ToWorker {
         refused: Some(Refused { reason: reason.into(), retry_after_ms, new_journal: false }),

@@ -1,8 +1,9 @@
-use super::*;
-use crate::shared::shares::QuotaKey;
 use sched_core::ids::TaskId;
 use sched_core::tables::MemTables;
 use sched_core::task::Placement;
+
+use super::*;
+use crate::shared::shares::QuotaKey;
 
 fn run(n: u64) -> RunId {
     RunId::new(TaskId(n), 1)
@@ -52,9 +53,11 @@ fn registry() -> WorkerRegistry {
     WorkerRegistry::load(&MemTables::new(), Arc::default()).unwrap()
 }
 
-/// Confirms the quorum once a second after `from`. Returns the first expiry, and after how many seconds it is due.
+/// Confirms the quorum once a second after `from`. Returns the first expiry, and after how many
+/// seconds it is due.
 fn first_expiry(registry: &WorkerRegistry, from: Duration) -> (u64, DueSessionExpiry) {
-    let due = |after| Some((after, registry.expire_due_leases(from + Duration::from_secs(after)).pop()?));
+    let due =
+        |after| Some((after, registry.expire_due_leases(from + Duration::from_secs(after)).pop()?));
     (0..1000).find_map(due).unwrap()
 }
 
@@ -64,7 +67,10 @@ fn runs_go_to_connected_workers_with_free_slots() {
     assert_eq!(place_run(&registry, 1, &no_demands()), None);
     let (a, _rx_a) = Link::new();
     let (b, _rx_b) = Link::new();
-    assert!(connect(&registry, 1, session_params("a", 1), &a) && connect(&registry, 2, session_params("b", 2), &b));
+    assert!(
+        connect(&registry, 1, session_params("a", 1), &a)
+            && connect(&registry, 2, session_params("b", 2), &b)
+    );
     let placed = [1, 2, 3, 4].map(|n| place_run(&registry, n, &no_demands()));
     assert_eq!(placed, [Some(1), Some(2), Some(2), None], "the least loaded one first");
     registry.slots().release(session(2), run(2), None);
@@ -74,7 +80,10 @@ fn runs_go_to_connected_workers_with_free_slots() {
             && registry.namesakes("a", u128::from(b'a'), &AllowList::ANY).is_empty()
     );
     registry.detach_link(session(1), &a);
-    assert!(registry.namesakes("a", 1, &AllowList::ANY).is_empty(), "it may be the same worker with a new journal");
+    assert!(
+        registry.namesakes("a", 1, &AllowList::ANY).is_empty(),
+        "it may be the same worker with a new journal"
+    );
     registry.detach_link(session(2), &a);
     assert_eq!(registry.capacity().0, 1, "the end of an old connection has no effect");
     registry.drain(session(2), &a);
@@ -97,7 +106,12 @@ fn worker_choice_respects_namespace_queue_and_labels() {
         (4, "d", "", Some("images"), AllowList::ANY),
     ] {
         let (labels, queues) = (labels(has), queue.into_iter().map(str::to_owned).collect());
-        connect(&registry, index, SessionParams { labels, queues, namespaces, ..session_params(worker, 1) }, &link);
+        connect(
+            &registry,
+            index,
+            SessionParams { labels, queues, namespaces, ..session_params(worker, 1) },
+            &link,
+        );
     }
     // Namespace, queue, required labels, preferred labels, worker to avoid.
     for (row, expected) in [
@@ -151,7 +165,11 @@ fn reservation_is_denied_while_ready_runs_may_need_the_slot() {
     assert!(registry.reserve(&no_demands()).is_none());
     registry.slots().set_backlog(false);
     drop(registry.reserve(&no_demands()).unwrap());
-    assert_eq!(registry.slots().choose_worker(&no_demands()), None, "its attempt may be on the way");
+    assert_eq!(
+        registry.slots().choose_worker(&no_demands()),
+        None,
+        "its attempt may be on the way"
+    );
     registry.slots().end_reservations();
     assert_eq!(registry.slots().take_freed(), [session(1)].into());
 }
@@ -190,7 +208,8 @@ fn leases_expire_without_a_confirmed_heartbeat() {
     registry.record_heartbeat(session(1), &link, 8);
     registry.confirm_heartbeats(registry.take_heartbeats());
     assert!(rx.try_recv().is_err(), "too late");
-    // Opened again by a connection that then broke: the new lease expires later, under the newer opening.
+    // Opened again by a connection that then broke: the new lease expires later, under the newer
+    // opening.
     let newer = token(9);
     registry.restart_lease(session(1), newer);
     let (after, expiry) = first_expiry(&registry, registry.clock.since_boot());
@@ -206,7 +225,12 @@ fn time_without_a_quorum_does_not_count_against_leases() {
     let back = registry.clock.since_boot() + outage;
     let (after, first) = first_expiry(&registry, back);
     assert_eq!((after, first.silence.as_secs(), first.is_first), (12, 12, true));
-    let silence = |ms, next_ms| WorkerContactLoss { since: sched_core::Timestamp::EPOCH, ms, next_ms, resume: None };
+    let silence = |ms, next_ms| WorkerContactLoss {
+        since: sched_core::Timestamp::EPOCH,
+        ms,
+        next_ms,
+        resume: None,
+    };
     registry.schedule_next_expiry(session(1), first.opened_at_position, silence(12_000, 19_000));
     assert!(rx.try_recv().unwrap().unwrap().refused.is_some());
     let back = back + first.silence + outage;

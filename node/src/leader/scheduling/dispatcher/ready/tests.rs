@@ -1,7 +1,6 @@
-use super::*;
-use crate::leader::workers::link::Link;
-use crate::leader::workers::registry::{SessionParams, WorkerRegistry};
-use crate::testing::{calls_command, submit_command};
+use std::cell::Cell;
+use std::sync::Arc;
+
 use sched_core::LeaderHint;
 use sched_core::access::{AllowList, NamespaceRules};
 use sched_core::command::{AccessChange, Command, CommandWithOrigin};
@@ -9,8 +8,11 @@ use sched_core::ids::{AttemptToken, SessionId, TaskRef};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{MemTables, Pair};
 use sched_core::task::{DeliveryGuarantee, EncodedAction, NextRun, Policy, TaskSpec};
-use std::cell::Cell;
-use std::sync::Arc;
+
+use super::*;
+use crate::leader::workers::link::Link;
+use crate::leader::workers::registry::{SessionParams, WorkerRegistry};
+use crate::testing::{calls_command, submit_command};
 
 /// Tables, workers and the index, without a log.
 struct Leader {
@@ -29,12 +31,24 @@ impl View for CountingView<'_> {
         self.0.get(table, key)
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+    fn scan(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
         self.1.set(self.1.get() + 1);
         self.0.scan(table, from, to, limit)
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
+    fn scan_back(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Pair>, StorageFault> {
         self.1.set(self.1.get() + 1);
         self.0.scan_back(table, from, to, limit)
     }
@@ -63,7 +77,13 @@ impl Leader {
             dedicated: false,
         };
         registry.attach_link(WORKER, opened, &Link::new().0, MemTables::new).unwrap();
-        Self { tables: MemTables::new(), registry, list: ReadyList::default(), index: 1, reads: Cell::new(0) }
+        Self {
+            tables: MemTables::new(),
+            registry,
+            list: ReadyList::default(),
+            index: 1,
+            reads: Cell::new(0),
+        }
     }
 
     fn submit_with(&mut self, queue: &str, policy: Policy) {
@@ -81,8 +101,11 @@ impl Leader {
 
     fn apply(&mut self, command: Command) {
         let now = Timestamp::from_millis(self.index as i64);
-        let outcome =
-            self.tables.apply(self.index, now, vec![CommandWithOrigin::from_leader(command)]).unwrap().remove(0);
+        let outcome = self
+            .tables
+            .apply(self.index, now, vec![CommandWithOrigin::from_leader(command)])
+            .unwrap()
+            .remove(0);
         self.index += 1;
         for effect in outcome.effects {
             if let LeaderHint::RunReady(place) = effect {
@@ -102,7 +125,11 @@ impl Leader {
         let (mut slots, mut planned) = (self.registry.slots(), Vec::new());
         loop {
             self.list.mark_parts_for_freed_slots(&mut slots);
-            planned.extend(self.list.plan_assignments(&CountingView(&self.tables, &self.reads), &mut slots).unwrap());
+            planned.extend(
+                self.list
+                    .plan_assignments(&CountingView(&self.tables, &self.reads), &mut slots)
+                    .unwrap(),
+            );
             if !self.list.needs_another_batch() {
                 return planned;
             }
@@ -274,7 +301,8 @@ fn large_calls_are_not_prefetched() {
     for (number, bytes, expected) in [(1, 1000, true), (2, 100_000, false)] {
         leader.apply(calls_command("shop.send", &[], 1, bytes));
         assert_eq!(
-            may_be_prefetched(&leader.tables, RunId::new(TaskId(1), number), &LastRead::default()).unwrap(),
+            may_be_prefetched(&leader.tables, RunId::new(TaskId(1), number), &LastRead::default())
+                .unwrap(),
             expected
         );
     }
