@@ -12,7 +12,7 @@ PROGRAM_SOURCES = [
     *["Cargo.lock", "Cargo.toml", ".cargo/config.toml", "docs/openapi.json"],
     *["scripts/build.sh", "scripts/release.sh", "scripts/rocksdb.sh"],
     *["cli", "core", "document", "import", "node", "proto", "raft", "storage"],
-    *["trust", "web", "worker", "clients/engine", "clients/rust", "deploy/manual"],
+    *["trust", "web", "worker", "clients/rust", "deploy/manual"],
 ]
 RUST_SOURCES = [*PROGRAM_SOURCES, "*.rs", "tests/src", "*/Cargo.toml"]
 #: Code that all tests with real clusters share.

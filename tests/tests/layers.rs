@@ -8,10 +8,11 @@ use std::path::Path;
 use sched_tests::binaries::repository;
 
 /// The folders of the product. Each may use only those in later rows.
-const LAYERS: [&[&str]; 6] = [
+const LAYERS: [&[&str]; 7] = [
     &["node"],
     &["web", "worker", "cli"],
     &["raft", "clients", "document", "import"],
+    &["worker/engine"],
     &["storage/", "proto"],
     &["core", "trust"],
     &["storage/ownership", "deploy/manual"],

@@ -170,7 +170,7 @@ fn engine_has_no_clock_randomness_or_io() {
         "async",
     ];
     assert_words_absent("the engine depends only on its inputs", &words, |path| {
-        path.starts_with("clients/engine/src/")
+        path.starts_with("worker/engine/src/")
     });
 }
 
