@@ -590,5 +590,5 @@ fn environment(job: &Job, action: &ContainerAction) -> Result<Vec<String>, Strin
 }
 
 #[cfg(test)]
-#[path = "../tests/container.rs"]
+#[path = "../../tests/container.rs"]
 mod tests;
