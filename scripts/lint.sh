@@ -24,14 +24,9 @@ scripts_parse() {
     done
 }
 
-ruff() {
-    .tools/python/bin/python -m ruff check --quiet --no-cache "$@" &&
-        .tools/python/bin/python -m ruff format --check --quiet --no-cache "$@"
-}
-
 python_style() {
-    ruff --config clients/ruff.toml clients/python clients/conformance examples/django examples/fastapi &&
-        ruff scripts/runner
+    .tools/python/bin/python -m ruff check --quiet --no-cache &&
+        .tools/python/bin/python -m ruff format --check --quiet --no-cache
 }
 
 # Compiles every program and test with clippy in place of rustc. `cargo clippy` would check all

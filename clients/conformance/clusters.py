@@ -1,4 +1,6 @@
-"""Real nodes for the tests: the programs in target/debug or TARGET_DIR, as processes that end with the tests. No client library is used."""
+"""Real nodes for the tests: the programs in target/debug or TARGET_DIR, as processes
+that end with the tests. No client library is used.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +24,18 @@ import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 BINARIES = Path(os.environ.get("TARGET_DIR", REPOSITORY / "target" / "debug"))
-#: Something that is due now has happened within this, in seconds, on a busy machine too.
+#: Something that is due now has happened within this, in seconds, on a busy machine
+#: too.
 SOON = 30.0
-#: First and longest pause between two checks of a condition. Most checks cost a node a TLS handshake, and frequent ones starve it.
+#: First and longest pause between two checks of a condition. Most checks cost a node a
+#: TLS handshake, and frequent ones starve it.
 PAUSE_MIN, PAUSE_MAX = 0.05, 0.4
 
-# The tests start Python hundreds of times. Without a shared cache of compiled modules, each start would take a second.
-os.environ.update(PYTHONDONTWRITEBYTECODE="", PYTHONPYCACHEPREFIX=f"{REPOSITORY}/target/pycache")
+# The tests start Python hundreds of times. Without a shared cache of compiled modules,
+# each start would take a second.
+os.environ.update(
+    PYTHONDONTWRITEBYTECODE="", PYTHONPYCACHEPREFIX=f"{REPOSITORY}/target/pycache"
+)
 
 
 def eventually(what: str, look: Callable[[], Any], limit: float = SOON) -> Any:
@@ -54,20 +61,40 @@ class Node:
     def __init__(self, folder: Path, name: str, *arguments: str) -> None:
         self.name = name
         self.log = folder / f"{name}.log"
-        self._command = [str(BINARIES / "schednode"), *arguments, "--data-dir", str(folder / name), "--name", name]
+        self._command = [
+            str(BINARIES / "schednode"),
+            *arguments,
+            "--data-dir",
+            str(folder / name),
+            "--name",
+            name,
+        ]
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+            self.process = subprocess.Popen(
+                self._command,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
 
     def printed(self, key: str) -> str:
         """Waits for a line of the greeting."""
 
         def look() -> str | None:
-            assert self.process is not None and self.process.poll() is None, self.log.read_text()
-            words = (line.split() for line in self.log.read_text(errors="replace").splitlines())
-            return next((line[1] for line in words if len(line) > 1 and line[0] == key), None)
+            assert self.process is not None and self.process.poll() is None, (
+                self.log.read_text()
+            )
+            words = (
+                line.split()
+                for line in self.log.read_text(errors="replace").splitlines()
+            )
+            return next(
+                (line[1] for line in words if len(line) > 1 and line[0] == key), None
+            )
 
         return str(eventually(f"{self.name} prints {key}", look))
 
@@ -97,7 +124,15 @@ class Cluster:
 
     def _start(self, folder: Path, nodes: int) -> None:
         if nodes == 1:
-            node = Node(folder, "n1", "dev", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0")
+            node = Node(
+                folder,
+                "n1",
+                "dev",
+                "--listen",
+                "127.0.0.1:0",
+                "--peer-listen",
+                "127.0.0.1:0",
+            )
             self.nodes.append(node)
             node.start()
             self.addresses.append(node.printed("clients"))
@@ -105,7 +140,9 @@ class Cluster:
             ports = _free_ports(2 * nodes)
             clients, peers = ports[:nodes], ports[nodes:]
             members = ",".join(f"127.0.0.1:{port}" for port in peers)
-            for number, (client, peer) in enumerate(zip(clients, peers, strict=True), 1):
+            for number, (client, peer) in enumerate(
+                zip(clients, peers, strict=True), 1
+            ):
                 node = Node(
                     folder,
                     f"n{number}",
@@ -121,16 +158,35 @@ class Cluster:
                 self.addresses.append(f"127.0.0.1:{client}")
                 node.start()
         self.endpoints = ",".join(self.addresses)
-        eventually("the cluster is ready", lambda: len(self.status()["nodes"]) == nodes and self.leader() is not None)
+        eventually(
+            "the cluster is ready",
+            lambda: len(self.status()["nodes"]) == nodes and self.leader() is not None,
+        )
 
     def cli(self, *arguments: str, node: int | None = None) -> str:
         """Runs schedcli, and returns what it printed."""
         endpoints = self.endpoints if node is None else self.addresses[node]
         # A busy machine can starve a node for longer than the default deadline.
-        command = [str(BINARIES / "schedcli"), "--endpoint", endpoints, "--deadline=50s", *arguments]
-        # Linux shares processors among sessions. In ours, it would split one share with all tests, and could miss its timeout.
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60, start_new_session=True)
-        assert done.returncode == 0, f"{command}: {done.returncode}\n{done.stdout}\n{done.stderr}"
+        command = [
+            str(BINARIES / "schedcli"),
+            "--endpoint",
+            endpoints,
+            "--deadline=50s",
+            *arguments,
+        ]
+        # Linux shares processors among sessions. In ours, it would split one share with
+        # all tests, and could miss its timeout.
+        done = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=60,
+            start_new_session=True,
+        )
+        assert done.returncode == 0, (
+            f"{command}: {done.returncode}\n{done.stdout}\n{done.stderr}"
+        )
         return done.stdout
 
     def json(self, *arguments: str) -> Any:
@@ -150,7 +206,10 @@ class Cluster:
 
     def kill_leader(self) -> Node:
         """Kills the leader, and returns it."""
-        leader: Node = eventually("a leader", lambda: (index := self.leader()) is not None and self.nodes[index])
+        leader: Node = eventually(
+            "a leader",
+            lambda: (index := self.leader()) is not None and self.nodes[index],
+        )
         leader.kill()
         return leader
 
@@ -161,7 +220,9 @@ class Cluster:
     def ca_file(self) -> Path:
         """File with the certificate of the cluster."""
         path = self.folder / "cluster.crt"
-        with closing(http.client.HTTPConnection(self._live_address(), timeout=SOON)) as connection:
+        with closing(
+            http.client.HTTPConnection(self._live_address(), timeout=SOON)
+        ) as connection:
             connection.request("GET", "/trust")
             path.write_bytes(connection.getresponse().read())
         return path
@@ -171,7 +232,11 @@ class Cluster:
         return self.create_token("test-admin", "admin")
 
     def _live_address(self) -> str:
-        return next(address for address, node in zip(self.addresses, self.nodes, strict=True) if node.process)
+        return next(
+            address
+            for address, node in zip(self.addresses, self.nodes, strict=True)
+            if node.process
+        )
 
     def connect(self) -> http.client.HTTPConnection:
         """Returns a connection to a node that runs."""
@@ -179,18 +244,30 @@ class Cluster:
         tls.load_verify_locations(self.ca_file)
         connection = http.client.HTTPConnection(self._live_address(), timeout=2 * SOON)
         connection.connect()
-        connection.sock = tls.wrap_socket(connection.sock, server_hostname="sched.internal")
+        connection.sock = tls.wrap_socket(
+            connection.sock, server_hostname="sched.internal"
+        )
         return connection
 
     def api(self, method: str, path: str, body: Any = None) -> Any:
         """Calls a route below /v1 as admin, and returns its JSON or text."""
-        headers = {"Authorization": f"Bearer {self._admin_token}", "Content-Type": "application/json"}
+        headers = {
+            "Authorization": f"Bearer {self._admin_token}",
+            "Content-Type": "application/json",
+        }
         with closing(self.connect()) as connection:
-            connection.request(method, f"/v1{path}", None if body is None else json.dumps(body), headers)
+            connection.request(
+                method,
+                f"/v1{path}",
+                None if body is None else json.dumps(body),
+                headers,
+            )
             answer = connection.getresponse()
             text = answer.read().decode()
         assert answer.status < 300, f"{method} {path}: {text}"
-        return json.loads(text) if "json" in answer.getheader("Content-Type", "") else text
+        return (
+            json.loads(text) if "json" in answer.getheader("Content-Type", "") else text
+        )
 
     def stop(self) -> None:
         for node in self.nodes:
@@ -206,10 +283,27 @@ class ShiftedClock:
     """The wall clock of all programs that get this environment."""
 
     def __init__(self, folder: Path) -> None:
-        library, self._controls, self._seconds = folder / "shim.so", folder / "shim", 0.0
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, REPOSITORY / "tests/src/chaos/tools/shim.c"], check=True)
+        library, self._controls, self._seconds = (
+            folder / "shim.so",
+            folder / "shim",
+            0.0,
+        )
+        subprocess.run(
+            [
+                "cc",
+                "-shared",
+                "-fPIC",
+                "-o",
+                library,
+                REPOSITORY / "tests/src/chaos/tools/shim.c",
+            ],
+            check=True,
+        )
         self._controls.write_bytes(bytes(32))
-        self.environment = {"LD_PRELOAD": str(library), "CHAOS_SHIM": str(self._controls)}
+        self.environment = {
+            "LD_PRELOAD": str(library),
+            "CHAOS_SHIM": str(self._controls),
+        }
 
     def advance(self, seconds: float) -> None:
         self._seconds += seconds
@@ -219,7 +313,9 @@ class ShiftedClock:
 
 @pytest.fixture
 def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ShiftedClock:
-    """It holds for the programs that start afterwards, so name it before other fixtures."""
+    """It holds for the programs that start afterwards, so name it before other
+    fixtures.
+    """
     shifted = ShiftedClock(tmp_path)
     for name, value in shifted.environment.items():
         monkeypatch.setenv(name, value)
@@ -239,7 +335,9 @@ def _free_ports(count: int) -> list[int]:
 
 @pytest.fixture(scope="session", autouse=True)
 def own_settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Gives the tests and their nodes a key of their own, and hides the user's contexts and settings."""
+    """Gives the tests and their nodes a key of their own, and hides the user's contexts
+    and settings.
+    """
     # Some tests crash their workers.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     with pytest.MonkeyPatch.context() as environment:

@@ -8,7 +8,14 @@ from databases import postgresql, postgresql_server
 from drivers import LIBRARIES, Application
 from fault_proxy import FaultProxy
 
-__all__ = ["clock", "cluster", "own_settings", "postgresql", "postgresql_server", "three"]
+__all__ = [
+    "clock",
+    "cluster",
+    "own_settings",
+    "postgresql",
+    "postgresql_server",
+    "three",
+]
 
 pytest_plugins = ["tiers"]
 
@@ -19,9 +26,13 @@ def language(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def app(language: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Application]:
+def app(
+    language: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> Iterator[Application]:
     """An application on the shared node, or on `three` if the test has that."""
-    nodes: Cluster = request.getfixturevalue("three" if "three" in request.fixturenames else "cluster")
+    nodes: Cluster = request.getfixturevalue(
+        "three" if "three" in request.fixturenames else "cluster"
+    )
     with closing(Application(language, nodes, tmp_path)) as application:
         yield application
 

@@ -12,30 +12,65 @@ import psycopg
 import pytest
 from clusters import REPOSITORY, eventually
 
-PROGRAMS = [*sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb")), REPOSITORY / ".tools/conda/postgresql/bin/initdb"][0].parent
+PROGRAMS = [
+    *sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb")),
+    REPOSITORY / ".tools/conda/postgresql/bin/initdb",
+][0].parent
 
 
 @pytest.fixture(scope="session")
 def postgresql_server() -> Iterator[str]:
-    # PostgreSQL refuses to run as root, and another user cannot enter the folders of pytest.
+    # PostgreSQL refuses to run as root, and another user cannot enter the folders of
+    # pytest.
     with tempfile.TemporaryDirectory(prefix="sched-postgresql-") as folder:
         user = "nobody" if os.geteuid() == 0 else None
         if user:
             shutil.chown(folder, user)
-        options = {"user": user, "cwd": folder, "stdout": subprocess.DEVNULL, "start_new_session": True}
-        subprocess.run([PROGRAMS / "initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-sync", "data"], check=True, **options)
-        with subprocess.Popen([PROGRAMS / "postgres", "-D", "data", "-k", folder, "-h", "", "-F"], **options) as server:
+        options = {
+            "user": user,
+            "cwd": folder,
+            "stdout": subprocess.DEVNULL,
+            "start_new_session": True,
+        }
+        subprocess.run(
+            [
+                PROGRAMS / "initdb",
+                "-U",
+                "postgres",
+                "-A",
+                "trust",
+                "-E",
+                "UTF8",
+                "--no-sync",
+                "data",
+            ],
+            check=True,
+            **options,
+        )
+        with subprocess.Popen(
+            [PROGRAMS / "postgres", "-D", "data", "-k", folder, "-h", "", "-F"],
+            **options,
+        ) as server:
             yield folder
             server.send_signal(signal.SIGQUIT)
 
 
 @pytest.fixture
-def postgresql(postgresql_server: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[psycopg.Connection]:
+def postgresql(
+    postgresql_server: str, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[psycopg.Connection]:
     """A connection to an empty database, which the environment names for all programs."""
     name = f"test_{os.urandom(4).hex()}"
-    for variable, value in {"PGHOST": postgresql_server, "PGUSER": "postgres", "PGDATABASE": name}.items():
+    for variable, value in {
+        "PGHOST": postgresql_server,
+        "PGUSER": "postgres",
+        "PGDATABASE": name,
+    }.items():
         monkeypatch.setenv(variable, value)
-    with eventually("PostgreSQL is ready", lambda: psycopg.connect(dbname="postgres", autocommit=True)) as connection:
+    with eventually(
+        "PostgreSQL is ready",
+        lambda: psycopg.connect(dbname="postgres", autocommit=True),
+    ) as connection:
         connection.execute(f"CREATE DATABASE {name}")
     with psycopg.connect(autocommit=True) as connection:
         yield connection

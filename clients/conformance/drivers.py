@@ -19,9 +19,16 @@ from typing import Any, ClassVar
 from clusters import REPOSITORY, SOON, Cluster, eventually
 
 LIBRARIES = {
-    "python": [sys.executable, f"{REPOSITORY}/clients/python/tests/conformance_driver.py"],
+    "python": [
+        sys.executable,
+        f"{REPOSITORY}/clients/python/tests/conformance_driver.py",
+    ],
     # With a small heap, a leak ends the process soon.
-    "typescript": ["node", "--max-old-space-size=128", f"{REPOSITORY}/clients/typescript/test/conformance-driver.mjs"],
+    "typescript": [
+        "node",
+        "--max-old-space-size=128",
+        f"{REPOSITORY}/clients/typescript/test/conformance-driver.mjs",
+    ],
 }
 
 
@@ -36,12 +43,24 @@ class Process:
 
     isolation: ClassVar[dict[str, Any]] = {"start_new_session": True}
 
-    def __init__(self, command: Sequence[str], env: dict[str, str], **options: Any) -> None:
+    def __init__(
+        self, command: Sequence[str], env: dict[str, str], **options: Any
+    ) -> None:
         env = {**os.environ, "PYTHONPATH": f"{REPOSITORY}/clients/python", **env}
-        self.popen = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, text=True, **self.isolation, **options)
+        self.popen = subprocess.Popen(
+            command,
+            env=env,
+            stdin=subprocess.PIPE,
+            text=True,
+            **self.isolation,
+            **options,
+        )
 
     def read_line(self) -> str:
-        assert self.popen.stdout and select.select([self.popen.stdout], [], [], 3 * SOON)[0], "the program prints nothing"
+        assert (
+            self.popen.stdout
+            and select.select([self.popen.stdout], [], [], 3 * SOON)[0]
+        ), "the program prints nothing"
         return str(self.popen.stdout.readline())
 
     def stop(self) -> None:
@@ -83,7 +102,9 @@ class Client(Process):
             raise DriverError(f"{answer['error']}: {answer['message']}")
         return answer["value"]
 
-    def enqueue(self, job: str, args: dict[str, Any] | None = None, **options: Any) -> str:
+    def enqueue(
+        self, job: str, args: dict[str, Any] | None = None, **options: Any
+    ) -> str:
         return str(self.call("enqueue", job=job, args=args or {}, options=options))
 
     def result(self, call: str, timeout: float = SOON) -> Any:
@@ -91,7 +112,9 @@ class Client(Process):
 
 
 class Application:
-    """The workers and clients of one test. It has a name of its own, so tests can share a cluster."""
+    """The workers and clients of one test. It has a name of its own, so tests can share
+    a cluster.
+    """
 
     def __init__(self, language: str, cluster: Cluster, folder: Path) -> None:
         self.language = language
@@ -116,15 +139,40 @@ class Application:
 
     def _env(self, endpoints: str | None, **settings: Any) -> dict[str, str]:
         name = f"{self.name}-{len(self._processes)}"
-        defaults = {"app": self.name, "folder": str(self.folder), "name": name, "slots": 1, "grace": 60, "periodic": {}}
+        defaults = {
+            "app": self.name,
+            "folder": str(self.folder),
+            "name": name,
+            "slots": 1,
+            "grace": 60,
+            "periodic": {},
+        }
         endpoints = endpoints or self.cluster.endpoints
-        return {"SCHED_ENDPOINT": endpoints, "SCHED_TOKEN": self.token, "CONFORMANCE": json.dumps(defaults | self.settings | settings)}
+        return {
+            "SCHED_ENDPOINT": endpoints,
+            "SCHED_TOKEN": self.token,
+            "CONFORMANCE": json.dumps(defaults | self.settings | settings),
+        }
 
-    def start_worker(self, endpoints: str | None = None, stdout: int | None = None, stderr: int | None = None, **settings: Any) -> Process:
+    def start_worker(
+        self,
+        endpoints: str | None = None,
+        stdout: int | None = None,
+        stderr: int | None = None,
+        **settings: Any,
+    ) -> Process:
         env = self._env(endpoints, **settings)
         if self.language == "shell":
-            command = ["bash", f"{REPOSITORY}/examples/worker.sh", self.name, str(Path(__file__).with_name("shell_jobs.sh"))]
-            env |= {"SCHED_CA_FILE": str(self.cluster.ca_file), "TMPDIR": str(self.folder)}
+            command = [
+                "bash",
+                f"{REPOSITORY}/examples/worker.sh",
+                self.name,
+                str(Path(__file__).with_name("shell_jobs.sh")),
+            ]
+            env |= {
+                "SCHED_CA_FILE": str(self.cluster.ca_file),
+                "TMPDIR": str(self.folder),
+            }
         else:
             command = [*LIBRARIES[self.language], "worker"]
         self._processes.append(Process(command, env, stdout=stdout, stderr=stderr))
@@ -142,8 +190,14 @@ class Application:
         self._keepers.append(threading.Thread(target=keep))
         self._keepers[-1].start()
 
-    def start_client(self, endpoints: str | None = None, language: str | None = None) -> Client:
-        client = Client([*LIBRARIES[language or self.language], "client"], self._env(endpoints), stdout=subprocess.PIPE)
+    def start_client(
+        self, endpoints: str | None = None, language: str | None = None
+    ) -> Client:
+        client = Client(
+            [*LIBRARIES[language or self.language], "client"],
+            self._env(endpoints),
+            stdout=subprocess.PIPE,
+        )
         self._processes.append(client)
         return client
 
@@ -152,15 +206,27 @@ class Application:
         return self.start_client()
 
     def submit(self, job: str, args: Any = None, **policy: Any) -> str:
-        """Enqueues a call without a library, and returns its run. Policies that a call cannot have are set for its job, and stay."""
+        """Enqueues a call without a library, and returns its run. Policies that a call
+        cannot have are set for its job, and stay.
+        """
         if self.language == "shell":
             # This worker publishes no jobs, so it gets a task in its queue.
             action = {"queue": self.name, "payload": {"job": job, "args": args or {}}}
             return f"{self.cluster.api('POST', '/tasks', {'action': action, 'policy': policy})['id']}:1"
-        options = {name: policy.pop(name) for name in ("delay", "priority", "tries") if name in policy}
+        options = {
+            name: policy.pop(name)
+            for name in ("delay", "priority", "tries")
+            if name in policy
+        }
         if policy:
             self.update(job, **policy)
-        return str(self.cluster.api("POST", "/calls", [{"job": f"{self.name}.{job}", "args": args or {}, **options}])["runs"][0])
+        return str(
+            self.cluster.api(
+                "POST",
+                "/calls",
+                [{"job": f"{self.name}.{job}", "args": args or {}, **options}],
+            )["runs"][0]
+        )
 
     def update(self, job: str, **policy: Any) -> None:
         """Sets policies of a job, as an operator does."""
@@ -188,19 +254,31 @@ class Application:
         return (self.folder / "events").read_text().splitlines()
 
     def wait_for_event(self, event: str, times: int = 1) -> None:
-        eventually(f"{event}, {times} times", lambda: self.events().count(event) >= times)
+        eventually(
+            f"{event}, {times} times", lambda: self.events().count(event) >= times
+        )
 
     def run(self, call: str) -> Any:
         return self.cluster.api("GET", f"/runs/{call}")
 
-    def wait_for_end(self, call: str, state: str = "FINISHED", limit: float = SOON) -> Any:
+    def wait_for_end(
+        self, call: str, state: str = "FINISHED", limit: float = SOON
+    ) -> Any:
         """Returns a run, which must end in this state."""
         path = f"/runs/{call}?wait=10s"
-        run = eventually(f"the end of run {call}", lambda: (run := self.cluster.api("GET", path))["ended_at"] and run, limit)
+        run = eventually(
+            f"the end of run {call}",
+            lambda: (run := self.cluster.api("GET", path))["ended_at"] and run,
+            limit,
+        )
         assert run["state"] == state, run
         return run
 
     def workers(self) -> list[Any]:
         """Returns the workers that have a session."""
         workers = self.cluster.api("GET", "/workers?limit=1000")["workers"]
-        return [worker for worker in workers if worker["labels"].get("app") == self.name and worker["session"]]
+        return [
+            worker
+            for worker in workers
+            if worker["labels"].get("app") == self.name and worker["session"]
+        ]

@@ -50,11 +50,15 @@ class Request:
 
 
 class FaultProxy(ThreadingHTTPServer):
-    """Has a certificate from the cluster key, so clients take it for a node. An impostor signs its own."""
+    """Has a certificate from the cluster key, so clients take it for a node. An
+    impostor signs its own.
+    """
 
     request_queue_size = 128
 
-    def __init__(self, cluster: Cluster, folder: Path, *, is_impostor: bool = False) -> None:
+    def __init__(
+        self, cluster: Cluster, folder: Path, *, is_impostor: bool = False
+    ) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.cluster = cluster
         self.address = f"127.0.0.1:{self.server_port}"
@@ -68,7 +72,10 @@ class FaultProxy(ThreadingHTTPServer):
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         # Clients abandon requests, and nodes are killed.
-        with suppress(OSError, http.client.HTTPException), self._tls.wrap_socket(request, server_side=True) as connection:
+        with (
+            suppress(OSError, http.client.HTTPException),
+            self._tls.wrap_socket(request, server_side=True) as connection,
+        ):
             super().finish_request(connection, client_address)
 
     def server_close(self) -> None:
@@ -96,7 +103,10 @@ class _Handler(BaseHTTPRequestHandler):
             raise ConnectionAbortedError
         if fault is Fault.UNAVAILABLE:
             problem = b'{"status": 503, "code": "no_quorum", "detail": "no quorum"}'
-            self.wfile.write(b"HTTP/1.1 503 \r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%b" % (len(problem), problem))
+            self.wfile.write(
+                b"HTTP/1.1 503 \r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"
+                % (len(problem), problem)
+            )
             return
         if fault is Fault.FORGET_TOKEN:
             del self.headers["Authorization"]
@@ -120,7 +130,9 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _forward(self, body: bytes) -> tuple[http.client.HTTPResponse, bytes]:
         with closing(self.server.cluster.connect()) as connection:
-            connection.request(self.command, self.path, body or None, dict(self.headers))
+            connection.request(
+                self.command, self.path, body or None, dict(self.headers)
+            )
             answer = connection.getresponse()
             return answer, answer.read()
 
@@ -131,9 +143,18 @@ def _create_certificate(folder: Path, is_impostor: bool) -> ssl.SSLContext:
     key, certificate = folder / "proxy.key", folder / "proxy.crt"
     cluster_key = Path(os.environ["XDG_STATE_HOME"], "sched/cluster.key")
     command = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=sched.internal"
-    extensions = ["-addext", "subjectAltName=DNS:sched.internal", "-addext", "basicConstraints=CA:FALSE"]
+    extensions = [
+        "-addext",
+        "subjectAltName=DNS:sched.internal",
+        "-addext",
+        "basicConstraints=CA:FALSE",
+    ]
     issuer = [] if is_impostor else ["-CA", str(cluster_key)]
-    subprocess.run([*command.split(), *extensions, *issuer, "-keyout", key, "-out", certificate], check=True, capture_output=True)
+    subprocess.run(
+        [*command.split(), *extensions, *issuer, "-keyout", key, "-out", certificate],
+        check=True,
+        capture_output=True,
+    )
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certificate, key)
     return tls

@@ -1,4 +1,6 @@
-"""An operator repairs a bad deployment with schedcli, while real workers run and a webhook gets the alerts."""
+"""An operator repairs a bad deployment with schedcli, while real workers run and a
+webhook gets the alerts.
+"""
 
 import json
 import os
@@ -14,7 +16,8 @@ import pytest
 from clusters import SOON, Cluster, eventually
 from drivers import Process
 
-#: Calls that the bad version fails: the even ones with one error, the odd ones with another. A sweep needs several steps for them.
+#: Calls that the bad version fails: the even ones with one error, the odd ones with
+#: another. A sweep needs several steps for them.
 FAILING = 50_000 if os.environ.get("PROVE") else 600
 #: Further calls, which reach the API.
 FLOOD = 600
@@ -57,7 +60,11 @@ def alerts(three: Cluster) -> Iterator[list[Any]]:
 
     class Webhook(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
-            received.extend(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["problems"])
+            received.extend(
+                json.loads(self.rfile.read(int(self.headers["Content-Length"])))[
+                    "problems"
+                ]
+            )
             self.send_response_only(204)
             self.end_headers()
 
@@ -69,10 +76,16 @@ def alerts(three: Cluster) -> Iterator[list[Any]]:
         server.shutdown()
 
 
-def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts: list[Any], tmp_path: Path) -> None:
+def test_bad_deployment_is_repaired_from_the_command_line(
+    three: Cluster, alerts: list[Any], tmp_path: Path
+) -> None:
     (tmp_path / "jobs.py").write_text(APPLICATION)
     (tmp_path / "charged").touch()
-    env = {"SCHED_ENDPOINT": three.endpoints, "SCHED_TOKEN": three.create_token("shop", "app"), "VERSION": "bad"}
+    env = {
+        "SCHED_ENDPOINT": three.endpoints,
+        "SCHED_TOKEN": three.create_token("shop", "app"),
+        "VERSION": "bad",
+    }
     half = FAILING // 2
 
     def schedcli(line: str) -> str:
@@ -85,10 +98,16 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
         return sorted(map(int, (tmp_path / "charged").read_text().split()))
 
     def alerted(event: str, error: str) -> list[Any]:
-        return [alert for alert in alerts if alert["event"] == event and f"{error} in charge" in alert["text"]]
+        return [
+            alert
+            for alert in alerts
+            if alert["event"] == event and f"{error} in charge" in alert["text"]
+        ]
 
     def python(code: str) -> None:
-        with Process([sys.executable, "-c", f"from jobs import *; {code}"], env, cwd=tmp_path) as caller:
+        with Process(
+            [sys.executable, "-c", f"from jobs import *; {code}"], env, cwd=tmp_path
+        ) as caller:
             assert caller.popen.wait(BACKLOG_LIMIT) == 0
 
     def check_other_job() -> None:
@@ -99,16 +118,46 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
         log = stack.enter_context((tmp_path / "workers.log").open("w"))
 
         def deploy(version: str) -> Process:
-            command = [sys.executable, "-m", "sched_client", "worker", "jobs:app", "--processes=1", "--slots=1", "--prefetch=100"]
-            return stack.enter_context(Process(command, env | {"VERSION": version}, cwd=tmp_path, stdout=log, stderr=log))
+            command = [
+                sys.executable,
+                "-m",
+                "sched_client",
+                "worker",
+                "jobs:app",
+                "--processes=1",
+                "--slots=1",
+                "--prefetch=100",
+            ]
+            return stack.enter_context(
+                Process(
+                    command,
+                    env | {"VERSION": version},
+                    cwd=tmp_path,
+                    stdout=log,
+                    stderr=log,
+                )
+            )
 
         # Each error sends an alert of its own.
         old = deploy("bad")
-        python(f"app.enqueue_many(charge.prepare(order) for order in range({FAILING + FLOOD}))")
+        python(
+            f"app.enqueue_many(charge.prepare(order) for order in range({FAILING + FLOOD}))"
+        )
         check_other_job()
-        eventually("the calls fail, and others reach the API", lambda: job()["failed"] == FAILING and charged(), BACKLOG_LIMIT)
-        eventually("two alerts", lambda: alerted("opened", "TimeoutError") and alerted("opened", "KeyError"), 2 * SOON)
-        assert "failed calls with the same cause" in alerted("opened", "KeyError")[0]["text"]
+        eventually(
+            "the calls fail, and others reach the API",
+            lambda: job()["failed"] == FAILING and charged(),
+            BACKLOG_LIMIT,
+        )
+        eventually(
+            "two alerts",
+            lambda: alerted("opened", "TimeoutError") and alerted("opened", "KeyError"),
+            2 * SOON,
+        )
+        assert (
+            "failed calls with the same cause"
+            in alerted("opened", "KeyError")[0]["text"]
+        )
 
         # The pause also holds prefetched calls, and a call that comes later.
         schedcli("pause shop.charge")
@@ -120,7 +169,9 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
         schedcli("update shop.charge --rate 5/1h")
         rows = schedcli("list").splitlines()
         assert max(map(len, rows)) <= 100
-        assert ["shop.charge", "(paused)", "0", str(waiting), "0", str(FAILING)] in [row.split()[1:7] for row in rows]
+        assert ["shop.charge", "(paused)", "0", str(waiting), "0", str(FAILING)] in [
+            row.split()[1:7] for row in rows
+        ]
         details = schedcli("get shop.charge")
         assert f"{half} \N{MULTIPLICATION SIGN} KeyError in charge" in details
         calls = schedcli("runs shop.charge --error KeyError --limit 3")
@@ -132,11 +183,18 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
         advice = alerted("opened", "TimeoutError")[0]["advice"].split("`")[1]
         assert advice.split()[-1] in details
         assert schedcli(advice.removeprefix("schedcli")) == f"{half} retried\n"
-        assert schedcli("cancel shop.charge --error KeyError --yes").startswith(f"{half} ")
+        assert schedcli("cancel shop.charge --error KeyError --yes").startswith(
+            f"{half} "
+        )
         check_other_job()
-        assert (job()["waiting"], job()["failed"], charged()) == (waiting + half, 0, before)
+        assert (job()["waiting"], job()["failed"], charged()) == (
+            waiting + half,
+            0,
+            before,
+        )
 
-        # The code's new options hold once the old worker has gone, and the operator's rate outlasts the deployment.
+        # The code's new options hold once the old worker has gone, and the operator's
+        # rate outlasts the deployment.
         old.stop()
         schedcli("resume shop.charge")
         assert three.json("export", "shop.charge")[0]["policy"].get("tries") == 2
@@ -147,8 +205,19 @@ def test_bad_deployment_is_repaired_from_the_command_line(three: Cluster, alerts
 
         schedcli("update shop.charge --unset rate")
         expected = [*range(0, FAILING, 2), *range(FAILING, FAILING + FLOOD + 1)]
-        eventually("the backlog is gone", lambda: job()["finished"] == len(expected), BACKLOG_LIMIT)
+        eventually(
+            "the backlog is gone",
+            lambda: job()["finished"] == len(expected),
+            BACKLOG_LIMIT,
+        )
         assert charged() == expected
-        assert not any(job()[field] for field in ("scheduled", "waiting", "running", "failed", "overrides"))
-        eventually("both problems close", lambda: alerted("closed", "TimeoutError") and alerted("closed", "KeyError"), 2 * SOON)
+        assert not any(
+            job()[field]
+            for field in ("scheduled", "waiting", "running", "failed", "overrides")
+        )
+        eventually(
+            "both problems close",
+            lambda: alerted("closed", "TimeoutError") and alerted("closed", "KeyError"),
+            2 * SOON,
+        )
         assert not any(alert.get("name") == "shop.ping" for alert in alerts)

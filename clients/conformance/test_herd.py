@@ -1,4 +1,6 @@
-"""A crowd returns to a starved cluster. It needs the whole machine and optimised programs, so only `make prove` runs it."""
+"""A crowd returns to a starved cluster. It needs the whole machine and optimised
+programs, so only `make prove` runs it.
+"""
 
 import os
 import signal
@@ -15,10 +17,12 @@ from drivers import Application, Process
 pytestmark = pytest.mark.tier("prove")
 
 WORKERS = {"typescript": 80, "python": 20}
-#: Processes with callers, callers in each of them, and calls of each caller. Each caller has a client of its own.
+#: Processes with callers, callers in each of them, and calls of each caller. Each
+#: caller has a client of its own.
 CROWDS, CALLERS, CALLS = ["typescript", "python"] * 2, 125, 6
 RECOVERY_SECONDS_MAX = 180
-#: Web servers, and their calls in a second. Within the 10 s of a deadline, they gather twice as many callers as the crowds have.
+#: Web servers, and their calls in a second. Within the 10 s of a deadline, they gather
+#: twice as many callers as the crowds have.
 WEB_SERVERS = [("typescript", 25)] * 4 + [("python", 10)]
 #: The duration of their traffic, and its last part, in which no call may fail.
 TRAFFIC_SECONDS, RECOVERED_SECONDS = 80, 30
@@ -26,7 +30,9 @@ TRAFFIC_SECONDS, RECOVERED_SECONDS = 80, 30
 
 @contextmanager
 def on_half_a_core(cluster: Cluster) -> Iterator[None]:
-    """Starts the nodes on one core, and stops them for half of every 100 ms, as a quota of a container does."""
+    """Starts the nodes on one core, and stops them for half of every 100 ms, as a quota
+    of a container does.
+    """
     own_cores, is_over = os.sched_getaffinity(0), threading.Event()
     os.sched_setaffinity(0, {min(own_cores)})
     for node in cluster.nodes:
@@ -49,23 +55,35 @@ def on_half_a_core(cluster: Cluster) -> Iterator[None]:
 
 
 @pytest.fixture
-def app(three: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Application]:
+def app(
+    three: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Application]:
     """An application with all its workers."""
-    # Linux shares processors among sessions. With one each, the workers would leave the callers a hundredth.
+    # Linux shares processors among sessions. With one each, the workers would leave the
+    # callers a hundredth.
     monkeypatch.setattr(Process, "isolation", {"process_group": 0})
     with closing(Application("typescript", three, tmp_path)) as app:
         for app.language, count in WORKERS.items():
             for _ in range(count):
                 app.start_worker()
-        eventually("all workers", lambda: len(app.workers()) == sum(WORKERS.values()), 180)
+        eventually(
+            "all workers", lambda: len(app.workers()) == sum(WORKERS.values()), 180
+        )
         yield app
 
 
 def wait_for_one_deadline(app: Application) -> None:
-    assert app.start_client(language="python").call("crowd", callers=1, calls=1, is_patient=False) == 0
+    assert (
+        app.start_client(language="python").call(
+            "crowd", callers=1, calls=1, is_patient=False
+        )
+        == 0
+    )
 
 
-def test_cluster_recovers_when_500_callers_and_100_workers_return_at_once(app: Application, three: Cluster) -> None:
+def test_cluster_recovers_when_500_callers_and_100_workers_return_at_once(
+    app: Application, three: Cluster
+) -> None:
     held = [app.submit("hold", {"tag": "long"}) for _ in range(20)]
     app.wait_for_event("start long", len(held))
     three.stop()
@@ -77,18 +95,30 @@ def test_cluster_recovers_when_500_callers_and_100_workers_return_at_once(app: A
     returned_at, total = time.monotonic(), len(CROWDS) * CALLERS * CALLS
     with on_half_a_core(three):
         try:
-            eventually("all calls run", lambda: app.events().count("start crowd") >= total, RECOVERY_SECONDS_MAX)
+            eventually(
+                "all calls run",
+                lambda: app.events().count("start crowd") >= total,
+                RECOVERY_SECONDS_MAX,
+            )
         finally:
-            print(f"{app.events().count('start crowd')} of {total} calls have run after {time.monotonic() - returned_at:.0f} s")
+            print(
+                f"{app.events().count('start crowd')} of {total} calls have run after {time.monotonic() - returned_at:.0f} s"
+            )
         assert sum(crowd.receive() for crowd in crowds) == total
         app.release("long")
         assert {app.wait_for_end(call)["attempts"] for call in held} == {1}
 
 
-def test_cluster_recovers_while_new_callers_keep_arriving(app: Application, three: Cluster) -> None:
-    """A crowd slows down with the cluster, but the visitors of a web server do not. So only they can keep it overloaded for good."""
+def test_cluster_recovers_while_new_callers_keep_arriving(
+    app: Application, three: Cluster
+) -> None:
+    """A crowd slows down with the cluster, but the visitors of a web server do not. So
+    only they can keep it overloaded for good.
+    """
     three.stop()
-    servers = {app.start_client(language=language): rate for language, rate in WEB_SERVERS}
+    servers = {
+        app.start_client(language=language): rate for language, rate in WEB_SERVERS
+    }
     for server, rate in servers.items():
         server.send("traffic", rate=rate, seconds=TRAFFIC_SECONDS)
     wait_for_one_deadline(app)
@@ -96,6 +126,17 @@ def test_cluster_recovers_while_new_callers_keep_arriving(app: Application, thre
     with on_half_a_core(three):
         answers = [(server.receive(), rate) for server, rate in servers.items()]
         accepted = sum(sum(calls) for calls, _ in answers)
-        print(f"{accepted} of {sum(len(calls) for calls, _ in answers)} calls were accepted")
-        assert sum(calls[-rate * RECOVERED_SECONDS :].count(False) for calls, rate in answers) == 0
-        eventually("all accepted calls run", lambda: app.events().count("start crowd") >= accepted)
+        print(
+            f"{accepted} of {sum(len(calls) for calls, _ in answers)} calls were accepted"
+        )
+        assert (
+            sum(
+                calls[-rate * RECOVERED_SECONDS :].count(False)
+                for calls, rate in answers
+            )
+            == 0
+        )
+        eventually(
+            "all accepted calls run",
+            lambda: app.events().count("start crowd") >= accepted,
+        )

@@ -1,4 +1,6 @@
-"""Hooks, and the integrations that are built on them, with the real SDKs of Sentry and OpenTelemetry."""
+"""Hooks, and the integrations that are built on them, with the real SDKs of Sentry and
+OpenTelemetry.
+"""
 
 import gzip
 import json
@@ -12,16 +14,30 @@ from clusters import eventually
 from drivers import Application
 
 
-def test_hooks_surround_the_process_and_each_try_and_pass_a_tenant(app: Application) -> None:
+def test_hooks_surround_the_process_and_each_try_and_pass_a_tenant(
+    app: Application,
+) -> None:
     app.settings["hooks"] = True
-    call, worker = app.client.enqueue("flaky", {"tag": "a", "failures": 1}), app.start_worker()
+    call, worker = (
+        app.client.enqueue("flaky", {"tag": "a", "failures": 1}),
+        app.start_worker(),
+    )
     assert app.client.result(call) == 2
     worker.stop()
-    tries = ["enter flaky ann", "start a", "raised try 1 failed", "enter flaky ann", "start a", "leave flaky"]
+    tries = [
+        "enter flaky ann",
+        "start a",
+        "raised try 1 failed",
+        "enter flaky ann",
+        "start a",
+        "leave flaky",
+    ]
     assert app.events() == ["enqueued flaky", "process start", *tries, "process end"]
 
 
-def test_a_faulty_hook_is_reported_and_loses_no_call(app: Application, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_faulty_hook_is_reported_and_loses_no_call(
+    app: Application, capfd: pytest.CaptureFixture[str]
+) -> None:
     app.settings["hooks"] = True
     app.release("faulty")
     call = app.client.enqueue("mark", {"tag": "a"})
@@ -34,7 +50,9 @@ def test_a_faulty_hook_is_reported_and_loses_no_call(app: Application, capfd: py
     assert app.client.result(call) == "a" and "enter mark ann" in app.events()
 
 
-def test_each_last_failure_reaches_its_hook_once_even_if_the_worker_has_died(app: Application) -> None:
+def test_each_last_failure_reaches_its_hook_once_even_if_the_worker_has_died(
+    app: Application,
+) -> None:
     app.settings["hooks"] = True
     first = app.start_worker()
     lost = app.hold("lost", delivery="at-most-once")
@@ -46,10 +64,18 @@ def test_each_last_failure_reaches_its_hook_once_even_if_the_worker_has_died(app
         f"flaky {app.client.enqueue('flaky', {'tag': 'raised', 'failures': 9})} raised": "try 3 failed",
         f"hold {app.client.enqueue('hold', {'tag': 'slow'})} slow": "time limit",
     }
-    app.client.call("cancel", id=app.client.enqueue("mark", {"tag": "cancelled"}, delay="1h"))
+    app.client.call(
+        "cancel", id=app.client.enqueue("mark", {"tag": "cancelled"}, delay="1h")
+    )
     eventually("three hooks finish", lambda: app.job("on_failure")["finished"] == 3)
-    found = [event.removeprefix("failure ").split(": ", 1) for event in app.events() if event.startswith("failure ")]
-    assert sorted(run for run, _ in found) == sorted(expected) and all(expected[run] in reason for run, reason in found)
+    found = [
+        event.removeprefix("failure ").split(": ", 1)
+        for event in app.events()
+        if event.startswith("failure ")
+    ]
+    assert sorted(run for run, _ in found) == sorted(expected) and all(
+        expected[run] in reason for run, reason in found
+    )
     assert app.events().count("enter on_failure ann") == 2
 
 
@@ -61,9 +87,16 @@ def sentry(app: Application) -> Iterator[list[Any]]:
     class Receiver(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            while self.headers["Transfer-Encoding"] and (chunk := self.rfile.read(int(self.rfile.readline(), 16) + 2)[:-2]):
+            while self.headers["Transfer-Encoding"] and (
+                chunk := self.rfile.read(int(self.rfile.readline(), 16) + 2)[:-2]
+            ):
                 body += chunk
-            items = map(json.loads, (gzip.decompress(body) if self.headers["Content-Encoding"] else body).splitlines())
+            items = map(
+                json.loads,
+                (
+                    gzip.decompress(body) if self.headers["Content-Encoding"] else body
+                ).splitlines(),
+            )
             events.extend(item for item in items if item.get("level") == "error")
             self.send_response_only(200)
             self.end_headers()
@@ -75,48 +108,99 @@ def sentry(app: Application) -> Iterator[list[Any]]:
         server.shutdown()
 
 
-@pytest.mark.parametrize(("language", "is_older"), [("python", False), ("python", True), ("typescript", False)])
-def test_sentry_gets_one_event_for_each_failure_in_the_trace_of_its_request(app: Application, sentry: list[Any], is_older: bool) -> None:
-    app.settings |= {"options": {"hold": {"time_limit": "200ms"}}, "has_older_packages": is_older}
+@pytest.mark.parametrize(
+    ("language", "is_older"),
+    [("python", False), ("python", True), ("typescript", False)],
+)
+def test_sentry_gets_one_event_for_each_failure_in_the_trace_of_its_request(
+    app: Application, sentry: list[Any], is_older: bool
+) -> None:
+    app.settings |= {
+        "options": {"hold": {"time_limit": "200ms"}},
+        "has_older_packages": is_older,
+    }
     worker = app.start_worker()
     app.client.result(app.client.enqueue("snooze"))
-    app.client.result(app.client.enqueue("steps", {"tag": "suspended", "program": [{"sleep": "pause", "for": "100ms"}]}))
-    raised, first = app.client.call("request", job="flaky", args={"tag": "a", "failures": 9})
+    app.client.result(
+        app.client.enqueue(
+            "steps",
+            {"tag": "suspended", "program": [{"sleep": "pause", "for": "100ms"}]},
+        )
+    )
+    raised, first = app.client.call(
+        "request", job="flaky", args={"tag": "a", "failures": 9}
+    )
     slow, second = app.client.call("request", job="hold", args={"tag": "b"})
-    eventually("the events", lambda: app.job("on_failure")["finished"] == 2 and len(sentry) >= 4)
+    eventually(
+        "the events",
+        lambda: app.job("on_failure")["finished"] == 2 and len(sentry) >= 4,
+    )
     worker.stop()
-    found = sorted((event["tags"]["run"], event["contexts"]["trace"]["trace_id"]) for event in sentry)
+    found = sorted(
+        (event["tags"]["run"], event["contexts"]["trace"]["trace_id"])
+        for event in sentry
+    )
     assert first != second and found == sorted([(raised, first)] * 3 + [(slow, second)])
-    texts = sorted(event.get("message") or event["exception"]["values"][-1]["value"] for event in sentry)
-    assert "hold: exceeded its time limit" in texts[0] and texts[1:] == [f"try {number} failed" for number in (1, 2, 3)]
+    texts = sorted(
+        event.get("message") or event["exception"]["values"][-1]["value"]
+        for event in sentry
+    )
+    assert "hold: exceeded its time limit" in texts[0] and texts[1:] == [
+        f"try {number} failed" for number in (1, 2, 3)
+    ]
 
 
-def test_sentry_gets_equal_failures_of_different_runs_and_groups_them_as_usual(app: Application, sentry: list[Any]) -> None:
+def test_sentry_gets_equal_failures_of_different_runs_and_groups_them_as_usual(
+    app: Application, sentry: list[Any]
+) -> None:
     app.start_worker()
     calls = [app.client.enqueue("give_up") for _ in range(4)]
     eventually("the events", lambda: len(sentry) >= len(calls))
-    assert {event["tags"]["run"]: event.get("fingerprint") for event in sentry} == dict.fromkeys(calls)
+    assert {
+        event["tags"]["run"]: event.get("fingerprint") for event in sentry
+    } == dict.fromkeys(calls)
 
 
 @pytest.mark.parametrize("language", ["typescript"])
-def test_uncaught_errors_fail_their_jobs_beside_sentry_and_each_reaches_it(app: Application, sentry: list[Any]) -> None:
+def test_uncaught_errors_fail_their_jobs_beside_sentry_and_each_reaches_it(
+    app: Application, sentry: list[Any]
+) -> None:
     app.start_worker()
     kinds = ("forget_await", "throw_in_callback", "throw_in_callback")
     calls = [app.client.enqueue("misbehave", {"kind": kind}, tries=1) for kind in kinds]
-    assert all("uncaught" in app.wait_for_end(call, "FAILED")["reason"] for call in calls)
-    eventually("the events", lambda: {event["tags"]["run"] for event in sentry if "message" in event} == set(calls))
+    assert all(
+        "uncaught" in app.wait_for_end(call, "FAILED")["reason"] for call in calls
+    )
+    eventually(
+        "the events",
+        lambda: (
+            {event["tags"]["run"] for event in sentry if "message" in event}
+            == set(calls)
+        ),
+    )
 
 
-def test_one_trace_leads_from_a_request_into_each_try_in_the_other_language(app: Application) -> None:
+def test_one_trace_leads_from_a_request_into_each_try_in_the_other_language(
+    app: Application,
+) -> None:
     app.settings["opentelemetry"] = True
     app.start_worker()
-    client = app.start_client(language="python" if app.language == "typescript" else "typescript")
+    client = app.start_client(
+        language="python" if app.language == "typescript" else "typescript"
+    )
     call, trace = client.call("request", job="flaky", args={"tag": "a", "failures": 1})
     app.wait_for_end(call)
-    spans = [json.loads(event.removeprefix("span ")) for event in app.events() if event.startswith("span ")]
+    spans = [
+        json.loads(event.removeprefix("span "))
+        for event in app.events()
+        if event.startswith("span ")
+    ]
     names, job = {span["id"]: span["name"] for span in spans}, f"{app.name}.flaky"
     assert {span["trace"] for span in spans} == {trace}
-    assert sorted((span["name"], names.get(span.get("parent")), span["is_error"]) for span in spans) == [
+    assert sorted(
+        (span["name"], names.get(span.get("parent")), span["is_error"])
+        for span in spans
+    ) == [
         (f"process {job}", f"send {job}", False),
         (f"process {job}", f"send {job}", True),
         ("request", None, False),

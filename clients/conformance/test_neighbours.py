@@ -11,7 +11,8 @@ from clusters import SOON, eventually
 from drivers import LIBRARIES, Application, is_alive
 
 LIMIT = "time limit"
-#: What the reason of each kind contains, in Python and in Node.js. With an empty text, it finishes.
+#: What the reason of each kind contains, in Python and in Node.js. With an empty text,
+#: it finishes.
 KINDS = {
     "throw": ("broken", "broken"),
     "recurse": ("RecursionError", "call stack"),
@@ -19,8 +20,23 @@ KINDS = {
     "sigkill": ("signal 9", "worker_lost"),
     "throw_in_callback": (LIMIT, "broken"),
     "forget_await": ("", "broken"),
-    **dict.fromkeys(["hang", "swallow_stop", "spin", "block_natively", "subprocess", "daemon", "orphan", "fork", "flood"], (LIMIT, LIMIT)),
-    **dict.fromkeys(["close_output", "leak_memory", "leak_context", "return_junk"], ("", "")),
+    **dict.fromkeys(
+        [
+            "hang",
+            "swallow_stop",
+            "spin",
+            "block_natively",
+            "subprocess",
+            "daemon",
+            "orphan",
+            "fork",
+            "flood",
+        ],
+        (LIMIT, LIMIT),
+    ),
+    **dict.fromkeys(
+        ["close_output", "leak_memory", "leak_context", "return_junk"], ("", "")
+    ),
     "leak_files": ("", "worker_lost"),
     "change_folder": ("", "process.chdir"),
 }
@@ -41,12 +57,21 @@ def submit_healthy(app: Application, count: int) -> list[str]:
 @pytest.mark.parametrize("prefetch", [0, 8])
 @pytest.mark.parametrize(("language", "kind", "reason"), CASES)
 @pytest.mark.in_turns("prefetch")
-def test_healthy_jobs_finish_in_their_only_try_beside_a_bad_one(app: Application, kind: str, reason: str, prefetch: int) -> None:
+def test_healthy_jobs_finish_in_their_only_try_beside_a_bad_one(
+    app: Application, kind: str, reason: str, prefetch: int
+) -> None:
     healthy = submit_healthy(app, 1)
     limit = "2s" if reason == LIMIT else "1m"
-    bad = [app.submit("misbehave", {"kind": kind}, time_limit=limit) for _ in range(10 if kind == "leak_memory" else 1)]
+    bad = [
+        app.submit("misbehave", {"kind": kind}, time_limit=limit)
+        for _ in range(10 if kind == "leak_memory" else 1)
+    ]
     healthy += submit_healthy(app, 6)
-    app.keep_worker(slots=2 if app.language == "python" else 4, prefetch=prefetch, stdout=subprocess.DEVNULL)
+    app.keep_worker(
+        slots=2 if app.language == "python" else 4,
+        prefetch=prefetch,
+        stdout=subprocess.DEVNULL,
+    )
     for call in bad:
         run = app.wait_for_end(call, "FAILED" if reason else "FINISHED", PATIENCE)
         assert reason in f"{run['reason_code']}: {run['reason']}"
@@ -60,11 +85,22 @@ def test_healthy_jobs_finish_in_their_only_try_beside_a_bad_one(app: Application
 
 @pytest.mark.parametrize("policy", [{}, {"group": "single:1"}])
 @pytest.mark.in_turns("policy")
-def test_next_try_does_not_start_beside_a_handler_that_ignores_its_stop(app: Application, policy: dict[str, str]) -> None:
+def test_next_try_does_not_start_beside_a_handler_that_ignores_its_stop(
+    app: Application, policy: dict[str, str]
+) -> None:
     app.keep_worker(slots=3)
     policy = {name: app.name + value for name, value in policy.items()}
-    app.submit("misbehave", {"kind": "swallow_stop"}, time_limit="1s", tries=2, retry_delay="10ms", **policy)
-    first, second = eventually("two tries", lambda: len(app.events()) == 2 and app.events(), PATIENCE)
+    app.submit(
+        "misbehave",
+        {"kind": "swallow_stop"},
+        time_limit="1s",
+        tries=2,
+        retry_delay="10ms",
+        **policy,
+    )
+    first, second = eventually(
+        "two tries", lambda: len(app.events()) == 2 and app.events(), PATIENCE
+    )
     assert first != second and not is_alive(int(first.split()[1]))
 
 
@@ -88,13 +124,27 @@ def open_bad_log(fault: str, request: pytest.FixtureRequest) -> int:
 
 @pytest.mark.parametrize("fault", ["closed", "stalled", "full"])
 @pytest.mark.in_turns("fault")
-def test_bad_log_fails_no_job_and_hides_no_output(app: Application, fault: str, request: pytest.FixtureRequest) -> None:
+def test_bad_log_fails_no_job_and_hides_no_output(
+    app: Application, fault: str, request: pytest.FixtureRequest
+) -> None:
     log = open_bad_log(fault, request)
     app.start_worker(slots=2, stdout=log, stderr=log)
     held = app.hold("a", group=f"{app.name}:1")
-    assert "broken" in app.wait_for_end(app.submit("misbehave", {"kind": "throw"}), "FAILED")["output_tail"]
-    assert LIMIT in app.wait_for_end(app.submit("misbehave", {"kind": "flood"}, time_limit="1s"), "FAILED")["reason"]
-    app.wait_for_end(app.submit("misbehave", {"kind": "chatty_program"}, time_limit="20s"))
+    assert (
+        "broken"
+        in app.wait_for_end(app.submit("misbehave", {"kind": "throw"}), "FAILED")[
+            "output_tail"
+        ]
+    )
+    assert (
+        LIMIT
+        in app.wait_for_end(
+            app.submit("misbehave", {"kind": "flood"}, time_limit="1s"), "FAILED"
+        )["reason"]
+    )
+    app.wait_for_end(
+        app.submit("misbehave", {"kind": "chatty_program"}, time_limit="20s")
+    )
     for call in submit_healthy(app, 3):
         assert app.wait_for_end(call)["output_tail"] == "working\n"
     app.release("a")
@@ -102,7 +152,9 @@ def test_bad_log_fails_no_job_and_hides_no_output(app: Application, fault: str, 
 
 
 @pytest.mark.parametrize("language", ["python"])
-def test_exclusive_job_dies_before_its_lease_ends_when_its_worker_is_frozen(app: Application) -> None:
+def test_exclusive_job_dies_before_its_lease_ends_when_its_worker_is_frozen(
+    app: Application,
+) -> None:
     worker = app.start_worker()
     call = app.submit("misbehave", {"kind": "daemon"}, group=f"{app.name}:1", tries=1)
     daemon = eventually("it starts", lambda: int(Path(app.folder, "pids").read_text()))

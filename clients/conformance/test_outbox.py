@@ -18,14 +18,26 @@ in_postgresql = pytest.mark.parametrize("kind", ["postgresql"])
 
 
 @pytest.fixture
-def query(app: Application, kind: str, request: pytest.FixtureRequest) -> Iterator[Query]:
-    """Gives the application an outbox, and returns a function that runs statements beside it."""
+def query(
+    app: Application, kind: str, request: pytest.FixtureRequest
+) -> Iterator[Query]:
+    """Gives the application an outbox, and returns a function that runs statements
+    beside it.
+    """
     kind, _, older = kind.partition(" with ")
     app.settings |= {"database": kind, "has_older_packages": bool(older)}
-    connection = sqlite3.connect(app.folder / "sqlite", isolation_level=None) if kind == "sqlite" else request.getfixturevalue(kind)
+    connection = (
+        sqlite3.connect(app.folder / "sqlite", isolation_level=None)
+        if kind == "sqlite"
+        else request.getfixturevalue(kind)
+    )
     with closing(connection):
         app.client.call("migrate")
-        yield lambda text: list(cursor) if (cursor := connection.execute(text)).description else []
+        yield (
+            lambda text: (
+                list(cursor) if (cursor := connection.execute(text)).description else []
+            )
+        )
 
 
 def add(client: Client, tag: str, **options: Any) -> None:
@@ -33,13 +45,26 @@ def add(client: Client, tag: str, **options: Any) -> None:
 
 
 def runs(app: Application) -> list[Any]:
-    return list(reversed(app.cluster.api("GET", f"/tasks/{app.name}.mark/runs")["runs"]))
+    return list(
+        reversed(app.cluster.api("GET", f"/tasks/{app.name}.mark/runs")["runs"])
+    )
 
 
 @everywhere
-def test_committed_calls_run_in_their_order_and_others_never(app: Application, query: Query) -> None:
+def test_committed_calls_run_in_their_order_and_others_never(
+    app: Application, query: Query
+) -> None:
     worker, client = app.start_worker(), app.start_client("127.0.0.1:1")
-    for step in ["BEGIN", "lost", "ROLLBACK", "BEGIN", "SAVEPOINT S", "lost", "ROLLBACK TO S", *map(str, range(20))]:
+    for step in [
+        "BEGIN",
+        "lost",
+        "ROLLBACK",
+        "BEGIN",
+        "SAVEPOINT S",
+        "lost",
+        "ROLLBACK TO S",
+        *map(str, range(20)),
+    ]:
         client.call("sql", text=step) if step.isupper() else add(client, step)
     # Neither a wrong call nor a duplicate spoils the transaction.
     with pytest.raises(DriverError, match="^arguments"):
@@ -50,12 +75,17 @@ def test_committed_calls_run_in_their_order_and_others_never(app: Application, q
     client.kill()
     app.wait_for_event("start 19")
     eventually("the table is empty", lambda: not query("SELECT id FROM sched_outbox"))
-    assert (app.events(), len(runs(app))) == ([f"start {number}" for number in range(20)], 21)
+    assert (app.events(), len(runs(app))) == (
+        [f"start {number}" for number in range(20)],
+        21,
+    )
     worker.stop()
 
 
 @everywhere
-def test_a_row_waits_for_the_cluster_and_becomes_one_run_under_any_token(app: Application, query: Query) -> None:
+def test_a_row_waits_for_the_cluster_and_becomes_one_run_under_any_token(
+    app: Application, query: Query
+) -> None:
     add(app.client, "once", delay="1h")
     query("CREATE TABLE copy AS SELECT * FROM sched_outbox")
     app.token = app.cluster.create_token(f"{app.name}-viewer", "viewer")
@@ -65,16 +95,32 @@ def test_a_row_waits_for_the_cluster_and_becomes_one_run_under_any_token(app: Ap
     # As if the relay had died before its delete.
     query("INSERT INTO sched_outbox SELECT * FROM copy")
     app.token = app.cluster.create_token(f"{app.name}-next", "app")
-    assert (app.start_client().call("flush"), len(runs(app)), query("SELECT id FROM sched_outbox")) == (1, 1, [])
+    assert (
+        app.start_client().call("flush"),
+        len(runs(app)),
+        query("SELECT id FROM sched_outbox"),
+    ) == (1, 1, [])
     # A slow relay must not delete a new row by the id of an old one.
     add(app.client, "new")
     assert query("SELECT id FROM sched_outbox") != query("SELECT id FROM copy")
 
 
 @everywhere
-def test_options_and_times_are_those_at_the_call_however_late_the_relay_is(app: Application, query: Query) -> None:
+def test_options_and_times_are_those_at_the_call_however_late_the_relay_is(
+    app: Application, query: Query
+) -> None:
     app.settings["hooks"] = True
-    client, options = app.start_client(), {"delay": "1h", "expires": "2h", "priority": 7, "queue": "other", "tries": 4, "group_key": "g"}
+    client, options = (
+        app.start_client(),
+        {
+            "delay": "1h",
+            "expires": "2h",
+            "priority": 7,
+            "queue": "other",
+            "tries": 4,
+            "group_key": "g",
+        },
+    )
     client.call("sql", text="BEGIN")
     client.enqueue("mark", {"tag": "x"}, **options)
     before = time.time()
@@ -85,24 +131,45 @@ def test_options_and_times_are_those_at_the_call_however_late_the_relay_is(app: 
     app.start_worker()
     app.wait_for_event("enter mark ann")
     direct, relayed, _ = runs(app)
-    for hours, instant in ((1, relayed["scheduled_at"]), (2, relayed["call"]["expires"])):
-        assert before - 0.002 <= datetime.fromisoformat(instant).timestamp() - 3600 * hours <= after
+    for hours, instant in (
+        (1, relayed["scheduled_at"]),
+        (2, relayed["call"]["expires"]),
+    ):
+        assert (
+            before - 0.002
+            <= datetime.fromisoformat(instant).timestamp() - 3600 * hours
+            <= after
+        )
     assert direct["call"] | {"expires": 0} == relayed["call"] | {"expires": 0}
-    assert (direct["priority"], direct["queue"]) == (relayed["priority"], relayed["queue"])
+    assert (direct["priority"], direct["queue"]) == (
+        relayed["priority"],
+        relayed["queue"],
+    )
 
 
-@pytest.mark.parametrize(("language", "kind"), [*PLACES, ("python", "sqlite with SQLAlchemy 1.4")])
-def test_a_refused_row_is_reported_and_holds_up_no_other(app: Application, query: Query) -> None:
+@pytest.mark.parametrize(
+    ("language", "kind"), [*PLACES, ("python", "sqlite with SQLAlchemy 1.4")]
+)
+def test_a_refused_row_is_reported_and_holds_up_no_other(
+    app: Application, query: Query
+) -> None:
     for tag, priority in [("a", 0), ("b", 101), ("c", 0)]:
         add(app.client, tag, priority=priority)
     app.start_worker()
     app.wait_for_event("start c")
 
     def check() -> Any:
-        return app.cluster.api("GET", f"/runs/{app.cluster.api('POST', f'/tasks/{app.name}.outbox/run', {})['run']}?wait=10s")
+        return app.cluster.api(
+            "GET",
+            f"/runs/{app.cluster.api('POST', f'/tasks/{app.name}.outbox/run', {})['run']}?wait=10s",
+        )
 
-    eventually("the job fails", lambda: "priority: expected -100 to 100" in check()["reason"])
-    query("""UPDATE sched_outbox SET document = replace(document, '"priority":101', '"priority":1')""")
+    eventually(
+        "the job fails", lambda: "priority: expected -100 to 100" in check()["reason"]
+    )
+    query(
+        """UPDATE sched_outbox SET document = replace(document, '"priority":101', '"priority":1')"""
+    )
     eventually("the job finishes", lambda: check()["state"] == "FINISHED")
     app.wait_for_event("start b")
     assert app.events() == ["start a", "start c", "start b"]
@@ -117,7 +184,9 @@ def test_large_rows_go_in_several_batches(app: Application, query: Query) -> Non
 
 
 @in_postgresql
-def test_the_relay_finds_a_late_commit_after_it_has_lost_its_connection(app: Application, query: Query) -> None:
+def test_the_relay_finds_a_late_commit_after_it_has_lost_its_connection(
+    app: Application, query: Query
+) -> None:
     app.client.call("sql", text="BEGIN")
     add(app.client, "older")
     with app.start_client() as other:
@@ -125,6 +194,9 @@ def test_the_relay_finds_a_late_commit_after_it_has_lost_its_connection(app: App
     app.start_worker()
     app.wait_for_event("start newer")
     relay = "FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'SELECT id%'"
-    eventually("its connection ends", lambda: query(f"SELECT pg_terminate_backend(pid) {relay}"))
+    eventually(
+        "its connection ends",
+        lambda: query(f"SELECT pg_terminate_backend(pid) {relay}"),
+    )
     app.client.call("sql", text="COMMIT")
     app.wait_for_event("start older")

@@ -1,4 +1,6 @@
-"""Steps. README.md describes the programs of the job `steps`. Most tests run many calls at once, which share one worker and one fault."""
+"""Steps. README.md describes the programs of the job `steps`. Most tests run many calls
+at once, which share one worker and one fault.
+"""
 
 import itertools
 import json
@@ -28,7 +30,14 @@ def gather(*programs: Any) -> Any:
     return {"gather": "parts", "programs": programs}
 
 
-EXAMPLE = [{"run": "charge", "value": RECEIPT}, gather([A], [B]), WAIT, {"run": "ship"}, NAP, {"run": "ask"}]
+EXAMPLE = [
+    {"run": "charge", "value": RECEIPT},
+    gather([A], [B]),
+    WAIT,
+    {"run": "ship"},
+    NAP,
+    {"run": "ask"},
+]
 EXAMPLE_RESULT = [RECEIPT, [["a"], ["b"]], True, "ship", None, "ask"]
 
 
@@ -40,9 +49,13 @@ def one_process(app: Application) -> None:
 class Call:
     """A call of the job `steps`."""
 
-    def __init__(self, app: Application, tag: str, *program: Any, **options: Any) -> None:
+    def __init__(
+        self, app: Application, tag: str, *program: Any, **options: Any
+    ) -> None:
         self.app, self.tag = app, tag
-        self.id = app.client.enqueue("steps", {"tag": tag, "program": program}, **options)
+        self.id = app.client.enqueue(
+            "steps", {"tag": tag, "program": program}, **options
+        )
 
     def result(self) -> Any:
         return self.app.client.result(self.id)
@@ -53,19 +66,28 @@ class Call:
     def effects(self, subtask: str = "") -> list[str]:
         """Returns the names of the steps whose functions have started."""
         events = (event.split(" ", 1) for event in self.app.events())
-        return [name for name, tag in events if tag == self.tag + subtask and not name.startswith(("attempt", "gate-"))]
+        return [
+            name
+            for name, tag in events
+            if tag == self.tag + subtask and not name.startswith(("attempt", "gate-"))
+        ]
 
     def step(self, name: str, state: str) -> Any:
         """Waits until a step has this state, and returns it."""
 
         def find() -> Any:
             steps = self.app.cluster.api("GET", f"/runs/{self.id}/steps")["steps"]
-            return next(step for step in steps if (step["name"], step["state"]) == (name, state))
+            return next(
+                step for step in steps if (step["name"], step["state"]) == (name, state)
+            )
 
         return eventually(f"step {name} of {self.tag} is {state}", find)
 
     def wait_for_suspension(self) -> None:
-        eventually(f"{self.tag} is suspended", lambda: self.app.run(self.id)["pending"] == "suspended")
+        eventually(
+            f"{self.tag} is suspended",
+            lambda: self.app.run(self.id)["pending"] == "suspended",
+        )
 
     def answer(self, value: Any = True, name: str = "approval") -> None:
         self.app.client.call("answer", id=self.id, name=name, value=value)
@@ -84,8 +106,13 @@ def approve(calls: list[Call]) -> None:
 
 
 def start_examples(app: Application) -> list[Call]:
-    """Returns a call of the example for each of its steps, which stands at a gate after that step."""
-    calls = [Call(app, f"after{n}", *EXAMPLE[:n], GATE, *EXAMPLE[n:]) for n in range(1, len(EXAMPLE) + 1)]
+    """Returns a call of the example for each of its steps, which stands at a gate after
+    that step.
+    """
+    calls = [
+        Call(app, f"after{n}", *EXAMPLE[:n], GATE, *EXAMPLE[n:])
+        for n in range(1, len(EXAMPLE) + 1)
+    ]
     approve(calls[EXAMPLE.index(WAIT) :])
     for call in calls:
         app.wait_for_event(f"gate-go {call.tag}")
@@ -101,37 +128,66 @@ def finish_examples(app: Application, calls: list[Call], at_gate: Any = None) ->
 
 def check_example(call: Call, result: Any) -> None:
     assert json.dumps(call.result()) == json.dumps(result), call.tag
-    assert (call.effects(), call.effects(".0"), call.effects(".1")) == (["charge", "ship", "ask"], ["a"], ["b"]), call.tag
+    assert (call.effects(), call.effects(".0"), call.effects(".1")) == (
+        ["charge", "ship", "ask"],
+        ["a"],
+        ["b"],
+    ), call.tag
 
 
 def terminate(worker: Process, proxy: FaultProxy) -> None:
     sent = len(proxy.requests)
     worker.popen.terminate()
-    eventually("it drains", lambda: any("/poll" in request.path and not request.body["slots"] for request in proxy.requests[sent:]))
+    eventually(
+        "it drains",
+        lambda: any(
+            "/poll" in request.path and not request.body["slots"]
+            for request in proxy.requests[sent:]
+        ),
+    )
 
 
 def is_of_steps(request: Request) -> bool:
     return "/steps" in request.path
 
 
-def test_example_needs_one_slot_and_one_write_for_each_step_and_survives_lost_messages(app: Application, proxy: FaultProxy) -> None:
+def test_example_needs_one_slot_and_one_write_for_each_step_and_survives_lost_messages(
+    app: Application, proxy: FaultProxy
+) -> None:
     app.settings["hooks"] = True
     app.start_worker(proxy.address, slots=1, options={"steps": {"concurrency": 1}})
     approve([straight := Call(app, "straight", *EXAMPLE)])
     check_example(straight, EXAMPLE_RESULT)
     bodies = [request.body for request in proxy.requests if is_of_steps(request)]
-    assert sorted(body["name"] for body in bodies if body) == ["a", "approval", "ask", "b", "charge", "nap", "parts", "ship"]
+    assert sorted(body["name"] for body in bodies if body) == [
+        "a",
+        "approval",
+        "ask",
+        "b",
+        "charge",
+        "nap",
+        "parts",
+        "ship",
+    ]
     assert bodies.count(None) == app.run(straight.id)["attempts"] - 1 == 3
-    assert [event for event in app.events() if event.startswith("enter ")] == ["enter steps ann"] * 6
+    assert [event for event in app.events() if event.startswith("enter ")] == [
+        "enter steps ann"
+    ] * 6
     assert app.events().count("enqueued steps") == 2
 
-    faults = defaultdict[str, Any](lambda: itertools.cycle([Fault.UNAVAILABLE, Fault.DROP_ANSWER, Fault.REPEAT]))
-    proxy.choose_fault = lambda request: next(faults[request.path]) if is_of_steps(request) else None
+    faults = defaultdict[str, Any](
+        lambda: itertools.cycle([Fault.UNAVAILABLE, Fault.DROP_ANSWER, Fault.REPEAT])
+    )
+    proxy.choose_fault = lambda request: (
+        next(faults[request.path]) if is_of_steps(request) else None
+    )
     approve([lossy := Call(app, "lossy", *EXAMPLE, tries=1)])
     check_example(lossy, EXAMPLE_RESULT)
 
 
-def test_killed_worker_repeats_only_the_steps_that_were_running(app: Application) -> None:
+def test_killed_worker_repeats_only_the_steps_that_were_running(
+    app: Application,
+) -> None:
     with closing(Application(app.language, app.cluster, app.folder)) as careful:
         careful.update("steps", delivery="at-most-once", tries=1)
         workers, slow = [app.start_worker(), careful.start_worker()], B | GATE
@@ -150,7 +206,10 @@ def test_killed_worker_repeats_only_the_steps_that_were_running(app: Application
         opened.wait_for_suspension()
         assert opened.step("approval", "open")["until"] == until
         opened.answer()
-        assert (opened.result(), opened.effects(".0")) == ([["b", True, [["a"], ["a"]]]], ["a"])
+        assert (opened.result(), opened.effects(".0")) == (
+            [["b", True, [["a"], ["a"]]]],
+            ["a"],
+        )
         eventually("the run is lost", lambda: app.run(once.id)["state"] == "LOST")
         app.cluster.cli("resolve", once.id, "--as", "retry")
         for call in (once, inside):
@@ -158,7 +217,9 @@ def test_killed_worker_repeats_only_the_steps_that_were_running(app: Application
 
 
 @pytest.mark.in_turns("language")
-def test_new_leader_after_each_step_changes_nothing(app: Application, three: Cluster) -> None:
+def test_new_leader_after_each_step_changes_nothing(
+    app: Application, three: Cluster
+) -> None:
     app.update("steps", lease="1m")
     app.start_worker()
     examples = start_examples(app)
@@ -171,17 +232,28 @@ def test_new_code_after_each_step_changes_nothing(app: Application) -> None:
     examples = start_examples(app)
     worker.stop()
     for n, call in enumerate(examples, 1):
-        # The closed steps would now return other values, and a new step takes the place of the gate.
+        # The closed steps would now return other values, and a new step takes the place
+        # of the gate.
         call.deploy(
-            *(step | {"value": "new"} if "run" in step else step for step in EXAMPLE[:n]), gather() | {"gather": "new"}, *EXAMPLE[n:]
+            *(
+                step | {"value": "new"} if "run" in step else step
+                for step in EXAMPLE[:n]
+            ),
+            gather() | {"gather": "new"},
+            *EXAMPLE[n:],
         )
     app.start_worker(is_newer=True)
     finish_examples(app, examples, at_gate=[])
 
 
-def test_sigterm_stops_before_the_next_step_and_tries_outlast_the_process(app: Application, proxy: FaultProxy) -> None:
+def test_sigterm_stops_before_the_next_step_and_tries_outlast_the_process(
+    app: Application, proxy: FaultProxy
+) -> None:
     worker = app.start_worker(proxy.address)
-    call, failing = Call(app, "x", A | GATE, B, tries=1), Call(app, "failing", A | GATE | {"fail": 9})
+    call, failing = (
+        Call(app, "x", A | GATE, B, tries=1),
+        Call(app, "failing", A | GATE | {"fail": 9}),
+    )
     for tag in ("x", "failing"):
         app.wait_for_event(f"a {tag}")
     terminate(worker, proxy)
@@ -192,50 +264,106 @@ def test_sigterm_stops_before_the_next_step_and_tries_outlast_the_process(app: A
     assert (failing.failure()["attempts"], failing.effects()) == (3, ["a"] * 3)
 
 
-def test_outage_uses_no_try_and_a_refused_attempt_stops(app: Application, proxy: FaultProxy) -> None:
+def test_outage_uses_no_try_and_a_refused_attempt_stops(
+    app: Application, proxy: FaultProxy
+) -> None:
     app.start_worker(proxy.address, options={"steps": {"concurrency": 1}})
     patient = Call(app, "patient", A | GATE, B, tries=1)
     app.wait_for_event("a patient")
     proxy.choose_fault = lambda _: Fault.UNAVAILABLE
     app.release("go")
-    eventually("the lease stops the attempt", lambda: any(request.has_results for request in proxy.requests))
+    eventually(
+        "the lease stops the attempt",
+        lambda: any(request.has_results for request in proxy.requests),
+    )
     proxy.choose_fault = lambda _: None
     assert patient.result() == ["a", "b"]
 
     stale = Call(app, "stale", {"try": A | {"gate": "late"}}, B)
     app.wait_for_event("a stale")
     # Without polls, only the refusal of its step tells the worker of the cancel.
-    proxy.choose_fault, sent = lambda request: None if is_of_steps(request) else Fault.UNAVAILABLE, len(proxy.requests)
-    eventually("the open poll ends", lambda: sum("/poll" in request.path for request in proxy.requests[sent:]) > 1)
+    proxy.choose_fault, sent = (
+        lambda request: None if is_of_steps(request) else Fault.UNAVAILABLE,
+        len(proxy.requests),
+    )
+    eventually(
+        "the open poll ends",
+        lambda: sum("/poll" in request.path for request in proxy.requests[sent:]) > 1,
+    )
     stale.post("cancel")
     app.release("late")
-    report = eventually("its report", lambda: next(request for request in proxy.requests[sent:] if request.has_results)).body["ended"][-1]
-    assert (report["outcome"], stale.effects(), app.cluster.api("GET", f"/runs/{stale.id}/steps")["steps"]) == ("stopped", ["a"], [])
+    report = eventually(
+        "its report",
+        lambda: next(
+            request for request in proxy.requests[sent:] if request.has_results
+        ),
+    ).body["ended"][-1]
+    assert (
+        report["outcome"],
+        stale.effects(),
+        app.cluster.api("GET", f"/runs/{stale.id}/steps")["steps"],
+    ) == ("stopped", ["a"], [])
 
 
 def test_programs_have_these_results_and_effects(app: Application) -> None:
     digits = list("0123456789")
     cases = {
-        "empty-values": ([A | {"value": None}, B | {"value": ""}, NAP], [None, "", None], ["a", "b"]),
-        "caught-failure-is-replayed": ([{"try": GIVE_UP_ONCE}, NAP, A], [CAUGHT, None, "a"], ["a", "bad"]),
+        "empty-values": (
+            [A | {"value": None}, B | {"value": ""}, NAP],
+            [None, "", None],
+            ["a", "b"],
+        ),
+        "caught-failure-is-replayed": (
+            [{"try": GIVE_UP_ONCE}, NAP, A],
+            [CAUGHT, None, "a"],
+            ["a", "bad"],
+        ),
         "catch-leaves-the-tries": ([{"try": A | {"fail": 2}}], ["a"], ["a"] * 3),
-        "last-failure-is-caught": ([{"try": A | {"fail": 9}}, B | {"fail": 2}], [CAUGHT, "b"], list("aaabbb")),
+        "last-failure-is-caught": (
+            [{"try": A | {"fail": 9}}, B | {"fail": 2}],
+            [CAUGHT, "b"],
+            list("aaabbb"),
+        ),
         "suspension-is-not-caught": ([{"try": NAP}, A], [None, "a"], ["a"]),
-        "tries-for-each-step": ([A | {"fail": 2}, B | {"fail": 2}], ["a", "b"], list("aaabbb")),
-        "sleeps-use-no-try": ([*(NAP | {"sleep": n} for n in digits[:5]), A | {"fail": 2}], [*[None] * 5, "a"], ["a"] * 3),
-        "ten-fail-together": ([{"all": [{"run": n, "fail": 1} for n in digits]}], [digits], sorted(digits * 2)),
-        "three-timeouts": ([{"try": BRIEF_WAIT | {"wait": n}} for n in digits[:3]], [{"caught": "StepTimeout"}] * 3, []),
+        "tries-for-each-step": (
+            [A | {"fail": 2}, B | {"fail": 2}],
+            ["a", "b"],
+            list("aaabbb"),
+        ),
+        "sleeps-use-no-try": (
+            [*(NAP | {"sleep": n} for n in digits[:5]), A | {"fail": 2}],
+            [*[None] * 5, "a"],
+            ["a"] * 3,
+        ),
+        "ten-fail-together": (
+            [{"all": [{"run": n, "fail": 1} for n in digits]}],
+            [digits],
+            sorted(digits * 2),
+        ),
+        "three-timeouts": (
+            [{"try": BRIEF_WAIT | {"wait": n}} for n in digits[:3]],
+            [{"caught": "StepTimeout"}] * 3,
+            [],
+        ),
         "null-default": ([BRIEF_WAIT | {"default": None}], [None], []),
         "no-subtask": ([gather(), NAP], [[], None], []),
         "one-subtask": ([gather([A])], [[["a"]]], []),
-        "nested-in-reverse": ([gather([gather([NAP, A], [B])], [C])], [[[[[None, "a"], ["b"]]], ["c"]]], []),
+        "nested-in-reverse": (
+            [gather([gather([NAP, A], [B])], [C])],
+            [[[[[None, "a"], ["b"]]], ["c"]]],
+            [],
+        ),
     }
     app.start_worker()
     calls = [Call(app, tag, *program) for tag, (program, _, _) in cases.items()]
-    assert {call.tag: (call.result(), sorted(call.effects())) for call in calls} == {tag: case[1:] for tag, case in cases.items()}
+    assert {call.tag: (call.result(), sorted(call.effects())) for call in calls} == {
+        tag: case[1:] for tag, case in cases.items()
+    }
 
 
-def test_mistakes_and_uncaught_failures_end_the_run_and_name_the_step(app: Application) -> None:
+def test_mistakes_and_uncaught_failures_end_the_run_and_name_the_step(
+    app: Application,
+) -> None:
     culprit = {"run": "culprit"}
     cases = {
         "repeated": ([culprit, {"try": culprit}], "culprit", 1),
@@ -250,12 +378,21 @@ def test_mistakes_and_uncaught_failures_end_the_run_and_name_the_step(app: Appli
     app.start_worker()
     for call in [Call(app, tag, *program, C) for tag, (program, _, _) in cases.items()]:
         run, (_, text, attempts) = call.failure(), cases[call.tag]
-        assert text in run["reason"] and run["attempts"] == attempts and "c" not in call.effects(), (call.tag, run)
+        assert (
+            text in run["reason"]
+            and run["attempts"] == attempts
+            and "c" not in call.effects()
+        ), (call.tag, run)
 
 
-def test_running_steps_are_stored_before_the_attempt_ends_and_the_first_closed_step_wakes(app: Application) -> None:
+def test_running_steps_are_stored_before_the_attempt_ends_and_the_first_closed_step_wakes(
+    app: Application,
+) -> None:
     app.start_worker()
-    waiting, failing = Call(app, "waiting", {"all": [A | GATE, WAIT]}), Call(app, "failing", {"all": [A | GATE, B | {"fail": 1}]})
+    waiting, failing = (
+        Call(app, "waiting", {"all": [A | GATE, WAIT]}),
+        Call(app, "failing", {"all": [A | GATE, B | {"fail": 1}]}),
+    )
     sleeping = Call(app, "sleeping", {"all": [{"sleep": "long", "for": "1h"}, NAP]})
     waiting.step("approval", "open")
     failing.step("b", "retrying")
@@ -263,14 +400,21 @@ def test_running_steps_are_stored_before_the_attempt_ends_and_the_first_closed_s
     waiting.wait_for_suspension()
     waiting.answer()
     assert (waiting.result(), waiting.effects()) == ([["a", True]], ["a"])
-    assert (failing.result(), sorted(failing.effects())) == ([["a", "b"]], ["a", "b", "b"])
+    assert (failing.result(), sorted(failing.effects())) == (
+        [["a", "b"]],
+        ["a", "b", "b"],
+    )
     app.wait_for_event("attempt sleeping", 2)
     sleeping.step("nap", "finished")
     sleeping.wait_for_suspension()
 
 
-def test_early_answer_is_kept_and_late_or_forbidden_answers_are_refused(app: Application) -> None:
-    early = Call(app, "early", A | {"fail": 1}, WAIT | {"timeout": "0s", "default": "timeout"})
+def test_early_answer_is_kept_and_late_or_forbidden_answers_are_refused(
+    app: Application,
+) -> None:
+    early = Call(
+        app, "early", A | {"fail": 1}, WAIT | {"timeout": "0s", "default": "timeout"}
+    )
     for _ in range(2):
         early.answer(None)
     with pytest.raises(DriverError):
@@ -278,7 +422,13 @@ def test_early_answer_is_kept_and_late_or_forbidden_answers_are_refused(app: App
     (misdirected := Call(app, "misdirected", {"run": "approval"})).answer()
     app.start_worker()
     during = Call(app, "during", A | GATE, WAIT)
-    late = Call(app, "late", BRIEF_WAIT | {"default": "timeout"}, WAIT | {"prompt": "Ship it?"}, key="é &/")
+    late = Call(
+        app,
+        "late",
+        BRIEF_WAIT | {"default": "timeout"},
+        WAIT | {"prompt": "Ship it?"},
+        key="é &/",
+    )
     app.wait_for_event("a during")
     during.answer(RECEIPT)
     app.release("go")
@@ -301,15 +451,25 @@ def test_early_answer_is_kept_and_late_or_forbidden_answers_are_refused(app: App
         late.answer(name="after its end")
 
 
-def test_changed_steps_get_their_own_values_or_fail_until_the_code_is_mended(app: Application) -> None:
+def test_changed_steps_get_their_own_values_or_fail_until_the_code_is_mended(
+    app: Application,
+) -> None:
     app.start_worker()
     first, second = WAIT | {"wait": "first"}, WAIT | {"wait": "second"}
     old = [A, B, gather([]), first, second, WAIT]
-    moved, renamed, same, kind, length = calls = [Call(app, tag, *old) for tag in ("moved", "renamed", "same", "kind", "length")]
+    moved, renamed, same, kind, length = calls = [
+        Call(app, tag, *old) for tag in ("moved", "renamed", "same", "kind", "length")
+    ]
     for call in calls:
         call.answer(1, "first")
         call.answer(2, "second")
-    programs = [[second, first, C, B, A], [A, C], old, [{"try": {"run": "parts"}}], [{"try": gather([], [])}]]
+    programs = [
+        [second, first, C, B, A],
+        [A, C],
+        old,
+        [{"try": {"run": "parts"}}],
+        [{"try": gather([], [])}],
+    ]
     for call, program in zip(calls, programs, strict=True):
         call.step("approval", "open")
         call.wait_for_suspension()
@@ -329,33 +489,58 @@ def test_changed_steps_get_their_own_values_or_fail_until_the_code_is_mended(app
 def test_retry_repeats_only_the_failed_steps_and_subtasks(app: Application) -> None:
     app.start_worker()
     parts = gather([A], [B, GIVE_UP_ONCE])
-    plain, rewound = Call(app, "plain", A, B, GIVE_UP_ONCE), Call(app, "rewound", A, B, GIVE_UP_ONCE)
-    parent, caught, timed_out = Call(app, "parent", parts), Call(app, "caught", {"try": parts}, NAP), Call(app, "timed-out", BRIEF_WAIT)
+    plain, rewound = (
+        Call(app, "plain", A, B, GIVE_UP_ONCE),
+        Call(app, "rewound", A, B, GIVE_UP_ONCE),
+    )
+    parent, caught, timed_out = (
+        Call(app, "parent", parts),
+        Call(app, "caught", {"try": parts}, NAP),
+        Call(app, "timed-out", BRIEF_WAIT),
+    )
     for call in (plain, rewound, parent, timed_out):
         call.failure()
     details, _ = caught.result()
-    assert details["results"] == [["a"], None] and details["errors"][0] is None and "boom" in details["errors"][1]
+    assert (
+        details["results"] == [["a"], None]
+        and details["errors"][0] is None
+        and "boom" in details["errors"][1]
+    )
     # The two failed subtasks count too.
     assert app.job("steps")["failed"] == 6
     timed_out.deploy(WAIT | {"wait": "brief"})
     for call in (plain, rewound, parent, timed_out):
         call.post("retry?from=b" if call is rewound else "retry")
     assert plain.result() == rewound.result() == ["a", "b", "bad"]
-    assert (plain.effects(), rewound.effects()) == (["a", "b", "bad", "bad"], ["a", "b", "bad", "b", "bad"])
-    assert (parent.result(), parent.effects(".0"), parent.effects(".1")) == ([[["a"], ["b", "bad"]]], ["a"], ["b", "bad", "bad"])
+    assert (plain.effects(), rewound.effects()) == (
+        ["a", "b", "bad", "bad"],
+        ["a", "b", "bad", "b", "bad"],
+    )
+    assert (parent.result(), parent.effects(".0"), parent.effects(".1")) == (
+        [[["a"], ["b", "bad"]]],
+        ["a"],
+        ["b", "bad", "bad"],
+    )
     timed_out.step("brief", "open")
 
 
 @pytest.mark.in_turns("language")
-def test_status_counts_only_the_calls_that_still_count_as_failed(app: Application) -> None:
+def test_status_counts_only_the_calls_that_still_count_as_failed(
+    app: Application,
+) -> None:
     app.start_worker()
     calls = [Call(app, tag, GIVE_UP_ONCE) for tag in "abc"]
     for call in calls:
         call.failure()
     calls[0].post("retry")
     calls[0].result()
-    problems = [str(problem) for problem in app.cluster.api("GET", "/status")["problems"]]
-    assert any(f"{app.name}.steps" in problem and "has 2 failed calls" in problem for problem in problems), problems
+    problems = [
+        str(problem) for problem in app.cluster.api("GET", "/status")["problems"]
+    ]
+    assert any(
+        f"{app.name}.steps" in problem and "has 2 failed calls" in problem
+        for problem in problems
+    ), problems
 
 
 def test_failed_subtask_reaches_on_failure_like_any_call(app: Application) -> None:
@@ -365,25 +550,37 @@ def test_failed_subtask_reaches_on_failure_like_any_call(app: Application) -> No
     parent, caught = Call(app, "parent", parts), Call(app, "caught", {"try": parts})
     parent.failure()
     assert "boom" in caught.result()[0]["errors"][1]
-    # A failure and the call of its hook are stored together, so no further call can follow.
-    assert len(app.cluster.api("GET", f"/tasks/{app.name}.on_failure/runs")["runs"]) == 3
+    # A failure and the call of its hook are stored together, so no further call can
+    # follow.
+    assert (
+        len(app.cluster.api("GET", f"/tasks/{app.name}.on_failure/runs")["runs"]) == 3
+    )
     eventually("the hooks finish", lambda: app.job("on_failure")["finished"] == 3)
-    (failure,) = (event for event in app.events() if event.startswith(f"failure steps {parent.id} parent: "))
+    (failure,) = (
+        event
+        for event in app.events()
+        if event.startswith(f"failure steps {parent.id} parent: ")
+    )
     assert "parts" in failure and "boom" in failure
 
 
 @pytest.mark.in_turns("language")
-def test_end_of_a_run_cancels_its_subtasks_and_a_cancelled_subtask_fails_its_gather(app: Application) -> None:
+def test_end_of_a_run_cancels_its_subtasks_and_a_cancelled_subtask_fails_its_gather(
+    app: Application,
+) -> None:
     app.start_worker()
     cancelled, failed, finished, bereft = calls = [
-        Call(app, tag, gather([WAIT]), A) for tag in ("cancelled", "failed", "finished", "bereft")
+        Call(app, tag, gather([WAIT]), A)
+        for tag in ("cancelled", "failed", "finished", "bereft")
     ]
     subtasks = [call.step("parts", "open")["subtasks"][0]["run"] for call in calls]
     for call in calls:
         call.wait_for_suspension()
     # A subtask with steps fails with its parent, so that retention keeps them.
     kept = subtasks.pop(1)
-    eventually("the subtask has a step", lambda: app.run(kept)["pending"] == "suspended")
+    eventually(
+        "the subtask has a step", lambda: app.run(kept)["pending"] == "suspended"
+    )
     cancelled.post("cancel")
     for call, step in [(failed, GIVE_UP_ONCE), (finished, B)]:
         call.deploy(step)
@@ -392,17 +589,33 @@ def test_end_of_a_run_cancels_its_subtasks_and_a_cancelled_subtask_fails_its_gat
     for run in [cancelled.id, *subtasks]:
         app.wait_for_end(run, "TERMINATED")
     app.wait_for_end(kept, "FAILED")
-    assert "parts" in bereft.failure()["reason"] and finished.result() == ["b"] and app.events().count("attempt cancelled") == 1
+    assert (
+        "parts" in bereft.failure()["reason"]
+        and finished.result() == ["b"]
+        and app.events().count("attempt cancelled") == 1
+    )
 
 
 @pytest.mark.in_turns("language")
-def test_steps_close_during_a_pause_and_outlast_their_subtasks(app: Application) -> None:
+def test_steps_close_during_a_pause_and_outlast_their_subtasks(
+    app: Application,
+) -> None:
     app.update("steps", keep_finished=1)
     app.start_worker()
     call = Call(app, "x", {"try": gather([A], [B], [GIVE_UP_ONCE])}, WAIT)
     call.step("approval", "open")
     call.wait_for_suspension()
-    eventually("retention", lambda: len(app.cluster.api("GET", f"/tasks/{app.name}.steps/runs?state=finished")["runs"]) < 2)
+    eventually(
+        "retention",
+        lambda: (
+            len(
+                app.cluster.api("GET", f"/tasks/{app.name}.steps/runs?state=finished")[
+                    "runs"
+                ]
+            )
+            < 2
+        ),
+    )
     app.update("steps", keep_finished=100)
     app.cluster.api("POST", f"/tasks/{app.name}.steps/pause", {})
     call.answer()
@@ -418,7 +631,9 @@ def test_sleep_does_not_count_for_the_time_limit(app: Application) -> None:
     assert Call(app, "longer", NAP | {"for": "3100ms"}).result() == [None]
 
 
-def test_at_most_once_run_continues_after_sigterm(app: Application, proxy: FaultProxy) -> None:
+def test_at_most_once_run_continues_after_sigterm(
+    app: Application, proxy: FaultProxy
+) -> None:
     app.update("steps", delivery="at-most-once", tries=1)
     worker, call = app.start_worker(proxy.address), Call(app, "x", A | GATE, B)
     app.wait_for_event("a x")
@@ -430,9 +645,13 @@ def test_at_most_once_run_continues_after_sigterm(app: Application, proxy: Fault
 
 
 @pytest.mark.in_turns("language")
-def test_shutdown_holds_an_answered_run_back_and_a_dequeue_ends_a_suspended_one(app: Application, three: Cluster) -> None:
+def test_shutdown_holds_an_answered_run_back_and_a_dequeue_ends_a_suspended_one(
+    app: Application, three: Cluster
+) -> None:
     app.start_worker()
-    answered, dequeued = calls = [Call(app, tag, WAIT, A) for tag in ("answered", "dequeued")]
+    answered, dequeued = calls = [
+        Call(app, tag, WAIT, A) for tag in ("answered", "dequeued")
+    ]
     for call in calls:
         call.wait_for_suspension()
     three.cli("shutdown")
@@ -442,22 +661,43 @@ def test_shutdown_holds_an_answered_run_back_and_a_dequeue_ends_a_suspended_one(
     three.cli("start")
     assert answered.result() == [True, "a"]
     three.cli("dequeue", f"{app.name}.steps", "--yes")
-    assert (app.wait_for_end(dequeued.id, "TERMINATED")["attempts"], dequeued.effects()) == (1, [])
+    assert (
+        app.wait_for_end(dequeued.id, "TERMINATED")["attempts"],
+        dequeued.effects(),
+    ) == (1, [])
 
 
 @pytest.mark.in_turns("language")
-def test_restore_keeps_earlier_steps_and_repeats_later_ones(app: Application, three: Cluster, request: pytest.FixtureRequest) -> None:
-    worker, call, backup = app.start_worker(), Call(app, "x", A, WAIT, B), app.folder / "backup"
+def test_restore_keeps_earlier_steps_and_repeats_later_ones(
+    app: Application, three: Cluster, request: pytest.FixtureRequest
+) -> None:
+    worker, call, backup = (
+        app.start_worker(),
+        Call(app, "x", A, WAIT, B),
+        app.folder / "backup",
+    )
     call.wait_for_suspension()
     three.cli("cluster", "backup", str(backup))
     call.answer("lost")
     assert call.result() == ["a", "lost", "b"]
     worker.stop()
     three.stop()
-    subprocess.run([BINARIES / "schednode", "restore", backup, "--data-dir", app.folder / "restored/n1"], check=True)
+    subprocess.run(
+        [
+            BINARIES / "schednode",
+            "restore",
+            backup,
+            "--data-dir",
+            app.folder / "restored/n1",
+        ],
+        check=True,
+    )
     app.cluster = Cluster(app.folder / "restored", 1)
     request.addfinalizer(app.cluster.stop)
     app.cluster.cli("start")
     app.start_worker()
     app.cluster.cli("answer", call.id, "approval", "again")
-    assert (app.wait_for_end(call.id)["result"], call.effects()) == (["a", "again", "b"], ["a", "b", "b"])
+    assert (app.wait_for_end(call.id)["result"], call.effects()) == (
+        ["a", "again", "b"],
+        ["a", "b", "b"],
+    )

@@ -14,10 +14,22 @@ pytestmark = pytest.mark.parametrize("language", [*LIBRARIES, "shell"])
 @pytest.mark.tier("quick")
 def test_payloads_results_and_failures_arrive(app: Application) -> None:
     app.start_worker()
-    for value in ({"text": 'é 😀 "\\\n$HOME', "list": [1, -2.5, None, {}]}, None, False, "17", "x" * 16_000):
+    for value in (
+        {"text": 'é 😀 "\\\n$HOME', "list": [1, -2.5, None, {}]},
+        None,
+        False,
+        "17",
+        "x" * 16_000,
+    ):
         assert app.wait_for_end(app.submit("echo", {"value": value}))["result"] == value
-    assert app.wait_for_end(app.submit("flaky", {"tag": "a", "failures": 1}, tries=1), "FAILED")["reason"]
-    large = ("echo", {"value": "x" * 17_000}) if app.language == "shell" else ("repeat", {"text": "x", "times": 2**20})
+    assert app.wait_for_end(
+        app.submit("flaky", {"tag": "a", "failures": 1}, tries=1), "FAILED"
+    )["reason"]
+    large = (
+        ("echo", {"value": "x" * 17_000})
+        if app.language == "shell"
+        else ("repeat", {"text": "x", "times": 2**20})
+    )
     assert "bytes" in app.wait_for_end(app.submit(*large))["result"]["$unstored"]
 
 
@@ -36,12 +48,25 @@ def test_time_limit_stops_the_handler_and_fails_the_run(app: Application) -> Non
     app.wait_for_event("stop a")
 
 
-def test_each_job_starts_once_when_messages_are_lost_repeated_and_late(app: Application, proxy: FaultProxy) -> None:
-    faults = [Fault.DROP_ANSWER, Fault.DELAY_ANSWER, Fault.DROP_REQUEST, Fault.DELAY_REQUEST, Fault.REPEAT, None, None]
+def test_each_job_starts_once_when_messages_are_lost_repeated_and_late(
+    app: Application, proxy: FaultProxy
+) -> None:
+    faults = [
+        Fault.DROP_ANSWER,
+        Fault.DELAY_ANSWER,
+        Fault.DROP_REQUEST,
+        Fault.DELAY_REQUEST,
+        Fault.REPEAT,
+        None,
+        None,
+    ]
     # Requests with and without results each meet every fault.
     cycles = {True: itertools.cycle(faults), False: itertools.cycle(faults)}
     proxy.choose_fault = lambda request: next(cycles[request.has_results])
-    calls = {str(tag): app.submit("mark", {"tag": str(tag)}, lease="1m") for tag in range(5 if app.language == "shell" else 40)}
+    calls = {
+        str(tag): app.submit("mark", {"tag": str(tag)}, lease="1m")
+        for tag in range(5 if app.language == "shell" else 40)
+    }
     app.start_worker(proxy.address, slots=3, prefetch=3)
     for tag, call in calls.items():
         run = app.wait_for_end(call)
@@ -49,7 +74,9 @@ def test_each_job_starts_once_when_messages_are_lost_repeated_and_late(app: Appl
     assert sorted(app.events()) == sorted(f"start {tag}" for tag in calls)
 
 
-def test_run_that_is_cancelled_while_its_answer_is_late_never_starts(app: Application, proxy: FaultProxy) -> None:
+def test_run_that_is_cancelled_while_its_answer_is_late_never_starts(
+    app: Application, proxy: FaultProxy
+) -> None:
     is_assigned, may_arrive = threading.Event(), threading.Event()
 
     def delay_assignment(answer: bytes) -> None:
@@ -68,7 +95,9 @@ def test_run_that_is_cancelled_while_its_answer_is_late_never_starts(app: Applic
     assert app.events() == ["start next"]
 
 
-def test_worker_without_contact_stops_an_exclusive_job_before_the_run_moves(app: Application, proxy: FaultProxy) -> None:
+def test_worker_without_contact_stops_an_exclusive_job_before_the_run_moves(
+    app: Application, proxy: FaultProxy
+) -> None:
     app.start_worker(proxy.address)
     call = app.hold("a", group=f"{app.name}:1")
     proxy.choose_fault = lambda _: Fault.SILENCE
@@ -84,14 +113,19 @@ def test_worker_without_contact_stops_an_exclusive_job_before_the_run_moves(app:
     assert (run["attempts"], run["losses"]) == (2, 0)
 
 
-def test_at_most_once_job_continues_without_contact(app: Application, proxy: FaultProxy) -> None:
+def test_at_most_once_job_continues_without_contact(
+    app: Application, proxy: FaultProxy
+) -> None:
     app.start_worker(proxy.address)
     call = app.hold("a", delivery="at-most-once")
     proxy.choose_fault = lambda _: Fault.SILENCE
     eventually("the lease ends", lambda: app.run(call)["state"] == "LOST")
     sent = len(proxy.requests)
     app.release("a")
-    eventually("the handler ends", lambda: any(request.has_results for request in proxy.requests[sent:]))
+    eventually(
+        "the handler ends",
+        lambda: any(request.has_results for request in proxy.requests[sent:]),
+    )
     proxy.choose_fault = lambda _: None
     eventually("the result arrives", lambda: app.run(call)["state"] == "FINISHED")
     assert app.events() == ["start a"]

@@ -1,4 +1,5 @@
-"""Django OAuth Toolkit as a provider of OpenID Connect: django_provider.py DATABASE SECRET REDIRECT_URL.
+"""Django OAuth Toolkit as a provider of OpenID Connect: django_provider.py DATABASE
+SECRET REDIRECT_URL.
 
 It prints its issuer, and ends with its input. It knows Ann, who is in the group ops.
 """
@@ -17,15 +18,28 @@ settings.configure(
     ROOT_URLCONF=__name__,
     STATIC_URL="/static/",
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": database}},
-    INSTALLED_APPS=[*(f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes", "sessions")), "oauth2_provider"],
-    MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware", "django.contrib.auth.middleware.AuthenticationMiddleware"],
-    TEMPLATES=[{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}],
+    INSTALLED_APPS=[
+        *(
+            f"django.contrib.{name}"
+            for name in ("admin", "auth", "contenttypes", "sessions")
+        ),
+        "oauth2_provider",
+    ],
+    MIDDLEWARE=[
+        "django.contrib.sessions.middleware.SessionMiddleware",
+        "django.contrib.auth.middleware.AuthenticationMiddleware",
+    ],
+    TEMPLATES=[
+        {"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}
+    ],
     # The default takes seconds on a busy machine.
     PASSWORD_HASHERS=["django.contrib.auth.hashers.MD5PasswordHasher"],
     LOGIN_URL="/admin/login/",
     OAUTH2_PROVIDER={
         "OIDC_ENABLED": True,
-        "OIDC_RSA_PRIVATE_KEY": JWK.generate(kty="RSA", size=2048).export_to_pem(True, None).decode(),
+        "OIDC_RSA_PRIVATE_KEY": JWK.generate(kty="RSA", size=2048)
+        .export_to_pem(True, None)
+        .decode(),
         "SCOPES": {"openid": "Identity", "profile": "Name and groups"},
         "OAUTH2_VALIDATOR_CLASS": f"{__name__}.Validator",
     },
@@ -39,7 +53,10 @@ class Validator(OAuth2Validator):
     oidc_claim_scope = {**OAuth2Validator.oidc_claim_scope, "groups": "profile"}
 
     def get_additional_claims(self, request):
-        return {"preferred_username": request.user.username, "groups": [group.name for group in request.user.groups.all()]}
+        return {
+            "preferred_username": request.user.username,
+            "groups": [group.name for group in request.user.groups.all()],
+        }
 
 
 from django.contrib import admin
@@ -50,9 +67,14 @@ from django.core.servers.basehttp import ThreadedWSGIServer, WSGIRequestHandler
 from django.urls import include, path
 from oauth2_provider.models import Application
 
-urlpatterns = [path("admin/", admin.site.urls), path("o/", include("oauth2_provider.urls"))]
+urlpatterns = [
+    path("admin/", admin.site.urls),
+    path("o/", include("oauth2_provider.urls")),
+]
 call_command("migrate", verbosity=0)
-User.objects.create_user("ann", password="secret", is_staff=True).groups.create(name="ops")
+User.objects.create_user("ann", password="secret", is_staff=True).groups.create(
+    name="ops"
+)
 Application.objects.create(
     client_id="sched",
     client_secret=secret,

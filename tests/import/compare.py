@@ -1,4 +1,7 @@
-"""Compares the records of the probe for run.sh. `tasks` first turns the imported tasks into ones that start only by hand."""
+"""Compares the records of the probe for run.sh. `tasks` first turns the imported tasks
+into ones that start only by hand.
+"""
+
 import json
 import re
 import sys
@@ -10,7 +13,8 @@ PACKAGES_MIN = 40
 SHELL_VARIABLES = {"$PWD", "$OLDPWD", "$SHLVL", "$_"}
 # These differ between any two starts of a service.
 START_VARIABLES = {"$INVOCATION_ID", "$JOURNAL_STREAM", "$SYSTEMD_EXEC_PID", "$MAINPID"}
-# The words with which the plan of a job can explain a difference. A variable is also explained by its name.
+# The words with which the plan of a job can explain a difference. A variable is also
+# explained by its name.
 EXPLANATIONS = {"starts": "may not run there", "arguments": "carriage return"}
 
 step, folder = sys.argv[1], Path(sys.argv[2])
@@ -21,7 +25,11 @@ def read_lines(name):
 
 
 def read_tasks():
-    return [task for system in ("crontab", "systemd") for task in json.loads((folder / f"{system}.json").read_text())]
+    return [
+        task
+        for system in ("crontab", "systemd")
+        for task in json.loads((folder / f"{system}.json").read_text())
+    ]
 
 
 def write_tasks():
@@ -32,14 +40,19 @@ def write_tasks():
         task["policy"]["require"] = {"host": "lab"}
     (folder / "tasks.json").write_text(json.dumps(tasks))
     (folder / "names").write_text("".join(task["name"] + "\n" for task in tasks))
-    (folder / "users").write_text(",".join({task["action"].get("user", "nobody") for task in tasks}))
+    (folder / "users").write_text(
+        ",".join({task["action"].get("user", "nobody") for task in tasks})
+    )
 
 
 def read_records(side):
     """Returns the starts of the probe in each job, in their order."""
     jobs = defaultdict(list)
     for line in read_lines(f"{side}.records"):
-        fields = [bytes.fromhex(field[1:]).decode(errors="backslashreplace") for field in line.split()]
+        fields = [
+            bytes.fromhex(field[1:]).decode(errors="backslashreplace")
+            for field in line.split()
+        ]
         record = dict(zip(fields[::2], fields[1::2]))
         jobs[record.pop("job")].append(record)
     for records in jobs.values():
@@ -49,11 +62,20 @@ def read_records(side):
 
 def read_plan(system):
     """Yields each job of a plan: its key, name and text, and the text for all jobs."""
-    plan, _, skipped = (folder / f"{system}.plan").read_text().partition("\nNot imported:\n")
+    plan, _, skipped = (
+        (folder / f"{system}.plan").read_text().partition("\nNot imported:\n")
+    )
     common = re.search(r"^As there.*?\n\n", plan, re.M | re.S)[0]
     imported = re.findall(r"^(\S+) \((\S+)\)\n  as .*\n((?:  .*\n)*)", plan, re.M)
-    for name, source, text in imported + re.findall(r"^  (\S+) \((\S+)\): (.*)", skipped, re.M):
-        yield source if system == "crontab" else re.sub("@.*", "@", name) + ".timer", name, text, common
+    for name, source, text in imported + re.findall(
+        r"^  (\S+) \((\S+)\): (.*)", skipped, re.M
+    ):
+        yield (
+            source if system == "crontab" else re.sub("@.*", "@", name) + ".timer",
+            name,
+            text,
+            common,
+        )
 
 
 def find_differences(there, here, succeeded_there, succeeded_here):
@@ -61,12 +83,16 @@ def find_differences(there, here, succeeded_there, succeeded_here):
     if len(there) != len(here):
         yield "starts", len(there), len(here)
     for one, other in zip(there, here):
-        for key in sorted((one.keys() | other.keys()) - SHELL_VARIABLES - START_VARIABLES):
+        for key in sorted(
+            (one.keys() | other.keys()) - SHELL_VARIABLES - START_VARIABLES
+        ):
             if one.get(key) != other.get(key):
                 yield key, one.get(key), other.get(key)
     if succeeded_there is None:
         # Cron has no result. A run may fail only if a program has.
-        if not succeeded_here and not any("--exit=" in record["arguments"] for record in there):
+        if not succeeded_here and not any(
+            "--exit=" in record["arguments"] for record in there
+        ):
             yield "false failure", True, succeeded_here
     elif succeeded_there != succeeded_here:
         yield "result", succeeded_there, succeeded_here
@@ -76,7 +102,9 @@ def is_common(kind, there, here, common):
     """Whether the text for all jobs names a variable that only one side sets."""
     patterns = re.findall(r"\b[A-Z][A-Z_]+\*?(?:=[\w/]+)?", common)
     for name, _, value in (pattern.partition("=") for pattern in patterns):
-        if re.fullmatch(r"\$" + name.replace("*", ".*"), kind) and (here == value if value else None in (there, here)):
+        if re.fullmatch(r"\$" + name.replace("*", ".*"), kind) and (
+            here == value if value else None in (there, here)
+        ):
             return True
     return False
 
@@ -89,22 +117,60 @@ def is_explained(kind, text):
 
 def compare():
     there, here = read_records("there"), read_records("here")
-    results = {side: {key: word == "true" for key, word in map(str.split, read_lines(f"{side}.results"))} for side in ("there", "here")}
-    package_of = {file: package for package, file in map(str.split, read_lines("packages"))}
-    counts, packages, unplanned = Counter(), set(), (there.keys() | results["there"].keys()) - {""}
+    results = {
+        side: {
+            key: word == "true"
+            for key, word in map(str.split, read_lines(f"{side}.results"))
+        }
+        for side in ("there", "here")
+    }
+    package_of = {
+        file: package for package, file in map(str.split, read_lines("packages"))
+    }
+    counts, packages, unplanned = (
+        Counter(),
+        set(),
+        (there.keys() | results["there"].keys()) - {""},
+    )
     for system in ("crontab", "systemd"):
         for key, name, text, common in read_plan(system):
             unplanned.discard(key)
             name += "." + system
             if name not in results["here"]:
-                is_wrong = there[key] and re.search("not run there|masked|not enabled|there ignores", text)
+                is_wrong = there[key] and re.search(
+                    "not run there|masked|not enabled|there ignores", text
+                )
                 verdict, details = "FAILED" if is_wrong else "not imported", [text]
             else:
-                found = find_differences(there[key], here[key], results["there"].get(key), results["here"][name])
-                found = [difference for difference in found if not is_common(*difference, common)]
-                silent = [difference for difference in found if not is_explained(difference[0], text)]
-                verdict = "FAILED" if silent else "differs as planned" if found else "the same" if there[key] else "idle on both sides"
-                details = [f"{kind}: {one!r} there, {other!r} here" for kind, one, other in silent or found]
+                found = find_differences(
+                    there[key],
+                    here[key],
+                    results["there"].get(key),
+                    results["here"][name],
+                )
+                found = [
+                    difference
+                    for difference in found
+                    if not is_common(*difference, common)
+                ]
+                silent = [
+                    difference
+                    for difference in found
+                    if not is_explained(difference[0], text)
+                ]
+                verdict = (
+                    "FAILED"
+                    if silent
+                    else "differs as planned"
+                    if found
+                    else "the same"
+                    if there[key]
+                    else "idle on both sides"
+                )
+                details = [
+                    f"{kind}: {one!r} there, {other!r} here"
+                    for kind, one, other in silent or found
+                ]
                 packages.add(package_of.get(Path(key.split(":")[0]).name))
             counts[verdict] += 1
             if verdict != "the same":
@@ -113,7 +179,10 @@ def compare():
         counts["FAILED"] += 1
         print(f"FAILED: {key} runs there, and is not in the plan")
     packages.discard(None)
-    print(f"{sum(counts.values())} jobs, {len(packages)} packages, {sum(map(len, there.values()))} starts of the probe:", dict(counts))
+    print(
+        f"{sum(counts.values())} jobs, {len(packages)} packages, {sum(map(len, there.values()))} starts of the probe:",
+        dict(counts),
+    )
     sys.exit(counts["FAILED"] > 0 or len(packages) < PACKAGES_MIN)
 
 

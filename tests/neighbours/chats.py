@@ -1,4 +1,6 @@
-"""Receives messages for Slack and Teams, checks them with the makers' libraries, and writes valid ones to FORMAT.json: `chats.py PORT TOOLS`."""
+"""Receives messages for Slack and Teams, checks them with the makers' libraries, and
+writes valid ones to FORMAT.json: `chats.py PORT TOOLS`.
+"""
 
 import json
 import subprocess
@@ -27,7 +29,9 @@ class Receiver(BaseHTTPRequestHandler):
             blocks = json.loads(body)["blocks"]
             assert [block.to_dict() for block in Block.parse_all(blocks)] == blocks
         else:
-            subprocess.run(["node", "-e", CHECK_CARD], input=body, cwd=sys.argv[2], check=True)
+            subprocess.run(
+                ["node", "-e", CHECK_CARD], input=body, cwd=sys.argv[2], check=True
+            )
         Path(self.path[1:] + ".json").write_bytes(body)
         self.send_response(204)
         self.end_headers()

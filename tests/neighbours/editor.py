@@ -1,6 +1,7 @@
-"""Opens files in the YAML language server, as an editor does, and prints its complaints.
+"""Opens files in the YAML language server, as an editor does, and prints its
+complaints.
 
-    editor.py SCHEMA FILE…
+editor.py SCHEMA FILE…
 """
 
 import json
@@ -8,7 +9,9 @@ import pathlib
 import subprocess
 import sys
 
-server = subprocess.Popen(["yaml-language-server", "--stdio"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+server = subprocess.Popen(
+    ["yaml-language-server", "--stdio"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+)
 
 
 def send(**message):
@@ -31,8 +34,20 @@ send(id=1, method="initialize", params={"capabilities": {}})
 receive(lambda message: message.get("id") == 1)
 for file in files:
     text = f"# yaml-language-server: $schema={schema}\n{file.read_text()}"
-    send(method="textDocument/didOpen", params={"textDocument": {"uri": file.as_uri(), "languageId": "yaml", "version": 1, "text": text}})
-    answer = receive(lambda message: message.get("method") == "textDocument/publishDiagnostics")
+    send(
+        method="textDocument/didOpen",
+        params={
+            "textDocument": {
+                "uri": file.as_uri(),
+                "languageId": "yaml",
+                "version": 1,
+                "text": text,
+            }
+        },
+    )
+    answer = receive(
+        lambda message: message.get("method") == "textDocument/publishDiagnostics"
+    )
     for complaint in answer["params"]["diagnostics"]:
         print(f"{file.name}: {complaint['message']}")
 server.kill()

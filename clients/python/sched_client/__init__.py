@@ -1,9 +1,20 @@
-"""Typed background jobs on the sched replicated task scheduler. Begin with :class:`App`."""
+"""Typed background jobs on the sched replicated task scheduler. Begin with
+:class:`App`.
+"""
 
 from . import errors, steps
 from .app import App
 from .client import Client
-from .context import Context, GiveUp, Retry, Snooze, StepFailed, StepTimeout, Stopped, current
+from .context import (
+    Context,
+    GiveUp,
+    Retry,
+    Snooze,
+    StepFailed,
+    StepTimeout,
+    Stopped,
+    current,
+)
 from .errors import JobCancelled, JobFailed, ResultNotStored, SchedError, WrongArguments
 from .hooks import Failure
 from .job import Call, Handle, Job, Status

@@ -10,7 +10,15 @@ from typing import Any, Protocol, TypeVar, Unpack, overload
 
 from .client import Client
 from .context import Context
-from .hooks import FAILURE_JOB, Failure, Hooks, around, fit_headers, logging_errors, to_hook
+from .hooks import (
+    FAILURE_JOB,
+    Failure,
+    Hooks,
+    around,
+    fit_headers,
+    logging_errors,
+    to_hook,
+)
 from .job import Call, Handle, Job, JobOptions, P, R, offload
 
 EnqueueHook = Callable[[Sequence[Call[Any]], dict[str, str]], Iterator[None]]
@@ -21,14 +29,16 @@ FailureHook = TypeVar("FailureHook", bound=Callable[[Failure], object])
 
 class JobDecorator(Protocol):
     @overload
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Job[P, R, Coroutine[Any, Any, R]]: ...
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> Job[P, R, Coroutine[Any, Any, R]]: ...
     @overload
     def __call__(self, function: Callable[P, R], /) -> Job[P, R, R]: ...
 
 
 class App:
-    """A set of jobs. ``name`` is the name of their queue, and the prefix for their names in the cluster. The app connects
-    on its first request.
+    """A set of jobs. ``name`` is the name of their queue, and the prefix for their
+    names in the cluster. The app connects on its first request.
     """
 
     #: Whether ``_find_job`` can find jobs that are not in ``jobs`` yet.
@@ -36,40 +46,57 @@ class App:
 
     def __init__(self, name: str, client: Client | None = None) -> None:
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
-            raise ValueError(f"{name!r} is not the name of an application; expected 1 to 64 letters, digits, - and _")
+            raise ValueError(
+                f"{name!r} is not the name of an application; expected 1 to 64 letters, digits, - and _"
+            )
         self.name = name
         self.jobs: dict[str, Job[..., Any, Any]] = {}
         self._client = client
-        # `testing.capture` puts its queue here, which has those methods of a client that jobs use.
+        # `testing.capture` puts its queue here, which has those methods of a client
+        # that jobs use.
         self._capture: Client | None = None
         self._hooks = Hooks()
         self._relay: Callable[..., None] | None = None
 
     @property
     def client(self) -> Client:
-        """The client that was passed to the constructor, or else a client that is configured from the current environment variables."""
-        return self._client or _default_client(*map(os.environ.get, ("SCHED_ENDPOINT", "SCHED_TOKEN", "SCHED_NAMESPACE")))
+        """The client that was passed to the constructor, or else a client that is
+        configured from the current environment variables.
+        """
+        return self._client or _default_client(
+            *map(os.environ.get, ("SCHED_ENDPOINT", "SCHED_TOKEN", "SCHED_NAMESPACE"))
+        )
 
-    def job(self, _function: None = None, /, **options: Unpack[JobOptions]) -> JobDecorator:
-        """Returns a decorator that makes a plain or ``async`` function a job: ``@app.job(tries=5)``."""
+    def job(
+        self, _function: None = None, /, **options: Unpack[JobOptions]
+    ) -> JobDecorator:
+        """Returns a decorator that makes a plain or
+        ``async`` function a job: ``@app.job(tries=5)``.
+        """
         if _function is not None:
             raise TypeError("expected @app.job() with parentheses, and options by name")
 
         def register(function: Callable[..., Any], /) -> Any:
             job: Job[..., Any, Any] = Job(self, function, options)
             if self.jobs.setdefault(job.name, job) is not job:
-                raise ValueError(f"{self.name} already has a job {job.name!r}; give one of them another `name`")
+                raise ValueError(
+                    f"{self.name} already has a job {job.name!r}; give one of them another `name`"
+                )
             return job
 
         return register
 
     def enqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
-        """Enqueues calls from :meth:`Job.prepare` in batches. All arguments are validated before anything is sent. If a later batch
-        fails, this raises :class:`errors.PartlyEnqueued`.
+        """Enqueues calls from :meth:`Job.prepare` in batches. All arguments are
+        validated before anything is sent. If a later batch fails, this raises
+        :class:`errors.PartlyEnqueued`.
         """
         calls, backend = list(calls), self._backend
         runs = self._send(calls, backend.enqueue_calls)
-        return [Handle(run, call.job, backend) for call, run in zip(calls, runs, strict=True)]
+        return [
+            Handle(run, call.job, backend)
+            for call, run in zip(calls, runs, strict=True)
+        ]
 
     async def aenqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
         """Async version of :meth:`enqueue_many`."""
@@ -77,27 +104,32 @@ class App:
         return await offload(lambda: self.enqueue_many(prepared))
 
     def around_enqueue(self, hook: EnqueueHook) -> EnqueueHook:
-        """Adds a generator that gets the calls of each enqueue, and their common headers, which it may change before its ``yield``. If
-        it raises an error, that is logged, and the calls are still enqueued.
+        """Adds a generator that gets the calls of each enqueue, and their common
+        headers, which it may change before its ``yield``. If it raises an error, that
+        is logged, and the calls are still enqueued.
         """
         self._hooks.enqueue.append(functools.partial(logging_errors, to_hook(hook)))
         return hook
 
     def around_attempt(self, hook: AttemptHook) -> AttemptHook:
-        """Adds a generator that gets the context of each attempt. Its ``yield`` raises what the job raises, and its errors count as
-        the job's.
+        """Adds a generator that gets the context of each attempt. Its ``yield`` raises
+        what the job raises, and its errors count as the job's.
         """
         self._hooks.attempt.append(to_hook(hook))
         return hook
 
     def around_process(self, hook: ProcessHook) -> ProcessHook:
-        """Adds a generator that starts with each process of a worker, and continues when that process exits in an orderly way."""
+        """Adds a generator that starts with each process of a worker, and continues
+        when that process exits in an orderly way.
+        """
         self._hooks.process.append(to_hook(hook))
         return hook
 
     def on_failure(self, hook: FailureHook) -> FailureHook:
-        """Adds a plain or ``async`` function that gets each run that has failed for good, also after a crash, a time limit or an expiry.
-        These hooks run at least once, on any worker of the run's queue, as the job ``APP.on_failure`` with three tries.
+        """Adds a plain or ``async`` function that gets each run that has failed for
+        good, also after a crash, a time limit or an expiry. These hooks run at least
+        once, on any worker of the run's queue, as the job ``APP.on_failure`` with three
+        tries.
         """
         if not self._hooks.failure:
             self.job(name=FAILURE_JOB, tries=3)(self._call_failure_hooks)
@@ -109,9 +141,15 @@ class App:
         # Somebody may have retried the run in the meantime.
         if found.state not in ("FAILED", "LOST"):
             return None
-        failure = Failure(found.name.partition(".")[2], run, found.get("args"), found.get("reason") or "")
+        failure = Failure(
+            found.name.partition(".")[2],
+            run,
+            found.get("args"),
+            found.get("reason") or "",
+        )
         errors, pending = [], []
-        # Plain hooks run outside of the event loop, because libraries such as Django's ORM refuse to run inside.
+        # Plain hooks run outside of the event loop, because libraries such as Django's
+        # ORM refuse to run inside.
         for hook in self._hooks.failure:
             try:
                 if inspect.isawaitable(value := hook(failure)):
@@ -120,14 +158,21 @@ class App:
                 errors.append(error)
 
         async def finish() -> None:
-            for value in [*errors, *await asyncio.gather(*pending, return_exceptions=True)]:
+            for value in [
+                *errors,
+                *await asyncio.gather(*pending, return_exceptions=True),
+            ]:
                 if isinstance(value, BaseException):
                     raise value
 
         return finish()
 
-    def _send(self, calls: Sequence[Call[Any]], store: Callable[[list[Mapping[str, Any]]], R]) -> R:
-        """Runs the hooks of an enqueue around ``store``, which gets the documents of the calls."""
+    def _send(
+        self, calls: Sequence[Call[Any]], store: Callable[[list[Mapping[str, Any]]], R]
+    ) -> R:
+        """Runs the hooks of an enqueue around ``store``, which gets the documents of
+        the calls.
+        """
         headers: dict[str, str] = {}
         with around(self._hooks.enqueue, calls, headers):
             extra = {"headers": fit_headers(headers)} if headers else {}
@@ -141,7 +186,9 @@ class App:
         return self.jobs.get(name)
 
     def _queues(self) -> set[str]:
-        return {job.queue for job in self.jobs.values() if job.name != FAILURE_JOB} or {self.name}
+        return {job.queue for job in self.jobs.values() if job.name != FAILURE_JOB} or {
+            self.name
+        }
 
 
 @functools.lru_cache(maxsize=1)

@@ -1,4 +1,6 @@
-"""A client for the HTTP API. It also offers the methods of the scheduler client in Indico, the event management system."""
+"""A client for the HTTP API. It also offers the methods of the scheduler client in
+Indico, the event management system.
+"""
 
 import math
 import os
@@ -17,9 +19,11 @@ from .hooks import log
 from .tasks import Task
 from .transport import PAUSE_MAX, Transport
 
-#: Maximum number of items and bytes in a batch. Both are well below what a node accepts in one request. A larger item is sent alone.
+#: Maximum number of items and bytes in a batch. Both are well below what a node accepts
+#: in one request. A larger item is sent alone.
 BATCH_ITEMS_MAX, BATCH_BYTES_MAX = 250, 1024 * 1024
-#: Maximum time that one long-poll request waits, in seconds. The client notices an unresponsive node only after this time.
+#: Maximum time that one long-poll request waits, in seconds. The client notices an
+#: unresponsive node only after this time.
 WAIT_MAX = 5.0
 #: A LOST run counts as ended, because it may stay so until an operator resolves it.
 ENDED_STATES = ("FINISHED", "FAILED", "TERMINATED", "LOST")
@@ -37,7 +41,9 @@ class Record(dict[str, Any]):
 
 @dataclass(frozen=True, kw_only=True)
 class Accepted:
-    """Summary of a task, which the cluster returns after it has accepted a change to the task."""
+    """Summary of a task, which the cluster returns after it has accepted a change to
+    the task.
+    """
 
     id: int
     name: str | None = None
@@ -51,10 +57,11 @@ TaskRef = int | str | Task | Accepted
 class Client:
     """A connection to a cluster, which threads and forked processes may share.
 
-    ``endpoints`` are addresses of nodes, as a list or separated by commas. If ``endpoints`` and ``token`` are omitted, the client uses the
-    same values as ``schedcli``. A request is retried on one node after another for up to ``deadline``
-    seconds, but is executed at most once. If no node responds in that time, later requests fail immediately until the cluster is reachable
-    again.
+    ``endpoints`` are addresses of nodes, as a list or separated by commas. If
+    ``endpoints`` and ``token`` are omitted, the client uses the same values as
+    ``schedcli``. A request is retried on one node after another for up to ``deadline``
+    seconds, but is executed at most once. If no node responds in that time, later
+    requests fail immediately until the cluster is reachable again.
     """
 
     def __init__(
@@ -83,43 +90,68 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def request(self, method: str, path: str, body: object = None, *, wait: float = 0) -> Any:
-        """Calls a route, such as ``("POST", "/v1/tasks/42/pause", {"note": "x"})``. Returns the response's JSON, or else its text.
+    def request(
+        self, method: str, path: str, body: object = None, *, wait: float = 0
+    ) -> Any:
+        """Calls a route, such as ``("POST", "/v1/tasks/42/pause", {"note": "x"})``.
+        Returns the response's JSON, or else its text.
 
-        ``wait`` is a time in seconds, which is sent as the query parameter ``wait``. The name of a task in the path is looked up in
-        the client's namespace, unless the path names another.
+        ``wait`` is a time in seconds, which is sent as the query parameter ``wait``.
+        The name of a task in the path is looked up in the client's namespace, unless
+        the path names another.
         """
         if not (method.isalpha() and method.isupper() and path.startswith("/")):
-            raise ValueError(f"{method!r} {path!r}: expected a method and a path, such as GET /v1/status")
+            raise ValueError(
+                f"{method!r} {path!r}: expected a method and a path, such as GET /v1/status"
+            )
         path = quote(path, safe="/?&=%:,+@")
         if path.startswith("/v1/tasks/") and not re.search("[?&]namespace=", path):
             path += f"{'&' if '?' in path else '?'}{self._scope}"
         if wait:
             path += f"{'&' if '?' in path else '?'}wait={math.ceil(1000 * wait)}ms"
-        content = b"" if body is None else body if isinstance(body, bytes) else to_json(body)
+        content = (
+            b"" if body is None else body if isinstance(body, bytes) else to_json(body)
+        )
         try:
-            return self._transport.request(method, path, content, deadline=self.deadline, wait=wait)
+            return self._transport.request(
+                method, path, content, deadline=self.deadline, wait=wait
+            )
         except (NotFound, Denied) as error:
-            if self._scope in path and self.namespace == os.environ.get("SCHED_NAMESPACE"):
+            if self._scope in path and self.namespace == os.environ.get(
+                "SCHED_NAMESPACE"
+            ):
                 error.problem["detail"] += f"; SCHED_NAMESPACE is {self.namespace}"
             raise
 
     def enqueue(self, task: Task | Mapping[str, Any]) -> Accepted:
-        """Submits a task document or a :class:`~sched_client.tasks.Task`. For a ``Task``, this also sets the ``id`` attribute."""
-        accepted = self._change("POST", f"/v1/tasks?{self._scope}", task.document() if isinstance(task, Task) else task)
+        """Submits a task document or a :class:`~sched_client.tasks.Task`. For a
+        ``Task``, this also sets the ``id`` attribute.
+        """
+        accepted = self._change(
+            "POST",
+            f"/v1/tasks?{self._scope}",
+            task.document() if isinstance(task, Task) else task,
+        )
         if isinstance(task, Task):
             task.id = accepted.id
         return accepted
 
     def enqueue_calls(self, calls: Iterable[Mapping[str, Any] | bytes]) -> list[str]:
-        """Sends calls of jobs, as documents or their JSON, in batches, and returns the ids of their runs."""
+        """Sends calls of jobs, as documents or their JSON, in batches, and returns the
+        ids of their runs.
+        """
         runs: list[str] = []
         try:
-            for batch in _join_batches([call if isinstance(call, bytes) else to_json(call) for call in calls]):
+            for batch in _join_batches(
+                [call if isinstance(call, bytes) else to_json(call) for call in calls]
+            ):
                 runs += self.request("POST", f"/v1/calls?{self._scope}", batch)["runs"]
         except SchedError as error:
             if runs:
-                raise PartlyEnqueued(f"only the first {len(runs)} calls are known to be enqueued: {error}", runs) from error
+                raise PartlyEnqueued(
+                    f"only the first {len(runs)} calls are known to be enqueued: {error}",
+                    runs,
+                ) from error
             raise
         return runs
 
@@ -128,14 +160,20 @@ class Client:
         return Record(self.request("GET", _run_path(run)))
 
     def find_run(self, **query: str) -> str | None:
-        """Returns the id of the first run that ``GET /v1/runs`` lists for this query, such as ``task="shop.send", key="42"``."""
+        """Returns the id of the first run that
+        ``GET /v1/runs`` lists for this query, such as ``task="shop.send", key="42"``.
+        """
         with suppress(NotFound):
-            for run in self.request("GET", f"/v1/runs?{urlencode(query)}&limit=1&{self._scope}")["runs"]:
+            for run in self.request(
+                "GET", f"/v1/runs?{urlencode(query)}&limit=1&{self._scope}"
+            )["runs"]:
                 return str(run["run"])
         return None
 
     def put_task(self, name: str, document: Mapping[str, Any] | None) -> None:
-        """Creates or replaces the task with this name. With ``None``, dequeues the task if it exists."""
+        """Creates or replaces the task with this name. With ``None``, dequeues the task
+        if it exists.
+        """
         if document is not None:
             self.request("PUT", _task_path(name), document)
             return
@@ -146,20 +184,30 @@ class Client:
         """Cancels a run that has not ended, or dismisses a call that has failed."""
         self.request("POST", f"{_run_path(run)}/cancel")
 
-    def answer(self, subject: str, name: str, value: object, key: str | None = None) -> None:
-        """Answers a wait of a run (``"42:3"``). With ``key``, ``subject`` is the job whose call gets the answer."""
+    def answer(
+        self, subject: str, name: str, value: object, key: str | None = None
+    ) -> None:
+        """Answers a wait of a run (``"42:3"``). With ``key``, ``subject`` is the job
+        whose call gets the answer.
+        """
         path = (_run_path(subject) if key is None else _task_path(subject)) + "/answer"
-        reply = self.request("POST", path, {"name": name, "key": key, "value": codec_of(Any).encode("value", value)})
+        reply = self.request(
+            "POST",
+            path,
+            {"name": name, "key": key, "value": codec_of(Any).encode("value", value)},
+        )
         for warning in reply.get("warnings", ()):
             log.warning("%s", warning)
 
     def dequeue(self, task: TaskRef, *, kill: bool = False) -> Accepted:
-        """Removes a task from the queue permanently. ``kill`` also cancels the task's runs that have not ended."""
+        """Removes a task from the queue permanently. ``kill`` also cancels the task's
+        runs that have not ended.
+        """
         return self._change("DELETE", _task_path(task) + ("?kill=true" if kill else ""))
 
     def move_task(self, task: TaskRef, start: datetime | str) -> Accepted:
-        """Changes a task's start. Depending on the schedule, that is the run time of a one-shot task, the event time of an alarm, or the
-        start of a recurrence rule.
+        """Changes a task's start. Depending on the schedule, that is the run time of a
+        one-shot task, the event time of an alarm, or the start of a recurrence rule.
         """
         return self._change("POST", _task_path(task) + "/move", {"at": start})
 
@@ -167,29 +215,48 @@ class Client:
         """Reads a task, by id or name."""
         return Record(self.request("GET", _task_path(task)))
 
-    def run_task(self, task: TaskRef, params: Mapping[str, str] | None = None) -> str | None:
-        """Runs a task now. Returns the run's id, or ``None`` while the scheduler is shut down."""
-        run: str | None = self.request("POST", _task_path(task) + "/run", {"params": params or {}})["run"]
+    def run_task(
+        self, task: TaskRef, params: Mapping[str, str] | None = None
+    ) -> str | None:
+        """Runs a task now. Returns the run's id, or ``None`` while the scheduler is
+        shut down.
+        """
+        run: str | None = self.request(
+            "POST", _task_path(task) + "/run", {"params": params or {}}
+        )["run"]
         return run
 
     def start_failed_task(self, task: TaskRef) -> str:
-        """Gives the newest failed run of a task a new round of tries, and returns the run."""
+        """Gives the newest failed run of a task a new round of tries, and returns the
+        run.
+        """
         for failed in self._list(_task_path(task) + "/runs?state=failed", "runs"):
             return str(self.request("POST", f"/v1/runs/{failed.run}/retry")["run"])
         raise SchedError(f"task {task} has no failed run")
 
     def wait(self, subject: TaskRef, timeout: float | None = None) -> Record:
-        """Waits until a run (``"42:3"``) or a task has ended, even across a cluster outage. Raises ``TimeoutError`` after ``timeout``
-        seconds.
+        """Waits until a run (``"42:3"``) or a task has ended, even across a cluster
+        outage. Raises ``TimeoutError`` after ``timeout`` seconds.
 
-        For a run, returns that run. For a task, returns its newest run, or the task itself if it never ran.
+        For a run, returns that run. For a task, returns its newest run, or the task
+        itself if it never ran.
         """
-        is_run = isinstance(subject, str) and ":" in subject and subject.rpartition(":")[2].isdecimal()
+        is_run = (
+            isinstance(subject, str)
+            and ":" in subject
+            and subject.rpartition(":")[2].isdecimal()
+        )
         path = f"/v1/runs/{subject}" if is_run else _task_path(subject)
         until = math.inf if timeout is None else time.monotonic() + timeout
         while True:
             try:
-                found = Record(self.request("GET", path, wait=max(0, min(WAIT_MAX, until - time.monotonic()))))
+                found = Record(
+                    self.request(
+                        "GET",
+                        path,
+                        wait=max(0, min(WAIT_MAX, until - time.monotonic())),
+                    )
+                )
             except Unreachable:
                 if time.monotonic() + PAUSE_MAX >= until:
                     raise
@@ -198,18 +265,23 @@ class Client:
             if found.state in ENDED_STATES:
                 if is_run or not found.runs_created:
                     return found
-                # The task has ended. Now wait for its newest run, because a run can continue after its task was dequeued.
+                # The task has ended. Now wait for its newest run, because a run can
+                # continue after its task was dequeued.
                 is_run, path = True, f"/v1/runs/{found.id}:{found.runs_created}"
             elif time.monotonic() >= until:
                 name = found.run if is_run else found.id
-                raise TimeoutError(f"{name} has not ended within {timeout} s; `schedcli explain {name}` says why")
+                raise TimeoutError(
+                    f"{name} has not ended within {timeout} s; `schedcli explain {name}` says why"
+                )
 
     def get_status(self) -> Record:
         """Returns the status of the cluster."""
         return Record(self.request("GET", "/v1/status"))
 
     def get_spool(self) -> list[Record]:
-        """Returns the operations that are queued until the scheduler is started again, oldest first."""
+        """Returns the operations that are queued until the scheduler is started again,
+        oldest first.
+        """
         return list(self._list("/v1/spool?limit=500", "operations"))
 
     def clear_spool(self) -> int:
@@ -217,7 +289,9 @@ class Client:
         return int(self.request("DELETE", "/v1/spool")["removed"])
 
     def shutdown(self, msg: str = "") -> None:
-        """Stops the scheduler from starting runs. The nodes keep running, and new tasks wait in the spool."""
+        """Stops the scheduler from starting runs. The nodes keep running, and new tasks
+        wait in the spool.
+        """
         self.request("POST", "/v1/scheduler/shutdown", {"message": msg})
 
     def start(self) -> None:
@@ -233,13 +307,18 @@ class Client:
     getTask = get_task
 
     def _change(self, method: str, path: str, body: object = None) -> Accepted:
-        return cast(Accepted, codec_of(Accepted).decode("reply", self.request(method, path, body)))
+        return cast(
+            Accepted,
+            codec_of(Accepted).decode("reply", self.request(method, path, body)),
+        )
 
     def _list(self, path: str, field: str) -> Iterator[Record]:
         page = self.request("GET", path)
         yield from map(Record, page[field])
         while page["next_cursor"]:
-            page = self.request("GET", f"{path}&{urlencode({'cursor': page['next_cursor']})}")
+            page = self.request(
+                "GET", f"{path}&{urlencode({'cursor': page['next_cursor']})}"
+            )
             yield from map(Record, page[field])
 
 
@@ -251,9 +330,16 @@ def _task_path(task: TaskRef) -> str:
 
 
 def _run_path(run: str) -> str:
-    # The id may come from a visitor of a web site, who must not be able to choose the route.
+    # The id may come from a visitor of a web site, who must not be able to choose the
+    # route.
     if not re.fullmatch(r"[1-9][0-9]{0,17}:[1-9][0-9]{0,17}", str(run)):
-        raise NotFound({"status": 404, "code": "not_found", "detail": f"{run!r} is not the id of a run, such as '42:7'"})
+        raise NotFound(
+            {
+                "status": 404,
+                "code": "not_found",
+                "detail": f"{run!r} is not the id of a run, such as '42:7'",
+            }
+        )
     return f"/v1/runs/{run}"
 
 
@@ -261,6 +347,10 @@ def _join_batches(documents: list[bytes]) -> Iterator[bytes]:
     start = size = 0
     for end, document in enumerate(documents, 1):
         size += len(document)
-        if end == len(documents) or end - start == BATCH_ITEMS_MAX or size + len(documents[end]) > BATCH_BYTES_MAX:
+        if (
+            end == len(documents)
+            or end - start == BATCH_ITEMS_MAX
+            or size + len(documents[end]) > BATCH_BYTES_MAX
+        ):
             yield b"[%b]" % b",".join(documents[start:end])
             start, size = end, 0

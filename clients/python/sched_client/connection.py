@@ -1,8 +1,10 @@
-"""Dials nodes with TLS. Only a server that has proved to belong to the token's cluster ever receives the token.
+"""Dials nodes with TLS. Only a server that has proved to belong to the token's cluster
+ever receives the token.
 
-Every node has the name ``sched.internal`` in its certificate, whatever its address is. The client first fetches the cluster's certificate
-from the node, over an unverified connection, and checks it against the fingerprint in the token. The client then opens a second connection,
-with that certificate as the only root of trust.
+Every node has the name ``sched.internal`` in its certificate, whatever its address is.
+The client first fetches the cluster's certificate from the node, over an unverified
+connection, and checks it against the fingerprint in the token. The client then opens a
+second connection, with that certificate as the only root of trust.
 """
 
 import http.client
@@ -26,24 +28,36 @@ _VERIFY_NO_CHECK_TIME = 0x200000
 class Connection:
     """A verified connection to a node, for one request at a time.
 
-    Raises :class:`~sched_client.errors.Untrusted`, or ``OSError`` if the node does not respond.
+    Raises :class:`~sched_client.errors.Untrusted`, or ``OSError`` if the node does not
+    respond.
     """
 
     _socket: ssl.SSLSocket
 
-    def __init__(self, address: str, token: AccessToken, tls: ssl.SSLContext, timeout: float) -> None:
+    def __init__(
+        self, address: str, token: AccessToken, tls: ssl.SSLContext, timeout: float
+    ) -> None:
         try:
             self._socket = _dial(address, tls, timeout)
         except ssl.SSLCertVerificationError as error:
-            raise Untrusted(f"{address} does not belong to cluster {token.cluster}: {error.verify_message}") from None
+            raise Untrusted(
+                f"{address} does not belong to cluster {token.cluster}: {error.verify_message}"
+            ) from None
         self.token = token
         self._headers = f"Host: {CLUSTER_NAME}\r\nAuthorization: Bearer {token.text}\r\nContent-Type: application/json\r\n"
 
-    def exchange(self, method: str, path: str, body: bytes, key: str, timeout: float) -> tuple[http.client.HTTPResponse, bytes]:
-        """Sends a request, and returns the response with its body. Unlike ``http.client``, it writes head and body in one packet."""
+    def exchange(
+        self, method: str, path: str, body: bytes, key: str, timeout: float
+    ) -> tuple[http.client.HTTPResponse, bytes]:
+        """Sends a request, and returns the response with its body. Unlike
+        ``http.client``, it writes head and body in one packet.
+        """
         headers = self._headers + (f"Idempotency-Key: {key}\r\n" if key else "")
         self._socket.settimeout(timeout)
-        self._socket.sendall(f"{method} {path} HTTP/1.1\r\n{headers}Content-Length: {len(body)}\r\n\r\n".encode() + body)
+        self._socket.sendall(
+            f"{method} {path} HTTP/1.1\r\n{headers}Content-Length: {len(body)}\r\n\r\n".encode()
+            + body
+        )
         with http.client.HTTPResponse(self._socket, method=method) as response:
             response.begin()
             return response, response.read()
@@ -58,7 +72,8 @@ class Connection:
         return True
 
     def close(self) -> None:
-        # Closing the socket sends no data, so a forked process can close its copy without disturbing the parent's connection.
+        # Closing the socket sends no data, so a forked process can close its copy
+        # without disturbing the parent's connection.
         if hasattr(self, "_socket"):
             self._socket.close()
 
@@ -66,10 +81,14 @@ class Connection:
 
 
 def fetch_trust(address: str, cluster: str, timeout: float) -> ssl.SSLContext:
-    """Returns a TLS context that accepts only the nodes of the given cluster. Raises the same errors as :class:`Connection`."""
+    """Returns a TLS context that accepts only the nodes of the given cluster. Raises
+    the same errors as :class:`Connection`.
+    """
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    # Accept a partial chain, so that the cluster's certificate is the root of trust even if a company's certificate authority has signed
-    # it. Such a certificate expires, but only the fingerprint decides. So ignore the clock, as the Rust client does.
+    # Accept a partial chain, so that the cluster's certificate is the root of trust
+    # even if a company's certificate authority has signed it. Such a certificate
+    # expires, but only the fingerprint decides. So ignore the clock, as the Rust client
+    # does.
     tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _VERIFY_NO_CHECK_TIME
     tls.load_verify_locations(cadata=_cluster_certificate(address, cluster, timeout))
     tls.set_alpn_protocols(["http/1.1"])
@@ -84,21 +103,26 @@ def _dial(address: str, tls: ssl.SSLContext, timeout: float) -> ssl.SSLSocket:
 
 
 def _cluster_certificate(address: str, fingerprint: str, timeout: float) -> bytes:
-    """Fetches the cluster's certificates from a node, and returns the certificate with this fingerprint, in DER. A node sends several
-    certificates after a key rotation.
+    """Fetches the cluster's certificates from a node, and returns the certificate with
+    this fingerprint, in DER. A node sends several certificates after a key rotation.
     """
     try:
         text = _get_trust(address, timeout).decode(errors="replace")
-        certificates = [content for tag, content in pem_blocks(text) if tag == "CERTIFICATE"]
+        certificates = [
+            content for tag, content in pem_blocks(text) if tag == "CERTIFICATE"
+        ]
     except OSError as error:
-        # Catch `OSError` before `HTTPException`, because a closed connection raises an error that has both types.
+        # Catch `OSError` before `HTTPException`, because a closed connection raises an
+        # error that has both types.
         if getattr(error, "reason", None) not in _NOT_TLS:
             raise
         certificates = []
     except (http.client.HTTPException, ValueError):
         certificates = []
     if not certificates:
-        raise Untrusted(f"{address} answers, but is no scheduler node: GET /trust returns no certificate")
+        raise Untrusted(
+            f"{address} answers, but is no scheduler node: GET /trust returns no certificate"
+        )
     for certificate in certificates:
         if fingerprint_of(certificate) == fingerprint:
             return certificate
@@ -109,26 +133,34 @@ def _cluster_certificate(address: str, fingerprint: str, timeout: float) -> byte
 
 
 def _get_trust(address: str, timeout: float) -> bytes:
-    """Fetches ``/trust`` without verifying the server. This is safe, because a forged certificate would not match the fingerprint. The
-    request uses TLS only so that proxies can route it by server name.
+    """Fetches ``/trust`` without verifying the server. This is safe, because a forged
+    certificate would not match the fingerprint. The request uses TLS only so that
+    proxies can route it by server name.
     """
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     tls.set_alpn_protocols(["http/1.1"])
-    with _dial(address, tls, timeout) as stream, http.client.HTTPResponse(stream) as response:
-        # This check exists only to give a better error message. The server name in the certificate is properly verified later, on the
-        # connection that sends the token.
+    with (
+        _dial(address, tls, timeout) as stream,
+        http.client.HTTPResponse(stream) as response,
+    ):
+        # This check exists only to give a better error message. The server name in the
+        # certificate is properly verified later, on the connection that sends the
+        # token.
         if CLUSTER_NAME.encode() not in (stream.getpeercert(binary_form=True) or b""):
             raise Untrusted(
                 f"{address} is not a node: its certificate is not for {CLUSTER_NAME}; check the address, or make the proxy pass TCP "
                 "through instead of ending TLS"
             )
-        # Limit the total time with a watchdog, because `timeout` applies only to each read. Without the watchdog, a server could stall the
-        # client by sending one byte at a time.
+        # Limit the total time with a watchdog, because `timeout` applies only to each
+        # read. Without the watchdog, a server could stall the client by sending one
+        # byte at a time.
         watchdog = threading.Timer(2 * timeout, _interrupt, [stream])
         watchdog.start()
         try:
-            stream.sendall(f"GET /trust HTTP/1.1\r\nHost: {CLUSTER_NAME}\r\n\r\n".encode())
+            stream.sendall(
+                f"GET /trust HTTP/1.1\r\nHost: {CLUSTER_NAME}\r\n\r\n".encode()
+            )
             response.begin()
             return response.read(_TRUST_BYTES_MAX)
         finally:

@@ -1,4 +1,6 @@
-"""Finds the client's token. docs/reference/security.md gives the search order, which schedcli uses too."""
+"""Finds the client's token. docs/reference/security.md gives the search order, which
+schedcli uses too.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,8 @@ from .keys import AccessToken, admin_token, parse_fingerprint
 
 T = TypeVar("T")
 
-#: Maximum size of a credentials file. It leaves plenty of room for a key, a certificate chain or a hundred saved logins.
+#: Maximum size of a credentials file. It leaves plenty of room for a key, a certificate
+#: chain or a hundred saved logins.
 FILE_CHARACTERS_MAX = 256 * 1024
 
 
@@ -25,11 +28,13 @@ class Credentials:
     of ``schedcli login`` 5. the cluster key in ``SCHED_DATA_DIR``, for the admin of a node 6. the user's own cluster key, for clusters on
     this machine
 
-    If the first existing source does not work, the later sources are not tried, because they may grant different permissions.
-    ``SCHED_TRUST`` replaces the fingerprint in the token.
+    If the first existing source does not work, the later sources are not tried, because
+    they may grant different permissions. ``SCHED_TRUST`` replaces the fingerprint in
+    the token.
 
-    Missing credentials are an error only when a token is needed. So a module can create its client at import, and a worker can start before
-    the first node has created the user's key.
+    Missing credentials are an error only when a token is needed. So a module can create
+    its client at import, and a worker can start before the first node has created the
+    user's key.
     """
 
     def __init__(self, token: str | None = None) -> None:
@@ -47,15 +52,20 @@ class Credentials:
             self._given = self._context()
 
     def token(self) -> AccessToken:
-        """Returns the token. A token file is read again on every call, so call this for each connection to pick up a replaced token.
+        """Returns the token. A token file is read again on every call, so call this for
+        each connection to pick up a replaced token.
 
         Raises :class:`~sched_client.errors.CredentialsError`.
         """
-        token = self._given or (_key_token() if self._file is None else _file_token(self._file))
+        token = self._given or (
+            _key_token() if self._file is None else _file_token(self._file)
+        )
         return token if self._trust is None else token.of(self._trust)
 
     def _context(self) -> AccessToken | None:
-        """Returns the token of the current ``schedcli`` login, and stores that login's node addresses in ``self.endpoints``."""
+        """Returns the token of the current
+        ``schedcli`` login, and stores that login's node addresses in ``self.endpoints``.
+        """
         path = _base("XDG_CONFIG_HOME", ".config", "sched/contexts.toml")
         text = None if path is None else _read(path)
         if text is None:
@@ -66,14 +76,17 @@ class Credentials:
             if name is None:
                 return None
             if name not in contexts:
-                raise ValueError(f'there is no context "{name}"; known contexts: {", ".join(contexts)}')
+                raise ValueError(
+                    f'there is no context "{name}"; known contexts: {", ".join(contexts)}'
+                )
             self.endpoints = [str(endpoint) for endpoint in contexts[name]["endpoints"]]
             return AccessToken.parse(contexts[name]["token"])
         except ValueError as error:
             problem = str(error)
         except (AttributeError, KeyError, TypeError):
             problem = "does not have the expected form; run `schedcli login` again"
-        # Raise outside the `except` clauses, so that no chained exception shows the file's content.
+        # Raise outside the `except` clauses, so that no chained exception shows the
+        # file's content.
         raise CredentialsError(f"{path}: {problem}")
 
 
@@ -85,7 +98,9 @@ def _file_token(path: Path) -> AccessToken:
 
 
 def _key_token() -> AccessToken:
-    """Derives an admin token from a cluster key on this machine. Tries the node's key first, and then the user's key."""
+    """Derives an admin token from a cluster key on this machine. Tries the node's key
+    first, and then the user's key.
+    """
     data = os.environ.get("SCHED_DATA_DIR")
     of_node = Path(data, "keys/cluster.key") if data else None
     of_user = _base("XDG_STATE_HOME", ".local/state", "sched/cluster.key")
@@ -112,7 +127,10 @@ def _variable(name: str, parse: Callable[[str], T]) -> T | None:
 
 
 def _base(variable: str, default: str, file: str) -> Path | None:
-    """Returns the path of ``file`` in an XDG base folder. A relative path in ``variable`` is ignored, as the XDG specification requires."""
+    """Returns the path of
+    ``file`` in an XDG base folder. A relative path in ``variable`` is ignored, as the
+    XDG specification requires.
+    """
     folder, home = Path(os.environ.get(variable, "")), Path(os.environ.get("HOME", ""))
     if folder.is_absolute():
         return folder / file
@@ -125,7 +143,9 @@ def _open(path: str, flags: int) -> int:
 
 
 def _read(path: Path, *, is_private: bool = True) -> str | None:
-    """Reads a file, or returns ``None`` if it does not exist. If ``is_private`` is set, rejects a file that other users can access."""
+    """Reads a file, or returns ``None`` if it does not exist. If ``is_private`` is set,
+    rejects a file that other users can access.
+    """
     try:
         with open(path, encoding="utf-8", opener=_open) as file:
             status = os.fstat(file.fileno())
@@ -147,8 +167,9 @@ def _read(path: Path, *, is_private: bool = True) -> str | None:
 
 
 def _access_problem(status: os.stat_result, user: int) -> str:
-    """Checks the owner and mode of a private file. Returns an error message, or an empty string if both are safe. A file that root owns may
-    be group-readable, because mounted secrets are set up that way.
+    """Checks the owner and mode of a private file. Returns an error message, or an
+    empty string if both are safe. A file that root owns may be group-readable, because
+    mounted secrets are set up that way.
     """
     owner, mode = status.st_uid, stat.S_IMODE(status.st_mode) & 0o777
     if user != 0 and owner not in (0, user):

@@ -1,8 +1,11 @@
-"""A backend for Django's Tasks framework. To start a worker for it, run ``python -m sched_client worker sched_client.django:app``.
+"""A backend for Django's Tasks framework. To start a worker for it, run ``python -m
+sched_client worker sched_client.django:app``.
 
-Each Django task becomes a job, named after its module and function. Django's ``TaskResult`` has more fields than a run. The fields that
-describe the call are stored in the job's arguments. The fields that describe the tries are stored in the job's result, which a failed try
-passes to the next try. So this backend needs no database table, except for its outbox.
+Each Django task becomes a job, named after its module and function. Django's
+``TaskResult`` has more fields than a run. The fields that describe the call are stored
+in the job's arguments. The fields that describe the tries are stored in the job's
+result, which a failed try passes to the next try. So this backend needs no database
+table, except for its outbox.
 """
 
 from __future__ import annotations
@@ -34,20 +37,44 @@ from django.utils.module_loading import autodiscover_modules, import_string
 from .app import App
 from .client import Client
 from .context import ErrorClasses, Snooze, Stopped, cause_of, current, unwrap_decision
-from .encoding import UNSTORED, Duration, check_json, check_size, require_stored, to_json, unstored_result
+from .encoding import (
+    UNSTORED,
+    Duration,
+    check_json,
+    check_size,
+    require_stored,
+    to_json,
+    unstored_result,
+)
 from .errors import JobCancelled, JobFailed, NotFound, WrongArguments
 from .job import Call, Handle, Job, JobOptions, offload
 from .outbox import PREFIX, BaseOutbox, Execute
 
 if TYPE_CHECKING or django.VERSION >= (6, 0):
-    from django.tasks import DEFAULT_TASK_QUEUE_NAME, TaskContext, TaskResult, TaskResultStatus, base, signals, task_backends
+    from django.tasks import (
+        DEFAULT_TASK_QUEUE_NAME,
+        TaskContext,
+        TaskResult,
+        TaskResultStatus,
+        base,
+        signals,
+        task_backends,
+    )
     from django.tasks.backends import immediate
     from django.tasks.backends.base import BaseTaskBackend
     from django.tasks.exceptions import TaskResultDoesNotExist
     from django.utils.json import normalize_json
 else:
     # Django 5.2 gets the Tasks framework from the package django-tasks.
-    from django_tasks import DEFAULT_TASK_QUEUE_NAME, TaskContext, TaskResult, TaskResultStatus, base, signals, task_backends
+    from django_tasks import (
+        DEFAULT_TASK_QUEUE_NAME,
+        TaskContext,
+        TaskResult,
+        TaskResultStatus,
+        base,
+        signals,
+        task_backends,
+    )
     from django_tasks.backends import immediate
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.exceptions import TaskResultDoesNotExist
@@ -59,10 +86,11 @@ if TYPE_CHECKING:
 else:
     DjangoTask, DjangoResult = base.Task, TaskResult
 
-#: Maximum size of all errors in a result, and of the end of each traceback. The result of a failed try must stay below 16 KiB.
+#: Maximum size of all errors in a result, and of the end of each traceback. The result
+#: of a failed try must stay below 16 KiB.
 ERROR_BYTES_MAX, TRACEBACK_BYTES_MAX = 16_000, 3000
-#: The cluster keeps only short arguments of a finished call, but Django's results show them. So arguments of these sizes are copied into
-#: the job's result.
+#: The cluster keeps only short arguments of a finished call, but Django's results show
+#: them. So arguments of these sizes are copied into the job's result.
 COPIED_CALL_BYTES = range(1024, 64 * 1024)
 _CALL_OPTIONS = ("expires", "tries", "key", "if_exists", "max_wait", "group_key")
 _STATUSES = {
@@ -73,7 +101,8 @@ _STATUSES = {
 }
 #: The declared tasks, keyed by the backend's alias and the task's module path.
 _declared: dict[tuple[str, str], DjangoTask] = {}
-#: Django creates a backend for each thread. Caching the client lets these backends share their connections.
+#: Django creates a backend for each thread. Caching the client lets these backends
+#: share their connections.
 _shared_client = functools.cache(Client)
 
 
@@ -96,23 +125,37 @@ class Task(DjangoTask):
     call_options: tuple[tuple[str, Any], ...] = ()
 
     def using(self, **options: Any) -> Self:
-        """Also accepts ``expires``, ``tries``, ``key``, ``if_exists``, ``max_wait`` and ``group_key``, as :meth:`Job.options` does."""
-        own = tuple((name, options.pop(name)) for name in _CALL_OPTIONS if name in options)
-        return replace(cast(Self, DjangoTask.using(self, **options)), call_options=self.call_options + own)
+        """Also accepts
+        ``expires``, ``tries``, ``key``, ``if_exists``, ``max_wait`` and ``group_key``, as :meth:`Job.options`
+        does.
+        """
+        own = tuple(
+            (name, options.pop(name)) for name in _CALL_OPTIONS if name in options
+        )
+        return replace(
+            cast(Self, DjangoTask.using(self, **options)),
+            call_options=self.call_options + own,
+        )
 
     @property
     def job(self) -> Job[..., Any, Any]:
-        """The task's job, for :meth:`Job.find`, :meth:`Job.answer` and :meth:`Job.unschedule`."""
+        """The task's job, for :meth:`Job.find`, :meth:`Job.answer` and
+        :meth:`Job.unschedule`.
+        """
         return cast(Backend, self.get_backend()).app.add_job(self)
 
     def prepare(self, /, *args: Any, **kwargs: Any) -> Call[Any]:
-        """Returns a call of the task, for :meth:`Call.schedule` and :func:`steps.gather`."""
+        """Returns a call of the task, for :meth:`Call.schedule` and
+        :func:`steps.gather`.
+        """
         job, call = cast(Backend, self.get_backend())._prepare(self, args, kwargs)
         return job.prepare(**call)
 
 
 class Result(DjangoResult):
-    """Django's task result, except that reading ``return_value`` can raise :class:`ResultNotStored`."""
+    """Django's task result, except that reading
+    ``return_value`` can raise :class:`ResultNotStored`.
+    """
 
     __slots__ = ()
 
@@ -121,41 +164,67 @@ class Result(DjangoResult):
         return require_stored(super().return_value)
 
     def handle(self) -> Handle[Any]:
-        """Returns the call's handle, for ``status`` and ``cancel``. These raise :class:`NotFound` while the call is in the outbox."""
+        """Returns the call's handle, for
+        ``status`` and ``cancel``. These raise :class:`NotFound` while the call is in
+        the outbox.
+        """
         backend = cast(Backend, self.task.get_backend())
         return backend.app.add_job(self.task).handle(backend._find_run(self.id))
 
 
 class Backend(BaseTaskBackend):
-    """The ``OPTIONS`` setting must contain ``APP``, which is the application's name. It may also contain ``ENDPOINTS``, ``TOKEN``,
-    ``NAMESPACE``, ``DEADLINE``, and ``HOOKS``, which lists the paths of functions that take the :class:`App` and add hooks to it. With
-    ``OUTBOX``, the alias of a database, ``enqueue`` takes part in the transactions of that database.
+    """The ``OPTIONS`` setting must contain ``APP``, which is the application's name. It
+    may also contain
+    ``ENDPOINTS``, ``TOKEN``,     ``NAMESPACE``, ``DEADLINE``, and ``HOOKS``, which
+    lists the paths of functions that take the :class:`App` and add hooks to it. With
+    ``OUTBOX``, the alias of a database, ``enqueue`` takes part in the transactions of
+    that database.
     """
 
     task_class = Task
-    supports_defer = supports_priority = supports_async_task = supports_get_result = True
+    supports_defer = supports_priority = supports_async_task = supports_get_result = (
+        True
+    )
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
-        options = {key.lower(): tuple(value) if isinstance(value, list) else value for key, value in self.options.items()}
-        if "app" not in options or not options.keys() <= {"app", "endpoints", "token", "namespace", "deadline", "hooks", "outbox"}:
+        options = {
+            key.lower(): tuple(value) if isinstance(value, list) else value
+            for key, value in self.options.items()
+        }
+        if "app" not in options or not options.keys() <= {
+            "app",
+            "endpoints",
+            "token",
+            "namespace",
+            "deadline",
+            "hooks",
+            "outbox",
+        }:
             raise ImproperlyConfigured(
                 f"TASKS[{alias!r}]['OPTIONS']: expected APP, and optionally ENDPOINTS, TOKEN, NAMESPACE, DEADLINE, HOOKS and OUTBOX"
             )
-        name, self._hook_paths, database = str(options.pop("app")), options.pop("hooks", ()), options.pop("outbox", None)
+        name, self._hook_paths, database = (
+            str(options.pop("app")),
+            options.pop("hooks", ()),
+            options.pop("outbox", None),
+        )
         self._app = _TaskApp(self, name, _shared_client(**options) if options else None)
         self.outbox = _Outbox(self._app, str(database)) if database else None
 
     @functools.cached_property
     def app(self) -> _TaskApp:
-        """The app that has the backend's jobs. Its hooks are imported only now, because their modules may declare tasks."""
+        """The app that has the backend's jobs. Its hooks are imported only now, because
+        their modules may declare tasks.
+        """
         for add_hooks in list(map(import_string, self._hook_paths)):
             add_hooks(self._app)
         return self._app
 
     def validate_task(self, task: DjangoTask) -> None:
         super().validate_task(task)
-        # Register the task here, because Django keeps no list of tasks, but calls this method for every new task.
+        # Register the task here, because Django keeps no list of tasks, but calls this
+        # method for every new task.
         _declared.setdefault((self.alias, task.module_path), task)
 
     def enqueue(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
@@ -163,20 +232,31 @@ class Backend(BaseTaskBackend):
         signals.task_enqueued.send_robust(type(self), task_result=result)
         return result
 
-    async def aenqueue(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
+    async def aenqueue(
+        self, task: DjangoTask, args: Any, kwargs: dict[str, Any]
+    ) -> Result:
         submit = functools.partial(self._submit, task, args, kwargs)
-        # The thread that all synchronous code shares has the database connection, but it must not wait for a cluster that is down.
+        # The thread that all synchronous code shares has the database connection, but
+        # it must not wait for a cluster that is down.
         result = await (sync_to_async(submit)() if self.outbox else offload(submit))
         await signals.task_enqueued.asend_robust(type(self), task_result=result)
         return result
 
     def get_result(self, result_id: str) -> Result:
-        return self._read_result(result_id, self.outbox.find(result_id) if self.outbox else None)
+        return self._read_result(
+            result_id, self.outbox.find(result_id) if self.outbox else None
+        )
 
     def _find_run(self, result_id: str) -> str:
-        return (self.app.client.find_run(request_id=result_id) or result_id) if _is_of_outbox(result_id) else result_id
+        return (
+            (self.app.client.find_run(request_id=result_id) or result_id)
+            if _is_of_outbox(result_id)
+            else result_id
+        )
 
-    def _read_result(self, result_id: str, in_outbox: Mapping[str, Any] | None) -> Result:
+    def _read_result(
+        self, result_id: str, in_outbox: Mapping[str, Any] | None
+    ) -> Result:
         try:
             run = in_outbox or self.app.client.get_run(self._find_run(result_id))
         except NotFound:
@@ -184,27 +264,39 @@ class Backend(BaseTaskBackend):
         owner, _, path = (run.get("name") or "").partition(".")
         if owner != self.app.name or not (task := _import_task(path)):
             raise TaskResultDoesNotExist(result_id)
-        result = self._build_result(task, result_id, run.get("args") or (run.get("result") or {}).get("call", {}))
+        result = self._build_result(
+            task,
+            result_id,
+            run.get("args") or (run.get("result") or {}).get("call", {}),
+        )
         _copy_run(result, run)
         return result
 
     async def aget_result(self, result_id: str) -> Result:
-        in_outbox = await sync_to_async(self.outbox.find)(result_id) if self.outbox else None
+        in_outbox = (
+            await sync_to_async(self.outbox.find)(result_id) if self.outbox else None
+        )
         return await offload(lambda: self._read_result(result_id, in_outbox))
 
     def _submit(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
         job, call = self._prepare(task, args, kwargs)
         call["enqueued_at"] = _to_aware(timezone.now()).isoformat()
         result = self._build_result(task, "", call)
-        _update(result, id=self.outbox.add(job, call) if self.outbox else job.enqueue(**call).id)
+        _update(
+            result,
+            id=self.outbox.add(job, call) if self.outbox else job.enqueue(**call).id,
+        )
         return result
 
-    def _prepare(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> tuple[_TaskJob, dict[str, Any]]:
+    def _prepare(
+        self, task: DjangoTask, args: Any, kwargs: dict[str, Any]
+    ) -> tuple[_TaskJob, dict[str, Any]]:
         """Returns the job with the options of a call, and the job's arguments."""
         self.validate_task(task)
         options = dict(getattr(task, "call_options", ()))
         job = self.app.add_job(task).options(**options)
-        # Send only what `using` has changed, so that the other options follow the deployed code.
+        # Send only what `using` has changed, so that the other options follow the
+        # deployed code.
         if task.priority != job.task.priority:
             job = job.options(priority=int(task.priority))
         if task.queue_name != job.task.queue_name:
@@ -221,9 +313,16 @@ class Backend(BaseTaskBackend):
             call["run_after"] = _to_aware(task.run_after).isoformat()
         return job, call
 
-    def _build_result(self, task: DjangoTask, id: str, call: Mapping[str, Any]) -> Result:
+    def _build_result(
+        self, task: DjangoTask, id: str, call: Mapping[str, Any]
+    ) -> Result:
         return Result(
-            task=replace(task, backend=self.alias, run_after=_parse_time(call.get("run_after")), **call.get("using", {})),
+            task=replace(
+                task,
+                backend=self.alias,
+                run_after=_parse_time(call.get("run_after")),
+                **call.get("using", {}),
+            ),
             id=id,
             status=TaskResultStatus.READY,
             enqueued_at=_parse_time(call.get("enqueued_at")),
@@ -241,19 +340,33 @@ class Backend(BaseTaskBackend):
         """Runs one try, and returns the job's result."""
         context, now = current(), timezone.now()
         result = self._build_result(task, call.get("id", context.run), call)
-        _update(result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
+        _update(
+            result,
+            status=TaskResultStatus.RUNNING,
+            started_at=now,
+            last_attempted_at=now,
+        )
         _restore(result, context.last_result)
         result.worker_ids.extend([""] * (context.attempt_number - 1) + [context.worker])
         signals.task_started.send_robust(type(self), task_result=result)
         try:
-            # If a step ends the attempt, the handler below must see its ending, and not the interrupt.
+            # If a step ends the attempt, the handler below must see its ending, and not
+            # the interrupt.
             with context._replay or nullcontext():
-                value = task.call(*([TaskContext(task_result=result)] if task.takes_context else []), *result.args, **result.kwargs)
+                value = task.call(
+                    *([TaskContext(task_result=result)] if task.takes_context else []),
+                    *result.args,
+                    **result.kwargs,
+                )
         except BaseException as error:
             if isinstance(unwrap_decision(error), (Snooze, Stopped)):
                 raise
-            result.errors.append(_to_task_error(type(cause_of(error)), traceback.format_exc()))
-            if not context._may_retry(error) or context.try_number >= call.get("tries", getattr(task, "tries", 1)):
+            result.errors.append(
+                _to_task_error(type(cause_of(error)), traceback.format_exc())
+            )
+            if not context._may_retry(error) or context.try_number >= call.get(
+                "tries", getattr(task, "tries", 1)
+            ):
                 self._finish(result, TaskResultStatus.FAILED, None)
             context._result_of_failure = _save(result, None)
             raise
@@ -271,23 +384,35 @@ class Backend(BaseTaskBackend):
 
 
 class ImmediateBackend(immediate.ImmediateBackend):
-    """A backend for tests, which accepts the options of :class:`Task`. It runs a task in this process, when its transaction commits."""
+    """A backend for tests, which accepts the options of :class:`Task`. It runs a task
+    in this process, when its transaction commits.
+    """
 
     task_class = Task
 
     def _execute_task(self, task_result: DjangoResult) -> None:
         execute = cast(Any, super())._execute_task
-        transaction.on_commit(lambda: execute(task_result), using=self.options.get("OUTBOX"))
+        transaction.on_commit(
+            lambda: execute(task_result), using=self.options.get("OUTBOX")
+        )
 
 
 class _Outbox(BaseOutbox):
     """The outbox in one of Django's databases."""
 
     def __init__(self, app: _TaskApp, alias: str) -> None:
-        if alias not in settings.DATABASES or not any(name.startswith("sched_client.outbox") for name in settings.INSTALLED_APPS):
-            raise ImproperlyConfigured("OUTBOX: expected an alias from DATABASES, and sched_client.outbox in INSTALLED_APPS")
+        if alias not in settings.DATABASES or not any(
+            name.startswith("sched_client.outbox") for name in settings.INSTALLED_APPS
+        ):
+            raise ImproperlyConfigured(
+                "OUTBOX: expected an alias from DATABASES, and sched_client.outbox in INSTALLED_APPS"
+            )
         # The app's own queue comes first, if the backend has it.
-        super().__init__(app, connections[alias].vendor == "postgresql", min(map(app._queue, app._tasks.queues), default=app.name))
+        super().__init__(
+            app,
+            connections[alias].vendor == "postgresql",
+            min(map(app._queue, app._tasks.queues), default=app.name),
+        )
         self._alias = alias
 
     @property
@@ -298,12 +423,19 @@ class _Outbox(BaseOutbox):
         """Adds a call to the current transaction, and returns the id of its result."""
         key = os.urandom(16).hex()
         prepared = job.options(request_id=key).prepare(**call, id=PREFIX + key)
-        self._app._send([prepared], lambda documents: self._rows.create(**self._to_row(documents[0])))
+        self._app._send(
+            [prepared],
+            lambda documents: self._rows.create(**self._to_row(documents[0])),
+        )
         return PREFIX + key
 
     def find(self, result_id: str) -> dict[str, Any] | None:
         """Describes a call like a run, if it still is in the table."""
-        if _is_of_outbox(result_id) and (row := self._rows.filter(document__startswith=f'{{"request_id":"{result_id}"').first()):
+        if _is_of_outbox(result_id) and (
+            row := self._rows.filter(
+                document__startswith=f'{{"request_id":"{result_id}"'
+            ).first()
+        ):
             call = json.loads(row.document)
             return {"name": call["job"], "args": call["args"], "state": "PENDING"}
         return None
@@ -316,7 +448,10 @@ class _Outbox(BaseOutbox):
 
         connection = connections[self._alias]
         try:
-            with transaction.atomic(self._alias) if in_transaction else nullcontext(), connection.cursor() as cursor:
+            with (
+                transaction.atomic(self._alias) if in_transaction else nullcontext(),
+                connection.cursor() as cursor,
+            ):
                 yield execute
         except DatabaseError:
             # Django replaces a broken connection only between requests.
@@ -335,8 +470,16 @@ class _TaskJob(Job[..., Any, Any]):
         def run(**call: Any) -> Any:
             return app._tasks._execute(task, call)
 
-        options = {name: value for name in JobOptions.__annotations__ if (value := getattr(task, name, None)) is not None}
-        options.update(name=task.module_path, queue=app._queue(task.queue_name), priority=int(task.priority))
+        options = {
+            name: value
+            for name in JobOptions.__annotations__
+            if (value := getattr(task, name, None)) is not None
+        }
+        options.update(
+            name=task.module_path,
+            queue=app._queue(task.queue_name),
+            priority=int(task.priority),
+        )
         options.setdefault("tries", 1)
         if "cron" in options:
             options.setdefault("tz", settings.TIME_ZONE)
@@ -346,7 +489,10 @@ class _TaskJob(Job[..., Any, Any]):
         self._accepted = inspect.signature(task.func, follow_wrapped=False)
 
     def _describe(self) -> dict[str, Any]:
-        parameters = [(one.name, one.kind, one.default is one.empty) for one in self._accepted.parameters.values()]
+        parameters = [
+            (one.name, one.kind, one.default is one.empty)
+            for one in self._accepted.parameters.values()
+        ]
         return super()._describe() | {"parameters": parameters}
 
     def _decode_result(self, result: Any) -> Any:
@@ -355,14 +501,20 @@ class _TaskJob(Job[..., Any, Any]):
     def _bind(self, arguments: Any) -> Callable[[], Any]:
         run, call = super()._bind(arguments), arguments or {}
         try:
-            self._accepted.bind(*([None] if self.task.takes_context else []), *call.get("args", []), **call.get("kwargs", {}))
+            self._accepted.bind(
+                *([None] if self.task.takes_context else []),
+                *call.get("args", []),
+                **call.get("kwargs", {}),
+            )
         except TypeError as error:
             raise WrongArguments(f"{self.name}: {error}") from None
         return run
 
 
 class _TaskApp(App):
-    """The app that holds a backend's jobs. A worker imports a task that it does not know when the cluster has calls of it."""
+    """The app that holds a backend's jobs. A worker imports a task that it does not
+    know when the cluster has calls of it.
+    """
 
     _imports_jobs = True
 
@@ -372,7 +524,9 @@ class _TaskApp(App):
         self.around_attempt(_clean_connections)
 
     def add_job(self, task: DjangoTask) -> _TaskJob:
-        """Returns the job of a task. Its options are those of the declaration, even if ``task`` is a copy from ``using``."""
+        """Returns the job of a task. Its options are those of the declaration, even if
+        ``task`` is a copy from ``using``.
+        """
         if (path := task.module_path) not in self.jobs:
             self.jobs[path] = _TaskJob(self, _import_task(path) or task)
         return cast(_TaskJob, self.jobs[path])
@@ -390,24 +544,28 @@ class _TaskApp(App):
 
 
 def app(alias: str = "default") -> App:
-    """Sets up Django and imports the ``tasks`` module of each installed application. Returns the ``App`` that holds the jobs of the task
-    backend named ``alias``.
+    """Sets up Django and imports the ``tasks`` module of each installed application.
+    Returns the ``App`` that holds the jobs of the task backend named ``alias``.
     """
     django.setup()
     autodiscover_modules("tasks")
-    # Create the caches now, so that each job does not have to connect to them again. Django keeps the caches in a context variable, which
-    # jobs inherit.
+    # Create the caches now, so that each job does not have to connect to them again.
+    # Django keeps the caches in a context variable, which jobs inherit.
     caches.all()
     backend = task_backends[alias]
     if not isinstance(backend, Backend):
-        raise ImproperlyConfigured(f"TASKS[{alias!r}]['BACKEND']: expected sched_client.django.Backend")
+        raise ImproperlyConfigured(
+            f"TASKS[{alias!r}]['BACKEND']: expected sched_client.django.Backend"
+        )
     for task in [task for (owner, _), task in _declared.items() if owner == alias]:
         backend.app.add_job(task)
     return backend.app
 
 
 def _clean_connections(_: object) -> Iterator[None]:
-    """Cleans up database connections around an attempt and its other hooks, as Django does around a request."""
+    """Cleans up database connections around an attempt and its other hooks, as Django
+    does around a request.
+    """
     reset_queries()
     close_old_connections()
     try:
@@ -418,13 +576,17 @@ def _clean_connections(_: object) -> Iterator[None]:
 
 def _import_task(path: str) -> DjangoTask | None:
     module, _, name = path.rpartition(".")
-    # Reject paths that contain `__main__`, because importing such a module would run a program.
-    if not all(part.isidentifier() and part != "__main__" for part in module.split(".")):
+    # Reject paths that contain `__main__`, because importing such a module would run a
+    # program.
+    if not all(
+        part.isidentifier() and part != "__main__" for part in module.split(".")
+    ):
         return None
     try:
         found = getattr(import_module(module), name, None)
     except ModuleNotFoundError as error:
-        # Re-raise if the missing module is a dependency of the task's module. That is a real error, and not an unknown task.
+        # Re-raise if the missing module is a dependency of the task's module. That is a
+        # real error, and not an unknown task.
         if not path.startswith(f"{error.name}."):
             raise
         return None
@@ -437,7 +599,13 @@ def _save(result: Result, value: Any, **fields: Any) -> dict[str, Any]:
     while len(to_json(errors)) > ERROR_BYTES_MAX:
         del errors[0]
     started_at = _to_aware(result.started_at or timezone.now()).isoformat()
-    state = {"value": value, "errors": errors, "started_at": started_at, "attempts": result.attempts, **fields}
+    state = {
+        "value": value,
+        "errors": errors,
+        "started_at": started_at,
+        "attempts": result.attempts,
+        **fields,
+    }
     check_json(state)
     check_size("result", state)
     return state
@@ -445,17 +613,27 @@ def _save(result: Result, value: Any, **fields: Any) -> dict[str, Any]:
 
 def _restore(result: Result, state: Mapping[str, Any] | None) -> None:
     if state and UNSTORED in state:
-        # The cluster has replaced the whole result, because a scheduled run has a lower limit than a call.
+        # The cluster has replaced the whole result, because a scheduled run has a lower
+        # limit than a call.
         _update(result, _return_value=state)
     elif state:
         errors = [base.TaskError(**error) for error in state["errors"]]
-        _update(result, errors=errors, started_at=_parse_time(state["started_at"]), _return_value=state["value"])
+        _update(
+            result,
+            errors=errors,
+            started_at=_parse_time(state["started_at"]),
+            _return_value=state["value"],
+        )
 
 
 def _copy_run(result: Result, run: Mapping[str, Any]) -> None:
-    status, state = _STATUSES.get(run["state"], TaskResultStatus.FAILED), run.get("result") or {}
+    status, state = (
+        _STATUSES.get(run["state"], TaskResultStatus.FAILED),
+        run.get("result") or {},
+    )
     workers = [attempt["worker"] for attempt in run.get("attempt_list", [])]
-    # Use empty worker names for older attempts, because nodes keep only the newest attempts.
+    # Use empty worker names for older attempts, because nodes keep only the newest
+    # attempts.
     result.worker_ids.extend([""] * (run.get("attempts", 0) - len(workers)) + workers)
     started_at = _parse_time(run.get("started_at") or run.get("assigned_at"))
     _update(result, status=status, started_at=started_at)
@@ -463,32 +641,49 @@ def _copy_run(result: Result, run: Mapping[str, Any]) -> None:
     _update(
         result,
         enqueued_at=result.enqueued_at or _parse_time(run.get("scheduled_at")),
-        last_attempted_at=max(filter(None, (started_at, result.started_at)), default=None),
+        last_attempted_at=max(
+            filter(None, (started_at, result.started_at)), default=None
+        ),
         finished_at=_parse_time(run.get("ended_at")) if result.is_finished else None,
     )
     if run["state"] == "TERMINATED":
         result.errors.append(_to_task_error(JobCancelled, "the task was cancelled"))
     elif status == TaskResultStatus.FAILED and state.get("attempts") != result.attempts:
-        result.errors.append(_to_task_error(JobFailed, run.get("reason") or run["state"]))
+        result.errors.append(
+            _to_task_error(JobFailed, run.get("reason") or run["state"])
+        )
 
 
 def _to_task_error(kind: type, text: str) -> base.TaskError:
-    text = text.encode(errors="backslashreplace")[-TRACEBACK_BYTES_MAX:].decode(errors="ignore")
-    return base.TaskError(exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=text)
+    text = text.encode(errors="backslashreplace")[-TRACEBACK_BYTES_MAX:].decode(
+        errors="ignore"
+    )
+    return base.TaskError(
+        exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=text
+    )
 
 
 def _update(result: Result, **fields: Any) -> None:
-    # Use `object.__setattr__` because the dataclass is frozen. Django's own backends do the same.
+    # Use `object.__setattr__` because the dataclass is frozen. Django's own backends do
+    # the same.
     for name, value in fields.items():
         object.__setattr__(result, name, value)
 
 
 def _to_aware(time: datetime) -> datetime:
-    return time if timezone.is_aware(time) else timezone.make_aware(time, timezone.get_default_timezone())
+    return (
+        time
+        if timezone.is_aware(time)
+        else timezone.make_aware(time, timezone.get_default_timezone())
+    )
 
 
 def _parse_time(text: str | None) -> datetime | None:
     if text is None:
         return None
     time = datetime.fromisoformat(text)
-    return time if settings.USE_TZ else timezone.make_naive(time, timezone.get_default_timezone())
+    return (
+        time
+        if settings.USE_TZ
+        else timezone.make_naive(time, timezone.get_default_timezone())
+    )

@@ -14,30 +14,43 @@ from types import GenericAlias, NoneType
 from typing import Any, get_type_hints
 
 import pydantic_core
-from pydantic import BaseModel, ConfigDict, JsonValue, PydanticUserError, TypeAdapter, ValidationError
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    JsonValue,
+    PydanticUserError,
+    TypeAdapter,
+    ValidationError,
+)
 
 from .errors import ResultNotStored, WrongArguments
 
 #: A duration: a ``timedelta``, a number of seconds, or a string such as ``"90s"``.
 Duration = str | timedelta | float
 
-#: Maximum nesting of a value. Nodes reject a whole request that is nested 128 levels deep.
+#: Maximum nesting of a value. Nodes reject a whole request that is nested 128 levels
+#: deep.
 DEPTH_MAX = 64
 #: Maximum size of a call's arguments, and of its result.
 VALUE_BYTES_MAX = 1024 * 1024
-#: A result that cannot be stored is replaced by the placeholder ``{"$unstored": REASON}``.
+#: A result that cannot be stored is replaced by the placeholder
+#: ``{"$unstored": REASON}``.
 UNSTORED = "$unstored"
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
-#: Pydantic settings that preserve bytes and NaN. With its default settings, Pydantic would treat bytes as UTF-8 text, and turn NaN into
-#: null.
-_CONFIG = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants")
+#: Pydantic settings that preserve bytes and NaN. With its default settings, Pydantic
+#: would treat bytes as UTF-8 text, and turn NaN into null.
+_CONFIG = ConfigDict(
+    ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants"
+)
 
 
 def format_duration(value: Duration) -> str:
     if isinstance(value, str):
         return value
     if not isinstance(value, (timedelta, int, float)):
-        raise TypeError(f'{value!r} is not a duration; expected a text such as "90s", a timedelta, or seconds')
+        raise TypeError(
+            f'{value!r} is not a duration; expected a text such as "90s", a timedelta, or seconds'
+        )
     return f"{round(1000 * (value.total_seconds() if isinstance(value, timedelta) else value))}ms"
 
 
@@ -51,7 +64,9 @@ def to_seconds(value: Duration) -> float:
     text = format_duration(value)
     parts = re.findall(r"([0-9]+(?:\.[0-9]+)?)(ms|[smhdw])", text)
     if not parts or "".join(map("".join, parts)) != text:
-        raise ValueError(f"{value!r} is not a duration; expected for example 500ms, 90s or 1h30m")
+        raise ValueError(
+            f"{value!r} is not a duration; expected for example 500ms, 90s or 1h30m"
+        )
     return sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts)
 
 
@@ -65,7 +80,9 @@ def _convert(value: object) -> Any:
     raise TypeError(f"{type(value).__name__} is not a JSON value")
 
 
-_ENCODER = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False, default=_convert)
+_ENCODER = json.JSONEncoder(
+    separators=(",", ":"), ensure_ascii=False, allow_nan=False, default=_convert
+)
 
 
 def to_json(document: object) -> bytes:
@@ -85,32 +102,46 @@ def check_json(value: object, depth: int = 0) -> None:
 
 
 def check_size(name: str, value: object) -> None:
-    """Raises ``ValueError`` if the arguments or the result of a call are too large for the cluster."""
+    """Raises ``ValueError`` if the arguments or the result of a call are too large for
+    the cluster.
+    """
     if value is not None and (size := len(to_json(value))) > VALUE_BYTES_MAX:
-        raise ValueError(f"{name}: has {size} bytes, at most 1 MiB; store large data elsewhere, and pass its address")
+        raise ValueError(
+            f"{name}: has {size} bytes, at most 1 MiB; store large data elsewhere, and pass its address"
+        )
 
 
 def unstored_result(error: Exception) -> dict[str, str]:
-    """Prints a warning, and returns the placeholder for a result that cannot be stored. The job still succeeds, because a retry would
-    repeat its work.
+    """Prints a warning, and returns the placeholder for a result that cannot be stored.
+    The job still succeeds, because a retry would repeat its work.
     """
     reason = str(error)[:1000].encode(errors="backslashreplace").decode()
-    print(f"sched: the job has finished, but its result is not stored: {reason}", file=sys.stderr)
+    print(
+        f"sched: the job has finished, but its result is not stored: {reason}",
+        file=sys.stderr,
+    )
     return {UNSTORED: reason}
 
 
 def require_stored(result: Any) -> Any:
-    """Returns the result, or raises :class:`ResultNotStored` if it is the placeholder from :func:`unstored_result`."""
+    """Returns the result, or raises :class:`ResultNotStored` if it is the placeholder
+    from :func:`unstored_result`.
+    """
     if isinstance(result, dict) and result.keys() == {UNSTORED}:
-        raise ResultNotStored(f"the job has finished, but its result is not stored: {result[UNSTORED]}")
+        raise ResultNotStored(
+            f"the job has finished, but its result is not stored: {result[UNSTORED]}"
+        )
     return result
 
 
 class Codec:
-    """Converts values of one type to JSON values, and back. If that fails, it raises a ``ValueError`` whose message names the value."""
+    """Converts values of one type to JSON values, and back. If that fails, it raises a
+    ``ValueError`` whose message names the value.
+    """
 
     def __init__(self, hint: Any) -> None:
-        # The type is wrapped in a list, because Pydantic accepts no configuration if the outermost type is a model.
+        # The type is wrapped in a list, because Pydantic accepts no configuration if
+        # the outermost type is a model.
         self._adapter = TypeAdapter[list[Any]](list[hint], config=_CONFIG)
         self._takes_none = hint in (NoneType, Any)
 
@@ -120,31 +151,49 @@ class Codec:
             return None
         try:
             checked = self._adapter.validate_python([value], strict=True)
-            text = self._adapter.dump_json(checked, round_trip=True, by_alias=False, warnings=False)
+            text = self._adapter.dump_json(
+                checked, round_trip=True, by_alias=False, warnings=False
+            )
             if b'"**********"' in text and "Secret" in repr(value):
-                raise ValueError("Pydantic writes a secret as asterisks; let the job read it from its settings")
+                raise ValueError(
+                    "Pydantic writes a secret as asterisks; let the job read it from its settings"
+                )
             (encoded,) = pydantic_core.from_json(text)
             check_json(encoded)
-            # Decode the value again, as its receiver will, to check it fully. The validation above is not enough, because Pydantic skips
-            # the fields of an existing model or dataclass instance.
+            # Decode the value again, as its receiver will, to check it fully. The
+            # validation above is not enough, because Pydantic skips the fields of an
+            # existing model or dataclass instance.
             read = type(self._adapter.validate_json(text, by_name=True)[0])
-            if (issubclass(read, BaseModel) or is_dataclass(read)) and not isinstance(checked[0], read):
-                raise ValueError(f"a {type(value).__name__} would arrive as a {read.__name__}; tell them apart by a Literal field")
+            if (issubclass(read, BaseModel) or is_dataclass(read)) and not isinstance(
+                checked[0], read
+            ):
+                raise ValueError(
+                    f"a {type(value).__name__} would arrive as a {read.__name__}; tell them apart by a Literal field"
+                )
             return encoded
         except ValueError as error:
             raise _name_error(name, error) from None
 
     def decode(self, name: str, value: Any) -> Any:
         try:
-            return self._adapter.validate_json(pydantic_core.to_json([value]), by_name=True)[0]
+            return self._adapter.validate_json(
+                pydantic_core.to_json([value]), by_name=True
+            )[0]
         except ValueError as error:
             raise _name_error(name, error) from None
 
     def describe(self) -> Any:
-        """Returns the type's JSON Schema, if it has one. Defaults and examples are left out, because they can differ between processes."""
+        """Returns the type's JSON Schema, if it has one. Defaults and examples are left
+        out, because they can differ between processes.
+        """
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
             schema = to_json(self._adapter.json_schema())
-            return json.loads(schema, object_hook=lambda part: {key: part[key] for key in part.keys() - {"default", "examples"}})
+            return json.loads(
+                schema,
+                object_hook=lambda part: {
+                    key: part[key] for key in part.keys() - {"default", "examples"}
+                },
+            )
 
 
 #: Building a codec takes far longer than using it, so steps and answers share theirs.
@@ -154,12 +203,18 @@ codec_of: Callable[[Any], Codec] = lru_cache(Codec)
 def _name_error(name: str, error: ValueError) -> ValueError:
     if not isinstance(error, ValidationError):
         return ValueError(f"{name}: {error}")
-    return ValueError("; ".join(f"{'.'.join(map(str, (name, *one['loc'][1:])))}: {one['msg']}" for one in error.errors()[:5]))
+    return ValueError(
+        "; ".join(
+            f"{'.'.join(map(str, (name, *one['loc'][1:])))}: {one['msg']}"
+            for one in error.errors()[:5]
+        )
+    )
 
 
 class Signature:
-    """Converts a function's arguments to and from a JSON object whose keys are the parameter names. Omitted arguments are not encoded, so
-    the worker applies their defaults.
+    """Converts a function's arguments to and from a JSON object whose keys are the
+    parameter names. Omitted arguments are not encoded, so the worker applies their
+    defaults.
     """
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
@@ -167,11 +222,20 @@ class Signature:
         try:
             hints = get_type_hints(function, include_extras=True)
         except NameError as error:
-            raise TypeError(f"{name}: the type hint {error.name} is needed at run time; import it outside of TYPE_CHECKING") from error
+            raise TypeError(
+                f"{name}: the type hint {error.name} is needed at run time; import it outside of TYPE_CHECKING"
+            ) from error
         self._signature = inspect.signature(function)
         self._function = function
-        kinds = {parameter.kind for parameter in inspect.signature(function, follow_wrapped=False).parameters.values()}
-        self._takes_keywords = kinds.isdisjoint([inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_POSITIONAL])
+        kinds = {
+            parameter.kind
+            for parameter in inspect.signature(
+                function, follow_wrapped=False
+            ).parameters.values()
+        }
+        self._takes_keywords = kinds.isdisjoint(
+            [inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_POSITIONAL]
+        )
         self._codecs: dict[str, Codec] = {}
         self._required: list[str] = []
         self._keywords: tuple[str, Codec] | None = None
@@ -181,7 +245,9 @@ class Signature:
             if parameter.kind is parameter.VAR_KEYWORD:
                 self._keywords = key, self._build_codec(key, hint)
             elif parameter.kind is parameter.VAR_POSITIONAL:
-                self._codecs[key] = self._build_codec(key, GenericAlias(tuple, (hint, ...)))
+                self._codecs[key] = self._build_codec(
+                    key, GenericAlias(tuple, (hint, ...))
+                )
             else:
                 self._codecs[key] = self._build_codec(key, hint)
                 if parameter.default is parameter.empty:
@@ -192,8 +258,13 @@ class Signature:
             named = self._signature.bind(*args, **kwargs).arguments
             extra = named.pop(self._keywords[0], {}) if self._keywords else {}
             if clashes := extra.keys() & self._codecs.keys():
-                raise ValueError(f"{min(clashes)}: a positional parameter has this name")
-            encoded = {key: self._find_codec(key).encode(key, value) for key, value in (named | extra).items()}
+                raise ValueError(
+                    f"{min(clashes)}: a positional parameter has this name"
+                )
+            encoded = {
+                key: self._find_codec(key).encode(key, value)
+                for key, value in (named | extra).items()
+            }
             check_size("args", encoded)
             return encoded
         except (TypeError, ValueError) as error:
@@ -201,21 +272,32 @@ class Signature:
 
     def decode(self, arguments: object) -> dict[str, Any]:
         if not isinstance(arguments, dict):
-            raise WrongArguments(f"{self._name}: expected an object with arguments by name")
+            raise WrongArguments(
+                f"{self._name}: expected an object with arguments by name"
+            )
         if missing := [key for key in self._required if key not in arguments]:
-            raise WrongArguments(f"{self._name}: missing a required argument: {missing[0]!r}")
+            raise WrongArguments(
+                f"{self._name}: missing a required argument: {missing[0]!r}"
+            )
         try:
-            return {key: self._find_codec(key).decode(key, value) for key, value in arguments.items()}
+            return {
+                key: self._find_codec(key).decode(key, value)
+                for key, value in arguments.items()
+            }
         except ValueError as error:
             raise WrongArguments(f"{self._name}: {error}") from None
 
     def bind(self, arguments: object) -> Callable[[], Any]:
-        """Decodes ``arguments``, and returns a callable that calls the function with them."""
+        """Decodes ``arguments``, and returns a callable that calls the function with
+        them.
+        """
         values = self.decode(arguments)
         if self._takes_keywords:
             return partial(self._function, **values)
         bound = self._signature.bind_partial()
-        bound.arguments.update((key, values.pop(key)) for key in self._codecs if key in values)
+        bound.arguments.update(
+            (key, values.pop(key)) for key in self._codecs if key in values
+        )
         if self._keywords:
             bound.arguments[self._keywords[0]] = values
         bound.apply_defaults()
@@ -224,13 +306,18 @@ class Signature:
     def describe(self) -> Any:
         """Returns a JSON value that changes when the function accepts other arguments."""
         codecs = self._codecs | ({"**": self._keywords[1]} if self._keywords else {})
-        return {key: [key in self._required, codec.describe()] for key, codec in codecs.items()}
+        return {
+            key: [key in self._required, codec.describe()]
+            for key, codec in codecs.items()
+        }
 
     def _build_codec(self, key: str, hint: Any) -> Codec:
         try:
             return Codec(hint)
         except PydanticUserError as error:
-            raise TypeError(f"{self._name}: {key}: {hint} has no form in JSON; use a model, a dataclass or an id") from error
+            raise TypeError(
+                f"{self._name}: {key}: {hint} has no form in JSON; use a model, a dataclass or an id"
+            ) from error
 
     def _find_codec(self, key: str) -> Codec:
         if key in self._codecs:

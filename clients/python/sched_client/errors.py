@@ -9,11 +9,15 @@ class SchedError(Exception):
 
 
 class WrongArguments(SchedError, TypeError):
-    """The arguments do not fit the job's signature, or are too large. Nothing was enqueued."""
+    """The arguments do not fit the job's signature, or are too large. Nothing was
+    enqueued.
+    """
 
 
 class PartlyEnqueued(SchedError):
-    """``enqueue_many`` has failed after the cluster accepted the first calls. ``runs`` has their ids, and ``__cause__`` is the error."""
+    """``enqueue_many`` has failed after the cluster accepted the first calls.
+    ``runs`` has their ids, and ``__cause__`` is the error.
+    """
 
     def __init__(self, message: str, runs: Sequence[str] = ()) -> None:
         super().__init__(message)
@@ -21,7 +25,9 @@ class PartlyEnqueued(SchedError):
 
 
 class JobFailed(SchedError):
-    """The job has ended without a result, or is LOST. The message gives the reason, and a note holds the end of the job's output."""
+    """The job has ended without a result, or is LOST. The message gives the reason, and
+    a note holds the end of the job's output.
+    """
 
 
 class JobCancelled(JobFailed):
@@ -29,7 +35,9 @@ class JobCancelled(JobFailed):
 
 
 class ResultNotStored(SchedError):
-    """The job has finished, but its result was too large, could not be encoded as JSON, or did not fit its type hint."""
+    """The job has finished, but its result was too large, could not be encoded as JSON,
+    or did not fit its type hint.
+    """
 
 
 class Unreachable(SchedError):
@@ -46,7 +54,9 @@ class CredentialsError(SchedError):
 
 
 class Untrusted(SchedError):
-    """The server does not belong to the token's cluster. The client has not sent the token to this server."""
+    """The server does not belong to the token's cluster. The client has not sent the
+    token to this server.
+    """
 
 
 class Refused(SchedError):
@@ -87,7 +97,9 @@ class Unauthenticated(Refused):
 
 
 class Denied(Refused):
-    """The token's role or namespaces do not permit the request, or the namespace's rules forbid it."""
+    """The token's role or namespaces do not permit the request, or the namespace's
+    rules forbid it.
+    """
 
 
 class Overloaded(Refused):
@@ -106,5 +118,7 @@ _CLASSES = {
 
 
 def from_problem(problem: dict[str, Any]) -> Refused:
-    """Returns the exception that matches a problem document, the JSON body of an error response."""
+    """Returns the exception that matches a problem document, the JSON body of an error
+    response.
+    """
     return _CLASSES.get(problem["code"], Refused)(problem)

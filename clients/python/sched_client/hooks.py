@@ -1,4 +1,6 @@
-"""Calls the hooks of an application. A hook that surrounds something is a generator with one ``yield``, like a pytest fixture."""
+"""Calls the hooks of an application. A hook that surrounds something is a generator
+with one ``yield``, like a pytest fixture.
+"""
 
 import inspect
 import logging
@@ -9,7 +11,8 @@ from typing import Any
 
 log = logging.getLogger("sched_client")
 
-#: The job that the cluster calls after the last failure of any other job in the same application.
+#: The job that the cluster calls after the last failure of any other job in the same
+#: application.
 FAILURE_JOB = "on_failure"
 #: Maximum size of the names and values of a call's headers.
 HEADER_BYTES_MAX = 4096
@@ -32,7 +35,9 @@ class Failure:
 
 
 class Hooks:
-    """The hooks of an application. Of those that surround something, the first one is the outermost."""
+    """The hooks of an application. Of those that surround something, the first one is
+    the outermost.
+    """
 
     def __init__(self) -> None:
         self.enqueue: list[Hook] = []
@@ -43,14 +48,18 @@ class Hooks:
 
 def to_hook(function: Callable[..., Iterator[object]]) -> Hook:
     if not inspect.isgeneratorfunction(function):
-        raise TypeError(f"{function!r}: expected a function that yields once, and is not async")
+        raise TypeError(
+            f"{function!r}: expected a function that yields once, and is not async"
+        )
     return function
 
 
 class around:
-    """Runs a ``with`` block inside hooks. A hook can replace the block's exception with another, but cannot make the block succeed.
+    """Runs a ``with`` block inside hooks. A hook can replace the block's exception with
+    another, but cannot make the block succeed.
 
-    ``contextlib`` would allow that, and it assigns to the exception, which fails for a frozen dataclass.
+    ``contextlib`` would allow that, and it assigns to the exception, which fails for a
+    frozen dataclass.
     """
 
     def __init__(self, hooks: Sequence[Hook], *arguments: object) -> None:
@@ -66,11 +75,15 @@ class around:
             self.__exit__(None, error, error.__traceback__)
             raise
 
-    def __exit__(self, _: object, own: BaseException | None, frames: TracebackType | None) -> None:
+    def __exit__(
+        self, _: object, own: BaseException | None, frames: TracebackType | None
+    ) -> None:
         error = own
         while self._started:
             try:
-                next(self._started.pop()) if error is None else self._started.pop().throw(error)
+                next(
+                    self._started.pop()
+                ) if error is None else self._started.pop().throw(error)
             except StopIteration:
                 pass
             except BaseException as raised:
@@ -95,12 +108,22 @@ def logging_errors(hook: Hook, *arguments: object) -> Generator[object, None, No
 
 
 def fit_headers(headers: dict[str, str]) -> dict[str, str]:
-    """Returns the headers as texts. Leaves out the largest ones if the cluster would refuse the call because of them."""
+    """Returns the headers as texts. Leaves out the largest ones if the cluster would
+    refuse the call because of them.
+    """
     fitting, space = {}, HEADER_BYTES_MAX
-    texts = [(str(name), str(value).encode(errors="replace").decode()) for name, value in headers.items() if value is not None]
+    texts = [
+        (str(name), str(value).encode(errors="replace").decode())
+        for name, value in headers.items()
+        if value is not None
+    ]
     for name, value in sorted(texts, key=lambda header: len(header[1])):
         if (space := space - len((name + value).encode())) >= 0:
             fitting[name] = value
         else:
-            log.error("the header %r is left out: the headers of a call have at most %d bytes", name, HEADER_BYTES_MAX)
+            log.error(
+                "the header %r is left out: the headers of a call have at most %d bytes",
+                name,
+                HEADER_BYTES_MAX,
+            )
     return fitting

@@ -1,4 +1,6 @@
-"""Hooks for Sentry and OpenTelemetry. The application installs and initializes their SDKs as usual."""
+"""Hooks for Sentry and OpenTelemetry. The application installs and initializes their
+SDKs as usual.
+"""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,8 +17,9 @@ _RAISED = re.compile(r"\w+( in \S+ \(.*\))?(: |$)")
 
 
 def use_sentry(app: App) -> None:
-    """Continues the caller's trace in each attempt, and sends an event for each exception that a job raises. A run that fails for good
-    in any other way, such as a crash or a time limit, gets one event. Works with sentry-sdk 2 and 3.
+    """Continues the caller's trace in each attempt, and sends an event for each
+    exception that a job raises. A run that fails for good in any other way, such as a
+    crash or a time limit, gets one event. Works with sentry-sdk 2 and 3.
     """
     import sentry_sdk
 
@@ -24,7 +27,10 @@ def use_sentry(app: App) -> None:
 
     @app.around_enqueue
     def pass_trace(_: object, headers: dict[str, str]) -> Iterator[None]:
-        _add_headers(headers, {"sentry-trace": sdk.get_traceparent(), "baggage": sdk.get_baggage()})
+        _add_headers(
+            headers,
+            {"sentry-trace": sdk.get_traceparent(), "baggage": sdk.get_baggage()},
+        )
         yield
 
     @app.around_attempt
@@ -34,10 +40,16 @@ def use_sentry(app: App) -> None:
             scope.clear_breadcrumbs()
             scope.set_tags({"job": name, "run": context.run, "try": context.try_number})
             if sdk.VERSION.startswith("2."):
-                span = sdk.start_transaction(sdk.continue_trace(context.headers, op="queue.process", name=name))
+                span = sdk.start_transaction(
+                    sdk.continue_trace(context.headers, op="queue.process", name=name)
+                )
             else:
                 sdk.continue_trace(context.headers)
-                span = sdk.start_span(name=name, attributes={"sentry.op": "queue.process"}, parent_span=None)
+                span = sdk.start_span(
+                    name=name,
+                    attributes={"sentry.op": "queue.process"},
+                    parent_span=None,
+                )
             with span:
                 try:
                     yield
@@ -54,32 +66,52 @@ def use_sentry(app: App) -> None:
 
 
 def use_opentelemetry(app: App) -> None:
-    """Records a span for each enqueue, and one for each attempt below it, by the semantic conventions for messaging."""
+    """Records a span for each enqueue, and one for each attempt below it, by the
+    semantic conventions for messaging.
+    """
     from opentelemetry import context as contexts
     from opentelemetry import propagate, trace
 
     tracer = trace.get_tracer("sched_client")
 
     def start_span(operation: str, job: str, kind: trace.SpanKind) -> Any:
-        names = {"messaging.system": "sched", "messaging.operation.name": operation, "messaging.destination.name": job}
-        return tracer.start_as_current_span(f"{operation} {job}", kind=kind, attributes=names)
+        names = {
+            "messaging.system": "sched",
+            "messaging.operation.name": operation,
+            "messaging.destination.name": job,
+        }
+        return tracer.start_as_current_span(
+            f"{operation} {job}", kind=kind, attributes=names
+        )
 
     @app.around_enqueue
-    def trace_enqueue(calls: Sequence[Call[Any]], headers: dict[str, str]) -> Iterator[None]:
+    def trace_enqueue(
+        calls: Sequence[Call[Any]], headers: dict[str, str]
+    ) -> Iterator[None]:
         jobs, own = {call.job.task_name for call in calls}, dict[str, str]()
-        with start_span("send", jobs.pop() if len(jobs) == 1 else app.name, trace.SpanKind.PRODUCER):
+        with start_span(
+            "send", jobs.pop() if len(jobs) == 1 else app.name, trace.SpanKind.PRODUCER
+        ):
             propagate.inject(own)
             _add_headers(headers, own)
             yield
 
     @app.around_attempt
     def trace_attempt(context: Context) -> Iterator[None]:
-        # If the nodes export spans too, `traceparent` names theirs, which lies below the caller's.
-        token = contexts.attach(propagate.extract({**context.headers, "traceparent": context.traceparent or ""}))
+        # If the nodes export spans too, `traceparent` names theirs, which lies below
+        # the caller's.
+        token = contexts.attach(
+            propagate.extract(
+                {**context.headers, "traceparent": context.traceparent or ""}
+            )
+        )
         try:
-            with start_span("process", f"{app.name}.{context.job}", trace.SpanKind.CONSUMER) as span:
+            with start_span(
+                "process", f"{app.name}.{context.job}", trace.SpanKind.CONSUMER
+            ) as span:
                 span.set_attribute("messaging.message.id", context.run)
-                # A snooze must not mark the span as failed. The worker still gets the snooze, because a hook cannot swallow an exception.
+                # A snooze must not mark the span as failed. The worker still gets the
+                # snooze, because a hook cannot swallow an exception.
                 with suppress(Snooze):
                     yield
         finally:
@@ -90,4 +122,8 @@ def _add_headers(headers: dict[str, str], more: Mapping[str, str | None]) -> Non
     """Adds headers. Both SDKs write ``baggage``, which is a list."""
     for name, value in more.items():
         if value:
-            headers[name] = f"{headers[name]},{value}" if name == "baggage" and name in headers else value
+            headers[name] = (
+                f"{headers[name]},{value}"
+                if name == "baggage" and name in headers
+                else value
+            )

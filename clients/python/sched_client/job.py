@@ -1,4 +1,6 @@
-"""Classes for a job, for one call to a job, and for the handle that tracks an enqueued call."""
+"""Classes for a job, for one call to a job, and for the handle that tracks an enqueued
+call.
+"""
 
 from __future__ import annotations
 
@@ -13,25 +15,47 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Generic, Literal, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast
+from typing import (
+    Any,
+    Generic,
+    Literal,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    cast,
+)
 from uuid import UUID
 
 from .client import ENDED_STATES, Client, Record
 from .context import ErrorClasses
-from .encoding import Duration, Signature, check_size, format_delay, format_duration, require_stored, to_json, to_seconds, unstored_result
+from .encoding import (
+    Duration,
+    Signature,
+    check_size,
+    format_delay,
+    format_duration,
+    require_stored,
+    to_json,
+    to_seconds,
+    unstored_result,
+)
 from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
 from .hooks import TRACE_HEADERS, Hooks
 
 P = ParamSpec("P")
-#: ``R`` is the job's result type, and ``D`` is the type returned by calling the job directly. They differ for an ``async`` function.
+#: ``R`` is the job's result type, and ``D`` is the type returned by calling the job
+#: directly. They differ for an ``async`` function.
 R = TypeVar("R", covariant=True)
 D = TypeVar("D", covariant=True)
 
-#: Number of threads that send requests on behalf of coroutines. They form a separate pool, so that a cluster outage does not use up
-#: asyncio's own threads.
+#: Number of threads that send requests on behalf of coroutines. They form a separate
+#: pool, so that a cluster outage does not use up asyncio's own threads.
 ASYNC_REQUESTS_MAX = 32
-#: Initial and maximum poll interval of ``aresult``. That method polls, because a long wait would occupy one of the ``ASYNC_REQUESTS_MAX``
-#: request threads.
+#: Initial and maximum poll interval of ``aresult``. That method polls, because a long
+#: wait would occupy one of the ``ASYNC_REQUESTS_MAX`` request threads.
 RESULT_PAUSE_MIN, RESULT_PAUSE_MAX = 0.01, 0.5
 #: Maximum number of tries to enqueue a scheduled call.
 SCHEDULE_TRIES = 10
@@ -82,7 +106,9 @@ class JobOwner(Protocol):
     jobs: dict[str, Job[..., Any, Any]]
     _hooks: Hooks
 
-    def _send(self, calls: Sequence[Call[Any]], store: Callable[[list[Mapping[str, Any]]], R]) -> R: ...
+    def _send(
+        self, calls: Sequence[Call[Any]], store: Callable[[list[Mapping[str, Any]]], R]
+    ) -> R: ...
 
     @property
     def _backend(self) -> Client: ...
@@ -91,7 +117,9 @@ class JobOwner(Protocol):
 class Job(Generic[P, R, D]):
     """A function that workers can run. :meth:`App.job` creates it."""
 
-    def __init__(self, app: JobOwner, function: Callable[P, D], options: JobOptions) -> None:
+    def __init__(
+        self, app: JobOwner, function: Callable[P, D], options: JobOptions
+    ) -> None:
         _check_names(options, JobOptions)
         functools.update_wrapper(self, function)
         self.app = app
@@ -101,22 +129,47 @@ class Job(Generic[P, R, D]):
         """The job's name in the cluster."""
         self.queue = options.get("queue", app.name)
         self.is_async = inspect.iscoroutinefunction(function)
-        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(
+            function
+        ):
             raise TypeError(f"{self.name}: a generator cannot be a job; return a list")
         self._retry_on = options.get("retry_on")
-        classes = self._retry_on if isinstance(self._retry_on, tuple) else [options.get("retry_on", Exception)]
-        if not all(isinstance(one, type) and issubclass(one, Exception) for one in classes):
-            raise TypeError(f"{self.name}: retry_on: expected a class of exceptions, or a tuple of them")
+        classes = (
+            self._retry_on
+            if isinstance(self._retry_on, tuple)
+            else [options.get("retry_on", Exception)]
+        )
+        if not all(
+            isinstance(one, type) and issubclass(one, Exception) for one in classes
+        ):
+            raise TypeError(
+                f"{self.name}: retry_on: expected a class of exceptions, or a tuple of them"
+            )
         self._schedule = _pick(options, "cron", "tz", durations=["every"])
-        if ("cron" in options and "every" in options) or self._schedule.keys() == {"tz"}:
-            raise ValueError(f"{self.name}: expected either cron, with an optional tz, or every")
-        self._action = {"queue": self.queue, "job": True, **_pick(options, durations=["progress_timeout"])}
-        self._policy = _pick(options, "tries", "rate", "priority", durations=["retry_delay", "time_limit", "lease"])
+        if ("cron" in options and "every" in options) or self._schedule.keys() == {
+            "tz"
+        }:
+            raise ValueError(
+                f"{self.name}: expected either cron, with an optional tz, or every"
+            )
+        self._action = {
+            "queue": self.queue,
+            "job": True,
+            **_pick(options, durations=["progress_timeout"]),
+        }
+        self._policy = _pick(
+            options,
+            "tries",
+            "rate",
+            "priority",
+            durations=["retry_delay", "time_limit", "lease"],
+        )
         if "concurrency" in options:
             self._policy["group"] = f"{self.task_name}:{options['concurrency']}"
         self._policy.update(options.get("policy", {}))
         self._call_fields: dict[str, Any] = {}
-        # Delay reading the signature until its first use, because a type hint can name a class that is defined later in the job's module.
+        # Delay reading the signature until its first use, because a type hint can name
+        # a class that is defined later in the job's module.
         self._signature = functools.cache(lambda: Signature(self.name, function))
 
     def __repr__(self) -> str:
@@ -129,9 +182,13 @@ class Job(Generic[P, R, D]):
     def options(self, **options: Unpack[CallOptions]) -> Self:
         """Returns a copy of this job that applies these options to each call."""
         _check_names(options, CallOptions)
-        fields = self._call_fields | {name: _encode_option(name, value) for name, value in options.items()}
+        fields = self._call_fields | {
+            name: _encode_option(name, value) for name, value in options.items()
+        }
         job = copy.copy(self)
-        job._call_fields = fields = {name: value for name, value in fields.items() if value is not None}
+        job._call_fields = fields = {
+            name: value for name, value in fields.items() if value is not None
+        }
         if "at" in fields and "delay" in fields:
             raise ValueError("expected either delay or at")
         if "if_exists" in fields and "key" not in fields:
@@ -141,38 +198,61 @@ class Job(Generic[P, R, D]):
         return job
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
-        """Validates and encodes the arguments, and returns the call without enqueuing it. Raises :class:`WrongArguments`."""
-        return Call(self, {"job": self.task_name, "args": self._signature().encode(args, kwargs), **self._call_fields})
+        """Validates and encodes the arguments, and returns the call without enqueuing
+        it. Raises :class:`WrongArguments`.
+        """
+        return Call(
+            self,
+            {
+                "job": self.task_name,
+                "args": self._signature().encode(args, kwargs),
+                **self._call_fields,
+            },
+        )
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Enqueues a call to this job, for a worker to run. Raises :class:`WrongArguments`, or another :class:`SchedError`."""
+        """Enqueues a call to this job, for a worker to run. Raises
+        :class:`WrongArguments`, or another :class:`SchedError`.
+        """
         return self.prepare(*args, **kwargs).enqueue()
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Async version of :meth:`enqueue`. If the coroutine is cancelled, the job may still be enqueued."""
+        """Async version of :meth:`enqueue`. If the coroutine is cancelled, the job may
+        still be enqueued.
+        """
         return await offload(self.prepare(*args, **kwargs).enqueue)
 
     @property
     def delay(self) -> None:
-        """A hint for users of Celery. ``__getattr__`` would make type checkers accept any attribute."""
-        raise AttributeError(f"in place of delay and apply_async, use {self.name}.enqueue(…) or .options(delay=…).enqueue(…)")
+        """A hint for users of Celery. ``__getattr__`` would make type checkers accept
+        any attribute.
+        """
+        raise AttributeError(
+            f"in place of delay and apply_async, use {self.name}.enqueue(…) or .options(delay=…).enqueue(…)"
+        )
 
     apply_async = delay
 
     def handle(self, id: str) -> Handle[R]:
-        """Returns the handle for an earlier call to this job. If ``id`` does not belong to such a call, the handle's methods raise
-        :class:`NotFound`.
+        """Returns the handle for an earlier call to this job. If ``id`` does not belong
+        to such a call, the handle's methods raise :class:`NotFound`.
         """
         return Handle(id, self, self.app._backend, _needs_check=True)
 
     def find(self, key: str | int | UUID) -> Handle[R] | None:
-        """Returns the handle for the newest call with this key, or ``None`` if the cluster has no such call."""
-        run = self.app._backend.find_run(task=self.task_name, key=_encode_option("key", key))
+        """Returns the handle for the newest call with this key, or ``None`` if the
+        cluster has no such call.
+        """
+        run = self.app._backend.find_run(
+            task=self.task_name, key=_encode_option("key", key)
+        )
         return self.handle(run) if run else None
 
     def answer(self, name: str, value: object, *, key: str | int | UUID) -> None:
         """Like :meth:`Handle.answer`, for the oldest unfinished call with this key."""
-        self.app._backend.answer(self.task_name, name, value, _encode_option("key", key))
+        self.app._backend.answer(
+            self.task_name, name, value, _encode_option("key", key)
+        )
 
     async def aanswer(self, name: str, value: object, *, key: str | int | UUID) -> None:
         """Async version of :meth:`answer`."""
@@ -183,11 +263,18 @@ class Job(Generic[P, R, D]):
         self.app._backend.put_task(f"{self.app.name}/{self.name}/{name}", None)
 
     def _describe(self) -> dict[str, Any]:
-        """Returns the task document that a worker publishes, and a description of the arguments that the job accepts."""
+        """Returns the task document that a worker publishes, and a description of the
+        arguments that the job accepts.
+        """
         if self._schedule:
             # A scheduled run has no arguments, so fail now if the function needs some.
             self._bind(None)
-        task = {"name": self.task_name, "schedule": self._schedule or {"manual": True}, "action": self._action, "policy": self._policy}
+        task = {
+            "name": self.task_name,
+            "schedule": self._schedule or {"manual": True},
+            "action": self._action,
+            "policy": self._policy,
+        }
         return {"task": task, "parameters": self._signature().describe()}
 
     def _bind(self, arguments: object) -> Callable[[], Any]:
@@ -207,7 +294,9 @@ class Job(Generic[P, R, D]):
 
 @dataclass(frozen=True)
 class Call(Generic[R]):
-    """One call of a job. ``document`` holds the call's arguments and options, as they are sent to ``POST /v1/calls``."""
+    """One call of a job. ``document`` holds the call's arguments and options, as they
+    are sent to ``POST /v1/calls``.
+    """
 
     job: Job[..., R, Any] = field(compare=False)
     document: Mapping[str, Any]
@@ -220,23 +309,54 @@ class Call(Generic[R]):
     def enqueue(self) -> Handle[R]:
         """Enqueues the call, for a worker to run."""
         backend = self.job.app._backend
-        return Handle(self.job.app._send([self], backend.enqueue_calls)[0], self.job, backend)
+        return Handle(
+            self.job.app._send([self], backend.enqueue_calls)[0], self.job, backend
+        )
 
-    def schedule(self, name: str, *, cron: str | None = None, tz: str | None = None, every: Duration | None = None) -> None:
-        """Creates or replaces the job's schedule with this name, which enqueues the call at each occurrence. It is the task
-        ``APP/JOB/NAME``, so the call can have up to 64 KiB.
+    def schedule(
+        self,
+        name: str,
+        *,
+        cron: str | None = None,
+        tz: str | None = None,
+        every: Duration | None = None,
+    ) -> None:
+        """Creates or replaces the job's schedule with this name, which enqueues the
+        call at each occurrence. It is the task ``APP/JOB/NAME``, so the call can have
+        up to 64 KiB.
         """
         if (cron is None) == (every is None):
-            raise ValueError(f"{self.job.name}: expected either cron, with an optional tz, or every")
+            raise ValueError(
+                f"{self.job.name}: expected either cron, with an optional tz, or every"
+            )
         if any(isinstance(value, datetime) for value in self.document.values()):
-            raise ValueError(f"{self.job.name}: the calls of a schedule cannot share an instant; expected durations in delay and expires")
+            raise ValueError(
+                f"{self.job.name}: the calls of a schedule cannot share an instant; expected durations in delay and expires"
+            )
         call = self.job.app._send([self], lambda documents: dict(documents[0]))
-        call["headers"] = {header: value for header, value in call.get("headers", {}).items() if header not in TRACE_HEADERS}
-        app, times = self.job.app, {"cron": cron, "tz": tz, "every": None if every is None else format_duration(every)}
+        call["headers"] = {
+            header: value
+            for header, value in call.get("headers", {}).items()
+            if header not in TRACE_HEADERS
+        }
+        app, times = (
+            self.job.app,
+            {
+                "cron": cron,
+                "tz": tz,
+                "every": None if every is None else format_duration(every),
+            },
+        )
         task = {
-            "schedule": {field: value for field, value in times.items() if value is not None},
-            # As a text, the arguments keep the order of their keys and all digits of their numbers.
-            "action": {"queue": self.document.get("queue", self.job.queue), "payload": {"call": to_json(call).decode()}},
+            "schedule": {
+                field: value for field, value in times.items() if value is not None
+            },
+            # As a text, the arguments keep the order of their keys and all digits of
+            # their numbers.
+            "action": {
+                "queue": self.document.get("queue", self.job.queue),
+                "payload": {"call": to_json(call).decode()},
+            },
             "policy": {"require": {"app": app.name}, "tries": SCHEDULE_TRIES},
         }
         app._backend.put_task(f"{app.name}/{self.job.name}/{name}", task)
@@ -246,7 +366,9 @@ class Call(Generic[R]):
 class Status:
     """The state of a call at one moment."""
 
-    state: Literal["PENDING", "ASSIGNED", "RUNNING", "LOST", "FINISHED", "FAILED", "TERMINATED"]
+    state: Literal[
+        "PENDING", "ASSIGNED", "RUNNING", "LOST", "FINISHED", "FAILED", "TERMINATED"
+    ]
     progress: int | None
     """The percentage that the running attempt has last reported, together with ``message``."""
     message: str
@@ -264,7 +386,9 @@ class Handle(Generic[R]):
     _needs_check: bool = field(default=False, compare=False, repr=False)
 
     def result(self, timeout: Duration | None = None) -> R:
-        """Waits for the result. Raises :class:`JobFailed`, :class:`ResultNotStored`, or ``TimeoutError``; ``timeout=0`` checks once."""
+        """Waits for the result. Raises :class:`JobFailed`, :class:`ResultNotStored`, or
+        ``TimeoutError``; ``timeout=0`` checks once.
+        """
         if self._needs_check:
             self._read_run()
         run = self._backend.wait(self.id, _timeout_seconds(timeout))
@@ -272,7 +396,9 @@ class Handle(Generic[R]):
             return cast(R, self.job._decode_result(run.get("result")))
         if run.state == "TERMINATED":
             raise JobCancelled(f"{self.job.name} (run {self.id}) was cancelled")
-        error = JobFailed(f"{self.job.name} (run {self.id}) failed: {run.get('reason') or f'see `schedcli explain {self.id}`'}")
+        error = JobFailed(
+            f"{self.job.name} (run {self.id}) failed: {run.get('reason') or f'see `schedcli explain {self.id}`'}"
+        )
         if run.get("output_tail"):
             error.add_note(run.output_tail)
         raise error
@@ -281,7 +407,10 @@ class Handle(Generic[R]):
         """Async version of :meth:`result`."""
         timeout = _timeout_seconds(timeout)
         clock = asyncio.get_running_loop().time
-        until, pause = float("inf") if timeout is None else clock() + timeout, RESULT_PAUSE_MIN
+        until, pause = (
+            float("inf") if timeout is None else clock() + timeout,
+            RESULT_PAUSE_MIN,
+        )
         while True:
             try:
                 return await offload(lambda: self.result(0))
@@ -290,7 +419,9 @@ class Handle(Generic[R]):
                     raise
             except TimeoutError:
                 if clock() >= until:
-                    raise TimeoutError(f"{self.job.name} (run {self.id}) has not ended within {timeout} s") from None
+                    raise TimeoutError(
+                        f"{self.job.name} (run {self.id}) has not ended within {timeout} s"
+                    ) from None
             await asyncio.sleep(min(pause, until - clock()))
             pause = min(1.5 * pause, RESULT_PAUSE_MAX)
 
@@ -298,15 +429,23 @@ class Handle(Generic[R]):
         """Returns the call's state and progress, without waiting."""
         run = self._read_run()
         progress = run.get("progress") or {}
-        return Status(run.state, progress.get("percent"), progress.get("message") or "", run.get("reason") or "")
+        return Status(
+            run.state,
+            progress.get("percent"),
+            progress.get("message") or "",
+            run.get("reason") or "",
+        )
 
     async def astatus(self) -> Status:
         """Async version of :meth:`status`."""
         return await offload(self.status)
 
     def cancel(self) -> None:
-        """Cancels the call, and stops it if it is running. A call that has already ended keeps its result."""
-        # Check the state first, because cancelling a failed call would dismiss its failure.
+        """Cancels the call, and stops it if it is running. A call that has already
+        ended keeps its result.
+        """
+        # Check the state first, because cancelling a failed call would dismiss its
+        # failure.
         if self._read_run().state not in ENDED_STATES:
             with suppress(WrongState):
                 self._backend.cancel_run(self.id)
@@ -316,8 +455,9 @@ class Handle(Generic[R]):
         await offload(self.cancel)
 
     def answer(self, name: str, value: object) -> None:
-        """Answers the call's wait with this name, even before the call has reached it. Raises :class:`errors.Refused` if the wait has
-        another answer or has timed out, or if the call has ended.
+        """Answers the call's wait with this name, even before the call has reached it.
+        Raises :class:`errors.Refused` if the wait has another answer or has timed out,
+        or if the call has ended.
         """
         if self._needs_check:
             self._read_run()
@@ -328,28 +468,42 @@ class Handle(Generic[R]):
         await offload(lambda: self.answer(name, value))
 
     def _read_run(self) -> Record:
-        """Raises ``NotFound`` if the run belongs to another job. Without this check, a user who supplies an id could read or cancel
-        unrelated runs.
+        """Raises ``NotFound`` if the run belongs to another job. Without this check, a
+        user who supplies an id could read or cancel unrelated runs.
         """
         run = self._backend.get_run(self.id)
         if run.get("name") != self.job.task_name:
-            raise NotFound({"status": 404, "code": "not_found", "detail": f"run {self.id} is not a call of {self.job.name}"})
+            raise NotFound(
+                {
+                    "status": 404,
+                    "code": "not_found",
+                    "detail": f"run {self.id} is not a call of {self.job.name}",
+                }
+            )
         return run
 
 
 async def offload(function: Callable[[], R]) -> R:
     """Runs a blocking function in a thread pool, and awaits its result."""
-    return await asyncio.wrap_future(_thread_pool(os.getpid()).submit(contextvars.copy_context().run, function))
+    return await asyncio.wrap_future(
+        _thread_pool(os.getpid()).submit(contextvars.copy_context().run, function)
+    )
 
 
 @functools.cache
 def _thread_pool(process: int) -> ThreadPoolExecutor:
-    """Returns the thread pool for the given process id. Each process needs its own pool, because threads do not survive a fork."""
+    """Returns the thread pool for the given process id. Each process needs its own
+    pool, because threads do not survive a fork.
+    """
     return ThreadPoolExecutor(ASYNC_REQUESTS_MAX, f"sched-{process}")
 
 
 def _timeout_seconds(timeout: Duration | None) -> float | None:
-    return timeout if timeout is None or isinstance(timeout, (int, float)) else to_seconds(timeout)
+    return (
+        timeout
+        if timeout is None or isinstance(timeout, (int, float))
+        else to_seconds(timeout)
+    )
 
 
 def _encode_option(name: str, value: Any) -> Any:
@@ -357,7 +511,9 @@ def _encode_option(name: str, value: Any) -> Any:
         if not isinstance(value, (str, int, UUID)):
             raise TypeError(f"{name}: {value!r}; expected a text, an integer or a UUID")
         return str(value)
-    if value is None or (name in ("at", "expires") and isinstance(value, datetime) and value.tzinfo):
+    if value is None or (
+        name in ("at", "expires") and isinstance(value, datetime) and value.tzinfo
+    ):
         return value
     if name == "at" or (name == "expires" and isinstance(value, datetime)):
         raise ValueError(f"{name}: {value!r}; expected a datetime with a time zone")
@@ -366,9 +522,15 @@ def _encode_option(name: str, value: Any) -> Any:
 
 def _check_names(options: Mapping[str, object], known: type) -> None:
     if unknown := options.keys() - known.__annotations__.keys():
-        raise TypeError(f"unknown option {min(unknown)!r}; expected {', '.join(known.__annotations__)}")
+        raise TypeError(
+            f"unknown option {min(unknown)!r}; expected {', '.join(known.__annotations__)}"
+        )
 
 
-def _pick(options: Mapping[str, Any], *names: str, durations: Iterable[str] = ()) -> dict[str, Any]:
+def _pick(
+    options: Mapping[str, Any], *names: str, durations: Iterable[str] = ()
+) -> dict[str, Any]:
     plain = {name: options[name] for name in names if name in options}
-    return plain | {name: format_duration(options[name]) for name in durations if name in options}
+    return plain | {
+        name: format_duration(options[name]) for name in durations if name in options
+    }

@@ -1,7 +1,10 @@
-"""Keeps track of the steps of one attempt, and stores them in the cluster or in memory. :mod:`.steps` is the API for jobs.
+"""Keeps track of the steps of one attempt, and stores them in the cluster or in memory.
+:mod:`.steps` is the API for jobs.
 
-A step ends its attempt by recording an *ending*, and raising :class:`Interrupt` to unwind the job. The ending is raised where the job
-returns, even if the job has caught the interrupt. So hooks and the worker see an ordinary exception, and a suspension is a snooze.
+A step ends its attempt by recording an *ending*, and raising :class:`Interrupt` to
+unwind the job. The ending is raised where the job returns, even if the job has caught
+the interrupt. So hooks and the worker see an ordinary exception, and a suspension is a
+snooze.
 """
 
 import asyncio
@@ -39,7 +42,9 @@ class Suspension(Snooze):
 
 
 class Handover(Snooze):
-    """The ending of an attempt that the cluster no longer accepts. The worker reports it as stopped."""
+    """The ending of an attempt that the cluster no longer accepts. The worker reports
+    it as stopped.
+    """
 
 
 class Replay:
@@ -48,7 +53,12 @@ class Replay:
     #: Whether this process runs the jobs of a worker.
     is_in_worker = False
 
-    def __init__(self, context: Context, must_stop: Callable[[], bool] = bool, answers: Mapping[str, Any] = ANSWERS) -> None:
+    def __init__(
+        self,
+        context: Context,
+        must_stop: Callable[[], bool] = bool,
+        answers: Mapping[str, Any] = ANSWERS,
+    ) -> None:
         self.context, self._must_stop, self._answers = context, must_stop, answers
         self._names: set[str] = set()
         self._running: list[str] = []
@@ -69,11 +79,14 @@ class Replay:
             try:
                 raise ending.with_traceback(ending.__traceback__ or frames)
             finally:
-                # The `raise` has put the interrupt in place of the error's own context. The error may be a frozen dataclass.
+                # The `raise` has put the interrupt in place of the error's own context.
+                # The error may be a frozen dataclass.
                 BaseException.__setattr__(ending, "__context__", earlier)
 
     def end(self, ending: Exception) -> NoReturn:
-        """Ends the attempt. Among the endings of concurrent steps, a suspension counts least, and a final failure most."""
+        """Ends the attempt. Among the endings of concurrent steps, a suspension counts
+        least, and a final failure most.
+        """
         # A direct call has no `with replay` around it.
         if self.context._replay is not self:
             raise ending
@@ -83,10 +96,13 @@ class Replay:
 
     @contextmanager
     def step(self, name: str, is_alone: bool = True) -> Iterator[None]:
-        """Surrounds a step. An unexpected error in the block, such as a refusal or a value that does not fit, fails the run."""
+        """Surrounds a step. An unexpected error in the block, such as a refusal or a
+        value that does not fit, fails the run.
+        """
         self._running.append(name)
         try:
-            # Other coroutines continue beside an open step, because one of their steps may be what causes its answer.
+            # Other coroutines continue beside an open step, because one of their steps
+            # may be what causes its answer.
             if self._is_over or not isinstance(self._ending, Suspension | None):
                 raise Interrupt
             if self._must_stop():
@@ -96,7 +112,9 @@ class Replay:
                 if KEY.get():
                     raise ValueError(f"it is nested in {KEY.get()}")
                 if name in self._names:
-                    raise ValueError('the name is used twice; in a loop, write f"page/{n}"')
+                    raise ValueError(
+                        'the name is used twice; in a loop, write f"page/{n}"'
+                    )
                 self._names.add(name)
                 yield
             except (GiveUp, Snooze):
@@ -111,7 +129,9 @@ class Replay:
 
     @asynccontextmanager
     async def astep(self, name: str) -> AsyncIterator[None]:
-        """Like :meth:`step`, but holds back exceptions until concurrent steps are stored, because ``asyncio.gather`` would abandon them."""
+        """Like :meth:`step`, but holds back exceptions until concurrent steps are
+        stored, because ``asyncio.gather`` would abandon them.
+        """
         self._busy += 1
         try:
             try:
@@ -124,7 +144,8 @@ class Replay:
             finally:
                 self._busy -= 1
         except Interrupt:
-            # Wait for two quiet checks in a row, because a coroutine may be between two steps. A nested step would wait for itself.
+            # Wait for two quiet checks in a row, because a coroutine may be between two
+            # steps. A nested step would wait for itself.
             seen = None
             while not KEY.get() and seen != (0, len(self._names)):
                 seen = self._busy, len(self._names)
@@ -136,34 +157,53 @@ class Replay:
         """Returns the step if it was closed before this attempt."""
 
     def write(self, body: dict[str, Any], calls: Sequence[Call[Any]] = ()) -> Any:
-        """Returns the step as it is stored. Without a cluster, each step closes at once: there is one try, and time is skipped."""
+        """Returns the step as it is stored. Without a cluster, each step closes at
+        once: there is one try, and time is skipped.
+        """
         if "timeout" in body:
             if body["name"] not in self._answers:
                 return {"state": "timed_out"}
             body["value"] = self._answers[body["name"]]
         subtasks = []
         for index, call in enumerate(calls):
-            context = local_context(f"{self.context.run}/{body['name']}/{index}", headers=body["calls"][index].get("headers", {}))
+            context = local_context(
+                f"{self.context.run}/{body['name']}/{index}",
+                headers=body["calls"][index].get("headers", {}),
+            )
             try:
-                subtasks.append({"state": "finished", "result": to_json(execute(call, context))})
+                subtasks.append(
+                    {"state": "finished", "result": to_json(execute(call, context))}
+                )
             except Exception as error:
                 subtasks.append({"state": "failed", "error": describe_error(error)})
-        return body | {"state": "failed" if "error" in body else "finished", "value_json": to_json(body.get("value")), "subtasks": subtasks}
+        return body | {
+            "state": "failed" if "error" in body else "finished",
+            "value_json": to_json(body.get("value")),
+            "subtasks": subtasks,
+        }
 
 
 class ClusterReplay(Replay):
     """The steps of an attempt in a worker."""
 
-    def __init__(self, context: Context, must_stop: Callable[[], bool], app: App) -> None:
+    def __init__(
+        self, context: Context, must_stop: Callable[[], bool], app: App
+    ) -> None:
         super().__init__(context, must_stop)
         self._app, self._lock = app, threading.Lock()
-        self._closed: Mapping[str, Any] | None = None if context.attempt_number > 1 else {}
+        self._closed: Mapping[str, Any] | None = (
+            None if context.attempt_number > 1 else {}
+        )
 
     def find(self, name: str, kind: str) -> Any:
         with self._lock:
             if self._closed is None:
                 steps = self._request("GET")["steps"]
-                self._closed = {step["name"]: step for step in steps if step["state"] in ("finished", "failed", "timed_out")}
+                self._closed = {
+                    step["name"]: step
+                    for step in steps
+                    if step["state"] in ("finished", "failed", "timed_out")
+                }
         if (step := self._closed.get(name)) and step["kind"] != kind:
             raise ValueError(f"it was a {step['kind']}, and is now a {kind}")
         return step
@@ -172,10 +212,14 @@ class ClusterReplay(Replay):
         return self._request("POST", body | {"attempt": self.context.attempt})
 
     def _request(self, method: str, body: object = None) -> Any:
-        """Repeats a request for as long as the attempt lasts, so that an outage uses no try."""
+        """Repeats a request for as long as the attempt lasts, so that an outage uses no
+        try.
+        """
         while True:
             try:
-                return self._app.client.request(method, f"/v1/runs/{self.context.run}/steps", body)
+                return self._app.client.request(
+                    method, f"/v1/runs/{self.context.run}/steps", body
+                )
             except Refused as error:
                 if error.code == "stale_attempt":
                     self.end(Handover(0, str(error)))
@@ -188,19 +232,28 @@ class ClusterReplay(Replay):
             time.sleep(PAUSE_MAX)
 
 
-def execute(call: Call[Any], context: Context, answers: Mapping[str, Any] = ANSWERS) -> Any:
-    """Runs a call in this process, with its steps in memory, and returns its encoded result."""
+def execute(
+    call: Call[Any], context: Context, answers: Mapping[str, Any] = ANSWERS
+) -> Any:
+    """Runs a call in this process, with its steps in memory, and returns its encoded
+    result.
+    """
 
     def run() -> Any:
         context.job, context._retry_on = call.job.name, call.job._retry_on
         CURRENT.set(context)
         KEY.set("")
-        with around(call.job.app._hooks.attempt, context), Replay(context, answers=answers):
+        with (
+            around(call.job.app._hooks.attempt, context),
+            Replay(context, answers=answers),
+        ):
             value = call.job._bind(call.document["args"])()
             if inspect.iscoroutine(value):
                 # The test's thread may already run an event loop.
                 with ThreadPoolExecutor(1) as thread:
-                    value = thread.submit(contextvars.copy_context().run, lambda: asyncio.run(value)).result()
+                    value = thread.submit(
+                        contextvars.copy_context().run, lambda: asyncio.run(value)
+                    ).result()
         return call.job._encode_result(value)
 
     return contextvars.copy_context().run(run)

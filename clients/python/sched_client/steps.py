@@ -1,5 +1,6 @@
-"""Steps are named values of a run that are written once. After a wait or a failure, a job starts from the top, and its closed steps return
-their values at once. So code outside of steps runs in each attempt.
+"""Steps are named values of a run that are written once. After a wait or a failure, a
+job starts from the top, and its closed steps return their values at once. So code
+outside of steps runs in each attempt.
 """
 
 import functools
@@ -12,7 +13,15 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast, get_type_hints
 
-from .context import Snooze, StepFailed, StepTimeout, cause_of, current, describe_error, unwrap_decision
+from .context import (
+    Snooze,
+    StepFailed,
+    StepTimeout,
+    cause_of,
+    current,
+    describe_error,
+    unwrap_decision,
+)
 from .encoding import Duration, check_size, codec_of, format_delay, to_json
 from .job import Call, P, offload
 from .replay import KEY, Replay, Suspension
@@ -33,8 +42,9 @@ def __getattr__(name: str) -> str:
 
 
 def run(name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """Calls the function unless the step is closed, and returns the stored value, decoded by the function's return hint. An exception ends
-    the attempt, and cannot be caught. After the last try, this raises :class:`StepFailed`.
+    """Calls the function unless the step is closed, and returns the stored value,
+    decoded by the function's return hint. An exception ends the attempt, and cannot be
+    caught. After the last try, this raises :class:`StepFailed`.
     """
     with (step := _Step(name, "run")).replay.step(name):
         if not step.find(function):
@@ -44,7 +54,9 @@ def run(name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwarg
         return cast(T, step.read())
 
 
-async def arun(name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+async def arun(
+    name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+) -> T:
     """Async version of :func:`run`."""
     async with (step := _Step(name, "run")).replay.astep(name):
         if not await offload(lambda: step.find(function)):
@@ -66,23 +78,39 @@ async def asleep(name: str, duration: Duration) -> None:
         await offload(lambda: step.open(sleep=format_delay(duration)))
 
 
-def wait(name: str, hint: Any = Any, *, timeout: Duration, default: Any = ..., prompt: str = "") -> Any:
-    """Gives up the job's slot until the step is answered, and returns the answer as the type ``hint``. After ``timeout``, returns
-    ``default``, or raises :class:`StepTimeout`. A ``prompt`` asks people for the answer.
+def wait(
+    name: str,
+    hint: Any = Any,
+    *,
+    timeout: Duration,
+    default: Any = ...,
+    prompt: str = "",
+) -> Any:
+    """Gives up the job's slot until the step is answered, and returns the answer as the
+    type
+    ``hint``. After ``timeout``, returns     ``default``, or raises :class:`StepTimeout`. A ``prompt``
+    asks people for the answer.
     """
     with (step := _Step(name, "wait")).replay.step(name):
         return step.wait(hint, timeout, default, prompt)
 
 
-async def await_answer(name: str, hint: Any = Any, *, timeout: Duration, default: Any = ..., prompt: str = "") -> Any:
+async def await_answer(
+    name: str,
+    hint: Any = Any,
+    *,
+    timeout: Duration,
+    default: Any = ...,
+    prompt: str = "",
+) -> Any:
     """Async version of :func:`wait`."""
     async with (step := _Step(name, "wait")).replay.astep(name):
         return await offload(lambda: step.wait(hint, timeout, default, prompt))
 
 
 def gather(name: str, calls: Iterable[Call[T]]) -> list[T]:
-    """Starts calls from :meth:`Job.prepare` as subtasks, and gives up the job's slot until all have ended. Returns their results in order,
-    or raises :class:`StepFailed`.
+    """Starts calls from :meth:`Job.prepare` as subtasks, and gives up the job's slot
+    until all have ended. Returns their results in order, or raises :class:`StepFailed`.
     """
     calls = list(calls)
     with (step := _Step(name, "gather")).replay.step(name):
@@ -97,18 +125,26 @@ async def agather(name: str, calls: Iterable[Call[T]]) -> list[T]:
 
 
 def _return_hint(function: Any) -> Any:
-    """Evaluates no other hint, because the types of the parameters may be imported only under ``TYPE_CHECKING``."""
-    function = inspect.unwrap(function.func if isinstance(function, functools.partial) else function)
+    """Evaluates no other hint, because the types of the parameters may be imported only
+    under ``TYPE_CHECKING``.
+    """
+    function = inspect.unwrap(
+        function.func if isinstance(function, functools.partial) else function
+    )
     if not hasattr(function, "__globals__"):
         return Any
     if sys.version_info >= (3, 14):
         import annotationlib
 
-        annotations = annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
+        annotations = annotationlib.get_annotations(
+            function, format=annotationlib.Format.FORWARDREF
+        )
     else:
         annotations = function.__annotations__
     hints = {"return": annotations.get("return", Any)}
-    stub = SimpleNamespace(__annotations__=hints, __type_params__=getattr(function, "__type_params__", ()))
+    stub = SimpleNamespace(
+        __annotations__=hints, __type_params__=getattr(function, "__type_params__", ())
+    )
     return get_type_hints(stub, function.__globals__, include_extras=True)["return"]
 
 
@@ -121,19 +157,29 @@ class _Step:
     def __init__(self, name: str, kind: str) -> None:
         # Steps in memory would silently skip the sleeps and approvals of a real job.
         if Replay.is_in_worker and not current()._replay:
-            raise RuntimeError(f"step {name!r} is outside of a job; a thread needs contextvars.copy_context()")
+            raise RuntimeError(
+                f"step {name!r} is outside of a job; a thread needs contextvars.copy_context()"
+            )
         self.name, self.kind = name, kind
         self.replay: Replay = current()._replay or Replay(current())
 
     def find(self, function: Any) -> Any:
-        """Returns the step if it is closed. Reads the return hint first, so that a wrong one is noticed before the function has effects."""
-        self.codec, self.stored = codec_of(_return_hint(function)), self.replay.find(self.name, self.kind)
+        """Returns the step if it is closed. Reads the return hint first, so that a
+        wrong one is noticed before the function has effects.
+        """
+        self.codec, self.stored = (
+            codec_of(_return_hint(function)),
+            self.replay.find(self.name, self.kind),
+        )
         return self.stored
 
     @contextmanager
     def calling(self) -> Iterator[None]:
         """Surrounds the step's function, and keeps its exception."""
-        token, self.started_at = KEY.set(f"{self.replay.context.run}/{self.name}"), time.monotonic()
+        token, self.started_at = (
+            KEY.set(f"{self.replay.context.run}/{self.name}"),
+            time.monotonic(),
+        )
         try:
             yield
         except Exception as error:
@@ -143,7 +189,10 @@ class _Step:
 
     def store(self) -> None:
         """Stores the function's value or exception."""
-        body = {"name": self.name, "ran_ms": int(1000 * (time.monotonic() - self.started_at))}
+        body = {
+            "name": self.name,
+            "ran_ms": int(1000 * (time.monotonic() - self.started_at)),
+        }
         if self.error is None:
             body["value"] = self.codec.encode("value", self.value)
             if (size := len(to_json(body["value"]))) > VALUE_BYTES_MAX:
@@ -161,7 +210,10 @@ class _Step:
         self.replay.context.try_number = 1
 
     def open(self, **body: Any) -> None:
-        self.keep_or_suspend(self.replay.find(self.name, self.kind) or self.replay.write({"name": self.name, **body}))
+        self.keep_or_suspend(
+            self.replay.find(self.name, self.kind)
+            or self.replay.write({"name": self.name, **body})
+        )
 
     def keep_or_suspend(self, step: Any) -> None:
         if step["state"] == "open":
@@ -170,8 +222,13 @@ class _Step:
 
     def read(self) -> Any:
         if self.stored["state"] == "failed":
-            raise StepFailed(f"step {self.name!r}: {self.stored['error']}", reason=self.stored["error"]) from self.error
-        return self.codec.decode("value", json.loads(self.stored["value_json"] or "null"))
+            raise StepFailed(
+                f"step {self.name!r}: {self.stored['error']}",
+                reason=self.stored["error"],
+            ) from self.error
+        return self.codec.decode(
+            "value", json.loads(self.stored["value_json"] or "null")
+        )
 
     def wait(self, hint: Any, timeout: Duration, default: Any, prompt: str) -> Any:
         self.codec = codec_of(hint)
@@ -189,14 +246,24 @@ class _Step:
 
         if not all(isinstance(call, Call) for call in calls):
             raise TypeError("expected calls from job.prepare()")
-        self.keep_or_suspend(self.replay.find(self.name, self.kind) or (calls[0].job.app._send(calls, write) if calls else write([])))
+        self.keep_or_suspend(
+            self.replay.find(self.name, self.kind)
+            or (calls[0].job.app._send(calls, write) if calls else write([]))
+        )
         if len(subtasks := self.stored.get("subtasks", ())) != len(calls):
             raise ValueError(f"it had {len(subtasks)} calls, and now has {len(calls)}")
-        errors = [None if one["state"] == "finished" else one["error"] or "failed" for one in subtasks]
+        errors = [
+            None if one["state"] == "finished" else one["error"] or "failed"
+            for one in subtasks
+        ]
         results = [
-            None if error else call.job._decode_result(json.loads(one["result"] or "null"))
+            None
+            if error
+            else call.job._decode_result(json.loads(one["result"] or "null"))
             for call, one, error in zip(calls, subtasks, errors, strict=True)
         ]
         for error in filter(None, errors):
-            raise StepFailed(f"step {self.name!r}: {error}", results, errors, reason=error)
+            raise StepFailed(
+                f"step {self.name!r}: {error}", results, errors, reason=error
+            )
         return results

@@ -29,7 +29,9 @@ PROGRAM_TIMEOUT = 60.0
 
 
 class Queue:
-    """Calls in memory. Arguments and results pass through JSON as usual. Delays, keys, rates and tries have no effect."""
+    """Calls in memory. Arguments and results pass through JSON as usual. Delays, keys,
+    rates and tries have no effect.
+    """
 
     def __init__(self, app: JobOwner, inline: bool) -> None:
         self.calls: list[Call[Any]] = []
@@ -41,19 +43,37 @@ class Queue:
         self._runs: dict[str, Record] = {}
 
     def run(self, *, try_number: int = 1) -> None:
-        """Runs the waiting calls in their order, and those that they enqueue. Raises what a job raises."""
+        """Runs the waiting calls in their order, and those that they enqueue. Raises
+        what a job raises.
+        """
         for number, call in enumerate(self.calls, 1):
             if (run := self._runs[id := f"1:{number}"]).state == "PENDING":
                 run.update(state="FAILED", reason="it has not returned")
-                run.update(result=execute(call, local_context(id, try_number, **run), ANSWERS | run.answers), state="FINISHED")
+                run.update(
+                    result=execute(
+                        call,
+                        local_context(id, try_number, **run),
+                        ANSWERS | run.answers,
+                    ),
+                    state="FINISHED",
+                )
 
     def enqueue_calls(self, calls: Iterable[Mapping[str, Any] | bytes]) -> list[str]:
         ids = []
-        for call in (json.loads(call) if isinstance(call, bytes) else dict(call) for call in calls):
+        for call in (
+            json.loads(call) if isinstance(call, bytes) else dict(call)
+            for call in calls
+        ):
             headers = call.pop("headers", {})
             self.calls.append(Call(self._app.jobs[call["job"].partition(".")[2]], call))
             ids.append(f"1:{len(self._runs) + 1}")
-            self._runs[ids[-1]] = Record(name=call["job"], state="PENDING", key=call.get("key"), headers=headers, answers={})
+            self._runs[ids[-1]] = Record(
+                name=call["job"],
+                state="PENDING",
+                key=call.get("key"),
+                headers=headers,
+                answers={},
+            )
         if self._inline:
             self.run()
         return ids
@@ -63,18 +83,35 @@ class Queue:
 
     def wait(self, run: str, timeout: float | None) -> Record:
         if self._runs[run].state == "PENDING":
-            raise TimeoutError(f"call {run} has not run; call run() of the captured queue first")
+            raise TimeoutError(
+                f"call {run} has not run; call run() of the captured queue first"
+            )
         return self._runs[run]
 
     def find_run(self, *, task: str, key: str) -> str | None:
-        return next((id for id, run in reversed(self._runs.items()) if (run.name, run.key) == (task, key)), None)
+        return next(
+            (
+                id
+                for id, run in reversed(self._runs.items())
+                if (run.name, run.key) == (task, key)
+            ),
+            None,
+        )
 
     def put_task(self, name: str, document: Mapping[str, Any] | None) -> None:
-        self.schedules = {known: task for known, task in {**self.schedules, name: document}.items() if task}
+        self.schedules = {
+            known: task
+            for known, task in {**self.schedules, name: document}.items()
+            if task
+        }
 
-    def answer(self, subject: str, name: str, value: object, key: str | None = None) -> None:
+    def answer(
+        self, subject: str, name: str, value: object, key: str | None = None
+    ) -> None:
         for id, run in self._runs.items():
-            if run.state == "PENDING" and (id == subject or (run.name, run.key) == (subject, key)):
+            if run.state == "PENDING" and (
+                id == subject or (run.name, run.key) == (subject, key)
+            ):
                 run.answers.setdefault(name, codec_of(Any).encode("value", value))
                 return
         raise SchedError(f"{subject} has no such unfinished call")
@@ -84,49 +121,113 @@ class Queue:
 
 
 def answers(values: Mapping[str, object]) -> Any:
-    """Returns a context manager in which the waits of direct and captured calls get these answers, by name. Other waits time out."""
+    """Returns a context manager in which the waits of direct and captured calls get
+    these answers, by name. Other waits time out.
+    """
     return patch.dict(ANSWERS, codec_of(Any).encode("answers", values))
 
 
 @contextmanager
 def capture(app: JobOwner, *, inline: bool = False) -> Iterator[Queue]:
-    """Keeps the app's calls in memory instead of sending them. With ``inline``, each runs when it is enqueued."""
+    """Keeps the app's calls in memory instead of sending them. With ``inline``, each
+    runs when it is enqueued.
+    """
     with patch.object(app, "_capture", Queue(app, inline)) as queue:
         yield queue
 
 
 @contextmanager
 def node() -> Iterator[Client]:
-    """Runs an empty ``schednode dev``, and points ``SCHED_ENDPOINT`` at it. An app that was given its own client does not use it."""
+    """Runs an empty ``schednode dev``, and points ``SCHED_ENDPOINT`` at it. An app that
+    was given its own client does not use it.
+    """
     program = shutil.which("schednode")
     if program is None:
         raise SchedError("schednode is not in the PATH; install sched")
     # Settings for another cluster must reach neither this node nor its clients.
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("SCHED_")}
-    with tempfile.TemporaryDirectory(prefix="sched-") as folder, open(log := Path(folder, "log"), "wb") as output:
-        command = [program, "dev", "--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0", f"--data-dir={folder}/data"]
-        with _running(command, stdout=output, stderr=output, env={**environment, "XDG_STATE_HOME": folder}) as process:
-            address = _wait_for_start(process, lambda: re.search(r"^\s*clients\s+(\S+)\s", log.read_text(), re.MULTILINE), log)[1]
-            environment.update(SCHED_ENDPOINT=address, SCHED_TOKEN=admin_token(Path(folder, "sched/cluster.key").read_text()).text)
+    environment = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("SCHED_")
+    }
+    with (
+        tempfile.TemporaryDirectory(prefix="sched-") as folder,
+        open(log := Path(folder, "log"), "wb") as output,
+    ):
+        command = [
+            program,
+            "dev",
+            "--listen=127.0.0.1:0",
+            "--peer-listen=127.0.0.1:0",
+            f"--data-dir={folder}/data",
+        ]
+        with _running(
+            command,
+            stdout=output,
+            stderr=output,
+            env={**environment, "XDG_STATE_HOME": folder},
+        ) as process:
+            address = _wait_for_start(
+                process,
+                lambda: re.search(
+                    r"^\s*clients\s+(\S+)\s", log.read_text(), re.MULTILINE
+                ),
+                log,
+            )[1]
+            environment.update(
+                SCHED_ENDPOINT=address,
+                SCHED_TOKEN=admin_token(
+                    Path(folder, "sched/cluster.key").read_text()
+                ).text,
+            )
             with patch.dict(os.environ, environment, clear=True), Client() as client:
                 yield client
 
 
 @contextmanager
 def worker(target: str, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Runs a worker with one process for ``MODULE:APP``, and waits until the cluster of the environment lists it."""
+    """Runs a worker with one process for ``MODULE:APP``, and waits until the cluster of
+    the environment lists it.
+    """
     name = f"test-{os.urandom(4).hex()}"
-    command = [sys.executable, "-m", "sched_client", "worker", target, "--processes=1", "--grace=0", *flags, f"--name={name}"]
-    with _running(command, env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}) as process, Client() as client:
-        _wait_for_start(process, lambda: any(one["name"] == name for one in client.request("GET", "/v1/workers")["workers"]))
+    command = [
+        sys.executable,
+        "-m",
+        "sched_client",
+        "worker",
+        target,
+        "--processes=1",
+        "--grace=0",
+        *flags,
+        f"--name={name}",
+    ]
+    with (
+        _running(
+            command, env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
+        ) as process,
+        Client() as client,
+    ):
+        _wait_for_start(
+            process,
+            lambda: any(
+                one["name"] == name
+                for one in client.request("GET", "/v1/workers")["workers"]
+            ),
+        )
         yield process
 
 
 @contextmanager
 def _running(command: list[str], **options: Any) -> Iterator[subprocess.Popen[bytes]]:
-    # A worker imports the application's module. If that import could start a worker, each worker would start another, without end.
-    if getattr(vars(sys.modules["__main__"]).get("__spec__"), "name", "") == "sched_client.process.child":
-        raise SchedError('a worker imports this module; start nodes and workers below `if __name__ == "__main__":`')
+    # A worker imports the application's module. If that import could start a worker,
+    # each worker would start another, without end.
+    if (
+        getattr(vars(sys.modules["__main__"]).get("__spec__"), "name", "")
+        == "sched_client.process.child"
+    ):
+        raise SchedError(
+            'a worker imports this module; start nodes and workers below `if __name__ == "__main__":`'
+        )
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, **options) as process:
         try:
             yield process
@@ -138,10 +239,16 @@ def _running(command: list[str], **options: Any) -> Iterator[subprocess.Popen[by
                 process.kill()
 
 
-def _wait_for_start(process: subprocess.Popen[bytes], check: Callable[[], T | None], log: Path | None = None) -> T:
+def _wait_for_start(
+    process: subprocess.Popen[bytes],
+    check: Callable[[], T | None],
+    log: Path | None = None,
+) -> T:
     until = time.monotonic() + PROGRAM_TIMEOUT
     while not (found := check()):
         if process.poll() is not None or time.monotonic() > until:
-            raise SchedError(f"{process.args!r} has not started: {log.read_text() if log else 'see its output'}")
+            raise SchedError(
+                f"{process.args!r} has not started: {log.read_text() if log else 'see its output'}"
+            )
         time.sleep(0.05)
     return found

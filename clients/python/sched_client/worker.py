@@ -1,5 +1,6 @@
-"""Runs a worker's session with the cluster. It calls ``POST /v1/poll`` in a loop (see docs/reference/http-workers.md), publishes the
-application's jobs, and handles the shutdown.
+"""Runs a worker's session with the cluster. It calls ``POST /v1/poll`` in a loop (see
+docs/reference/http-workers.md), publishes the application's jobs, and handles the
+shutdown.
 """
 
 import asyncio
@@ -28,39 +29,50 @@ from .transport import PAUSE_MIN
 
 #: Interval between checks of the attempts' limits, in seconds.
 TICK = 0.1
-#: Poll timeouts for an idle and a busy worker. A node holds a poll open for 2 s, or for 1 s if the worker has attempts. If a poll times
-#: out, the worker can still try two more nodes before the lease of its attempts expires.
+#: Poll timeouts for an idle and a busy worker. A node holds a poll open for 2 s, or for
+#: 1 s if the worker has attempts. If a poll times out, the worker can still try two
+#: more nodes before the lease of its attempts expires.
 POLL_TIMEOUT_IDLE, POLL_TIMEOUT_BUSY = 3.5, 2.2
-#: Maximum pause before the next poll after all nodes have failed. It is a fifth of the time that a new leader gives workers to reconnect.
+#: Maximum pause before the next poll after all nodes have failed. It is a fifth of the
+#: time that a new leader gives workers to reconnect.
 POLL_PAUSE_MAX = 2.0
-#: After starting jobs, the worker waits this long before its next poll. Short jobs can end in the meantime, so that the poll carries their
-#: results.
+#: After starting jobs, the worker waits this long before its next poll. Short jobs can
+#: end in the meantime, so that the poll carries their results.
 LINGER = 0.002
-#: By default, the worker prefetches as many jobs as it completed in the last `PREFETCH_WINDOW` seconds. That number is rounded down to a
-#: value in `PREFETCH_STEPS`, because the cluster must commit each change to the prefetch count.
+#: By default, the worker prefetches as many jobs as it completed in the last
+#: `PREFETCH_WINDOW` seconds. That number is rounded down to a value in
+#: `PREFETCH_STEPS`, because the cluster must commit each change to the prefetch count.
 PREFETCH_WINDOW, PREFETCH_STEPS = 0.25, (0, 16, 64, 256)
-#: A request takes no further results or output once it has this many bytes of them. The last result can add 1 MiB, so the request stays
-#: well below the nodes' limit of 4 MiB.
+#: A request takes no further results or output once it has this many bytes of them. The
+#: last result can add 1 MiB, so the request stays well below the nodes' limit of 4 MiB.
 REPORT_BYTES_MAX = 512 * 1024
-#: Timeout for delivering the last results at a shutdown. It equals the default lease, after which the runs go to other workers.
+#: Timeout for delivering the last results at a shutdown. It equals the default lease,
+#: after which the runs go to other workers.
 DELIVERY_TIMEOUT = 10.0
-#: How long the worker must be without contact before it logs a warning, and the interval between further warnings. A leader election is too
-#: short to cause a warning.
+#: How long the worker must be without contact before it logs a warning, and the
+#: interval between further warnings. A leader election is too short to cause a warning.
 WARNING_DELAY, WARNING_INTERVAL = 3.0, 30.0
-#: How often the worker publishes its jobs. It uses the shorter interval after an error, and while other workers hold up a change.
+#: How often the worker publishes its jobs. It uses the shorter interval after an error,
+#: and while other workers hold up a change.
 PUBLISH_INTERVAL, PUBLISH_RETRY = 10.0, 2.0
 
 
 class Worker:
-    """A worker's main loop. It runs on one event loop, and only its requests use other threads."""
+    """A worker's main loop. It runs on one event loop, and only its requests use other
+    threads.
+    """
 
     _client: Client
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._pool = Pool(settings, self._on_news)
-        self._identity: dict[str, Any] = {"worker": settings.name, "instance": os.urandom(16).hex()}
-        # The jobs whose version the cluster has seen in the labels of a poll. Only these may be published.
+        self._identity: dict[str, Any] = {
+            "worker": settings.name,
+            "instance": os.urandom(16).hex(),
+        }
+        # The jobs whose version the cluster has seen in the labels of a poll. Only
+        # these may be published.
         self._announced: dict[str, Any] | None = None
         self._must_publish = asyncio.Event()
         self._seq = 0
@@ -73,21 +85,40 @@ class Worker:
         self._has_failed = self.has_got_signal = False
 
     async def run(self) -> int:
-        """Runs the worker until a signal or a permanent error stops it, and returns the exit code."""
+        """Runs the worker until a signal or a permanent error stops it, and returns the
+        exit code.
+        """
         is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
-        for number in (signal.SIGTERM, signal.SIGINT, *([] if is_under_nohup else [signal.SIGHUP])):
-            asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
+        for number in (
+            signal.SIGTERM,
+            signal.SIGINT,
+            *([] if is_under_nohup else [signal.SIGHUP]),
+        ):
+            asyncio.get_running_loop().add_signal_handler(
+                number, self._on_signal, number
+            )
         async with asyncio.TaskGroup() as group:
-            children = [group.create_task(self._drain_on_error(self._pool.keep_child(n))) for n in range(self._settings.processes)]
-            helpers = [group.create_task(self._tick()), group.create_task(self._drain_on_error(self._publish_jobs()))]
+            children = [
+                group.create_task(self._drain_on_error(self._pool.keep_child(n)))
+                for n in range(self._settings.processes)
+            ]
+            helpers = [
+                group.create_task(self._tick()),
+                group.create_task(self._drain_on_error(self._publish_jobs())),
+            ]
             if self._settings.prefetch is None:
                 helpers.append(group.create_task(self._adapt_prefetch()))
             await _first_of(self._pool.app, self._news)
             if not self._is_draining:
                 if self._pool.app.result()["has_outbox"]:
-                    children.append(group.create_task(self._drain_on_error(self._pool.keep_child(RELAY_PLACE))))
+                    children.append(
+                        group.create_task(
+                            self._drain_on_error(self._pool.keep_child(RELAY_PLACE))
+                        )
+                    )
                 await self._drain_on_error(self._serve())
-            # Stop any attempts that are still running. Such attempts exist only if the cluster has rejected the worker or is unreachable.
+            # Stop any attempts that are still running. Such attempts exist only if the
+            # cluster has rejected the worker or is unreachable.
             self._stop_at = now()
             if not self._pool.is_idle:
                 self._idle.clear()
@@ -106,15 +137,42 @@ class Worker:
         self._client = Client(**self._pool.app.result()["client"])
         self._update_identity()
         tasks = [job["task"] for job in self._pool.jobs.values()]
-        names = ", ".join(sorted(task["name"] for task in tasks if task["action"]["queue"] in self._identity["queues"]))
-        log.info("namespace: %s; slots: %d; jobs: %s", self._client.namespace, self._settings.slots, names or "none")
+        names = ", ".join(
+            sorted(
+                task["name"]
+                for task in tasks
+                if task["action"]["queue"] in self._identity["queues"]
+            )
+        )
+        log.info(
+            "namespace: %s; slots: %d; jobs: %s",
+            self._client.namespace,
+            self._settings.slots,
+            names or "none",
+        )
         await self._poll_until_left()
 
     def _update_identity(self) -> None:
         app, jobs = self._pool.app.result(), self._pool.jobs
-        labels = {"app": app["name"], "app-namespace": self._client.namespace, "app-version": _version_of(jobs)}
-        queues = sorted({*app["queues"], *(job["task"]["action"]["queue"] for name, job in jobs.items() if name != FAILURE_JOB)})
-        self._identity.update(queues=self._settings.queue or queues, labels=dict(self._settings.label) | labels)
+        labels = {
+            "app": app["name"],
+            "app-namespace": self._client.namespace,
+            "app-version": _version_of(jobs),
+        }
+        queues = sorted(
+            {
+                *app["queues"],
+                *(
+                    job["task"]["action"]["queue"]
+                    for name, job in jobs.items()
+                    if name != FAILURE_JOB
+                ),
+            }
+        )
+        self._identity.update(
+            queues=self._settings.queue or queues,
+            labels=dict(self._settings.label) | labels,
+        )
 
     async def _poll_until_left(self) -> None:
         transport, failures = self._client._transport, 0
@@ -133,8 +191,8 @@ class Worker:
                 if isinstance(error, Untrusted) and self._announced is None:
                     strangers.add(address)
                 if _is_lasting(error):
-                    # Try the other nodes before giving up, because the node at `address` may lag behind and not know the worker's token
-                    # yet.
+                    # Try the other nodes before giving up, because the node at
+                    # `address` may lag behind and not know the worker's token yet.
                     refusers.add(address)
                     transport.prefer_next(address)
                 is_refused = 2 * len(refusers) > len(transport.addresses)
@@ -145,22 +203,49 @@ class Worker:
                 if is_leaving and rounds:
                     return
                 if not rest:
-                    await asyncio.sleep(min(rounds * PAUSE_MIN, POLL_PAUSE_MAX) * random.uniform(0.5, 1))
-        log.warning("results that the cluster has not recorded: %d; their jobs may run again", len(self._pool.held))
+                    await asyncio.sleep(
+                        min(rounds * PAUSE_MIN, POLL_PAUSE_MAX) * random.uniform(0.5, 1)
+                    )
+        log.warning(
+            "results that the cluster has not recorded: %d; their jobs may run again",
+            len(self._pool.held),
+        )
 
     async def _poll(self, address: str, is_leaving: bool, failures: int) -> None:
-        """Sends one poll, and applies its response. A waiting poll is abandoned if an attempt ends or a shutdown begins."""
+        """Sends one poll, and applies its response. A waiting poll is abandoned if an
+        attempt ends or a shutdown begins.
+        """
         if (jobs := self._pool.jobs) is not self._announced:
             self._update_identity()
         request = self._build_request(is_leaving)
-        is_urgent = failures > 0 or jobs is not self._announced or now() - self._pool.contact_at > CONTACT_AGE_MAX
-        # Use a longer timeout after three failures, because the cluster may just be slow, and abandoned requests add to its load.
-        timeout = CONTACT_AGE_MAX if failures >= 3 else POLL_TIMEOUT_BUSY if self._pool.held else POLL_TIMEOUT_IDLE
+        is_urgent = (
+            failures > 0
+            or jobs is not self._announced
+            or now() - self._pool.contact_at > CONTACT_AGE_MAX
+        )
+        # Use a longer timeout after three failures, because the cluster may just be
+        # slow, and abandoned requests add to its load.
+        timeout = (
+            CONTACT_AGE_MAX
+            if failures >= 3
+            else POLL_TIMEOUT_BUSY
+            if self._pool.held
+            else POLL_TIMEOUT_IDLE
+        )
         path = "/v1/poll?wait=0s" if is_urgent else "/v1/poll"
         self._news, sent_at = asyncio.Future(), now()
-        answer = _in_thread(partial(self._client._transport.send, address, "POST", path, to_json(request), timeout))
-        # Never abandon a poll that carries results. The node responds as soon as it has committed them, and results that arrive meanwhile
-        # go into the next poll.
+        answer = _in_thread(
+            partial(
+                self._client._transport.send,
+                address,
+                "POST",
+                path,
+                to_json(request),
+                timeout,
+            )
+        )
+        # Never abandon a poll that carries results. The node responds as soon as it has
+        # committed them, and results that arrive meanwhile go into the next poll.
         if not (request["ended"] or is_leaving or is_urgent):
             await _first_of(answer, self._news)
             if answer.cancel():
@@ -169,8 +254,14 @@ class Worker:
         if is_leaving or now() - sent_at > CONTACT_AGE_MAX:
             return
         if self._warn_at or self._announced is None:
-            log.info("worker %s is connected to %s, and serves %s", self._settings.name, address, ", ".join(request["queues"]))
-        # Publish after a gap in contact too, because the cluster forgets a version that has no workers.
+            log.info(
+                "worker %s is connected to %s, and serves %s",
+                self._settings.name,
+                address,
+                ", ".join(request["queues"]),
+            )
+        # Publish after a gap in contact too, because the cluster forgets a version that
+        # has no workers.
         if is_urgent:
             self._announced = jobs
             self._must_publish.set()
@@ -195,21 +286,32 @@ class Worker:
         self._seq += 1
         slots = 0 if self._is_draining else self._pool.slots
         prefetch = self._prefetch if slots else 0
-        return dict(self._identity, seq=self._seq, slots=slots, prefetch=prefetch, running=running, ended=ended, leave=is_leaving)
+        return dict(
+            self._identity,
+            seq=self._seq,
+            slots=slots,
+            prefetch=prefetch,
+            running=running,
+            ended=ended,
+            leave=is_leaving,
+        )
 
     def _apply_answer(self, answer: dict[str, Any]) -> None:
         pool = self._pool
         for start in answer["start"]:
             pool.add(start)
         for id in answer["stop"]:
-            # The cluster may ask to stop an attempt that the pool has never seen. Add the attempt first, so that `pool.stop` can report it
-            # as refused.
+            # The cluster may ask to stop an attempt that the pool has never seen. Add
+            # the attempt first, so that `pool.stop` can report it as refused.
             pool.add({"attempt": id})
             pool.stop(pool.held[id], "the cluster has asked for its end")
         for id in answer["recall"]:
             pool.add({"attempt": id})
             if pool.held[id].child is None:
-                pool.stop(pool.held[id], "it was prefetched, and its job was paused or changed")
+                pool.stop(
+                    pool.held[id],
+                    "it was prefetched, and its job was paused or changed",
+                )
         for id in answer["recorded"]:
             if id in pool.held and pool.held[id].report:
                 del pool.held[id]
@@ -226,20 +328,38 @@ class Worker:
             tasks = [job["task"] for job in jobs.values()]
             path = f"/v1/apps/{self._identity['labels']['app']}/tasks?version={_version_of(jobs)}&{self._client._scope}"
             try:
-                answer = await _in_thread(partial(self._client.request, "PUT", path, tasks))
+                answer = await _in_thread(
+                    partial(self._client.request, "PUT", path, tasks)
+                )
                 for warning in answer.pop("warnings"):
                     log.warning("%s", warning)
                 if answer != previous and any(answer.values()):
-                    log.info("jobs: %s", {key: names for key, names in answer.items() if names})
-                previous, pause = answer, PUBLISH_RETRY if answer["waiting_for"] else PUBLISH_INTERVAL
+                    log.info(
+                        "jobs: %s",
+                        {key: names for key, names in answer.items() if names},
+                    )
+                previous, pause = (
+                    answer,
+                    PUBLISH_RETRY if answer["waiting_for"] else PUBLISH_INTERVAL,
+                )
                 for name in answer["unknown"]:
                     self._pool.find_job(name.partition(".")[2])
             except SchedError as error:
                 index = re.match(r"\[(\d+)\]\.", detail := str(error))
-                detail = f"{tasks[int(index[1])]['name']}: {detail[index.end() :]}" if index else detail
+                detail = (
+                    f"{tasks[int(index[1])]['name']}: {detail[index.end() :]}"
+                    if index
+                    else detail
+                )
                 if isinstance(error, (Denied, Invalid, NameTaken)) and previous is None:
-                    hint = "; a worker needs a token with the role app" if isinstance(error, Denied) else ""
-                    raise SchedError(f"the cluster refuses the jobs: {detail}{hint}") from None
+                    hint = (
+                        "; a worker needs a token with the role app"
+                        if isinstance(error, Denied)
+                        else ""
+                    )
+                    raise SchedError(
+                        f"the cluster refuses the jobs: {detail}{hint}"
+                    ) from None
                 log.warning("the jobs are not published: %s", detail)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._must_publish.wait(), pause)
@@ -270,7 +390,8 @@ class Worker:
 
     def _on_signal(self, number: int) -> None:
         self.has_got_signal = True
-        # Ignore a repeated SIGTERM, because one shutdown can deliver it twice: directly from systemd, and forwarded by a launcher.
+        # Ignore a repeated SIGTERM, because one shutdown can deliver it twice: directly
+        # from systemd, and forwarded by a launcher.
         if self._is_draining and number != signal.SIGINT:
             log.info("already stopping; SIGINT stops the running jobs")
             return
@@ -303,7 +424,12 @@ class Worker:
     def _warn(self, address: str, error: SchedError) -> None:
         if now() >= max(self._warn_at, self._pool.contact_at + WARNING_DELAY):
             self._warn_at = now() + WARNING_INTERVAL
-            log.warning("no contact with %s, still trying: %s: %s", self._client._transport.cluster, address, error)
+            log.warning(
+                "no contact with %s, still trying: %s: %s",
+                self._client._transport.cluster,
+                address,
+                error,
+            )
 
 
 def _version_of(jobs: dict[str, Any]) -> str:
@@ -311,7 +437,11 @@ def _version_of(jobs: dict[str, Any]) -> str:
 
 
 def _is_lasting(error: SchedError) -> bool:
-    return isinstance(error, Refused) and error.status < 500 and error.status not in (408, 409, 429)
+    return (
+        isinstance(error, Refused)
+        and error.status < 500
+        and error.status not in (408, 409, 429)
+    )
 
 
 async def _first_of(*futures: asyncio.Future[Any]) -> None:
@@ -319,8 +449,8 @@ async def _first_of(*futures: asyncio.Future[Any]) -> None:
 
 
 def _in_thread(request: Callable[[], Any]) -> asyncio.Future[Any]:
-    """Makes a request in a daemon thread. This function avoids a thread pool, because an abandoned request in a pool would delay the
-    process's exit.
+    """Makes a request in a daemon thread. This function avoids a thread pool, because
+    an abandoned request in a pool would delay the process's exit.
     """
     future = Future[Any]()
     future.set_running_or_notify_cancel()

@@ -15,11 +15,22 @@ import conformance_extras
 import conformance_steps
 import neighbours
 
-from sched_client import App, Client, GiveUp, Handle, Retry, SchedError, Snooze, Stopped, current
+from sched_client import (
+    App,
+    Client,
+    GiveUp,
+    Handle,
+    Retry,
+    SchedError,
+    Snooze,
+    Stopped,
+    current,
+)
 
 SETTINGS = json.loads(os.environ["CONFORMANCE"])
 FOLDER = Path(SETTINGS["folder"])
-#: Each process costs an import of the library, and no test needs more jobs to run at the same time.
+#: Each process costs an import of the library, and no test needs more jobs to run at
+#: the same time.
 PROCESSES_MAX = SETTINGS.get("processes", 4)
 ERRORS = {
     "WrongArguments": "arguments",
@@ -34,7 +45,10 @@ handles: dict[str, Handle[Any]] = {}
 
 
 def job(**options: Any) -> Any:
-    return lambda function: app.job(**options | SETTINGS.get("options", {}).get(options.get("name", function.__name__), {}))(function)
+    return lambda function: app.job(
+        **options
+        | SETTINGS.get("options", {}).get(options.get("name", function.__name__), {})
+    )(function)
 
 
 def record(event: str, tag: str) -> None:
@@ -177,12 +191,24 @@ def call_repeatedly(client: Client, calls: int, is_patient: bool) -> int:
 
 def answer(request: dict[str, Any]) -> Any:
     if request["call"] == "crowd":
-        clients = [Client() if request["is_patient"] else app.client for _ in range(request["callers"])]
+        clients = [
+            Client() if request["is_patient"] else app.client
+            for _ in range(request["callers"])
+        ]
         with ThreadPoolExecutor(len(clients)) as threads:
-            return sum(threads.map(lambda client: call_repeatedly(client, request["calls"], request["is_patient"]), clients))
+            return sum(
+                threads.map(
+                    lambda client: call_repeatedly(
+                        client, request["calls"], request["is_patient"]
+                    ),
+                    clients,
+                )
+            )
     if request["call"] == "traffic":
         calls = []
-        with ThreadPoolExecutor(count := request["rate"] * request["seconds"]) as threads:
+        with ThreadPoolExecutor(
+            count := request["rate"] * request["seconds"]
+        ) as threads:
             for _ in range(count):
                 calls.append(threads.submit(call_repeatedly, app.client, 1, False))
                 time.sleep(1 / request["rate"])
@@ -194,7 +220,9 @@ def answer(request: dict[str, Any]) -> Any:
     if request["call"] == "answer" and "id" in request:
         return handles[request["id"]].answer(request["name"], request["value"])
     if request["call"] == "answer":
-        return app.jobs[request["job"]].answer(request["name"], request["value"], key=request["key"])
+        return app.jobs[request["job"]].answer(
+            request["name"], request["value"], key=request["key"]
+        )
     if request["call"] in extras:
         return extras[request["call"]](request)
     options = request.get("options", {})
@@ -202,26 +230,47 @@ def answer(request: dict[str, Any]) -> Any:
         options["at"] = datetime.fromisoformat(options["at"])
     job = app.jobs[request["job"]].options(**options)
     if request["call"] == "find":
-        return (handle := job.find(request["key"])) and [handle.id, (status := handle.status()).state, status.progress, status.message]
+        return (handle := job.find(request["key"])) and [
+            handle.id,
+            (status := handle.status()).state,
+            status.progress,
+            status.message,
+        ]
     if request["call"] == "schedule":
-        return job.prepare(**request["args"]).schedule(request["name"], **request["times"])
+        return job.prepare(**request["args"]).schedule(
+            request["name"], **request["times"]
+        )
     if request["call"] == "unschedule":
         return job.unschedule(request["name"])
     if request["call"] == "enqueue":
         return remember(job.enqueue(**request["args"]))
-    return list(map(remember, app.enqueue_many(job.prepare(**args) for args in request["args"])))
+    return list(
+        map(remember, app.enqueue_many(job.prepare(**args) for args in request["args"]))
+    )
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "worker":
         os.chdir(Path(__file__).parent)
         names = ("name", "slots", "prefetch", "grace", "max_jobs", "max_memory")
-        flags = [f"--{name.replace('_', '-')}={SETTINGS[name]}" for name in names if name in SETTINGS]
-        sys.argv[1:] = ["worker", "conformance_driver:app", f"--processes={min(SETTINGS['slots'], PROCESSES_MAX)}", *flags]
+        flags = [
+            f"--{name.replace('_', '-')}={SETTINGS[name]}"
+            for name in names
+            if name in SETTINGS
+        ]
+        sys.argv[1:] = [
+            "worker",
+            "conformance_driver:app",
+            f"--processes={min(SETTINGS['slots'], PROCESSES_MAX)}",
+            *flags,
+        ]
         runpy.run_module("sched_client", run_name="__main__")
     for line in sys.stdin:
         try:
             reply = {"value": answer(json.loads(line))}
         except Exception as error:
-            reply = {"error": ERRORS.get(type(error).__name__, "other"), "message": str(error)}
+            reply = {
+                "error": ERRORS.get(type(error).__name__, "other"),
+                "message": str(error),
+            }
         print(json.dumps(reply), flush=True)

@@ -1,4 +1,6 @@
-"""The parts of the driver that only some tests ask for. Each imports its packages late, because they slow down the start."""
+"""The parts of the driver that only some tests ask for. Each imports its packages late,
+because they slow down the start.
+"""
 
 import functools
 import json
@@ -13,12 +15,26 @@ def install(app, settings, record):
     """Returns further calls of the driver, by name."""
     if settings.get("has_older_packages"):
         sys.path.insert(0, f"{sys.prefix}/lts")
-    parts = {"hooks": add_hooks, "sentry": add_sentry, "opentelemetry": add_opentelemetry, "database": add_outbox}
-    return {name: call for part, add in parts.items() if settings.get(part) for name, call in add(app, settings, record).items()}
+    parts = {
+        "hooks": add_hooks,
+        "sentry": add_sentry,
+        "opentelemetry": add_opentelemetry,
+        "database": add_outbox,
+    }
+    return {
+        name: call
+        for part, add in parts.items()
+        if settings.get(part)
+        for name, call in add(app, settings, record).items()
+    }
 
 
 def prepare(app, request):
-    return app.jobs[request["job"]].options(**request.get("options", {})).prepare(**request["args"])
+    return (
+        app.jobs[request["job"]]
+        .options(**request.get("options", {}))
+        .prepare(**request["args"])
+    )
 
 
 def add_hooks(app, settings, record):
@@ -52,7 +68,10 @@ def add_hooks(app, settings, record):
 
     @app.on_failure
     async def record_failure(failure):
-        record("failure", f"{failure.job} {failure.run} {failure.args['tag']}: {failure.reason}")
+        record(
+            "failure",
+            f"{failure.job} {failure.run} {failure.args['tag']}: {failure.reason}",
+        )
 
     return {}
 
@@ -61,12 +80,19 @@ def add_sentry(app, settings, record):
     import sentry_sdk
 
     assert sentry_sdk.VERSION[0] == ("2" if settings.get("has_older_packages") else "3")
-    sentry_sdk.init(dsn=settings["sentry"], traces_sample_rate=1, auto_enabling_integrations=False, http_proxy="")
+    sentry_sdk.init(
+        dsn=settings["sentry"],
+        traces_sample_rate=1,
+        auto_enabling_integrations=False,
+        http_proxy="",
+    )
     integrations.use_sentry(app)
 
     def in_request(request):
         sentry_sdk.continue_trace({})
-        with getattr(sentry_sdk, "start_transaction", sentry_sdk.start_span)(name="request") as span:
+        with getattr(sentry_sdk, "start_transaction", sentry_sdk.start_span)(
+            name="request"
+        ) as span:
             return prepare(app, request).enqueue().id, span.trace_id
 
     return {"request": in_request}
@@ -78,9 +104,22 @@ def add_opentelemetry(app, settings, record):
 
     class Recorder(SpanProcessor):
         def on_end(self, span):
-            ids = {"trace": f"{span.context.trace_id:032x}", "id": f"{span.context.span_id:016x}"}
+            ids = {
+                "trace": f"{span.context.trace_id:032x}",
+                "id": f"{span.context.span_id:016x}",
+            }
             parent = span.parent and f"{span.parent.span_id:016x}"
-            record("span", json.dumps({**ids, "name": span.name, "parent": parent, "is_error": not span.status.is_ok}))
+            record(
+                "span",
+                json.dumps(
+                    {
+                        **ids,
+                        "name": span.name,
+                        "parent": parent,
+                        "is_error": not span.status.is_ok,
+                    }
+                ),
+            )
 
     trace.set_tracer_provider(provider := TracerProvider())
     provider.add_span_processor(Recorder())
@@ -96,9 +135,15 @@ def add_opentelemetry(app, settings, record):
 def add_outbox(app, settings, record):
     import sqlalchemy
 
-    engine = sqlalchemy.create_engine(f"sqlite:///{settings['folder']}/sqlite" if settings["database"] == "sqlite" else "postgresql://")
+    engine = sqlalchemy.create_engine(
+        f"sqlite:///{settings['folder']}/sqlite"
+        if settings["database"] == "sqlite"
+        else "postgresql://"
+    )
     outbox = Outbox(app, engine, metadata := sqlalchemy.MetaData())
-    connection = functools.cache(engine.execution_options(isolation_level="AUTOCOMMIT").connect)
+    connection = functools.cache(
+        engine.execution_options(isolation_level="AUTOCOMMIT").connect
+    )
     return {
         "migrate": lambda _: metadata.create_all(engine),
         "sql": lambda request: connection().exec_driver_sql(request["text"]).close(),

@@ -1,4 +1,6 @@
-"""The driver's job `steps`, which interprets a program. It is `async`, so that many calls share a process."""
+"""The driver's job `steps`, which interprets a program. It is `async`, so that many
+calls share a process.
+"""
 
 import asyncio
 import json
@@ -24,9 +26,15 @@ def install(job, folder, record):
             await pass_gate(operation["gate"])
         if operation.get("nested"):
             await steps.arun("inner", asyncio.sleep, 0)
-        if (folder / "events").read_text().splitlines().count(f"{name} {tag}") <= operation.get("fail", 0):
+        if (folder / "events").read_text().splitlines().count(
+            f"{name} {tag}"
+        ) <= operation.get("fail", 0):
             raise (GiveUp if operation.get("give_up") else RuntimeError)("boom")
-        return "x" * operation["size"] if "size" in operation else operation.get("value", name)
+        return (
+            "x" * operation["size"]
+            if "size" in operation
+            else operation.get("value", name)
+        )
 
     async def perform(operation, tag):
         match operation:
@@ -37,7 +45,13 @@ def install(job, folder, record):
             case {"wait": name, **options}:
                 return await steps.await_answer(name, **options)
             case {"gather": name, "programs": programs}:
-                return await steps.agather(name, [interpret.prepare(f"{tag}.{n}", program) for n, program in enumerate(programs)])
+                return await steps.agather(
+                    name,
+                    [
+                        interpret.prepare(f"{tag}.{n}", program)
+                        for n, program in enumerate(programs)
+                    ],
+                )
             case {"all": operations}:
                 return await asyncio.gather(*(perform(one, tag) for one in operations))
             case {"gate": gate}:
@@ -46,5 +60,9 @@ def install(job, folder, record):
         try:
             return await perform(operation["try"], tag)
         except Exception as error:
-            details = {"results": error.results, "errors": error.errors} if getattr(error, "errors", None) else {}
+            details = (
+                {"results": error.results, "errors": error.errors}
+                if getattr(error, "errors", None)
+                else {}
+            )
             return {"caught": type(error).__name__, **details}

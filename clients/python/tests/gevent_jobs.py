@@ -37,4 +37,7 @@ if __name__ == "__main__":
     sleeper = gevent.spawn(sleep.enqueue().result)
     gevent.joinall([waiter, sleeper])
     assert isinstance(waiter.exception, JobCancelled)
-    assert isinstance(sleeper.exception, JobFailed) and "cleaned up\n" in sleeper.exception.__notes__[0]
+    assert (
+        isinstance(sleeper.exception, JobFailed)
+        and "cleaned up\n" in sleeper.exception.__notes__[0]
+    )

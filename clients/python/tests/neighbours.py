@@ -1,4 +1,6 @@
-"""Jobs that misbehave, and a healthy one. They use no job library, so tests/bench/jobs/neighbours.py also runs them on Celery."""
+"""Jobs that misbehave, and a healthy one. They use no job library, so
+tests/bench/jobs/neighbours.py also runs them on Celery.
+"""
 
 import ctypes
 import os
@@ -56,7 +58,10 @@ def misbehave(kind: str, pid_file: str) -> Any:
         case "subprocess" | "daemon":
             subprocess.Popen(sleeper, start_new_session=kind == "daemon").communicate()
         case "orphan":
-            subprocess.run(["sh", "-c", 'sleep 600 & echo $! >>"$0"', pid_file], start_new_session=True)
+            subprocess.run(
+                ["sh", "-c", 'sleep 600 & echo $! >>"$0"', pid_file],
+                start_new_session=True,
+            )
             threading.Event().wait()
         case "chatty_program":
             subprocess.run(["seq", "200000"], check=True)

@@ -165,4 +165,6 @@ def spoil(how: str, file: Path) -> None:
         case "thread":
             threading.Thread(target=crash_in_next_job).start()
         case "orphan":
-            subprocess.run(f"sleep 600 & echo $! >{file}; exit 1", shell=True, check=True)
+            subprocess.run(
+                f"sleep 600 & echo $! >{file}; exit 1", shell=True, check=True
+            )

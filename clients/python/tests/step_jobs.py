@@ -92,7 +92,9 @@ def hold(folder: Path) -> None:
 
 @app.job()
 async def branches(in_group: bool) -> list[str]:
-    """One branch waits for an answer, which the other gives after a sleep and a caught failure."""
+    """One branch waits for an answer, which the other gives after a sleep and a caught
+    failure.
+    """
 
     async def fail() -> None:
         decline()
@@ -102,7 +104,9 @@ async def branches(in_group: bool) -> list[str]:
         with suppress(StepFailed):
             await steps.arun("fail", fail)
         value = await steps.arun("slow", asyncio.sleep, 0.1, "slow")
-        await steps.arun("answer", branches.handle(current().run).aanswer, "reply", "yes")
+        await steps.arun(
+            "answer", branches.handle(current().run).aanswer, "reply", "yes"
+        )
         return value
 
     both = steps.await_answer("reply", str, timeout="1h"), answer()

@@ -13,15 +13,40 @@ import pytest
 from fake_node import token
 from pydantic import BaseModel, Field, SecretStr, create_model
 
-from sched_client import App, Client, Job, JobCancelled, JobFailed, WrongArguments, current, errors, testing
+from sched_client import (
+    App,
+    Client,
+    Job,
+    JobCancelled,
+    JobFailed,
+    WrongArguments,
+    current,
+    errors,
+    testing,
+)
 
 NOON = datetime(2027, 3, 1, 12, 0, 0, 123456, UTC)
 app = App("shop")
 
 
 @app.job()
-def every_kind(first: "Line", /, second: int = 2, *rest: UUID, self: bool = False, **dates: datetime) -> str:
-    return repr((first, second, rest, self, {name: date.timestamp() for name, date in dates.items()}))
+def every_kind(
+    first: "Line",
+    /,
+    second: int = 2,
+    *rest: UUID,
+    self: bool = False,
+    **dates: datetime,
+) -> str:
+    return repr(
+        (
+            first,
+            second,
+            rest,
+            self,
+            {name: date.timestamp() for name, date in dates.items()},
+        )
+    )
 
 
 @app.job()
@@ -64,7 +89,10 @@ def identity(hint: Any) -> Job[..., Any, Any]:
     [
         (list[Order], [Order(placedAt=NOON, lines=[Line(Decimal("0.10"))])]),
         (dict[int, set[UUID]], {1: {UUID(int=7)}}),
-        (tuple[bytes, timedelta, HTTPStatus], (b"\xff\x00", timedelta(days=-400, microseconds=1), HTTPStatus.OK)),
+        (
+            tuple[bytes, timedelta, HTTPStatus],
+            (b"\xff\x00", timedelta(days=-400, microseconds=1), HTTPStatus.OK),
+        ),
         (Line | None, None),
         (int, 3**200),
     ],
@@ -81,20 +109,32 @@ def test_arguments_and_results_keep_their_types(hint: Any, value: Any) -> None:
         (int, "1", "value: Input should be a valid integer"),
         (Annotated[int, Field(gt=0)], 0, "value: Input should be greater than 0"),
         (list[Line], [Line("free")], "value.0.price: "),
-        pytest.param(str, "x" * 2**20, "args: has 1048588 bytes, at most 1 MiB", id="large"),
+        pytest.param(
+            str, "x" * 2**20, "args: has 1048588 bytes, at most 1 MiB", id="large"
+        ),
         (float, float("inf"), "value: inf is not a JSON number"),
-        (list[SecretStr], [SecretStr("x")], "value: Pydantic writes a secret as asterisks"),
+        (
+            list[SecretStr],
+            [SecretStr("x")],
+            "value: Pydantic writes a secret as asterisks",
+        ),
         (Line | Refund, Refund(Decimal(1)), "value: a Refund would arrive as a Line"),
         (Any, object(), "value: "),
     ],
 )
-def test_a_wrong_argument_fails_with_its_name(hint: Any, value: Any, message: str) -> None:
+def test_a_wrong_argument_fails_with_its_name(
+    hint: Any, value: Any, message: str
+) -> None:
     with pytest.raises(WrongArguments, match=f"^function: {message}"):
         identity(hint).enqueue(value)
 
 
 def test_a_call_must_fit_the_signature() -> None:
-    for arguments, name in (({"a": 1}, "'b'"), ({"a": 1, "b": 2, "c": 3}, "'c'"), ({"a": 1, "b": NOON}, "b: ")):
+    for arguments, name in (
+        ({"a": 1}, "'b'"),
+        ({"a": 1, "b": 2, "c": 3}, "'c'"),
+        ({"a": 1, "b": NOON}, "b: "),
+    ):
         with pytest.raises(WrongArguments, match=name):
             divide.enqueue(**arguments)
 
@@ -102,15 +142,26 @@ def test_a_call_must_fit_the_signature() -> None:
 def test_hints_hold_for_every_kind_of_parameter() -> None:
     line = Line(Decimal(1))
     with testing.capture(app, inline=True):
-        for args, kwargs in (([line], {}), ([line, 3, UUID(int=1)], {"self": True, "due": NOON, "dates": NOON})):
-            assert every_kind.enqueue(*args, **kwargs).result() == every_kind(*args, **kwargs)
-    assert every_kind.prepare(line).document == {"job": "shop.every_kind", "args": {"first": {"price": "1"}}}
+        for args, kwargs in (
+            ([line], {}),
+            ([line, 3, UUID(int=1)], {"self": True, "due": NOON, "dates": NOON}),
+        ):
+            assert every_kind.enqueue(*args, **kwargs).result() == every_kind(
+                *args, **kwargs
+            )
+    assert every_kind.prepare(line).document == {
+        "job": "shop.every_kind",
+        "args": {"first": {"price": "1"}},
+    }
 
 
 def test_mistakes_in_options_are_refused() -> None:
     for mistake, message in (
         (lambda: App("a.b"), "not the name of an application"),
-        (lambda: app.job(retries=3)(print), "unknown option 'retries'; expected name, queue, tries"),
+        (
+            lambda: app.job(retries=3)(print),
+            "unknown option 'retries'; expected name, queue, tries",
+        ),
         (lambda: app.job(name="divide")(print), "already has a job"),
         (lambda: app.job(tz="UTC")(print), "either cron"),
         (lambda: app.job()(lambda: (yield)), "generator"),
@@ -130,12 +181,16 @@ def test_mistakes_in_options_are_refused() -> None:
 
 def test_the_version_follows_the_fields_of_a_model_but_not_their_defaults() -> None:
     fields = [(int, 1), (int, 2), (int, ...), (str, "1")]
-    first, same, *others = (identity(create_model("Model", field=field))._describe() for field in fields)
+    first, same, *others = (
+        identity(create_model("Model", field=field))._describe() for field in fields
+    )
     assert first == same and first not in others
 
 
 def test_a_delay_or_time_of_none_means_now() -> None:
-    assert divide.options(delay=5).options(delay=None, at=None).prepare(1, 2) == divide.prepare(1, 2)
+    assert divide.options(delay=5).options(delay=None, at=None).prepare(
+        1, 2
+    ) == divide.prepare(1, 2)
 
 
 def test_captured_calls_can_run_as_a_later_try() -> None:
@@ -148,20 +203,30 @@ def test_captured_calls_can_run_as_a_later_try() -> None:
 
 def test_an_id_is_the_same_key_as_its_text() -> None:
     for key in (42, UUID(int=7)):
-        assert divide.options(key=key).prepare(1, 2) == divide.options(key=str(key)).prepare(1, 2)
+        assert divide.options(key=key).prepare(1, 2) == divide.options(
+            key=str(key)
+        ).prepare(1, 2)
 
 
 def test_captured_calls_wait_until_they_are_run() -> None:
     with testing.capture(app) as queue:
         first, cancelled = count_down.enqueue(1), divide.options(delay=5).enqueue(1, 0)
-        assert queue.calls[1] == divide.options(delay=5).prepare(b=0, a=1) != divide.prepare(1, 0)
+        assert (
+            queue.calls[1]
+            == divide.options(delay=5).prepare(b=0, a=1)
+            != divide.prepare(1, 0)
+        )
         with pytest.raises(TimeoutError):
             asyncio.run(first.aresult(0.01))
         cancelled.cancel()
         queue.run()
         assert first.result() == "1:1" and queue.calls[2].arguments == {"number": 0}
         failing = divide.enqueue(1, 0)
-        for call, error in ((cancelled.result, JobCancelled), (queue.run, ZeroDivisionError), (failing.result, JobFailed)):
+        for call, error in (
+            (cancelled.result, JobCancelled),
+            (queue.run, ZeroDivisionError),
+            (failing.result, JobFailed),
+        ):
             with pytest.raises(error):
                 call()
 
@@ -172,10 +237,15 @@ def test_the_event_loop_and_its_threads_work_while_the_cluster_is_silent() -> No
         await asyncio.sleep(0)
         await asyncio.to_thread(print)
         assert not any(call.done() for call in calls)
-        assert {type(error) for error in await asyncio.gather(*calls, return_exceptions=True)} == {errors.Unreachable}
+        assert {
+            type(error)
+            for error in await asyncio.gather(*calls, return_exceptions=True)
+        } == {errors.Unreachable}
 
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        client = Client(f"127.0.0.1:{silent.getsockname()[1]}", token=token(7), deadline=3)
+        client = Client(
+            f"127.0.0.1:{silent.getsockname()[1]}", token=token(7), deadline=3
+        )
         asyncio.run(enqueue(App("shop", client).job()(lambda: None)))
 
 

@@ -1,4 +1,6 @@
-"""What is special about steps in Python. clients/conformance has the tests that all libraries share."""
+"""What is special about steps in Python. clients/conformance has the tests that all
+libraries share.
+"""
 
 import asyncio
 from collections.abc import Iterator
@@ -9,7 +11,18 @@ import pytest
 import step_jobs as jobs
 from clusters import SOON, eventually
 
-from sched_client import App, Client, GiveUp, JobFailed, SchedError, StepFailed, StepTimeout, errors, steps, testing
+from sched_client import (
+    App,
+    Client,
+    GiveUp,
+    JobFailed,
+    SchedError,
+    StepFailed,
+    StepTimeout,
+    errors,
+    steps,
+    testing,
+)
 from sched_client.context import describe_error
 
 DAY = date(2026, 4, 1)
@@ -27,11 +40,16 @@ class TestInWorker:
         with pytest.raises(errors.NotFound):
             jobs.divide.handle(handle.id).answer("day", DAY)
         asyncio.run(jobs.typed.aanswer("day", "soon", key=1))
-        with pytest.raises(JobFailed, match=r"GiveUp in typed \(step_jobs.py:\d+\): step 'day': value: "):
+        with pytest.raises(
+            JobFailed,
+            match=r"GiveUp in typed \(step_jobs.py:\d+\): step 'day': value: ",
+        ):
             handle.result(SOON)
 
     def test_a_gather_has_up_to_a_thousand_subtasks(self) -> None:
-        assert jobs.fan_out.enqueue(1000).result(10 * SOON) == [1 / number for number in range(1, 1001)]
+        assert jobs.fan_out.enqueue(1000).result(10 * SOON) == [
+            1 / number for number in range(1, 1001)
+        ]
         with pytest.raises(JobFailed, match="at most 1000"):
             jobs.fan_out.enqueue(1001).result(SOON)
 
@@ -57,12 +75,17 @@ def test_values_and_errors_have_the_same_types_in_a_new_process(client: Client) 
         assert handle.result(SOON) == (f"{handle.id}/key", DAY)
 
 
-def test_a_plain_job_stops_before_its_next_step_after_sigterm(client: Client, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_plain_job_stops_before_its_next_step_after_sigterm(
+    client: Client, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     with testing.worker("step_jobs:app", "--grace=600") as worker:
         handle = jobs.hold.enqueue(tmp_path)
         eventually("its first step", (tmp_path / "first").exists)
         # The worker logs this only after it has handled the first signal.
-        eventually("the drain", lambda: worker.terminate() or "already stopping" in capfd.readouterr().err)
+        eventually(
+            "the drain",
+            lambda: worker.terminate() or "already stopping" in capfd.readouterr().err,
+        )
         (tmp_path / "go").touch()
         assert worker.wait(SOON) == 0 and not (tmp_path / "second").exists()
     with testing.worker("step_jobs:app"):
@@ -75,7 +98,9 @@ def test_a_direct_call_skips_time_and_takes_answers() -> None:
         assert jobs.typed() == ("0:0/key", DAY)
     with pytest.raises(StepTimeout, match="'day'"):
         jobs.typed()
-    assert asyncio.run(steps.asleep("pause", "7d")) is None and not hasattr(steps, "key")
+    assert asyncio.run(steps.asleep("pause", "7d")) is None and not hasattr(
+        steps, "key"
+    )
     with pytest.raises(StepFailed, match="ZeroDivisionError") as raised:
         steps.gather("parts", map(jobs.divide.prepare, [0, 4]))
     assert (raised.value.results, raised.value.errors[1]) == ([None, 0.25], None)
@@ -89,13 +114,18 @@ def test_captured_calls_get_their_own_answers() -> None:
         first.answer("day", DAY)
         jobs.typed.answer("day", date.max, key=2)
         queue.run()
-        assert (first.result(), second.result()) == (("1:1/key", DAY), ("1:2/key", date.max))
+        assert (first.result(), second.result()) == (
+            ("1:1/key", DAY),
+            ("1:2/key", date.max),
+        )
         with pytest.raises(SchedError, match="unfinished"):
             first.answer("day", DAY)
 
 
 def test_a_captured_call_fails_for_a_repeated_name() -> None:
-    job = (app := App("shop")).job(name="twice")(lambda: [steps.sleep("pause", "1d") for _ in range(2)])
+    job = (app := App("shop")).job(name="twice")(
+        lambda: [steps.sleep("pause", "1d") for _ in range(2)]
+    )
     with testing.capture(app, inline=True), pytest.raises(GiveUp, match="used twice"):
         job.enqueue()
 
@@ -114,14 +144,19 @@ def test_a_step_does_not_evaluate_the_deferred_hints_of_parameters() -> None:
     assert steps.run("expiry", find_expiry, None) == DAY
 
 
-def test_an_answer_that_matches_no_open_wait_is_logged(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_answer_that_matches_no_open_wait_is_logged(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     (handle := jobs.typed.options(delay="1h").enqueue()).answer("dya", DAY)
     handle.cancel()
     assert 'has not asked for "dya"' in caplog.text
 
 
 def test_a_failed_step_is_grouped_by_the_class_of_its_error() -> None:
-    for fail in (lambda: steps.run("a", jobs.divide, 0), lambda: steps.gather("a", [jobs.divide.prepare(0)])):
+    for fail in (
+        lambda: steps.run("a", jobs.divide, 0),
+        lambda: steps.gather("a", [jobs.divide.prepare(0)]),
+    ):
         with pytest.raises(StepFailed) as raised:
             fail()
         assert describe_error(raised.value).startswith("ZeroDivisionError: step 'a': ")

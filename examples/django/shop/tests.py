@@ -8,7 +8,9 @@ from .models import Order
 from .tasks import delete_unconfirmed
 
 
-@override_settings(TASKS={"default": {"BACKEND": "sched_client.django.ImmediateBackend"}})
+@override_settings(
+    TASKS={"default": {"BACKEND": "sched_client.django.ImmediateBackend"}}
+)
 class WithoutCluster(TestCase):
     def test_only_the_committed_order_gets_a_mail(self) -> None:
         with self.captureOnCommitCallbacks(execute=True):

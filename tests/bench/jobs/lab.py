@@ -19,7 +19,10 @@ TICK = os.sysconf("SC_CLK_TCK")
 
 def free_ports(count):
     with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+        return [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+            for _ in range(count)
+        ]
 
 
 def family(pid):
@@ -27,12 +30,18 @@ def family(pid):
     found = [pid]
     for children in Path(f"/proc/{pid}/task").glob("*/children"):
         with suppress(OSError):
-            found += [member for child in children.read_text().split() for member in family(int(child))]
+            found += [
+                member
+                for child in children.read_text().split()
+                for member in family(int(child))
+            ]
     return found
 
 
 def usage(roots):
-    """Returns the processor seconds of process trees, with those of ended children, and their proportional memory in KiB."""
+    """Returns the processor seconds of process trees, with those of ended children, and
+    their proportional memory in KiB.
+    """
     seconds = memory = 0
     for pid in (member for root in roots for member in family(root)):
         with suppress(OSError):
@@ -41,12 +50,16 @@ def usage(roots):
             stat = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             seconds += (int(stat[13]) + int(stat[14])) / TICK
             lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
-            memory += sum(int(line.split()[1]) for line in lines if line.startswith("Pss:"))
+            memory += sum(
+                int(line.split()[1]) for line in lines if line.startswith("Pss:")
+            )
     return seconds, memory
 
 
 def until(condition, seconds=120, step=0.2):
-    """Waits until a condition holds, and returns its value. An exception counts as "not yet"."""
+    """Waits until a condition holds, and returns its value. An exception counts as "not
+    yet".
+    """
     end = time.time() + seconds
     while True:
         try:
@@ -65,7 +78,9 @@ def quantile(values, share):
 
 
 class Lab:
-    """A folder and the processes that were started in it. Leaving it stops and removes them."""
+    """A folder and the processes that were started in it. Leaving it stops and removes
+    them.
+    """
 
     def __init__(self):
         self.dir = Path(tempfile.mkdtemp(prefix="sched-bench-"))
@@ -75,7 +90,18 @@ class Lab:
         self.syncs = self.dir / "syncs"
         self.syncs.write_bytes(bytes(8))
         self.syncs.chmod(0o666)
-        subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", self.dir / "syncs.so", HERE / "syncs.c"], check=True)
+        subprocess.run(
+            [
+                "cc",
+                "-O2",
+                "-shared",
+                "-fPIC",
+                "-o",
+                self.dir / "syncs.so",
+                HERE / "syncs.c",
+            ],
+            check=True,
+        )
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 
     def __enter__(self):
@@ -94,13 +120,35 @@ class Lab:
     def mount_disk(self, name, size):
         """Creates a folder on a file system of its own."""
         self.disks.append(self.dir / name)
-        subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "-o", f"size={size},mode=700", "none", self.disks[-1]], check=True)
+        subprocess.run(
+            [
+                "mount",
+                "--mkdir",
+                "-t",
+                "tmpfs",
+                "-o",
+                f"size={size},mode=700",
+                "none",
+                self.disks[-1],
+            ],
+            check=True,
+        )
 
     def server(self, *command, **options):
         """Starts a process whose cost counts."""
-        counted = {"LD_PRELOAD": self.dir / "syncs.so", "SYNC_COUNT": self.syncs, "SYNC_DELAY_US": str(self.sync_delay_us)}
+        counted = {
+            "LD_PRELOAD": self.dir / "syncs.so",
+            "SYNC_COUNT": self.syncs,
+            "SYNC_DELAY_US": str(self.sync_delay_us),
+        }
         with open(self.dir / f"server{len(self.servers)}.log", "w") as log:
-            options = {"env": {**os.environ, **counted}, "stdout": log, "stderr": log, "cwd": self.dir, **options}
+            options = {
+                "env": {**os.environ, **counted},
+                "stdout": log,
+                "stderr": log,
+                "cwd": self.dir,
+                **options,
+            }
             self.servers.append(subprocess.Popen(list(map(str, command)), **options))
 
     def other(self, *command, **options):
@@ -108,18 +156,39 @@ class Lab:
         return self.others[-1]
 
     def meter(self):
-        """Starts a measurement. Returns the function that ends it, which takes the number of jobs."""
+        """Starts a measurement. Returns the function that ends it, which takes the
+        number of jobs.
+        """
         servers = [process.pid for process in self.servers]
 
         def read():
-            return time.time(), struct.unpack("Q", self.syncs.read_bytes())[0], *usage(servers)
+            return (
+                time.time(),
+                struct.unpack("Q", self.syncs.read_bytes())[0],
+                *usage(servers),
+            )
 
         before = read()
 
         def end(jobs):
             after = read()
-            seconds, syncs, processor, _ = (new - old for new, old in zip(after, before))
-            whole = {"seconds": seconds, "core_percent": 100 * processor / seconds, "mib": after[-1] >> 10}
-            return {**whole, "jobs_s": jobs / seconds, "us": 1e6 * processor / jobs, "syncs": syncs / jobs} if jobs else whole
+            seconds, syncs, processor, _ = (
+                new - old for new, old in zip(after, before)
+            )
+            whole = {
+                "seconds": seconds,
+                "core_percent": 100 * processor / seconds,
+                "mib": after[-1] >> 10,
+            }
+            return (
+                {
+                    **whole,
+                    "jobs_s": jobs / seconds,
+                    "us": 1e6 * processor / jobs,
+                    "syncs": syncs / jobs,
+                }
+                if jobs
+                else whole
+            )
 
         return end

@@ -1,4 +1,6 @@
-"""Measures one load on one system, and prints the figures as JSON: loads.py SYSTEM LOAD[:NUMBER…]. run.py calls it."""
+"""Measures one load on one system, and prints the figures as JSON: loads.py SYSTEM
+LOAD[:NUMBER…]. run.py calls it.
+"""
 
 import asyncio
 import json
@@ -25,26 +27,38 @@ from systems import daily, every_ten_seconds, instant, lateness_ms, now_ms, task
 
 
 def steady(lab, start, rate=100, seconds=10, slots=16):
-    """A client enqueues jobs at a fixed rate, with one call each, and a worker runs them."""
+    """A client enqueues jobs at a fixed rate, with one call each, and a worker runs
+    them.
+    """
     system = start(lab)
     return feed(system, system.worker(slots), rate, seconds)
 
 
 def feed(system, jobs, rate, seconds):
     """Measures the jobs that a worker starts while a client enqueues at this rate."""
-    known, client = len(jobs), system.lab.other(*system.command("feed", rate, seconds + 60))
-    # Jobs pile up while the programs start. Measure those that are enqueued three seconds after the first one.
+    known, client = (
+        len(jobs),
+        system.lab.other(*system.command("feed", rate, seconds + 60)),
+    )
+    # Jobs pile up while the programs start. Measure those that are enqueued three
+    # seconds after the first one.
     until(lambda: jobs[-1][0] - jobs[-1][1] > jobs[known][0] + 3000, step=0.02)
     first, end = len(jobs), system.lab.meter()
     until(lambda: len(jobs) >= first + rate * seconds, seconds + 120, 0.02)
     lateness = [late for _, late in jobs[first:]]
-    row = {**end(len(lateness)), "p50_ms": quantile(lateness, 0.5), "p99_ms": quantile(lateness, 0.99)}
+    row = {
+        **end(len(lateness)),
+        "p50_ms": quantile(lateness, 0.5),
+        "p99_ms": quantile(lateness, 0.99),
+    }
     client.kill()
     return row
 
 
 def ordinary(lab, start, count=10_000):
-    """After a history of calls, the same servers get a backlog, then 100 and 20 jobs a second, and then 15 s of rest."""
+    """After a history of calls, the same servers get a backlog, then 100 and 20 jobs a
+    second, and then 15 s of rest.
+    """
     system = start(lab, history=0) if start is systems.Sched else start(lab)
     system.fill(systems.HISTORY + count)
     jobs = system.worker(16)
@@ -54,7 +68,13 @@ def ordinary(lab, start, count=10_000):
     drained = end(len(jobs) - first)
     busy, quiet = (feed(system, jobs, rate, 10) for rate in (100, 20))
     time.sleep(15)
-    return {"backlog_us": drained["us"], "busy_us": busy["us"], "quiet_us": quiet["us"], "p50_ms": quiet["p50_ms"], "mib": end(0)["mib"]}
+    return {
+        "backlog_us": drained["us"],
+        "busy_us": busy["us"],
+        "quiet_us": quiet["us"],
+        "p50_ms": quiet["p50_ms"],
+        "mib": end(0)["mib"],
+    }
 
 
 def backlog(lab, start, count=10_000, slots=16, prefetch=0, seconds=120):
@@ -70,11 +90,17 @@ def backlog(lab, start, count=10_000, slots=16, prefetch=0, seconds=120):
     first_ms, last_ms = starts[tenth] - starts[0], starts[-1] - starts[-1 - tenth]
     # By the jobs' own times, because the reports of a fast worker come in large steps.
     row["jobs_s"] = 1000 * (len(starts) - 1 - tenth) / (starts[-1] - starts[tenth])
-    return {**row, "last_to_first": first_ms / max(last_ms, 1), "curve": [at - starts[0] for at in starts[:: max(1, len(starts) // 100)]]}
+    return {
+        **row,
+        "last_to_first": first_ms / max(last_ms, 1),
+        "curve": [at - starts[0] for at in starts[:: max(1, len(starts) // 100)]],
+    }
 
 
 def prefetch(lab, start):
-    """The same with one slot, and syncs that take 2 ms longer, as on a disk over the network."""
+    """The same with one slot, and syncs that take 2 ms longer, as on a disk over the
+    network.
+    """
     lab.sync_delay_us = 2000
     return backlog(lab, start, count=20_000, slots=1, prefetch=100, seconds=8)
 
@@ -82,7 +108,10 @@ def prefetch(lab, start):
 def cron(lab, start, count=20_000, lead=25):
     """Daily schedules are due in the same second, for one worker."""
     system = start(lab)
-    jobs, due = system.worker(64, verb="poll"), int(time.time()) + (lead // 2 if start is systems.Sched else lead)
+    jobs, due = (
+        system.worker(64, verb="poll"),
+        int(time.time()) + (lead // 2 if start is systems.Sched else lead),
+    )
     system.schedule(count, daily(due))
     wait_for(due)
     end = lab.meter()
@@ -91,17 +120,29 @@ def cron(lab, start, count=20_000, lead=25):
 
 
 def steps(lab, start, count=5000, slots=16, seconds=20):
-    """A worker runs waiting jobs of ten empty steps. The first tenth of them warms it up."""
+    """A worker runs waiting jobs of ten empty steps. The first tenth of them warms it
+    up.
+    """
     os.environ["BENCH_JOB"] = "steps"
     system = start(lab)
     system.fill(count)
     jobs, worker = system.worker(slots), [lab.others[-1].pid]
     until(lambda: len(jobs) >= count // 10, step=0.02)
-    first, end, before, latest = len(jobs), lab.meter(), usage(worker)[0], time.time() + seconds
+    first, end, before, latest = (
+        len(jobs),
+        lab.meter(),
+        usage(worker)[0],
+        time.time() + seconds,
+    )
     until(lambda: len(jobs) >= count or time.time() > latest, 2 * seconds, 0.02)
     done = 10 * (len(jobs) - first)
     row, worker_us = end(done), 1e6 * (usage(worker)[0] - before) / done
-    return {"steps_s": row["jobs_s"], "step_us": row["us"] + worker_us, "servers_us": row["us"], "worker_us": worker_us}
+    return {
+        "steps_s": row["jobs_s"],
+        "step_us": row["us"] + worker_us,
+        "servers_us": row["us"],
+        "worker_us": worker_us,
+    }
 
 
 def wait_for(due):
@@ -118,32 +159,50 @@ def watch(cluster, seconds):
     before, end = cluster.metrics(leader), cluster.lab.meter()
     time.sleep(seconds)
     after = cluster.metrics(leader)
-    runs, entries = (after[name] - before[name] for name in ("runs_finished", "proposed_entries"))
+    runs, entries = (
+        after[name] - before[name] for name in ("runs_finished", "proposed_entries")
+    )
     return {**end(runs), **({"entries": entries / runs} if runs else {})}
 
 
 def midnight(lab, start, count=100_000):
-    """Daily tasks with `--missed skip` are due in the same second, and an urgent one half a second later."""
+    """Daily tasks with `--missed skip` are due in the same second, and an urgent one
+    half a second later.
+    """
     cluster = start(lab)
     due = int(time.time()) + 3 + count // 3000
     cluster.submit([task(schedule={"cron": daily(due)}, missed="skip")] * count)
-    urgent = cluster.submit([task(schedule={"at": instant(1000 * due + 500)}, priority=100)])[0]["id"]
+    urgent = cluster.submit(
+        [task(schedule={"at": instant(1000 * due + 500)}, priority=100)]
+    )[0]["id"]
     term = cluster.status()["term"]
     wait_for(due)
     end = lab.meter()
 
     def is_over():
         status = cluster.status()
-        return status["finished"] - systems.HISTORY + status["missed"] > count and status
+        return (
+            status["finished"] - systems.HISTORY + status["missed"] > count and status
+        )
 
     status = until(is_over, 900)
     # A missed occurrence is cheaper than a run, so only runs count.
-    row, run = end(count - status["missed"]), cluster.client.request("GET", f"/v1/runs/{urgent}:1")
-    return {**row, "missed": status["missed"], "urgent_ms": lateness_ms(run), "elections": status["term"] - term}
+    row, run = (
+        end(count - status["missed"]),
+        cluster.client.request("GET", f"/v1/runs/{urgent}:1"),
+    )
+    return {
+        **row,
+        "missed": status["missed"],
+        "urgent_ms": lateness_ms(run),
+        "elections": status["term"] - term,
+    }
 
 
 def burst(lab, start, count=30_000):
-    """Like `midnight`, but it has no deadline that a slow machine could miss. It trains the compiler."""
+    """Like `midnight`, but it has no deadline that a slow machine could miss. It trains
+    the compiler.
+    """
     cluster = start(lab, history=0)
     cluster.submit([task(schedule={"cron": "*/20 * * * * *"})] * count)
     end = lab.meter()
@@ -154,7 +213,9 @@ def burst(lab, start, count=30_000):
 def recurring(lab, start, rate=300):
     """Tasks recur every 10 s, with due times that are spread over all milliseconds."""
     cluster = start(lab)
-    cluster.submit(task(schedule=every_ten_seconds(1000 * n // rate)) for n in range(10 * rate))
+    cluster.submit(
+        task(schedule=every_ten_seconds(1000 * n // rate)) for n in range(10 * rate)
+    )
     time.sleep(3)
     row = watch(cluster, 10)
     runs = cluster.client.request("GET", "/v1/runs?state=finished&limit=1000")["runs"]
@@ -164,13 +225,22 @@ def recurring(lab, start, rate=300):
 def history(lab, start, count=20_000, keep=3):
     """Tasks recur every 10 s. The measurement begins when each run deletes an old one."""
     cluster = start(lab)
-    cluster.submit(task(schedule=every_ten_seconds(n % 10 * 1000), keep_finished=keep, overlap="queue-all") for n in range(count))
+    cluster.submit(
+        task(
+            schedule=every_ten_seconds(n % 10 * 1000),
+            keep_finished=keep,
+            overlap="queue-all",
+        )
+        for n in range(count)
+    )
     time.sleep(10 * keep + 1.7 - time.time() % 1)
     return watch(cluster, 10)
 
 
 def unserved(lab, start, queues=1000):
-    """Queues without a worker have runs. Three runs go to a worker that is free; each is given up after 3 s."""
+    """Queues without a worker have runs. Three runs go to a worker that is free; each
+    is given up after 3 s.
+    """
     cluster = start(lab)
     cluster.submit(task(f"q{n}") for n in range(queues))
     jobs, waits = cluster.worker(1, verb="poll"), []
@@ -198,26 +268,38 @@ def keys(lab, start, count=3_000_000):
     cluster, accepted = start(lab), 0
     spec = task(schedule={"at": instant(now_ms() + 86_400_000)})
     for first in range(0, count, 10_000):
-        results = cluster.submit({**spec, "request_id": f"order-{n}"} for n in range(first, min(first + 10_000, count)))
+        results = cluster.submit(
+            {**spec, "request_id": f"order-{n}"}
+            for n in range(first, min(first + 10_000, count))
+        )
         accepted += sum("id" in result for result in results)
-    other = cluster.submit([{**task(), "namespace": "other", "request_id": "order-0"}])[0]
+    other = cluster.submit([{**task(), "namespace": "other", "request_id": "order-0"}])[
+        0
+    ]
     return {"refused": count + 1 - accepted - ("id" in other)}
 
 
 def disk(lab, start, count=50_000, slots=0):
-    """Calls wait, or finish if there are slots. They finish in small rounds, so that few outdated records reach the files."""
+    """Calls wait, or finish if there are slots. They finish in small rounds, so that
+    few outdated records reach the files.
+    """
     cluster = start(lab, history=0)
     before = cluster.table_bytes()
     if slots:
         cluster.worker(slots)
     for first in range(0, count, 1000):
         cluster.fill(min(1000, count - first))
-        until(lambda: cluster.finished() >= min(first + 1000, count) or not slots, step=0.05)
+        until(
+            lambda: cluster.finished() >= min(first + 1000, count) or not slots,
+            step=0.05,
+        )
     return {"bytes": (cluster.table_bytes() - before) / count}
 
 
 def gather(lab, start, count=1000, rounds=7):
-    """Plain calls take turns with a job that gathers as many subtasks. Each time lasts from the enqueue until the last end is stored."""
+    """Plain calls take turns with a job that gathers as many subtasks. Each time lasts
+    from the enqueue until the last end is stored.
+    """
     os.environ["BENCH_JOB"] = "gather"
     cluster, args = start(lab), {"due": 0, "pad": systems.PAD}
     request = cluster.client.request
@@ -228,18 +310,32 @@ def gather(lab, start, count=1000, rounds=7):
         time.sleep(1)
         before, begin = cluster.finished(), time.time()
         last = request("POST", "/v1/calls", calls)["runs"][-1]
-        until(lambda: request("GET", f"/v1/runs/{last}?wait=5s")["state"] == "FINISHED", step=0.002)
+        until(
+            lambda: request("GET", f"/v1/runs/{last}?wait=5s")["state"] == "FINISHED",
+            step=0.002,
+        )
         until(lambda: cluster.finished() >= before + len(calls), step=0.002)
         return 1000 * (time.time() - begin)
 
-    turns = [{"job": "t.t", "args": args}] * count, [{"job": "t.gather", "args": {"count": count, "args": args}}]
-    _warm_up, *times = ([milliseconds(calls) for calls in turns] for _ in range(1 + rounds))
+    turns = (
+        [{"job": "t.t", "args": args}] * count,
+        [{"job": "t.gather", "args": {"count": count, "args": args}}],
+    )
+    _warm_up, *times = (
+        [milliseconds(calls) for calls in turns] for _ in range(1 + rounds)
+    )
     plain_ms, gather_ms = (quantile(column, 0.5) for column in zip(*times))
-    return {"plain_ms": plain_ms, "gather_ms": gather_ms, "gather_to_plain": gather_ms / plain_ms}
+    return {
+        "plain_ms": plain_ms,
+        "gather_ms": gather_ms,
+        "gather_to_plain": gather_ms / plain_ms,
+    }
 
 
 def sleepers(lab, start, count=20_000):
-    """A cluster with a history and a worker rests, before and after runs have begun to sleep for a month."""
+    """A cluster with a history and a worker rests, before and after runs have begun to
+    sleep for a month.
+    """
     os.environ["BENCH_JOB"] = "sleepers"
     cluster = start(lab)
     cluster.cli("namespace", "set", "default", "--backlog-max", "100GiB")
@@ -247,19 +343,31 @@ def sleepers(lab, start, count=20_000):
 
     def rest():
         time.sleep(15)
-        return watch(cluster, 10)["core_percent"], max(usage([node.pid])[1] for node in lab.servers) >> 10
+        return watch(cluster, 10)["core_percent"], max(
+            usage([node.pid])[1] for node in lab.servers
+        ) >> 10
 
     before = dict(zip(("before_percent", "before_mib"), rest()))
     for first in range(0, count, 20_000):
         cluster.fill(min(20_000, count - first))
         until(lambda: len(jobs) >= min(first + 20_000, count), 600)
-    (core_percent, node_mib), job = rest(), cluster.client.request("GET", "/v1/tasks/t.t")["job"]
+    (core_percent, node_mib), job = (
+        rest(),
+        cluster.client.request("GET", "/v1/tasks/t.t")["job"],
+    )
     assert job["failed"] == job["finished"] == 0, f"some runs do not sleep: {job}"
-    return {**before, "core_percent": core_percent, "node_mib": node_mib, "slots": job["running"]}
+    return {
+        **before,
+        "core_percent": core_percent,
+        "node_mib": node_mib,
+        "slots": job["running"],
+    }
 
 
 def small_calls(cluster):
-    """Starts another application with 20 small calls a second. Returns a function for the lateness of those that were due since now."""
+    """Starts another application with 20 small calls a second. Returns a function for
+    the lateness of those that were due since now.
+    """
     jobs = cluster.worker(16, app="small")
     cluster.lab.other(*cluster.command("feed", 20, 300, app="small"))
     until(lambda: len(jobs) >= 40)
@@ -274,13 +382,19 @@ def small_calls(cluster):
 
 
 def deep(lab, start, count=100_000):
-    """One job has a deep backlog. A part is drained; then come a pause, a rate, a failover, a new node, and a cancel of the rest."""
+    """One job has a deep backlog. A part is drained; then come a pause, a rate, a
+    failover, a new node, and a cancel of the rest.
+    """
     cluster, row = start(lab), {}
     request, job = cluster.client.request, "/v1/tasks/t.t"
 
     def enqueue(numbers):
         due = now_ms()
-        request("POST", "/v1/calls", [{"job": "t.t", "args": {"due": due, "order": n}} for n in numbers])
+        request(
+            "POST",
+            "/v1/calls",
+            [{"job": "t.t", "args": {"due": due, "order": n}} for n in numbers],
+        )
 
     def seconds(*steps):
         begin = time.time()
@@ -289,14 +403,28 @@ def deep(lab, start, count=100_000):
         return time.time() - begin
 
     def holds_after_ms(gap_ms, *change):
-        """Changes the job. Returns the time until the last start that follows the one before within the gap."""
+        """Changes the job. Returns the time until the last start that follows the one
+        before within the gap.
+        """
         begin = now_ms()
         request(*change)
         time.sleep(3)
-        return max([0] + [at - begin for (before, _), (at, _) in zip(jobs, jobs[1:]) if at - before < gap_ms])
+        return max(
+            [0]
+            + [
+                at - begin
+                for (before, _), (at, _) in zip(jobs, jobs[1:])
+                if at - before < gap_ms
+            ]
+        )
 
     cluster.cli("namespace", "set", "default", "--backlog-max", "100GiB")
-    row["enqueued_s"] = count / seconds(lambda: [enqueue(range(count)[first : first + 1000]) for first in range(0, count, 1000)])
+    row["enqueued_s"] = count / seconds(
+        lambda: [
+            enqueue(range(count)[first : first + 1000])
+            for first in range(0, count, 1000)
+        ]
+    )
     jobs, part = cluster.worker(16), min(count // 2, 50_000)
     until(lambda: len(jobs) >= part, step=0.02)
     row["jobs_s"] = 900 * part / (jobs[part - 1][0] - jobs[part // 10][0])
@@ -306,7 +434,10 @@ def deep(lab, start, count=100_000):
     request("POST", f"{job}/resume")
     until(lambda: len(jobs) > known + part // 10, step=0.02)
     row["rate_ms"] = holds_after_ms(500, "PATCH", job, {"policy": {"rate": "1/s"}})
-    row["failover_s"] = seconds(lab.servers[cluster.addresses.index(cluster.leader())].kill, lambda: enqueue([count]))
+    row["failover_s"] = seconds(
+        lab.servers[cluster.addresses.index(cluster.leader())].kill,
+        lambda: enqueue([count]),
+    )
     row["join_s"] = seconds(cluster.add_node)
 
     lateness, begin = small_calls(cluster), time.time()
@@ -314,11 +445,17 @@ def deep(lab, start, count=100_000):
     while not sweep["done"] and time.time() < begin + 15:
         time.sleep(0.1)
         sweep = request("GET", job)["job"]["sweeps"][-1]
-    return {**row, "cancelled_s": sweep["changed"] / (time.time() - begin), "wait_ms": max(lateness())}
+    return {
+        **row,
+        "cancelled_s": sweep["changed"] / (time.time() - begin),
+        "wait_ms": max(lateness()),
+    }
 
 
 def large(lab, start, rate=20, seconds=30):
-    """Calls with almost 1 MiB of random text each arrive and run, beside small calls. If `jobs_s` is below the rate, it was too much."""
+    """Calls with almost 1 MiB of random text each arrive and run, beside small calls.
+    If `jobs_s` is below the rate, it was too much.
+    """
     system = start(lab)
 
     def term():
@@ -326,30 +463,60 @@ def large(lab, start, rate=20, seconds=30):
 
     before, jobs, lateness = term(), system.worker(16), small_calls(system)
     end = lab.meter()
-    assert lab.other(*system.command("feed", rate, seconds, 2**20 - 64)).wait(seconds + 120) == 0
+    assert (
+        lab.other(*system.command("feed", rate, seconds, 2**20 - 64)).wait(
+            seconds + 120
+        )
+        == 0
+    )
     row, late = end(len(jobs)), lateness()
-    return {**row, "p50_ms": quantile(late, 0.5), "p99_ms": quantile(late, 0.99), "elections": term() - before}
+    return {
+        **row,
+        "p50_ms": quantile(late, 0.5),
+        "p99_ms": quantile(late, 0.99),
+        "elections": term() - before,
+    }
 
 
 def outbox(lab, start, count=20_000):
-    """Calls pass through an outbox in PostgreSQL: first a backlog, and then one in each transaction."""
-    os.environ["BENCH_DATABASE"] = f"postgresql://postgres@127.0.0.1:{systems.Graphile(lab, standbys=0).ports[0]}"
+    """Calls pass through an outbox in PostgreSQL: first a backlog, and then one in each
+    transaction.
+    """
+    os.environ["BENCH_DATABASE"] = (
+        f"postgresql://postgres@127.0.0.1:{systems.Graphile(lab, standbys=0).ports[0]}"
+    )
     cluster = start(lab)
-    direct, relayed = map(float, subprocess.check_output(cluster.command("race", count)).split())
+    direct, relayed = map(
+        float, subprocess.check_output(cluster.command("race", count)).split()
+    )
     cluster.cli("cancel", "t.t", "--all", "--yes")
-    return {**steady(lab, lambda _: cluster, 17, 10, 4), "enqueued_s": count / direct, "relayed_s": count / relayed}
+    return {
+        **steady(lab, lambda _: cluster, 17, 10, 4),
+        "enqueued_s": count / direct,
+        "relayed_s": count / relayed,
+    }
 
 
 def small_disks(lab, start, rounds=8):
-    """On disks of 700 MiB, calls with 30 KiB of random text fill the quota and are worked off, again and again. Needs root."""
+    """On disks of 700 MiB, calls with 30 KiB of random text fill the quota and are
+    worked off, again and again. Needs root.
+    """
     for n in range(3):
         lab.mount_disk(f"n{n}", "700m")
     cluster, row = start(lab, history=0), {"refused": 0, "free_mib": 700}
     caller, jobs, accepted = Client(deadline=2), cluster.worker(16), 0
 
     def is_accepted(namespace, count, size):
-        calls = [{"job": "t.t", "args": {"due": 0, "pad": secrets.token_urlsafe(3 * size // 4)}} for _ in range(count)]
-        row["free_mib"] = min(row["free_mib"], *(shutil.disk_usage(disk).free >> 20 for disk in lab.disks))
+        calls = [
+            {
+                "job": "t.t",
+                "args": {"due": 0, "pad": secrets.token_urlsafe(3 * size // 4)},
+            }
+            for _ in range(count)
+        ]
+        row["free_mib"] = min(
+            row["free_mib"], *(shutil.disk_usage(disk).free >> 20 for disk in lab.disks)
+        )
         with suppress(SchedError):
             return caller.request("POST", f"/v1/calls?namespace={namespace}", calls)
 
@@ -364,29 +531,54 @@ def small_disks(lab, start, rounds=8):
 
 
 def distant(lab, start, seconds=600, count=30_000):
-    """The nodes are 30 ms apart. They get 20 jobs a second, and then calls in batches of ten from 32 callers."""
+    """The nodes are 30 ms apart. They get 20 jobs a second, and then calls in batches
+    of ten from 32 callers.
+    """
     cluster = start(lab, history=0, round_trip_ms=30)
     term, row = cluster.status()["term"], feed(cluster, cluster.worker(16), 20, seconds)
     calls, end = [{"job": "other.t", "args": {"pad": systems.PAD}}] * 10, lab.meter()
     with ThreadPoolExecutor(32) as callers:
-        list(callers.map(lambda _: cluster.client.request("POST", "/v1/calls", calls), range(count // len(calls))))
-    return {**row, "enqueued_s": end(count)["jobs_s"], "elections": cluster.status()["term"] - term}
+        list(
+            callers.map(
+                lambda _: cluster.client.request("POST", "/v1/calls", calls),
+                range(count // len(calls)),
+            )
+        )
+    return {
+        **row,
+        "enqueued_s": end(count)["jobs_s"],
+        "elections": cluster.status()["term"] - term,
+    }
 
 
 def failover(lab, start):
-    """The leader is killed during 100 jobs a second. The figure is the longest time without a start."""
+    """The leader is killed during 100 jobs a second. The figure is the longest time
+    without a start.
+    """
     cluster = start(lab, history=0)
-    jobs, leader = cluster.worker(16), lab.servers[cluster.addresses.index(cluster.leader())]
+    jobs, leader = (
+        cluster.worker(16),
+        lab.servers[cluster.addresses.index(cluster.leader())],
+    )
     lab.other(*cluster.command("feed", 100, 60))
     until(lambda: len(jobs) >= 400, step=0.02)
     leader.kill()
     until(lambda: len(jobs) >= 500, step=0.02)
-    return {"gap_ms": max(at - before for (before, _), (at, _) in zip(jobs[300:], jobs[301:]))}
+    return {
+        "gap_ms": max(
+            at - before for (before, _), (at, _) in zip(jobs[300:], jobs[301:])
+        )
+    }
 
 
 def idle(lab, start, count=200):
-    """A cluster has nothing to do; then it gets library workers that have nothing to do. Traffic is that of the whole loopback device."""
-    cluster, counter = start(lab, history=0), Path("/sys/class/net/lo/statistics/tx_bytes")
+    """A cluster has nothing to do; then it gets library workers that have nothing to
+    do. Traffic is that of the whole loopback device.
+    """
+    cluster, counter = (
+        start(lab, history=0),
+        Path("/sys/class/net/lo/statistics/tx_bytes"),
+    )
     time.sleep(5)
     before, end = int(counter.read_text()), lab.meter()
     time.sleep(10)
@@ -395,27 +587,49 @@ def idle(lab, start, count=200):
     until(lambda: cluster.status()["workers"] == 3 + count, 600, 1)
     time.sleep(3)
     with_workers = watch(cluster, 10)["core_percent"]
-    return {**row, "mb_day": sent / row["seconds"] * 0.0864, "workers_percent": with_workers - row["core_percent"]}
+    return {
+        **row,
+        "mb_day": sent / row["seconds"] * 0.0864,
+        "workers_percent": with_workers - row["core_percent"],
+    }
 
 
 def idle_workers(lab, start, count=500):
     """Workers of a queue without runs poll, each on a connection of its own."""
     cluster, answered = start(lab), set()
-    address, token = cluster.leader(), cluster.client.request("POST", "/v1/tokens", {"name": "idle", "role": "worker"})["token"]
-    trusted = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/trust").read()
+    address, token = (
+        cluster.leader(),
+        cluster.client.request(
+            "POST", "/v1/tokens", {"name": "idle", "role": "worker"}
+        )["token"],
+    )
+    trusted = (
+        urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        .open(f"http://{address}/trust")
+        .read()
+    )
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.load_verify_locations(cadata=trusted.decode())
     head = f"POST /v1/poll HTTP/1.1\r\nHost: sched.internal\r\nAuthorization: Bearer {token}\r\n"
 
     async def worker(n):
         await asyncio.sleep(n / 250)
-        reader, writer = await asyncio.open_connection(*address.split(":"), ssl=tls, server_hostname="sched.internal")
-        poll = {"worker": f"w{n}", "instance": secrets.token_hex(16), "queues": ["none"], "slots": 4}
+        reader, writer = await asyncio.open_connection(
+            *address.split(":"), ssl=tls, server_hostname="sched.internal"
+        )
+        poll = {
+            "worker": f"w{n}",
+            "instance": secrets.token_hex(16),
+            "queues": ["none"],
+            "slots": 4,
+        }
         for seq in range(60):
             body = json.dumps({**poll, "seq": seq})
             writer.write(f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode())
             answer = await reader.readuntil(b"\r\n\r\n")
-            await reader.readexactly(int(re.search(rb"content-length: (\d+)", answer)[1]))
+            await reader.readexactly(
+                int(re.search(rb"content-length: (\d+)", answer)[1])
+            )
             if answer.startswith(b"HTTP/1.1 200"):
                 answered.add(n)
 
@@ -431,4 +645,11 @@ def idle_workers(lab, start, count=500):
 if __name__ == "__main__":
     name, *numbers = sys.argv[2].split(":")
     with Lab() as lab:
-        print(json.dumps(globals()[name](lab, getattr(systems, sys.argv[1].capitalize()), *map(int, numbers))), flush=True)
+        print(
+            json.dumps(
+                globals()[name](
+                    lab, getattr(systems, sys.argv[1].capitalize()), *map(int, numbers)
+                )
+            ),
+            flush=True,
+        )

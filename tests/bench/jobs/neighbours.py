@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""Runs the misbehaving jobs of the conformance suite among healthy ones, on `sched`, Celery and BullMQ. Prints the table of docs/explanation/comparison.md.
+"""Runs the misbehaving jobs of the conformance suite among healthy ones, on `sched`,
+Celery and BullMQ. Prints the table of docs/explanation/comparison.md.
 
-`neighbours.py [KIND…]` needs `scripts/setup.sh client peers` and the release programs. With BENCH_SYSTEM, it is the application in Python.
+`neighbours.py [KIND…]` needs `scripts/setup.sh client peers` and the release programs.
+With BENCH_SYSTEM, it is the application in Python.
 """
 
 import os
@@ -19,10 +21,17 @@ from lab import HERE, Lab, family, free_ports, until
 
 ROOT = HERE.parents[2]
 PEERS = ROOT / ".tools/peers"
-SYSTEMS = {"python": "`sched`, Python", "celery": "Celery", "sched": "`sched`, Node.js", "bullmq": "BullMQ", "sandbox": "BullMQ, sandboxed"}
+SYSTEMS = {
+    "python": "`sched`, Python",
+    "celery": "Celery",
+    "sched": "`sched`, Node.js",
+    "bullmq": "BullMQ",
+    "sandbox": "BullMQ, sandboxed",
+}
 #: Healthy jobs before the bad one, behind it, and after its time limit.
 BEFORE, BEHIND, LATER = 1, 5, 4
-#: Time for a case. BullMQ notices a dead worker after 30 to 60 s, and gives up at the second time.
+#: Time for a case. BullMQ notices a dead worker after 30 to 60 s, and gives up at the
+#: second time.
 SECONDS_MAX = 130
 
 
@@ -36,53 +45,94 @@ def work(kind: str, tag: int):
 
 
 if system := os.environ.get("BENCH_SYSTEM"):
-    jobs, queue = run_path(str(ROOT / "clients/python/tests/neighbours.py")), Path(os.environ["BENCH_FOLDER"]).name
+    jobs, queue = (
+        run_path(str(ROOT / "clients/python/tests/neighbours.py")),
+        Path(os.environ["BENCH_FOLDER"]).name,
+    )
 if system == "python":
     from sched_client import App
 
     app = App(queue)
-    good, bad = app.job(name="good")(work).enqueue, app.job(name="bad", time_limit=2)(work).enqueue
+    good, bad = (
+        app.job(name="good")(work).enqueue,
+        app.job(name="bad", time_limit=2)(work).enqueue,
+    )
 elif system == "celery":
     from celery import Celery
 
     app = Celery(broker=f"redis://127.0.0.1:{os.environ['BENCH_PORT']}")
     app.conf.update(task_default_queue=queue, task_acks_late=True)
-    good, bad = app.task(work, name="good").delay, app.task(work, name="bad", soft_time_limit=2, time_limit=5).delay
+    good, bad = (
+        app.task(work, name="good").delay,
+        app.task(work, name="bad", soft_time_limit=2, time_limit=5).delay,
+    )
 
 
 def run_case(lab, system, kind):
     """Returns the harm that a job has done. A worker that dies is started again."""
     (folder := lab.dir / f"{system}-{kind}").mkdir()
     quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    options = {"env": {**os.environ, "BENCH_SYSTEM": system, "BENCH_FOLDER": str(folder)}, "cwd": HERE}
+    options = {
+        "env": {**os.environ, "BENCH_SYSTEM": system, "BENCH_FOLDER": str(folder)},
+        "cwd": HERE,
+    }
     client = worker = ["node", "--max-old-space-size=128", "neighbours.js"]
     if system in ("python", "celery"):
         celery = "celery -A neighbours worker -c 2 --without-gossip --without-mingle"
         client = [sys.executable, "neighbours.py"]
-        worker = [sys.executable, "-m", *(celery if system == "celery" else "sched_client worker neighbours:app --processes 2").split()]
-    calls = ["healthy"] * BEFORE + [kind] * (10 if kind == "leak_memory" else 1) + ["healthy"] * BEHIND
+        worker = [
+            sys.executable,
+            "-m",
+            *(
+                celery
+                if system == "celery"
+                else "sched_client worker neighbours:app --processes 2"
+            ).split(),
+        ]
+    calls = (
+        ["healthy"] * BEFORE
+        + [kind] * (10 if kind == "leak_memory" else 1)
+        + ["healthy"] * BEHIND
+    )
     subprocess.run([*client, *calls], check=True, **options)
-    process, has_later, end = lab.other(*worker, **options, **quiet), False, time.time() + SECONDS_MAX
+    process, has_later, end = (
+        lab.other(*worker, **options, **quiet),
+        False,
+        time.time() + SECONDS_MAX,
+    )
     until((folder / "started").exists)
     later_at = time.time() + 6
-    while (missing := BEFORE + BEHIND + LATER - len(list(folder.glob("done*")))) and time.time() < end:
+    while (
+        missing := BEFORE + BEHIND + LATER - len(list(folder.glob("done*")))
+    ) and time.time() < end:
         if process.poll() is not None:
             process = lab.other(*worker, **options, **quiet)
         if not has_later and time.time() > later_at:
-            has_later = subprocess.run([*client, *["healthy"] * LATER], check=True, **options)
+            has_later = subprocess.run(
+                [*client, *["healthy"] * LATER], check=True, **options
+            )
         # A job that spins must not starve the other cases.
         for pid in family(process.pid) if has_later and kind == "spin" else []:
             with suppress(OSError):
                 os.setpriority(os.PRIO_PROCESS, pid, 19)
         time.sleep(0.5)
     left = []
-    for pid in (pid for file in folder.glob("pids") for pid in file.read_text().split()):
+    for pid in (
+        pid for file in folder.glob("pids") for pid in file.read_text().split()
+    ):
         with suppress(OSError):
-            left += [] if ") Z " in Path(f"/proc/{pid}/stat").read_text() else [int(pid)]
+            left += (
+                [] if ") Z " in Path(f"/proc/{pid}/stat").read_text() else [int(pid)]
+            )
     for pid in left + family(process.pid):
         with suppress(OSError):
             os.kill(pid, signal.SIGKILL)
-    harm = ", ".join([f"{missing} not done"] * bool(missing) + ["left running"] * bool(left)) or "none"
+    harm = (
+        ", ".join(
+            [f"{missing} not done"] * bool(missing) + ["left running"] * bool(left)
+        )
+        or "none"
+    )
     print(system, kind, harm, file=sys.stderr)
     return harm
 
@@ -95,14 +145,46 @@ def main():
     resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
     with Lab() as lab, ThreadPoolExecutor(12) as threads:
         node, valkey = free_ports(2)
-        os.environ.update(XDG_STATE_HOME=str(lab.dir), XDG_CONFIG_HOME=str(lab.dir), SCHED_ENDPOINT=f"127.0.0.1:{node}", BENCH_PORT=str(valkey))
-        os.environ.update(PYTHONPATH=f"{ROOT}/clients/python:{PEERS}/python", NODE_PATH=f"{PEERS}/node_modules")
-        os.environ["PATH"] = f"{PEERS}/servers/bin:{ROOT}/target/release:{os.environ['PATH']}"
-        lab.server("valkey-server", "--bind", "127.0.0.1", "--port", valkey, "--save", "")
-        lab.server("schednode", "dev", "--listen", f"127.0.0.1:{node}", "--peer-listen", "127.0.0.1:0", "--data-dir", lab.dir / "data")
-        until(lambda: subprocess.run(["schedcli", "status"], capture_output=True, check=True))
-        rows = {kind: [threads.submit(run_case, lab, system, kind) for system in SYSTEMS] for kind in sys.argv[1:] or KINDS}
-        print(f"| bad job | {' | '.join(SYSTEMS.values())} |\n" + "|---" * (1 + len(SYSTEMS)) + "|")
+        os.environ.update(
+            XDG_STATE_HOME=str(lab.dir),
+            XDG_CONFIG_HOME=str(lab.dir),
+            SCHED_ENDPOINT=f"127.0.0.1:{node}",
+            BENCH_PORT=str(valkey),
+        )
+        os.environ.update(
+            PYTHONPATH=f"{ROOT}/clients/python:{PEERS}/python",
+            NODE_PATH=f"{PEERS}/node_modules",
+        )
+        os.environ["PATH"] = (
+            f"{PEERS}/servers/bin:{ROOT}/target/release:{os.environ['PATH']}"
+        )
+        lab.server(
+            "valkey-server", "--bind", "127.0.0.1", "--port", valkey, "--save", ""
+        )
+        lab.server(
+            "schednode",
+            "dev",
+            "--listen",
+            f"127.0.0.1:{node}",
+            "--peer-listen",
+            "127.0.0.1:0",
+            "--data-dir",
+            lab.dir / "data",
+        )
+        until(
+            lambda: subprocess.run(
+                ["schedcli", "status"], capture_output=True, check=True
+            )
+        )
+        rows = {
+            kind: [threads.submit(run_case, lab, system, kind) for system in SYSTEMS]
+            for kind in sys.argv[1:] or KINDS
+        }
+        print(
+            f"| bad job | {' | '.join(SYSTEMS.values())} |\n"
+            + "|---" * (1 + len(SYSTEMS))
+            + "|"
+        )
         for kind, cells in rows.items():
             print(f"| {kind} | {' | '.join(cell.result() for cell in cells)} |")
 

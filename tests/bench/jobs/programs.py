@@ -1,4 +1,6 @@
-"""Client and worker in Python, as programs.js. A slot is a process, and each system has its default prefetch."""
+"""Client and worker in Python, as programs.js. A slot is a process, and each system has
+its default prefetch.
+"""
 
 import atexit
 import os
@@ -17,7 +19,12 @@ def report():
         while True:
             time.sleep(0.1)
             count = len(jobs)
-            starts.write("".join(f"{started:.2f} {started - due:.2f}\n" for started, due in jobs[:count]).encode())
+            starts.write(
+                "".join(
+                    f"{started:.2f} {started - due:.2f}\n"
+                    for started, due in jobs[:count]
+                ).encode()
+            )
             del jobs[:count]
 
 
@@ -46,7 +53,11 @@ if SYSTEM == "python":
         import sqlalchemy
         from sched_client.outbox import Outbox
 
-        outbox = Outbox(app, engine := sqlalchemy.create_engine(os.environ["BENCH_DATABASE"]), sqlalchemy.MetaData())
+        outbox = Outbox(
+            app,
+            engine := sqlalchemy.create_engine(os.environ["BENCH_DATABASE"]),
+            sqlalchemy.MetaData(),
+        )
 
         def add(count=1, **call):
             with engine.begin() as connection:
@@ -63,12 +74,18 @@ elif SYSTEM == "celery":
             add(**call)
 
     def workers(slots):
-        return [f"celery -q -A programs worker -c {slots} --without-gossip --without-mingle --without-heartbeat"]
+        return [
+            f"celery -q -A programs worker -c {slots} --without-gossip --without-mingle --without-heartbeat"
+        ]
 
 else:
     from procrastinate import App, PsycopgConnector
 
-    app = App(connector=PsycopgConnector(conninfo=f"postgres://postgres@127.0.0.1:{PORT}/postgres"))
+    app = App(
+        connector=PsycopgConnector(
+            conninfo=f"postgres://postgres@127.0.0.1:{PORT}/postgres"
+        )
+    )
     job = app.task(name="t")(t)
     add = job.defer
     if __name__ == "__main__":
@@ -82,7 +99,10 @@ else:
 
 
 def work(slots, _prefetch):
-    for worker in [subprocess.Popen([sys.executable, "-m", *line.split()]) for line in workers(slots)]:
+    for worker in [
+        subprocess.Popen([sys.executable, "-m", *line.split()])
+        for line in workers(slots)
+    ]:
         worker.wait()
 
 
@@ -99,7 +119,9 @@ def feed(rate, seconds):
 
 
 def race(count):
-    """Prints the seconds that `enqueue_many` and the relay need for the same calls, in ten turns."""
+    """Prints the seconds that `enqueue_many` and the relay need for the same calls, in
+    ten turns.
+    """
     outbox.table.create(engine)
     direct = relayed = 0
     for _ in range(10):

@@ -1,5 +1,7 @@
 #!/usr/bin/env python3
-"""Measures the loads of docs/explanation/benchmarks.md in turns on this build, an earlier one and the peers, and prints the medians."""
+"""Measures the loads of docs/explanation/benchmarks.md in turns on this build, an
+earlier one and the peers, and prints the medians.
+"""
 
 import argparse
 import json
@@ -15,21 +17,43 @@ NODE_PEERS = {"bullmq": "BullMQ", "graphile": "Graphile Worker"}
 PYTHON_PEERS = {"celery": "Celery", "procrastinate": "Procrastinate"}
 STEP_PEERS = {"dbos": "DBOS", "absurd": "Absurd", "restate": "Restate"}
 PEERS = NODE_PEERS | PYTHON_PEERS | STEP_PEERS | {"floor": "the floor"}
-DEEP = "enqueued_s jobs_s node_mib pause_ms rate_ms failover_s join_s cancelled_s wait_ms"
+DEEP = (
+    "enqueued_s jobs_s node_mib pause_ms rate_ms failover_s join_s cancelled_s wait_ms"
+)
 SLEEPERS = "slots core_percent before_percent node_mib before_mib"
 #: For each load: its title, the figures to show, and the peers that can do it.
 LOADS = {
-    "ordinary": ("ordinary loads, after 20,000 calls", "backlog_us busy_us quiet_us p50_ms mib", ["bullmq"]),
-    "idle": ("an idle cluster with three workers", "core_percent mb_day workers_percent", []),
+    "ordinary": (
+        "ordinary loads, after 20,000 calls",
+        "backlog_us busy_us quiet_us p50_ms mib",
+        ["bullmq"],
+    ),
+    "idle": (
+        "an idle cluster with three workers",
+        "core_percent mb_day workers_percent",
+        [],
+    ),
     "failover": ("the leader is killed at 100 jobs a second", "gap_ms", []),
-    "midnight": ("100,000 cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
+    "midnight": (
+        "100,000 cron tasks in one second",
+        "missed urgent_ms jobs_s us mib",
+        [],
+    ),
     "cron": ("20,000 cron tasks for one worker", "last_start_s us", ["bullmq"]),
     "backlog": ("backlog of 10,000, 16 slots", "jobs_s us last_to_first", NODE_PEERS),
     "python": ("Python: backlog of 10,000, 4 processes", "jobs_s us", PYTHON_PEERS),
     "python_quiet": ("Python: 20 jobs a second", "p50_ms p99_ms", PYTHON_PEERS),
     "quiet": ("20 jobs a second", "us p50_ms p99_ms", [*NODE_PEERS, "floor"]),
-    "prefetch": ("backlog, one slot, syncs of 2 ms, prefetch of 100", "jobs_s us", NODE_PEERS),
-    "steady": ("100 jobs a second, one by one", "us syncs p99_ms", [*NODE_PEERS, "floor"]),
+    "prefetch": (
+        "backlog, one slot, syncs of 2 ms, prefetch of 100",
+        "jobs_s us",
+        NODE_PEERS,
+    ),
+    "steady": (
+        "100 jobs a second, one by one",
+        "us syncs p99_ms",
+        [*NODE_PEERS, "floor"],
+    ),
     "recurring": ("300 recurring runs a second", "us syncs p99_ms", []),
     "history": ("20,000 tasks with a full history", "us", []),
     "unserved": ("1,000 queues without a worker", "wait_ms", []),
@@ -38,9 +62,21 @@ LOADS = {
     "disk_waiting": ("50,000 waiting calls", "bytes", []),
     "disk_finished": ("50,000 finished calls", "bytes", []),
     "deep": ("100,000 waiting calls of one job", DEEP, []),
-    "large": ("small calls beside 20 a second of 1 MiB", "elections p50_ms p99_ms jobs_s us", ["bullmq"]),
-    "steps": ("jobs of ten empty steps, 16 at once", "steps_s step_us servers_us worker_us", STEP_PEERS),
-    "gather": ("1,000 subtasks and their join", "gather_ms plain_ms gather_to_plain", []),
+    "large": (
+        "small calls beside 20 a second of 1 MiB",
+        "elections p50_ms p99_ms jobs_s us",
+        ["bullmq"],
+    ),
+    "steps": (
+        "jobs of ten empty steps, 16 at once",
+        "steps_s step_us servers_us worker_us",
+        STEP_PEERS,
+    ),
+    "gather": (
+        "1,000 subtasks and their join",
+        "gather_ms plain_ms gather_to_plain",
+        [],
+    ),
     "sleepers": ("20,000 sleeping runs", SLEEPERS, []),
 }
 #: Loads that are others with different numbers.
@@ -52,18 +88,37 @@ VARIANTS = {
     "disk_waiting": "disk",
     "disk_finished": "disk:50000:16",
 }
-#: Loads that take many minutes or need root or PostgreSQL, and run only if they are named.
+#: Loads that take many minutes or need root or PostgreSQL, and run only if they are
+#: named.
 LONG = {
-    "midnight:1000000": ("a million cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
+    "midnight:1000000": (
+        "a million cron tasks in one second",
+        "missed urgent_ms jobs_s us mib",
+        [],
+    ),
     "deep:10000000": ("ten million waiting calls of one job", DEEP, []),
     "sleepers:1000000": ("a million sleeping runs", SLEEPERS, []),
-    "python_outbox": ("Python: through an outbox in PostgreSQL", "p50_ms p99_ms enqueued_s relayed_s", []),
-    "distant": ("30 ms between the nodes, for ten minutes", "p50_ms p99_ms enqueued_s elections", []),
+    "python_outbox": (
+        "Python: through an outbox in PostgreSQL",
+        "p50_ms p99_ms enqueued_s relayed_s",
+        [],
+    ),
+    "distant": (
+        "30 ms between the nodes, for ten minutes",
+        "p50_ms p99_ms enqueued_s elections",
+        [],
+    ),
     "keys": ("3,000,000 request keys", "refused", []),
-    "small_disks": ("backlogs on disks of 700 MiB, beside another namespace", "accepted refused free_mib", []),
+    "small_disks": (
+        "backlogs on disks of 700 MiB, beside another namespace",
+        "accepted refused free_mib",
+        [],
+    ),
 }
 #: The ends of the routes that loads need, and that an earlier build may lack.
-ROUTES = dict.fromkeys(["deep", "large", "small_disks"], '"/calls"') | dict.fromkeys(["steps", "gather", "sleepers"], '/steps"')
+ROUTES = dict.fromkeys(["deep", "large", "small_disks"], '"/calls"') | dict.fromkeys(
+    ["steps", "gather", "sleepers"], '/steps"'
+)
 FIGURES = {
     "missed": "missed",
     "urgent_ms": "an urgent task is late by, ms",
@@ -108,14 +163,23 @@ FIGURES = {
     "before_percent": "without the runs, % of a core",
     "before_mib": "without the runs, MiB",
 }
-COLOURS = {"sched": "#0969da", "before": "#8c959f", "bullmq": "#cf222e", "graphile": "#1a7f37"}
+COLOURS = {
+    "sched": "#0969da",
+    "before": "#8c959f",
+    "bullmq": "#cf222e",
+    "graphile": "#1a7f37",
+}
 
 
 def measure(system, checkout, load):
     """Measures in a process of its own, because each build needs its own client."""
     peers = ROOT / ".tools/peers"
     environment = {
-        **{name: value for name, value in os.environ.items() if not name.startswith("SCHED_")},
+        **{
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith("SCHED_")
+        },
         "BENCH_NODE": str(checkout / "target/release/schednode"),
         "BENCH_CHECKOUT": str(checkout),
         "PYTHONPATH": f"{checkout / 'clients/python'}:{peers / 'python'}",
@@ -123,31 +187,68 @@ def measure(system, checkout, load):
         "PATH": f"{peers / 'servers/bin'}:{os.environ['PATH']}",
     }
     own = "python" if load.startswith("python") else "sched"
-    command = [sys.executable, HERE / "loads.py", system if system in PEERS else own, VARIANTS.get(load, load)]
+    command = [
+        sys.executable,
+        HERE / "loads.py",
+        system if system in PEERS else own,
+        VARIANTS.get(load, load),
+    ]
     if system == "restate":
-        # Its server tries to reach GitHub even without telemetry, so it gets a network of its own.
-        command = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh", *command]
-    row = json.loads(subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE).stdout)
-    print(load, system, *(f"{name}={short(value)}" for name, value in row.items() if name != "curve"), file=sys.stderr)
+        # Its server tries to reach GitHub even without telemetry, so it gets a network
+        # of its own.
+        command = [
+            "unshare",
+            "--map-root-user",
+            "--net",
+            "sh",
+            "-c",
+            'ip link set lo up && exec "$@"',
+            "sh",
+            *command,
+        ]
+    row = json.loads(
+        subprocess.run(
+            command, env=environment, check=True, stdout=subprocess.PIPE
+        ).stdout
+    )
+    print(
+        load,
+        system,
+        *(f"{name}={short(value)}" for name, value in row.items() if name != "curve"),
+        file=sys.stderr,
+    )
     return row
 
 
 def short(value):
-    return f"{value:,.0f}" if abs(value) >= 100 or value == int(value) else f"{value:.3g}"
+    return (
+        f"{value:,.0f}" if abs(value) >= 100 or value == int(value) else f"{value:.3g}"
+    )
 
 
 def table(results, columns):
-    """Returns the medians. A ratio is ours to the other's: the median of the rounds' ratios."""
-    lines = [f"| load | figure | {' | '.join(columns.values())} |", "|---" * (2 + len(columns)) + "|"]
+    """Returns the medians. A ratio is ours to the other's: the median of the rounds'
+    ratios.
+    """
+    lines = [
+        f"| load | figure | {' | '.join(columns.values())} |",
+        "|---" * (2 + len(columns)) + "|",
+    ]
     for load, rounds in results.items():
         title, figures, _ = {**LOADS, **LONG}[load]
         for figure in figures.split():
             cells = []
             for system in columns:
                 values = [row[figure] for row in rounds.get(system, [])]
-                ratios = [row[figure] / value for row, value in zip(rounds["sched"], values) if value and system != "sched"]
+                ratios = [
+                    row[figure] / value
+                    for row, value in zip(rounds["sched"], values)
+                    if value and system != "sched"
+                ]
                 cell = short(statistics.median(values)) if values else ""
-                cells.append(cell + (f" ({statistics.median(ratios):.2f}×)" if ratios else ""))
+                cells.append(
+                    cell + (f" ({statistics.median(ratios):.2f}×)" if ratios else "")
+                )
             lines.append(f"| {title} | {FIGURES[figure]} | {' | '.join(cells)} |")
             title = ""
     return "\n".join(lines)
@@ -157,44 +258,91 @@ def picture(rounds, columns):
     """Draws how a backlog drains, from the last round."""
     curves = {system: rows[-1]["curve"] for system, rows in rounds.items()}
     longest = int(max(curve[-1] for curve in curves.values()))
-    parts = ['<rect width="640" height="240" fill="#fff"/><path d="M60 30V200H620" fill="none" stroke="#57606a"/>']
-    parts.append('<text x="60" y="18">Jobs left of a backlog of 10,000, with 16 slots</text><text x="8" y="36">10,000</text>')
-    parts += [f'<text x="{60 + 560_000 * s / longest:.0f}" y="220">{s} s</text>' for s in range(0, longest // 1000, longest // 8000 + 1)]
+    parts = [
+        '<rect width="640" height="240" fill="#fff"/><path d="M60 30V200H620" fill="none" stroke="#57606a"/>'
+    ]
+    parts.append(
+        '<text x="60" y="18">Jobs left of a backlog of 10,000, with 16 slots</text><text x="8" y="36">10,000</text>'
+    )
+    parts += [
+        f'<text x="{60 + 560_000 * s / longest:.0f}" y="220">{s} s</text>'
+        for s in range(0, longest // 1000, longest // 8000 + 1)
+    ]
     for n, (system, curve) in enumerate(curves.items()):
-        points = " ".join(f"{60 + 560 * at / longest:.0f},{30 + 170 * step / len(curve):.0f}" for step, at in enumerate(curve))
-        parts.append(f'<polyline points="{points}" fill="none" stroke="{COLOURS[system]}" stroke-width="2"/>')
-        parts.append(f'<text x="500" y="{44 + 18 * n}" fill="{COLOURS[system]}">{columns[system].strip("`")}</text>')
-    return '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 240" font-family="sans-serif" font-size="13">\n' + "\n".join(parts) + "\n</svg>\n"
+        points = " ".join(
+            f"{60 + 560 * at / longest:.0f},{30 + 170 * step / len(curve):.0f}"
+            for step, at in enumerate(curve)
+        )
+        parts.append(
+            f'<polyline points="{points}" fill="none" stroke="{COLOURS[system]}" stroke-width="2"/>'
+        )
+        parts.append(
+            f'<text x="500" y="{44 + 18 * n}" fill="{COLOURS[system]}">{columns[system].strip("`")}</text>'
+        )
+    return (
+        '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 240" font-family="sans-serif" font-size="13">\n'
+        + "\n".join(parts)
+        + "\n</svg>\n"
+    )
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("loads", nargs="*", help=f"any of {', '.join(LOADS)}; or of {', '.join(LONG)}, which take longer")
-    parser.add_argument("--rounds", type=int, default=3, help="repetitions [default: 3]")
-    parser.add_argument("--against", type=Path, metavar="DIR", help="checkout of an earlier build, with its release programs")
-    parser.add_argument("--peers", action="store_true", help=f"also measure {', '.join(PEERS.values())}")
+    parser.add_argument(
+        "loads",
+        nargs="*",
+        help=f"any of {', '.join(LOADS)}; or of {', '.join(LONG)}, which take longer",
+    )
+    parser.add_argument(
+        "--rounds", type=int, default=3, help="repetitions [default: 3]"
+    )
+    parser.add_argument(
+        "--against",
+        type=Path,
+        metavar="DIR",
+        help="checkout of an earlier build, with its release programs",
+    )
+    parser.add_argument(
+        "--peers", action="store_true", help=f"also measure {', '.join(PEERS.values())}"
+    )
     flags = parser.parse_args()
     if unknown := set(flags.loads) - {*LOADS, *LONG}:
         parser.error(f"unknown loads: {', '.join(unknown)}")
-    columns = {"sched": "`sched`", **({"before": "before"} if flags.against else {}), **(PEERS if flags.peers else {})}
+    columns = {
+        "sched": "`sched`",
+        **({"before": "before"} if flags.against else {}),
+        **(PEERS if flags.peers else {}),
+    }
     results = {}
     (ROOT / "target").mkdir(exist_ok=True)
     for load in flags.loads or LOADS:
         peers = {**LOADS, **LONG}[load][2]
         turns = [system for system in columns if system not in PEERS or system in peers]
         route = ROUTES.get(load.partition(":")[0])
-        if flags.against and route and route not in (flags.against / "docs/openapi.json").read_text():
+        if (
+            flags.against
+            and route
+            and route not in (flags.against / "docs/openapi.json").read_text()
+        ):
             turns.remove("before")
         results[load] = {system: [] for system in turns}
         for _ in range(flags.rounds):
             for system in turns:
-                results[load][system].append(measure(system, flags.against.resolve() if system == "before" else ROOT, load))
+                results[load][system].append(
+                    measure(
+                        system,
+                        flags.against.resolve() if system == "before" else ROOT,
+                        load,
+                    )
+                )
             # So that none always finds the caches of the same other one.
             turns.reverse()
         (ROOT / "target/bench-jobs.json").write_text(json.dumps(results))
     print(table(results, columns))
     if "backlog" in results:
-        (ROOT / "target/benchmarks-backlog.svg").write_text(picture(results["backlog"], columns))
+        (ROOT / "target/benchmarks-backlog.svg").write_text(
+            picture(results["backlog"], columns)
+        )
 
 
 if __name__ == "__main__":

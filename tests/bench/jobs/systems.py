@@ -1,4 +1,6 @@
-"""The systems that are measured, each on three servers. Their clients and workers are programs.py and programs.js."""
+"""The systems that are measured, each on three servers. Their clients and workers are
+programs.py and programs.js.
+"""
 
 import os
 import subprocess
@@ -27,13 +29,23 @@ def instant(ms):
 
 
 def lateness_ms(run):
-    return 1000 * (datetime.fromisoformat(run["started_at"]) - datetime.fromisoformat(run["scheduled_at"])).total_seconds()
+    return (
+        1000
+        * (
+            datetime.fromisoformat(run["started_at"])
+            - datetime.fromisoformat(run["scheduled_at"])
+        ).total_seconds()
+    )
 
 
 def task(queue=None, schedule=None, **policy):
     """Returns a task for a queue, or a `sample`. Without a schedule, it is for now."""
     action = {"queue": queue, "payload": {"pad": PAD}} if queue else {"sample": "ok"}
-    return {"action": action, "policy": policy, **({"schedule": schedule} if schedule else {})}
+    return {
+        "action": action,
+        "policy": policy,
+        **({"schedule": schedule} if schedule else {}),
+    }
 
 
 def every_ten_seconds(anchor_ms):
@@ -51,8 +63,12 @@ class System:
     program = ["node", HERE / "programs.js"]
 
     def command(self, *arguments, app="t"):
-        os.environ.update(BENCH_SYSTEM=type(self).__name__.lower(), BENCH_PORT=str(self.ports[0]))
-        os.environ.update(BENCH_APP=app, BENCH_STARTS=str(self.lab.dir / f"starts-{app}"))
+        os.environ.update(
+            BENCH_SYSTEM=type(self).__name__.lower(), BENCH_PORT=str(self.ports[0])
+        )
+        os.environ.update(
+            BENCH_APP=app, BENCH_STARTS=str(self.lab.dir / f"starts-{app}")
+        )
         return [*self.program, *map(str, arguments)]
 
     def fill(self, count):
@@ -62,9 +78,15 @@ class System:
         subprocess.run(self.command("cron", count, expression), check=True, timeout=600)
 
     def worker(self, slots, prefetch=0, verb="work", app="t"):
-        """Starts a worker. Returns the list to which it adds the start of each job and its lateness, in milliseconds."""
+        """Starts a worker. Returns the list to which it adds the start of each job and
+        its lateness, in milliseconds.
+        """
         starts, jobs = (self.lab.dir / f"starts-{app}").open("a+"), []
-        self.lab.other(*self.command(verb, slots, prefetch, app=app), stdout=subprocess.DEVNULL, cwd=HERE)
+        self.lab.other(
+            *self.command(verb, slots, prefetch, app=app),
+            stdout=subprocess.DEVNULL,
+            cwd=HERE,
+        )
 
         def read():
             rest = ""
@@ -79,21 +101,45 @@ class System:
 
 
 class Sched(System):
-    """Three nodes with default settings, and a history. Client and worker are in TypeScript."""
+    """Three nodes with default settings, and a history. Client and worker are in
+    TypeScript.
+    """
 
     def __init__(self, lab, history=HISTORY, round_trip_ms=0):
         self.lab, self.ports, self.history = lab, free_ports(9), history
         addresses = [f"127.0.0.1:{port}" for port in self.ports]
-        self.addresses, peers = addresses[:3], addresses[6:] if round_trip_ms else addresses[3:6]
+        self.addresses, peers = (
+            addresses[:3],
+            addresses[6:] if round_trip_ms else addresses[3:6],
+        )
         for name in ("HOME", "XDG_STATE_HOME", "XDG_CONFIG_HOME"):
             os.environ[name] = str(lab.dir)
         os.environ["SCHED_ENDPOINT"] = ",".join(self.addresses)
         for n in range(3):
-            places = ["--data-dir", lab.dir / f"n{n}", "--listen", self.addresses[n], "--peer-listen", addresses[3 + n]]
+            places = [
+                "--data-dir",
+                lab.dir / f"n{n}",
+                "--listen",
+                self.addresses[n],
+                "--peer-listen",
+                addresses[3 + n],
+            ]
             if round_trip_ms:
-                lab.other("node", HERE / "delay.js", self.ports[6 + n], self.ports[3 + n], round_trip_ms / 2)
+                lab.other(
+                    "node",
+                    HERE / "delay.js",
+                    self.ports[6 + n],
+                    self.ports[3 + n],
+                    round_trip_ms / 2,
+                )
                 places += ["--peer-advertise", peers[n]]
-            lab.server(os.environ["BENCH_NODE"], "run", *places, "--initial-cluster", ",".join(peers))
+            lab.server(
+                os.environ["BENCH_NODE"],
+                "run",
+                *places,
+                "--initial-cluster",
+                ",".join(peers),
+            )
         self.client = Client(deadline=120)
         until(lambda: self.status()["workers"] == 3)
         self.submit([task()] * history)
@@ -109,10 +155,16 @@ class Sched(System):
         return self.status()["finished"] - self.history
 
     def cli(self, *arguments):
-        subprocess.run([Path(os.environ["BENCH_NODE"]).with_name("schedcli"), *arguments], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(
+            [Path(os.environ["BENCH_NODE"]).with_name("schedcli"), *arguments],
+            check=True,
+            stdout=subprocess.DEVNULL,
+        )
 
     def table_bytes(self):
-        """Returns the size of one node's tables. A backup has just their files, after a flush, and nothing of the log."""
+        """Returns the size of one node's tables. A backup has just their files, after a
+        flush, and nothing of the log.
+        """
         file = self.lab.dir / f"{now_ms()}.backup"
         self.cli("cluster", "backup", file)
         return file.stat().st_size
@@ -120,11 +172,29 @@ class Sched(System):
     def add_node(self):
         """Starts a further node, and waits until it has nearly all entries of the log."""
         address, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
-        places = ["--data-dir", self.lab.dir / "added", "--listen", address, "--peer-listen", peer]
-        self.lab.server(os.environ["BENCH_NODE"], "run", *places, "--join", ",".join(node["peer_address"] for node in self.nodes()))
+        places = [
+            "--data-dir",
+            self.lab.dir / "added",
+            "--listen",
+            address,
+            "--peer-listen",
+            peer,
+        ]
+        self.lab.server(
+            os.environ["BENCH_NODE"],
+            "run",
+            *places,
+            "--join",
+            ",".join(node["peer_address"] for node in self.nodes()),
+        )
 
         def has_caught_up(node):
-            return node["peer_address"] == peer and node["reachable"] and not node.get("needs_snapshot") and node["lag_entries"] < 5
+            return (
+                node["peer_address"] == peer
+                and node["reachable"]
+                and not node.get("needs_snapshot")
+                and node["lag_entries"] < 5
+            )
 
         until(lambda: any(map(has_caught_up, self.nodes())), 1800)
 
@@ -132,44 +202,92 @@ class Sched(System):
         return self.client.request("GET", "/v1/nodes")["nodes"]
 
     def leader(self):
-        return next(node["client_address"] for node in self.nodes() if node["role"].lower() == "leader")
+        return next(
+            node["client_address"]
+            for node in self.nodes()
+            if node["role"].lower() == "leader"
+        )
 
     def submit(self, tasks):
         """Submits tasks in batches. Returns the results, also the refusals."""
         tasks = list(tasks)
-        answers = (self.client.request("POST", "/v1/batch", tasks[first : first + BATCH]) for first in range(0, len(tasks), BATCH))
+        answers = (
+            self.client.request("POST", "/v1/batch", tasks[first : first + BATCH])
+            for first in range(0, len(tasks), BATCH)
+        )
         return [result for answer in answers for result in answer["results"]]
 
     def metrics(self, address):
         with Client(address) as client:
             page = client.request("GET", "/metrics")
-        lines = (line.rsplit(" ", 1) for line in page.splitlines() if line[:1] not in ("", "#"))
-        return {name.removeprefix("sched_").removesuffix("_total"): float(value) for name, value in lines}
+        lines = (
+            line.rsplit(" ", 1)
+            for line in page.splitlines()
+            if line[:1] not in ("", "#")
+        )
+        return {
+            name.removeprefix("sched_").removesuffix("_total"): float(value)
+            for name, value in lines
+        }
 
 
 class Floor(System):
-    """A bare program that syncs each job in two processes. It serves one client and one worker."""
+    """A bare program that syncs each job in two processes. It serves one client and one
+    worker.
+    """
 
     def __init__(self, lab):
         self.lab, self.ports = lab, free_ports(2)
         os.environ["BENCH_WORKER_PORT"] = str(self.ports[1])
-        subprocess.run(["cc", "-O2", "-o", lab.dir / "floor", HERE / "floor.c"], check=True)
+        subprocess.run(
+            ["cc", "-O2", "-o", lab.dir / "floor", HERE / "floor.c"], check=True
+        )
         lab.server(lab.dir / "floor", *self.ports)
         until((lab.dir / "leader.log").exists)
 
 
 class Bullmq(System):
-    """Valkey with two replicas, each of which syncs every write. The primary does not wait for them."""
+    """Valkey with two replicas, each of which syncs every write. The primary does not
+    wait for them.
+    """
 
     def __init__(self, lab):
         self.lab, self.ports = lab, free_ports(3)
         for n, port in enumerate(self.ports):
             (lab.dir / str(n)).mkdir()
-            durable = ["--dir", lab.dir / str(n), "--appendonly", "yes", "--appendfsync", "always", "--save", ""]
-            follow = ["--replicaof", "127.0.0.1", self.ports[0]] if n else ["--repl-diskless-sync-delay", "0"]
-            lab.server("valkey-server", "--bind", "127.0.0.1", "--port", port, *durable, *follow)
+            durable = [
+                "--dir",
+                lab.dir / str(n),
+                "--appendonly",
+                "yes",
+                "--appendfsync",
+                "always",
+                "--save",
+                "",
+            ]
+            follow = (
+                ["--replicaof", "127.0.0.1", self.ports[0]]
+                if n
+                else ["--repl-diskless-sync-delay", "0"]
+            )
+            lab.server(
+                "valkey-server",
+                "--bind",
+                "127.0.0.1",
+                "--port",
+                port,
+                *durable,
+                *follow,
+            )
         info = ["valkey-cli", "-p", str(self.ports[0]), "info", "replication"]
-        until(lambda: subprocess.check_output(info, stderr=subprocess.DEVNULL).count(b"state=online") == 2)
+        until(
+            lambda: (
+                subprocess.check_output(info, stderr=subprocess.DEVNULL).count(
+                    b"state=online"
+                )
+                == 2
+            )
+        )
 
 
 class Graphile(System):
@@ -183,26 +301,66 @@ class Graphile(System):
             subprocess.run(["chown", "nobody", folder], check=True)
 
         def run(*command):
-            return subprocess.run(list(map(str, command)), check=True, capture_output=True, text=True, cwd=folder, **user).stdout
+            return subprocess.run(
+                list(map(str, command)),
+                check=True,
+                capture_output=True,
+                text=True,
+                cwd=folder,
+                **user,
+            ).stdout
 
         def serve(n, *flags):
-            lab.server("postgres", "-D", folder / str(n), "-p", self.ports[n], "-k", "", "-h", "127.0.0.1", *flags, **user)
+            lab.server(
+                "postgres",
+                "-D",
+                folder / str(n),
+                "-p",
+                self.ports[n],
+                "-k",
+                "",
+                "-h",
+                "127.0.0.1",
+                *flags,
+                **user,
+            )
 
         reach = ["-h", "127.0.0.1", "-p", self.ports[0], "-U", "postgres"]
         run("initdb", "-U", "postgres", "--no-sync", folder / "0")
         serve(0, "-c", f"synchronous_standby_names={'ANY 1 (*)' if standbys else ''}")
         until(lambda: run("pg_isready", *reach))
         for n in range(1, standbys + 1):
-            run("pg_basebackup", *reach, "-D", folder / str(n), "-R", "-c", "fast", "--no-sync")
+            run(
+                "pg_basebackup",
+                *reach,
+                "-D",
+                folder / str(n),
+                "-R",
+                "-c",
+                "fast",
+                "--no-sync",
+            )
             serve(n)
-        until(lambda: run("psql", *reach, "-Atc", "select count(*) from pg_stat_replication where sync_state = 'quorum'").strip() == str(standbys))
+        until(
+            lambda: (
+                run(
+                    "psql",
+                    *reach,
+                    "-Atc",
+                    "select count(*) from pg_stat_replication where sync_state = 'quorum'",
+                ).strip()
+                == str(standbys)
+            )
+        )
 
 
 class Dbos(Graphile):
     """DBOS on the same servers."""
 
     def fill(self, count):
-        """Also gives the query planner the statistics that a database in use would have."""
+        """Also gives the query planner the statistics that a database in use would
+        have.
+        """
         super().fill(count)
         subprocess.run(["psql", "-qc", "analyze", self.url()], check=True)
 
@@ -213,7 +371,14 @@ class Dbos(Graphile):
 class Absurd(Dbos):
     def __init__(self, lab):
         super().__init__(lab)
-        command = [sys.executable, "-c", "import absurdctl; absurdctl.main()", "init", "-d", self.url()]
+        command = [
+            sys.executable,
+            "-c",
+            "import absurdctl; absurdctl.main()",
+            "init",
+            "-d",
+            self.url(),
+        ]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
 
 
@@ -222,10 +387,20 @@ class Restate(System):
 
     def __init__(self, lab):
         self.lab, self.ports = lab, free_ports(10)
-        ingress, admin, peers = ([f"127.0.0.1:{port}" for port in self.ports[n : n + 3]] for n in (0, 3, 6))
-        os.environ.update(BENCH_ADMIN_PORT=str(self.ports[3]), BENCH_WORKER_PORT=str(self.ports[9]), RESTATE_LOGGING="ERROR")
+        ingress, admin, peers = (
+            [f"127.0.0.1:{port}" for port in self.ports[n : n + 3]] for n in (0, 3, 6)
+        )
+        os.environ.update(
+            BENCH_ADMIN_PORT=str(self.ports[3]),
+            BENCH_WORKER_PORT=str(self.ports[9]),
+            RESTATE_LOGGING="ERROR",
+        )
         # The package's launcher would add a process of Node.js to each node.
-        server = next(Path(os.environ["NODE_PATH"]).glob("@restatedev/restate-server-*/bin/restate-server"))
+        server = next(
+            Path(os.environ["NODE_PATH"]).glob(
+                "@restatedev/restate-server-*/bin/restate-server"
+            )
+        )
         for n in range(3):
             (lab.dir / f"n{n}.toml").write_text(f"""
                 node-name = "n{n}"
@@ -240,8 +415,16 @@ class Restate(System):
             """)
             lab.server(server, "--config-file", f"n{n}.toml")
         # This query needs all partitions.
-        query = b'{"query": "select count(*) from state"}', {"content-type": "application/json"}
-        until(lambda: urlopen(Request(f"http://{admin[0]}/query", *query), timeout=10).read(), step=1)
+        query = (
+            b'{"query": "select count(*) from state"}',
+            {"content-type": "application/json"},
+        )
+        until(
+            lambda: urlopen(
+                Request(f"http://{admin[0]}/query", *query), timeout=10
+            ).read(),
+            step=1,
+        )
 
 
 class Python(Sched):

@@ -1,10 +1,13 @@
-"""A worker's child process. It imports the application, and runs one plain (synchronous) job or several ``async`` jobs at a time.
+"""A worker's child process. It imports the application, and runs one plain
+(synchronous) job or several ``async`` jobs at a time.
 
-Jobs run in the main thread, and this module starts no other thread. So jobs may fork, handle signals, and use gevent.
+Jobs run in the main thread, and this module starts no other thread. So jobs may fork,
+handle signals, and use gevent.
 
-Messages are lines of JSON, ``[KIND, ATTEMPT, VALUE]``. The parent sends ``start``, ``stop``, ``drain``, ``find`` and ``relay``. The child
-sends ``ready``, ``found``, ``output``, ``progress`` and ``ended``, and its supervisor adds ``exited`` or ``killed``. While a plain job
-runs, the child reads messages only before a step, so the parent stops such a job with a signal.
+Messages are lines of JSON,
+``[KIND, ATTEMPT, VALUE]``. The parent sends ``start``, ``stop``, ``drain``, ``find`` and ``relay``. The child sends ``ready``, ``found``, ``output``, ``progress`` and ``ended``, and its supervisor adds ``exited`` or ``killed``.
+While a plain job runs, the child reads messages only before a step, so the parent stops
+such a job with a signal.
 """
 
 import asyncio
@@ -31,7 +34,19 @@ from typing import Any
 import pydantic_core
 
 from ..app import App
-from ..context import CURRENT, Context, GiveUp, Retry, Snooze, Stopped, cause_of, current, describe_error, shorten, unwrap_decision
+from ..context import (
+    CURRENT,
+    Context,
+    GiveUp,
+    Retry,
+    Snooze,
+    Stopped,
+    cause_of,
+    current,
+    describe_error,
+    shorten,
+    unwrap_decision,
+)
 from ..encoding import to_json
 from ..errors import WrongArguments
 from ..hooks import around
@@ -45,11 +60,14 @@ OUTPUT_BYTES_MAX = 16 * 1024
 
 
 class Unfit(Exception):
-    """This version of the application cannot run the call. During a deployment, another version may be able to."""
+    """This version of the application cannot run the call. During a deployment, another
+    version may be able to.
+    """
 
 
 def encode_message(kind: str, attempt: str, value: Any) -> bytes:
-    # Start with a line break, because `Stopped` may have interrupted the previous message in the middle of its line.
+    # Start with a line break, because `Stopped` may have interrupted the previous
+    # message in the middle of its line.
     return b"\n%b\n" % pydantic_core.to_json([kind, attempt, value])
 
 
@@ -69,7 +87,9 @@ class MessageReader:
 
 
 class OutputTee(io.FileIO):
-    """Writes to standard output or standard error, and also passes the text and size of each write to a callback."""
+    """Writes to standard output or standard error, and also passes the text and size of
+    each write to a callback.
+    """
 
     def __init__(self, descriptor: int, copy: Callable[[str, int], None]) -> None:
         super().__init__(descriptor, "w", closefd=False)
@@ -90,7 +110,14 @@ class OutputTee(io.FileIO):
 class Runner:
     """Runs the jobs that arrive on ``channel``, a socket to the parent."""
 
-    def __init__(self, target: str, worker: str, bytes_max: float, channel: int, cleanup: ExitStack) -> None:
+    def __init__(
+        self,
+        target: str,
+        worker: str,
+        bytes_max: float,
+        channel: int,
+        cleanup: ExitStack,
+    ) -> None:
         self._worker = worker
         self._bytes_max = bytes_max
         self._channel = channel
@@ -101,19 +128,27 @@ class Runner:
         self._interrupt: Callable[[], object] = self._raise_stopped
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._handle_signals()
-        # Replace the streams before the application is imported, because logging handlers keep the stream that was current when they were
-        # created.
+        # Replace the streams before the application is imported, because logging
+        # handlers keep the stream that was current when they were created.
         sys.stdout, sys.stderr = (
-            io.TextIOWrapper(OutputTee(number, self._send_output), "utf-8", "backslashreplace", write_through=True) for number in (1, 2)
+            io.TextIOWrapper(
+                OutputTee(number, self._send_output),
+                "utf-8",
+                "backslashreplace",
+                write_through=True,
+            )
+            for number in (1, 2)
         )
         self._app = load_app(target)
-        # Enter the hooks before the state of the process is recorded, so that their threads and files count as no job's leftovers.
+        # Enter the hooks before the state of the process is recorded, so that their
+        # threads and files count as no job's leftovers.
         cleanup.enter_context(around(self._app._hooks.process))
         Replay.is_in_worker = True
         self._streams = sys.stdout, sys.stderr
         self._folder = os.open(".", os.O_RDONLY) if os.access(".", os.R_OK) else None
         self._leftovers = Leftovers()
-        # Create the lock and the runner after importing the application, because gevent may monkey-patch their modules during that import.
+        # Create the lock and the runner after importing the application, because gevent
+        # may monkey-patch their modules during that import.
         self._lock = threading.RLock()
         self._asyncio = asyncio.Runner()
 
@@ -147,7 +182,9 @@ class Runner:
             traceback.print_exc()
 
     async def _serve_async(self) -> None:
-        """Runs ``async`` jobs until a synchronous job arrives. All jobs use the same event loop, so they can share connection pools."""
+        """Runs ``async`` jobs until a synchronous job arrives. All jobs use the same
+        event loop, so they can share connection pools.
+        """
         loop = asyncio.get_running_loop()
         loop.set_task_factory(loop.get_task_factory() or self._leftovers.create_task)
         done = loop.create_future()
@@ -163,8 +200,8 @@ class Runner:
                 if kind == "start":
                     self._tasks[attempt] = loop.create_task(self._run_async(start))
                 elif attempt in self._tasks:
-                    # Defer the cancellation until the asyncio task has begun to run, because a task that is cancelled earlier would report
-                    # nothing.
+                    # Defer the cancellation until the asyncio task has begun to run,
+                    # because a task that is cancelled earlier would report nothing.
                     loop.call_soon(self._tasks[attempt].cancel, start)
 
         def on_readable() -> None:
@@ -187,9 +224,13 @@ class Runner:
             job, call = self._bind(start)
             try:
                 self._is_stoppable = True
-                with around(self._app._hooks.attempt, current()), ClusterReplay(current(), self._must_stop, self._app):
+                with (
+                    around(self._app._hooks.attempt, current()),
+                    ClusterReplay(current(), self._must_stop, self._app),
+                ):
                     value = call()
-                    # The call can still return a coroutine, because a decorator can make an `async` function look synchronous.
+                    # The call can still return a coroutine, because a decorator can
+                    # make an `async` function look synchronous.
                     if inspect.iscoroutine(value):
                         value = self._run_coroutine(value)
             finally:
@@ -197,18 +238,33 @@ class Runner:
             report["result"] = job._encode_result(value)
 
     def _enqueue_occurrence(self, start: dict[str, Any]) -> None:
-        """Enqueues the call of a schedule. The task's name selects the job, because a token can be limited to certain names."""
+        """Enqueues the call of a schedule. The task's name selects the job, because a
+        token can be limited to certain names.
+        """
         if not (named := re.match(f"{self._app.name}/([^/]+)/", start.get("name", ""))):
-            raise GiveUp(f"the task is neither a job nor a schedule of {self._app.name}")
-        own = {"job": f"{self._app.name}.{named[1]}", "request_id": f"outbox:run-{start['run']}"}
-        print(f"{start['name']} has enqueued run", *self._app.client.enqueue_calls([json.loads(start["payload"]["call"]) | own]))
+            raise GiveUp(
+                f"the task is neither a job nor a schedule of {self._app.name}"
+            )
+        own = {
+            "job": f"{self._app.name}.{named[1]}",
+            "request_id": f"outbox:run-{start['run']}",
+        }
+        print(
+            f"{start['name']} has enqueued run",
+            *self._app.client.enqueue_calls(
+                [json.loads(start["payload"]["call"]) | own]
+            ),
+        )
 
     def _run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Runs a coroutine on the same event loop as the ``async`` jobs, because their connection pools are bound to that loop."""
+        """Runs a coroutine on the same event loop as the ``async`` jobs, because their
+        connection pools are bound to that loop.
+        """
         loop = self._asyncio.get_loop()
         task = loop.create_task(coroutine)
-        # To stop this job, cancel its asyncio task instead of raising `Stopped`. The exception would hit whatever code the loop is running
-        # at that moment, and the task would keep running.
+        # To stop this job, cancel its asyncio task instead of raising `Stopped`. The
+        # exception would hit whatever code the loop is running at that moment, and the
+        # task would keep running.
         self._interrupt = lambda: loop.call_soon_threadsafe(task.cancel)
         try:
             return loop.run_until_complete(task)
@@ -218,21 +274,33 @@ class Runner:
     async def _run_async(self, start: dict[str, Any]) -> None:
         with self._reporting(start) as report:
             job, call = self._bind(start)
-            with around(self._app._hooks.attempt, current()), ClusterReplay(current(), self._must_stop, self._app):
+            with (
+                around(self._app._hooks.attempt, current()),
+                ClusterReplay(current(), self._must_stop, self._app),
+            ):
                 value = await call()
             report["result"] = job._encode_result(value)
 
     @contextmanager
     def _reporting(self, start: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        """Sets the current attempt for a ``with`` block, and reports the block's outcome to the parent process."""
+        """Sets the current attempt for a ``with`` block, and reports the block's
+        outcome to the parent process.
+        """
         attempt = start["attempt"]
-        context = Context(start, self._worker, lambda percent, text: self._send("progress", attempt, [percent, shorten(text)]))
+        context = Context(
+            start,
+            self._worker,
+            lambda percent, text: self._send(
+                "progress", attempt, [percent, shorten(text)]
+            ),
+        )
         CURRENT.set(context)
         report = {"outcome": "finished"}
         try:
             yield report
         except BaseException as error:
-            # If this process was forked by the job, re-raise the exception, so that `sys.exit` still ends the process.
+            # If this process was forked by the job, re-raise the exception, so that
+            # `sys.exit` still ends the process.
             if self._channel < 0:
                 raise
             report = _report_error(error, self._app.jobs.get(start["job"]))
@@ -243,15 +311,29 @@ class Runner:
         task = self._tasks.pop(attempt, None)
         if self._tasks:
             is_stopped = task is not None and task.cancelling()
-            damage = "a stopped job may have left work behind" if is_stopped and self._leftovers.may_still_work(context) else ""
+            damage = (
+                "a stopped job may have left work behind"
+                if is_stopped and self._leftovers.may_still_work(context)
+                else ""
+            )
         elif report["outcome"] == "failed" and self._leftovers.has_processes():
             damage = "a failed job has left processes behind"
         else:
             damage = self._restore_process() or self._leftovers.find_leak(start["job"])
-        self._send("ended", attempt, [report, damage or self._leftovers.find_excess(self._bytes_max), self._leftovers.has_threads()])
+        self._send(
+            "ended",
+            attempt,
+            [
+                report,
+                damage or self._leftovers.find_excess(self._bytes_max),
+                self._leftovers.has_threads(),
+            ],
+        )
 
     def _restore_process(self) -> str:
-        """Resets the streams, alarm and working folder for the next job. Returns an error message, or an empty string on success."""
+        """Resets the streams, alarm and working folder for the next job. Returns an
+        error message, or an empty string on success.
+        """
         sys.stdout, sys.stderr = self._streams
         signal.alarm(0)
         try:
@@ -263,26 +345,33 @@ class Runner:
             return f"its folder or output is broken: {error}"
         return ""
 
-    def _bind(self, start: dict[str, Any]) -> tuple[Job[..., Any, Any], Callable[[], Any]]:
-        # A published job can be missing if this process was started after the code on disk had changed.
+    def _bind(
+        self, start: dict[str, Any]
+    ) -> tuple[Job[..., Any, Any], Callable[[], Any]]:
+        # A published job can be missing if this process was started after the code on
+        # disk had changed.
         if (job := self._app._find_job(start["job"])) is None:
             raise Unfit(f"the worker's code no longer has the job {start['job']!r}")
         current()._retry_on = job._retry_on
         try:
-            # Arguments that are not JSON arrive as a text in Base64. They must be rejected, and not be taken for no arguments.
+            # Arguments that are not JSON arrive as a text in Base64. They must be
+            # rejected, and not be taken for no arguments.
             return job, job._bind(start.get("payload", start.get("payload_base64")))
         except WrongArguments as error:
             raise Unfit(f"wrong arguments for {error}") from None
 
     def _must_stop(self) -> bool:
-        """Whether the worker is shutting down. For ``async`` jobs, the event loop reads the channel."""
+        """Whether the worker is shutting down. For ``async`` jobs, the event loop reads
+        the channel.
+        """
         with self._lock, suppress(OSError, EOFError):
             if self._plain and self._has_input(0):
                 self._receive()
         return self._is_draining
 
     def _raise_stopped(self) -> None:
-        # The parent has sent the reason before the signal. Not `select`: gevent replaces it with one that a signal handler must not call.
+        # The parent has sent the reason before the signal. Not `select`: gevent
+        # replaces it with one that a signal handler must not call.
         os.set_blocking(self._channel, False)
         with suppress(OSError, EOFError):
             self._receive()
@@ -307,14 +396,16 @@ class Runner:
                     data = data[os.write(self._channel, data) :]
 
     def _send_output(self, text: str, size: int) -> None:
-        # Prefer `_plain`, the context of a synchronous job, because threads started by such a job do not inherit `CURRENT`.
+        # Prefer `_plain`, the context of a synchronous job, because threads started by
+        # such a job do not inherit `CURRENT`.
         if context := self._plain or CURRENT.get():
             context._last_output = text
             self._send("output", context.attempt, [text, size])
 
     def _handle_signals(self) -> None:
         def stop(*_: object) -> None:
-            # Ignore a signal that arrives before the job has begun. This is safe, because the parent repeats the signal.
+            # Ignore a signal that arrives before the job has begun. This is safe,
+            # because the parent repeats the signal.
             if self._is_stoppable:
                 self._is_stoppable = False
                 self._interrupt()
@@ -330,18 +421,25 @@ class Runner:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
         signal.signal(STOP_SIGNAL, stop)
-        # Ignore these signals: systemd sends them to every process, but only the parent decides when jobs end. Use an empty handler instead
-        # of SIG_IGN. With SIG_IGN, the programs that a job starts would ignore the signals too.
+        # Ignore these signals: systemd sends them to every process, but only the parent
+        # decides when jobs end. Use an empty handler instead of SIG_IGN. With SIG_IGN,
+        # the programs that a job starts would ignore the signals too.
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, lambda *_: None)
-        # Block SIGTERM during a fork, until the new process has restored the default handler. If SIGTERM were not blocked, the inherited
-        # empty handler could swallow the signal, and `multiprocessing` would wait forever for the process to exit.
+        # Block SIGTERM during a fork, until the new process has restored the default
+        # handler. If SIGTERM were not blocked, the inherited empty handler could
+        # swallow the signal, and `multiprocessing` would wait forever for the process
+        # to exit.
         os.register_at_fork(
-            before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]), after_in_parent=unblock, after_in_child=detach
+            before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]),
+            after_in_parent=unblock,
+            after_in_child=detach,
         )
 
 
-def _report_error(error: BaseException, job: Job[..., Any, Any] | None) -> dict[str, Any]:
+def _report_error(
+    error: BaseException, job: Job[..., Any, Any] | None
+) -> dict[str, Any]:
     if isinstance(error, Unfit):
         return {"outcome": "unfit", "reason": shorten(error)}
     error = unwrap_decision(error)
@@ -355,23 +453,42 @@ def _report_error(error: BaseException, job: Job[..., Any, Any] | None) -> dict[
     frames = error.__traceback__
     while frames and frames.tb_frame.f_code.co_filename == __file__:
         frames = frames.tb_next
-    # Ignore errors while printing, because the job may have replaced or broken standard error.
+    # Ignore errors while printing, because the job may have replaced or broken standard
+    # error.
     with suppress(Exception):
         # A logger, such as Django's, may just have printed the same traceback.
         printed = current()._last_output
-        if not ("Traceback" in printed and printed.endswith("".join(traceback.format_exception_only(error)))):
+        if not (
+            "Traceback" in printed
+            and printed.endswith("".join(traceback.format_exception_only(error)))
+        ):
             traceback.print_exception(error.with_traceback(frames))
-    return report | {"reason": describe_error(error, _find_place(error, getattr(job, "__module__", None) or ""))}
+    return report | {
+        "reason": describe_error(
+            error, _find_place(error, getattr(job, "__module__", None) or "")
+        )
+    }
 
 
 def _find_place(error: BaseException, module: str) -> str:
-    """Names the innermost frame in the application's own code, by which the cluster groups failures. That code is the package of the job's
-    ``module``, and all that is not installed as a library.
+    """Names the innermost frame in the application's own code, by which the cluster
+    groups failures. That code is the package of the job's ``module``, and all that is
+    not installed as a library.
     """
     for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
-        package, file = str(frame.f_globals.get("__name__")).partition(".")[0], frame.f_code.co_filename
-        is_library = package in sys.stdlib_module_names or "-packages/" in file or package == "sched_client" or file == __file__
-        if not file.startswith("<") and (package == module.partition(".")[0] or not is_library):
+        package, file = (
+            str(frame.f_globals.get("__name__")).partition(".")[0],
+            frame.f_code.co_filename,
+        )
+        is_library = (
+            package in sys.stdlib_module_names
+            or "-packages/" in file
+            or package == "sched_client"
+            or file == __file__
+        )
+        if not file.startswith("<") and (
+            package == module.partition(".")[0] or not is_library
+        ):
             return f" in {frame.f_code.co_name} ({os.path.basename(file)}:{line})"
     return ""
 
@@ -380,7 +497,9 @@ def load_app(target: str) -> App:
     found = pkgutil.resolve_name(target)
     app = found() if inspect.isfunction(found) else found
     if not isinstance(app, App):
-        sys.exit(f"{target} is a {type(app).__name__}; expected MODULE:NAME of an App, or of a function that returns one")
+        sys.exit(
+            f"{target} is a {type(app).__name__}; expected MODULE:NAME of an App, or of a function that returns one"
+        )
     return app
 
 
@@ -397,13 +516,17 @@ def _describe_app(app: App) -> dict[str, Any]:
         "jobs": _describe_jobs(jobs),
         "imports_jobs": app._imports_jobs,
         "has_outbox": app._relay is not None,
-        "client": {"endpoints": client._transport.endpoints, "token": client._token, "namespace": client.namespace},
+        "client": {
+            "endpoints": client._transport.endpoints,
+            "token": client._token,
+            "namespace": client.namespace,
+        },
     }
 
 
 def _die_with_parent(lifeline: int) -> None:
-    """Makes the kernel kill this process group when the supervisor's end of the ``lifeline`` pipe closes. On Linux, this works even while a
-    job holds the GIL.
+    """Makes the kernel kill this process group when the supervisor's end of the
+    ``lifeline`` pipe closes. On Linux, this works even while a job holds the GIL.
     """
     if hasattr(fcntl, "F_SETSIG"):
         fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
@@ -413,7 +536,9 @@ def _die_with_parent(lifeline: int) -> None:
     fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
 
 
-def main(target: str, worker: str, bytes_max: float, channel: int, lifeline: int) -> None:
+def main(
+    target: str, worker: str, bytes_max: float, channel: int, lifeline: int
+) -> None:
     for descriptor in (channel, lifeline):
         os.set_inheritable(descriptor, False)
     _die_with_parent(lifeline)
@@ -423,4 +548,6 @@ def main(target: str, worker: str, bytes_max: float, channel: int, lifeline: int
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], sys.argv[2], float(sys.argv[3]), int(sys.argv[4]), int(sys.argv[5]))
+    main(
+        sys.argv[1], sys.argv[2], float(sys.argv[3]), int(sys.argv[4]), int(sys.argv[5])
+    )

@@ -1,8 +1,9 @@
 """Protects a worker and its jobs if the worker's log is closed, stalled or full.
 
-Standard output and error become pipes, which all processes of the worker inherit. For each pipe, one thread reads continuously, and a
-second thread writes the data to the real log. Output that the log cannot accept is dropped and counted. The output that the cluster stores
-for a run does not pass through these pipes.
+Standard output and error become pipes, which all processes of the worker inherit. For
+each pipe, one thread reads continuously, and a second thread writes the data to the
+real log. Output that the log cannot accept is dropped and counted. The output that the
+cluster stores for a run does not pass through these pipes.
 """
 
 import os
@@ -14,13 +15,14 @@ from queue import SimpleQueue
 
 #: Maximum amount of output that is buffered for a slow log.
 BACKLOG_BYTES_MAX = 8 * 1024 * 1024
-#: How long an exiting worker waits for its last lines of output to be written, in seconds.
+#: How long an exiting worker waits for its last lines of output to be written, in
+#: seconds.
 FLUSH_TIMEOUT = 2.0
 
 
 class Relay:
-    """Relays output to a log. All of ``descriptors`` must initially point to that log. The relay redirects them into a pipe, and copies the
-    data from the pipe to the log.
+    """Relays output to a log. All of ``descriptors`` must initially point to that log.
+    The relay redirects them into a pipe, and copies the data from the pipe to the log.
     """
 
     def __init__(self, *descriptors: int) -> None:
@@ -59,7 +61,13 @@ class Relay:
             refused += self._write(chunk)
             self._handled += len(chunk)
             dropped = refused + self._overflowed - announced
-            if dropped and self._chunks.empty() and not self._write(b"\nsched: %d bytes did not fit into this log\n" % dropped):
+            if (
+                dropped
+                and self._chunks.empty()
+                and not self._write(
+                    b"\nsched: %d bytes did not fit into this log\n" % dropped
+                )
+            ):
                 announced += dropped
 
     def _write(self, data: bytes) -> int:
@@ -75,8 +83,11 @@ class Relay:
 
 @contextmanager
 def relayed_output() -> Iterator[None]:
-    """Relays standard output and standard error. If both go to the same log, they share one pipe, so that their lines stay in order."""
-    # Open /dev/null for each closed standard descriptor, so that no socket gets that descriptor's number later.
+    """Relays standard output and standard error. If both go to the same log, they share
+    one pipe, so that their lines stay in order.
+    """
+    # Open /dev/null for each closed standard descriptor, so that no socket gets that
+    # descriptor's number later.
     while (spare := os.open(os.devnull, os.O_RDWR)) <= 2:
         pass
     os.close(spare)

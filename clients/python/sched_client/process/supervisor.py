@@ -1,8 +1,9 @@
-"""The supervisor, which is the parent of a process that runs jobs. When the job process ends, the supervisor kills all descendants of that
-process, and only then exits.
+"""The supervisor, which is the parent of a process that runs jobs. When the job process
+ends, the supervisor kills all descendants of that process, and only then exits.
 
-The worker writes deadlines into a pipe. The supervisor kills the job process when the latest deadline passes or the pipe closes. So no job
-outlives its lease or its worker, even if the worker is frozen and the job holds the interpreter lock.
+The worker writes deadlines into a pipe. The supervisor kills the job process when the
+latest deadline passes or the pipe closes. So no job outlives its lease or its worker,
+even if the worker is frozen and the job holds the interpreter lock.
 
 To stay small, the supervisor runs as a script and imports nothing from this package.
 """
@@ -17,10 +18,11 @@ import time
 from contextlib import suppress
 
 DEADLINE = struct.Struct("d")
-#: Maximum time to wait for killed processes to exit. A process that hangs in the kernel, or belongs to another user, must not occupy a
-#: worker slot for ever.
+#: Maximum time to wait for killed processes to exit. A process that hangs in the
+#: kernel, or belongs to another user, must not occupy a worker slot for ever.
 REAP_TIMEOUT = 10.0
-#: A clock that keeps counting while this machine is suspended. Such a clock is needed because leases also expire during a suspension.
+#: A clock that keeps counting while this machine is suspended. Such a clock is needed
+#: because leases also expire during a suspension.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -38,16 +40,24 @@ def main(deadlines: int, channel: int, command: list[str]) -> None:
         signal.signal(number, lambda *_: None)
     os.set_inheritable(deadlines, False)
     os.set_inheritable(lifeline, True)
-    child = os.posix_spawn(command[0], [*command, str(channel), str(lifeline)], os.environ, setpgroup=0)
+    child = os.posix_spawn(
+        command[0], [*command, str(channel), str(lifeline)], os.environ, setpgroup=0
+    )
     code = _wait(child, deadlines, signals)
     _kill_descendants(child)
     with suppress(OSError):
-        os.write(channel, b'\n["killed","",null]\n' if code is None else b'\n["exited","",%d]\n' % code)
+        os.write(
+            channel,
+            b'\n["killed","",null]\n'
+            if code is None
+            else b'\n["exited","",%d]\n' % code,
+        )
 
 
 def _adopt_orphans() -> None:
-    """Makes this process a subreaper, so that it adopts orphaned descendants and can kill them. Becoming a subreaper requires Linux and
-    ctypes. Without them, the supervisor can kill only the child's process group.
+    """Makes this process a subreaper, so that it adopts orphaned descendants and can
+    kill them. Becoming a subreaper requires Linux and ctypes. Without them, the
+    supervisor can kill only the child's process group.
     """
     with suppress(ImportError, AttributeError):
         import ctypes
@@ -56,15 +66,19 @@ def _adopt_orphans() -> None:
 
 
 def _wait(child: int, deadlines: int, signals: int) -> int | None:
-    """Waits for the child to exit, and returns its exit code. Returns ``None`` if the child must be killed, because the deadline has passed
-    or the worker's pipe has closed.
+    """Waits for the child to exit, and returns its exit code. Returns ``None`` if the
+    child must be killed, because the deadline has passed or the worker's pipe has
+    closed.
     """
     deadline, poller = math.inf, select.poll()
     for descriptor in (deadlines, signals):
         poller.register(descriptor, select.POLLIN)
     while (left := deadline - now()) > 0:
-        # Wait in short steps, because the timeout of `poll` does not count the time for which the machine is suspended.
-        for descriptor, _ in poller.poll(None if left == math.inf else 1000 * min(left, 0.5)):
+        # Wait in short steps, because the timeout of `poll` does not count the time for
+        # which the machine is suspended.
+        for descriptor, _ in poller.poll(
+            None if left == math.inf else 1000 * min(left, 0.5)
+        ):
             if not (data := os.read(descriptor, 1024 * DEADLINE.size)):
                 return None
             if descriptor == deadlines:
@@ -76,7 +90,9 @@ def _wait(child: int, deadlines: int, signals: int) -> int | None:
 
 
 def _kill_descendants(group: int) -> None:
-    """Kills a process group. Then keeps killing the orphans that this process adopts, until no child is left or the timeout passes."""
+    """Kills a process group. Then keeps killing the orphans that this process adopts,
+    until no child is left or the timeout passes.
+    """
     until, targets = now() + REAP_TIMEOUT, [-group]
     with suppress(ChildProcessError):
         while now() < until:
@@ -90,13 +106,15 @@ def _kill_descendants(group: int) -> None:
 
 
 def find_children(parent: int) -> list[int]:
-    """Returns the child process ids of a single-threaded process. If the kernel does not provide the
-    ``children`` file, scans all processes in ``/proc`` instead.
+    """Returns the child process ids of a single-threaded process. If the kernel does
+    not provide the ``children`` file, scans all processes in ``/proc`` instead.
     """
     with suppress(OSError), open(f"/proc/{parent}/task/{parent}/children") as listed:
         return list(map(int, listed.read().split()))
     children = []
-    for name in filter(str.isdigit, os.listdir("/proc") if sys.platform == "linux" else []):
+    for name in filter(
+        str.isdigit, os.listdir("/proc") if sys.platform == "linux" else []
+    ):
         with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as stat:
             if int(stat.read().rpartition(b")")[2].split()[1]) == parent:
                 children.append(int(name))

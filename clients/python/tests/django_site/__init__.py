@@ -6,5 +6,9 @@ import django
 if django.VERSION < (6, 0):
     # Lets the same tests run with django-tasks.
     for part in ("", ".exceptions", ".signals"):
-        sys.modules[f"django.tasks{part}"] = importlib.import_module(f"django_tasks{part}")
-    sys.modules["django.tasks.exceptions"].InvalidTask = sys.modules["django.tasks.exceptions"].InvalidTaskError
+        sys.modules[f"django.tasks{part}"] = importlib.import_module(
+            f"django_tasks{part}"
+        )
+    sys.modules["django.tasks.exceptions"].InvalidTask = sys.modules[
+        "django.tasks.exceptions"
+    ].InvalidTaskError

@@ -51,7 +51,12 @@ def leave(is_crash):
 @task(policy={"delivery": "at-most-once"})
 def kill_worker():
     # The parent of its supervisor.
-    os.kill(int(Path(f"/proc/{os.getppid()}/stat").read_text().rpartition(")")[2].split()[1]), 9)
+    os.kill(
+        int(
+            Path(f"/proc/{os.getppid()}/stat").read_text().rpartition(")")[2].split()[1]
+        ),
+        9,
+    )
     time.sleep(600)
 
 
@@ -82,7 +87,15 @@ def tenant():
 
 @task
 def sum_in_steps():
-    return sum(steps.gather("doubles", [double.prepare(1), double.prepare(steps.wait("number", int, timeout="1h"))]))
+    return sum(
+        steps.gather(
+            "doubles",
+            [
+                double.prepare(1),
+                double.prepare(steps.wait("number", int, timeout="1h")),
+            ],
+        )
+    )
 
 
 @task(tries=2, retry_delay="10ms")
@@ -92,7 +105,9 @@ async def flaky_step():
             raise KeyError("once")
         return current().attempt_number
 
-    return await asyncio.gather(steps.arun("flaky", fail_once), steps.arun("other", asyncio.sleep, 0))
+    return await asyncio.gather(
+        steps.arun("flaky", fail_once), steps.arun("other", asyncio.sleep, 0)
+    )
 
 
 def add_hooks(app):
