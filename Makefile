@@ -45,8 +45,8 @@ lint: ## check formatting, clippy, documentation, dependencies and advisories; c
 
 fix: setup ## apply formatting and clippy's suggestions
 	@cargo fmt --all
-	-@.tools/python/bin/python -m ruff format --quiet --no-cache --config clients/ruff.toml clients/python examples/django examples/fastapi
-	-@.tools/python/bin/python -m ruff format --quiet --no-cache scripts/runner
+	-@.tools/python/bin/python -m ruff format --quiet --no-cache
+	-@npm run --silent --prefix clients/typescript format
 	cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
 
 golden: build ## rewrite the expected output of golden tests; review the diff

@@ -83,7 +83,7 @@ for stage in "$@"; do
         style)
             check scripts scripts_parse
             check python python_style
-            check prettier npm run --silent --prefix clients/typescript lint -- --log-level warn
+            check prettier npm run --silent --prefix clients/typescript lint
             check rustfmt cargo fmt --all --check
             ;;
         clippy) check clippy clippy ;;

@@ -1,81 +1,106 @@
 // Pages follow the cluster, and do not disturb a user who works with them.
-import { appendFileSync } from 'node:fs';
-import { assert, cli, enqueue, measured, test, ui, until } from './support.mjs';
+import { appendFileSync } from "node:fs";
+import { assert, cli, enqueue, measured, test, ui, until } from "./support.mjs";
 
 const CHANGES = 100;
 
-// The wait ends after 30 s, so the refresh that an idle page gets every minute cannot replace a lost event.
-const waitForPaused = (page, task) => page.locator('tbody tr', { hasText: task }).filter({ hasText: /PAUSED/ }).waitFor();
+// The wait ends after 30 s, so the refresh that an idle page gets every minute cannot replace a
+// lost event.
+const waitForPaused = (page, task) =>
+  page
+    .locator("tbody tr", { hasText: task })
+    .filter({ hasText: /PAUSED/ })
+    .waitFor();
 
-await test('live', async open => {
-  for (let number = 0; number < 30; number += 1) await enqueue('--name', `task-${String(number).padStart(2, '0')}`, '--manual', '--sample', 'ok');
+await test("live", async (open) => {
+  for (let number = 0; number < 30; number += 1)
+    await enqueue(
+      "--name",
+      `task-${String(number).padStart(2, "0")}`,
+      "--manual",
+      "--sample",
+      "ok",
+    );
   const context = await open({ viewport: { width: 1280, height: 600 } });
   const page = await context.newPage();
   await page.goto(await ui());
-  const base = page.url().split('/ui/')[0];
+  const base = page.url().split("/ui/")[0];
 
-  // The first page learns the viewer's time zone in place. A reload could replace a page that the viewer opens meanwhile.
-  await page.waitForFunction(() => document.querySelector('#you summary').textContent === 'Europe/Zurich');
-  await page.waitForFunction(() => new URL(location).searchParams.get('tz') === 'Europe/Zurich');
-  assert.equal(await page.evaluate(() => performance.getEntriesByType('navigation')[0].type), 'navigate');
+  // The first page learns the viewer's time zone in place. A reload could replace a page that the
+  // viewer opens meanwhile.
+  await page.waitForFunction(
+    () => document.querySelector("#you summary").textContent === "Europe/Zurich",
+  );
+  await page.waitForFunction(() => new URL(location).searchParams.get("tz") === "Europe/Zurich");
+  assert.equal(
+    await page.evaluate(() => performance.getEntriesByType("navigation")[0].type),
+    "navigate",
+  );
 
   await page.goto(`${base}/ui/tasks`);
-  await page.waitForFunction(() => document.querySelector('#live').textContent === 'live');
+  await page.waitForFunction(() => document.querySelector("#live").textContent === "live");
 
-  await cli('pause', 'task-03');
-  await measured('a change is visible', 2000, () => waitForPaused(page, 'task-03'));
-  await cli('resume', 'task-03');
+  await cli("pause", "task-03");
+  await measured("a change is visible", 2000, () => waitForPaused(page, "task-03"));
+  await cli("resume", "task-03");
 
   // 100 changes arrive while the user works.
   await page.evaluate(() => scrollTo(0, 200));
-  await page.locator('tbody tr:nth-child(8) input').check();
-  await page.locator('tbody tr:nth-child(9) .name a').focus();
-  await page.fill('.filter input[type=search]', 'half a wor');
-  await page.locator('tbody tr:nth-child(9) .name a').focus();
-  const look = () => page.evaluate(() => ({
-    scroll: scrollY,
-    focus: document.activeElement.textContent,
-    typed: document.querySelector('.filter input').value,
-    ticked: [...document.querySelectorAll('tbody input')].findIndex(box => box.checked),
-  }));
+  await page.locator("tbody tr:nth-child(8) input").check();
+  await page.locator("tbody tr:nth-child(9) .name a").focus();
+  await page.fill(".filter input[type=search]", "half a wor");
+  await page.locator("tbody tr:nth-child(9) .name a").focus();
+  const look = () =>
+    page.evaluate(() => ({
+      scroll: scrollY,
+      focus: document.activeElement.textContent,
+      typed: document.querySelector(".filter input").value,
+      ticked: [...document.querySelectorAll("tbody input")].findIndex((box) => box.checked),
+    }));
   const before = await look();
-  const names = Array.from({ length: CHANGES / 2 }, (_, index) => `task-${String(index % 20).padStart(2, '0')}`);
+  const names = Array.from(
+    { length: CHANGES / 2 },
+    (_, index) => `task-${String(index % 20).padStart(2, "0")}`,
+  );
   for (const name of names) {
-    await cli('run', name);
-    await cli('explain', name);
+    await cli("run", name);
+    await cli("explain", name);
   }
   assert.deepEqual(await look(), before);
-  assert.match(await page.textContent('#live'), /paused/);
+  assert.match(await page.textContent("#live"), /paused/);
 
   // It goes on once nothing is ticked and typed.
-  await page.fill('.filter input[type=search]', '');
-  await page.locator('tbody tr:nth-child(8) input').uncheck();
-  await page.waitForFunction(() => document.querySelector('#live').textContent === 'live');
+  await page.fill(".filter input[type=search]", "");
+  await page.locator("tbody tr:nth-child(8) input").uncheck();
+  await page.waitForFunction(() => document.querySelector("#live").textContent === "live");
 
-  // Twelve tabs load over HTTP/1.1, and are live. With a stream for each tab, the seventh would never get a connection.
+  // Twelve tabs load over HTTP/1.1, and are live. With a stream for each tab, the seventh would
+  // never get a connection.
   const tabs = [];
   for (let number = 0; number < 12; number += 1) {
     const tab = await context.newPage();
     await tab.goto(`${base}/ui/tasks`);
     tabs.push(tab);
   }
-  await cli('pause', 'task-05');
+  await cli("pause", "task-05");
   for (const tab of tabs) {
     await tab.bringToFront();
-    await measured('a tab is live', 5000, () => waitForPaused(tab, 'task-05'));
+    await measured("a tab is live", 5000, () => waitForPaused(tab, "task-05"));
     await tab.close();
   }
 
   // The output of a run appears as it is written.
   const text = `${process.env.TEST_FOLDER}/text`;
-  appendFileSync(text, 'first\n');
-  const id = await enqueue('--name', 'talks', '--manual', '--', 'tail', '-f', text);
-  await cli('run', 'talks');
+  appendFileSync(text, "first\n");
+  const id = await enqueue("--name", "talks", "--manual", "--", "tail", "-f", text);
+  await cli("run", "talks");
   await page.bringToFront();
-  await until('the page of the run', async () => {
+  await until("the page of the run", async () => {
     await page.goto(`${base}/ui/runs/${id}:1`);
-    return page.locator('pre.output', { hasText: 'first' }).isVisible();
+    return page.locator("pre.output", { hasText: "first" }).isVisible();
   });
-  appendFileSync(text, 'second\n');
-  await measured('new output is visible', 10_000, () => page.locator('pre.output', { hasText: 'second' }).waitFor());
+  appendFileSync(text, "second\n");
+  await measured("new output is visible", 10_000, () =>
+    page.locator("pre.output", { hasText: "second" }).waitFor(),
+  );
 });

@@ -1,10 +1,13 @@
-// Types for the JSON bodies of the HTTP API. The build generates `openapi.ts` from the OpenAPI description.
+// Types for the JSON bodies of the HTTP API. The build generates `openapi.ts` from the OpenAPI
+// description.
 
 import type { components, paths } from "./openapi.js";
 
 type Schemas = components["schemas"];
 type Poll = paths["/poll"]["post"];
-type Json<Body> = Body extends { content: { "application/json": infer Document } } ? Document : never;
+type Json<Body> = Body extends { content: { "application/json": infer Document } }
+  ? Document
+  : never;
 
 export type Problem = Schemas["Problem"];
 export type TaskDocument = Schemas["TaskDocument"];

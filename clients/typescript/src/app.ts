@@ -9,26 +9,41 @@ import { AGE_MS_MAX, Outbox, type Pool } from "./outbox.js";
 import type { Schema } from "./values.js";
 import { Worker, type WorkerOptions } from "./worker/worker.js";
 
-/** The longest deadline is half the lifetime of an idempotency key, so that the key is still valid at the last retry. */
+/**
+ * The longest deadline is half the lifetime of an idempotency key, so that the key is still valid
+ * at the last retry.
+ */
 const DEADLINE_MS_MAX = 300_000;
 
 export interface AppOptions {
-  /** Node addresses. The default is `SCHED_ENDPOINT`, then the addresses that `schedcli login` saved, then `127.0.0.1:7400`. */
+  /**
+   * Node addresses. The default is `SCHED_ENDPOINT`, then the addresses that `schedcli login`
+   * saved, then `127.0.0.1:7400`.
+   */
   endpoints?: string | readonly string[];
   /**
-   * Access token. By default, it comes from `SCHED_TOKEN`, `SCHED_TOKEN_FILE`, the login that `schedcli login` saved, or the cluster key on
-   * this machine.
+   * Access token. By default, it comes from `SCHED_TOKEN`, `SCHED_TOKEN_FILE`, the login that
+   * `schedcli login` saved, or the cluster key on this machine.
    */
   token?: string;
-  /** Namespace of the jobs, for callers and workers. The default is `SCHED_NAMESPACE`, then `default`. */
+  /**
+   * Namespace of the jobs, for callers and workers. The default is `SCHED_NAMESPACE`, then
+   * `default`.
+   */
   namespace?: string;
-  /** How long a call is retried while no node responds; 10 s by default. After that, calls fail at once until a node responds. */
+  /**
+   * How long a call is retried while no node responds; 10 s by default. After that, calls fail at
+   * once until a node responds.
+   */
   deadline?: Duration;
 }
 
 type Options<Schemas> = Omit<JobOptions, "args" | "result"> & Schemas;
 
-/** An application, which groups a set of jobs. It connects to the cluster at the first call, and does not keep the process alive. */
+/**
+ * An application, which groups a set of jobs. It connects to the cluster at the first call, and
+ * does not keep the process alive.
+ */
 export class App {
   /** @internal */
   readonly jobs = new Map<string, AnyJob>();
@@ -41,33 +56,48 @@ export class App {
     readonly name: string,
     options: AppOptions = {},
   ) {
-    if (!/^[\w-]+$/.test(name ?? "")) throw new RangeError(`application "${name}": expected a name of letters, digits, _ and -`);
+    if (!/^[\w-]+$/.test(name ?? ""))
+      throw new RangeError(`application "${name}": expected a name of letters, digits, _ and -`);
     checkOptions(name, options, ["endpoints", "token", "namespace", "deadline"]);
     const { deadline = "10s" } = options;
-    const deadlineMs = checkInteger("deadline in milliseconds", toMilliseconds("deadline", deadline), 1, DEADLINE_MS_MAX);
+    const deadlineMs = checkInteger(
+      "deadline in milliseconds",
+      toMilliseconds("deadline", deadline),
+      1,
+      DEADLINE_MS_MAX,
+    );
     this.backend = new ClusterBackend({ ...options, deadlineMs });
   }
 
   /** Defines a job. Its argument and result types are inferred from the handler. */
   job<Args = void, Result = void>(name: string, handler: Handler<Args, Result>): Job<Args, Result>;
   /**
-   * Defines a job. Its argument and result types are inferred from the schemas in `options`, or from the handler if there are no schemas.
+   * Defines a job. Its argument and result types are inferred from the schemas in `options`, or
+   * from the handler if there are no schemas.
    */
   job<Received = void, Returned = void, Args = Received, Result = Returned>(
     name: string,
     options: Options<{ args?: Schema<Args, Received>; result?: Schema<Returned, Result> }>,
     handler: Handler<Received, Returned>,
   ): Job<Args, Result>;
-  job(name: string, options: JobOptions | Handler<never, unknown>, handler?: Handler<never, unknown>): AnyJob {
+  job(
+    name: string,
+    options: JobOptions | Handler<never, unknown>,
+    handler?: Handler<never, unknown>,
+  ): AnyJob {
     if (typeof options === "function") [options, handler] = [{}, handler ?? options];
-    if (typeof handler !== "function") throw new TypeError(`${name}: expected a function as the last argument`);
+    if (typeof handler !== "function")
+      throw new TypeError(`${name}: expected a function as the last argument`);
     if (this.jobs.has(name)) throw new RangeError(`${this.name} already has a job "${name}"`);
     const job = new Job(this, name, options, handler);
     this.jobs.set(name, job);
     return job;
   }
 
-  /** Returns a job whose handler is in another program, for example in Python. That program also sets the job's options. */
+  /**
+   * Returns a job whose handler is in another program, for example in Python. That program also
+   * sets the job's options.
+   */
   declare<Args = unknown, Result = unknown>(
     name: string,
     options: { args?: Schema<Args, unknown>; result?: Schema<unknown, Result> } = {},
@@ -77,46 +107,66 @@ export class App {
   }
 
   /**
-   * Adds a hook that gets the calls of each enqueue, and their common headers, which it may change before `next`. If it throws, that is
-   * logged, and the calls are still enqueued.
+   * Adds a hook that gets the calls of each enqueue, and their common headers, which it may change
+   * before `next`. If it throws, that is logged, and the calls are still enqueued.
    */
   aroundEnqueue(hook: EnqueueHook): void {
     this.hooks.enqueue.push(hook);
   }
 
-  /** Adds a hook around each attempt. Its `next` rejects with what the handler throws, and its errors count as the handler's. */
+  /**
+   * Adds a hook around each attempt. Its `next` rejects with what the handler throws, and its
+   * errors count as the handler's.
+   */
   aroundAttempt(hook: Hook<[context: Context]>): void {
     this.hooks.attempt.push(hook);
   }
 
-  /** Adds a hook around the worker of this process. Its `next` starts the worker, and settles when that has stopped in an orderly way. */
+  /**
+   * Adds a hook around the worker of this process. Its `next` starts the worker, and settles when
+   * that has stopped in an orderly way.
+   */
   aroundProcess(hook: Hook<[]>): void {
     this.hooks.process.push(hook);
   }
 
   /**
-   * Adds a hook that gets each run that has failed for good, also after a crash, a time limit or an expiry. These hooks run at least once,
-   * on any worker of the run's queue, as the job `APP.on_failure` with three tries.
+   * Adds a hook that gets each run that has failed for good, also after a crash, a time limit or an
+   * expiry. These hooks run at least once, on any worker of the run's queue, as the job
+   * `APP.on_failure` with three tries.
    */
   onFailure(hook: (failure: Failure, context: Context) => unknown): void {
     if (this.hooks.failure.push(hook) > 1) return;
     this.job(FAILURE_JOB, { tries: 3 }, async ({ run }: { run: string }, context) => {
-      const { state, name, args, reason } = await this.request<RunDetails>("GET", `/runs/${encodeURIComponent(run)}`);
+      const { state, name, args, reason } = await this.request<RunDetails>(
+        "GET",
+        `/runs/${encodeURIComponent(run)}`,
+      );
       // Somebody may have retried the run in the meantime.
       if (state !== "FAILED" && state !== "LOST") return;
-      const failure = { job: name?.slice(this.name.length + 1) ?? "", run, args, reason: reason ?? "" };
-      const outcomes = await Promise.allSettled(this.hooks.failure.map(async (hook) => hook(failure, context)));
+      const failure = {
+        job: name?.slice(this.name.length + 1) ?? "",
+        run,
+        args,
+        reason: reason ?? "",
+      };
+      const outcomes = await Promise.allSettled(
+        this.hooks.failure.map(async (hook) => hook(failure, context)),
+      );
       for (const outcome of outcomes) if (outcome.status === "rejected") throw outcome.reason;
     });
   }
 
   /**
-   * Returns the application's outbox in the database of `pool`. Workers relay it, so create it in a module that they import. The job
-   * `APP.outbox`, which watches the table, runs in `queue`, by default the application's own.
+   * Returns the application's outbox in the database of `pool`. Workers relay it, so create it in a
+   * module that they import. The job `APP.outbox`, which watches the table, runs in `queue`, by
+   * default the application's own.
    */
   outbox(pool: Pool, { queue }: { queue?: string } = {}): Outbox {
     const outbox = new Outbox(this, pool);
-    this.job("outbox", { queue, every: AGE_MS_MAX, tries: 1, policy: { alert_after: 2 } }, () => outbox.check());
+    this.job("outbox", { queue, every: AGE_MS_MAX, tries: 1, policy: { alert_after: 2 } }, () =>
+      outbox.check(),
+    );
     this.aroundProcess((next) => {
       const stop = new AbortController();
       void outbox.relay(stop.signal);
@@ -131,11 +181,16 @@ export class App {
   }
 
   /**
-   * Calls any route of the HTTP API below `/v1`, with the same failover as `enqueue`. The name of a task in the path is looked up in the
-   * application's namespace, unless the path names another.
+   * Calls any route of the HTTP API below `/v1`, with the same failover as `enqueue`. The name of a
+   * task in the path is looked up in the application's namespace, unless the path names another.
    */
-  async request<Answer = unknown>(method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE", path: string, body?: unknown): Promise<Answer> {
-    if (!/^\/[!-~]*$/.test(path)) throw new RangeError(`path "${path}": expected an encoded path, such as /tasks/7`);
+  async request<Answer = unknown>(
+    method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE",
+    path: string,
+    body?: unknown,
+  ): Promise<Answer> {
+    if (!/^\/[!-~]*$/.test(path))
+      throw new RangeError(`path "${path}": expected an encoded path, such as /tasks/7`);
     const [{ transport }, query] = [this.#cluster(), new URLSearchParams(path.split("?")[1])];
     if (path.startsWith("/tasks/") && !query.has("namespace")) {
       path += `${path.includes("?") ? "&" : "?"}namespace=${encodeURIComponent(transport.namespace)}`;
@@ -147,6 +202,8 @@ export class App {
 
   #cluster(): ClusterBackend {
     if (this.backend instanceof ClusterBackend) return this.backend;
-    throw new TypeError(`${this.name} has a fake queue; this needs a cluster, for example from startNode`);
+    throw new TypeError(
+      `${this.name} has a fake queue; this needs a cluster, for example from startNode`,
+    );
   }
 }

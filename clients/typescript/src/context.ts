@@ -5,25 +5,35 @@ import { type StepHost, Steps } from "./steps.js";
 /** The second argument of a handler. */
 export interface Context {
   /**
-   * A signal that is aborted if the run is cancelled, exceeds a time limit or loses its lease, or if the worker's grace period for shutdown
-   * ends. Once the signal is aborted, the handler's result is ignored.
+   * A signal that is aborted if the run is cancelled, exceeds a time limit or loses its lease, or
+   * if the worker's grace period for shutdown ends. Once the signal is aborted, the handler's
+   * result is ignored.
    */
   readonly signal: AbortSignal;
   /** Name of the job, without that of its application. */
   readonly job: string;
   /** Values from the hooks around the call's enqueue. */
   readonly headers: Readonly<Record<string, string>>;
-  /** Id of the run, such as `42:1`. It is the same in all attempts, so it can be an idempotency key for other systems. */
+  /**
+   * Id of the run, such as `42:1`. It is the same in all attempts, so it can be an idempotency key
+   * for other systems.
+   */
   readonly run: string;
   /** Number of this try, from 1. It grows only when the job fails. */
   readonly tryNumber: number;
-  /** Number of this attempt, from 1. Unlike `tryNumber`, it also grows after a snooze or a lost worker. */
+  /**
+   * Number of this attempt, from 1. Unlike `tryNumber`, it also grows after a snooze or a lost
+   * worker.
+   */
   readonly attemptNumber: number;
   /** The time for which the run was scheduled. */
   readonly scheduledAt: Date;
   /** The complete assignment that the node sent, including `traceparent`, `params` and `inputs`. */
   readonly assignment: Assignment;
-  /** Stores the handler's progress, sleeps, and waits for answers and subtasks. A hook around an attempt cannot use it. */
+  /**
+   * Stores the handler's progress, sleeps, and waits for answers and subtasks. A hook around an
+   * attempt cannot use it.
+   */
   readonly steps: Steps;
   /** Reports progress, from 0 to 100. */
   readonly progress: (percent: number, message?: string) => void;
@@ -31,7 +41,8 @@ export interface Context {
 
 /** @internal */
 export class AttemptContext implements Context {
-  // The controller is created on first use, because creating it costs more than all the other work of running an empty job.
+  // The controller is created on first use, because creating it costs more than all the other work
+  // of running an empty job.
   #controller: AbortController | undefined;
   hasReadSignal = false;
   /** Makes `supervise` stop waiting for the handler. */
@@ -50,7 +61,10 @@ export class AttemptContext implements Context {
     return (this.#steps ??= new Steps(this, this.#job));
   }
 
-  /** Runs a handler until it ends or one of its steps ends the attempt, and then waits for the running steps. */
+  /**
+   * Runs a handler until it ends or one of its steps ends the attempt, and then waits for the
+   * running steps.
+   */
   async supervise(job: AnyJob, handler: () => unknown): Promise<unknown> {
     this.#job = job;
     try {
@@ -96,7 +110,8 @@ export class AttemptContext implements Context {
   }
 
   abort(reason: unknown): void {
-    // The worker ends a stopped attempt whose promise has become garbage. From now on, only the handler may keep that promise alive.
+    // The worker ends a stopped attempt whose promise has become garbage. From now on, only the
+    // handler may keep that promise alive.
     const interrupt = this.interrupt && new WeakRef(this.interrupt);
     if (!this.#controller?.signal.aborted) this.interrupt = (cause) => interrupt?.deref()?.(cause);
     (this.#controller ??= new AbortController()).abort(reason);

@@ -8,13 +8,21 @@ const PART = /(\d+(?:\.\d+)?)(ms|[smhdw])/g;
 export function toMilliseconds(name: string, duration: Duration): number {
   let ms = typeof duration === "number" ? duration : NaN;
   if (typeof duration === "string" && duration !== "" && duration.replace(PART, "") === "") {
-    ms = [...duration.matchAll(PART)].reduce((sum, [, count, unit]) => sum + Number(count) * UNIT_MS[unit as keyof typeof UNIT_MS], 0);
+    ms = [...duration.matchAll(PART)].reduce(
+      (sum, [, count, unit]) => sum + Number(count) * UNIT_MS[unit as keyof typeof UNIT_MS],
+      0,
+    );
   }
   if (ms >= 0 && ms <= Number.MAX_SAFE_INTEGER) return Math.ceil(ms);
-  throw new RangeError(`${name}: ${duration} is not a duration; expected milliseconds, or a text such as "30s" or "1h30m"`);
+  throw new RangeError(
+    `${name}: ${duration} is not a duration; expected milliseconds, or a text such as "30s" or "1h30m"`,
+  );
 }
 
-/** Replaces a negative delay with 0, which means now. An expression such as `due - Date.now()` can produce a negative delay. */
+/**
+ * Replaces a negative delay with 0, which means now. An expression such as `due - Date.now()` can
+ * produce a negative delay.
+ */
 export function notNegative(delay: Duration): Duration {
   return typeof delay === "number" ? Math.max(delay, 0) : delay;
 }

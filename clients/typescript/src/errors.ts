@@ -13,8 +13,9 @@ export class SchedError extends Error {
 export class GiveUp extends SchedError {}
 
 /**
- * A step has failed for good. Unless the handler catches this, the run fails. It has no `cause`, because later attempts must see the same
- * error. For a gather, `results` and `errors` are in the order of the calls, and each call has `null` in one of them.
+ * A step has failed for good. Unless the handler catches this, the run fails. It has no `cause`,
+ * because later attempts must see the same error. For a gather, `results` and `errors` are in the
+ * order of the calls, and each call has `null` in one of them.
  */
 export class StepFailed extends GiveUp {
   constructor(
@@ -27,10 +28,16 @@ export class StepFailed extends GiveUp {
   }
 }
 
-/** A wait without a default has got no answer in time. Unless the handler catches this, the run fails. */
+/**
+ * A wait without a default has got no answer in time. Unless the handler catches this, the run
+ * fails.
+ */
 export class StepTimeout extends GiveUp {}
 
-/** A handler throws this to run again later. The current attempt does not count against the job's limit on tries. */
+/**
+ * A handler throws this to run again later. The current attempt does not count against the job's
+ * limit on tries.
+ */
 export class Snooze extends SchedError {
   readonly delayMs: number;
 
@@ -40,7 +47,10 @@ export class Snooze extends SchedError {
   }
 }
 
-/** A handler throws this to fail its try, and to start the next one after `delay`. The failure shows `cause` as its reason. */
+/**
+ * A handler throws this to fail its try, and to start the next one after `delay`. The failure shows
+ * `cause` as its reason.
+ */
 export class Retry extends SchedError {
   readonly delayMs: number;
 
@@ -58,7 +68,10 @@ export class Retry extends SchedError {
 /** The value of `signal.reason` when the worker stops a handler. */
 export class Stopped extends SchedError {}
 
-/** An argument or result is too large, does not match its schema, or cannot be represented in JSON. The message names the value. */
+/**
+ * An argument or result is too large, does not match its schema, or cannot be represented in JSON.
+ * The message names the value.
+ */
 export class InvalidValue extends SchedError {}
 
 /** The job has failed and has no try left, or is LOST. */
@@ -67,7 +80,10 @@ export class JobFailed extends SchedError {}
 /** The job was cancelled. */
 export class JobCancelled extends SchedError {}
 
-/** The job has finished, but its result was too large, could not be represented in JSON, or did not match its schema. */
+/**
+ * The job has finished, but its result was too large, could not be represented in JSON, or did not
+ * match its schema.
+ */
 export class ResultNotStored extends SchedError {}
 
 /** The job has not ended within the timeout passed to `result`. The job itself is not cancelled. */
@@ -89,12 +105,16 @@ export class Refused extends SchedError {
   }
 }
 
-/** `enqueueMany` has failed after the cluster accepted the first calls. `handles` has their handles. */
+/**
+ * `enqueueMany` has failed after the cluster accepted the first calls. `handles` has their handles.
+ */
 export class PartlyEnqueued extends SchedError {
   constructor(
     readonly handles: Handle<unknown>[],
     cause: Error,
   ) {
-    super(`only the first ${handles.length} calls are known to be enqueued: ${cause.message}`, { cause });
+    super(`only the first ${handles.length} calls are known to be enqueued: ${cause.message}`, {
+      cause,
+    });
   }
 }

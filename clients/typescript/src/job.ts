@@ -15,11 +15,20 @@ const SCHEDULE_TRIES = 10;
 
 export type Handler<Args, Result> = (args: Args, context: Context) => Result | Promise<Result>;
 
-/** Options of a job, which also hold for calls that already wait. If an option is omitted, the cluster's default applies. */
+/**
+ * Options of a job, which also hold for calls that already wait. If an option is omitted, the
+ * cluster's default applies.
+ */
 export interface JobOptions {
-  /** Schema of the argument. `enqueue` takes the schema's input type, and the handler receives the schema's output type. */
+  /**
+   * Schema of the argument. `enqueue` takes the schema's input type, and the handler receives the
+   * schema's output type.
+   */
   args?: Schema;
-  /** Schema of the result. The handler returns the schema's input type, and `handle.result` returns the schema's output type. */
+  /**
+   * Schema of the result. The handler returns the schema's input type, and `handle.result` returns
+   * the schema's output type.
+   */
   result?: Schema;
   /** Name of the job's queue. The default is the name of the application. */
   queue?: string;
@@ -27,15 +36,19 @@ export interface JobOptions {
   tries?: number;
   /** Delay before the second try. Further delays grow. */
   retryDelay?: Duration;
-  /** Classes of the errors that get another try; by default all. A time limit, a crash and `Retry` always get one. */
+  /**
+   * Classes of the errors that get another try; by default all. A time limit, a crash and `Retry`
+   * always get one.
+   */
   retryOn?: readonly (abstract new (...args: never[]) => unknown)[];
   /** Maximum duration of an attempt. An attempt that takes longer fails. */
   timeLimit?: Duration;
   /** An attempt fails if it reports no progress for this long. */
   progressTimeout?: Duration;
   /**
-   * How long the cluster waits for an unresponsive worker before it gives up the attempt; 10 s by default. An exclusive job, whose attempts
-   * must never overlap, must stop before this time is over.
+   * How long the cluster waits for an unresponsive worker before it gives up the attempt; 10 s by
+   * default. An exclusive job, whose attempts must never overlap, must stop before this time is
+   * over.
    */
   lease?: Duration;
   /** Priority, from -100 to 100. Runs with a higher priority start first. */
@@ -61,22 +74,35 @@ export interface EnqueueOptions {
   at?: Date;
   /** Priority, from -100 to 100. Runs with a higher priority start first. */
   priority?: number;
-  /** The call fails if it has not started by this time, or this long after it was enqueued. By default it runs however late it is. */
+  /**
+   * The call fails if it has not started by this time, or this long after it was enqueued. By
+   * default it runs however late it is.
+   */
   expires?: Duration | Date;
-  /** Replaces the job's queue. A worker must list this queue in its option `queues`, unless another of its jobs uses it. */
+  /**
+   * Replaces the job's queue. A worker must list this queue in its option `queues`, unless another
+   * of its jobs uses it.
+   */
   queue?: string;
   /** Replaces the job's number of tries. */
   tries?: number;
-  /** The job's `rate` and `concurrency` count separately for each group key, such as the id of a customer. */
+  /**
+   * The job's `rate` and `concurrency` count separately for each group key, such as the id of a
+   * customer.
+   */
   groupKey?: string;
   /** Deduplication key. For each job and key, at most one call waits in the queue at a time. */
   key?: string;
   /**
-   * What to do if a call with the same key is already waiting. `"keep"` (the default) leaves the waiting call unchanged. `"replace"` gives
-   * the waiting call the new argument and start time. `"join"` is like `"keep"`, but a call that has started also counts.
+   * What to do if a call with the same key is already waiting. `"keep"` (the default) leaves the
+   * waiting call unchanged. `"replace"` gives the waiting call the new argument and start time.
+   * `"join"` is like `"keep"`, but a call that has started also counts.
    */
   ifExists?: "keep" | "replace" | "join";
-  /** With `"replace"`: the longest time by which further calls can postpone the waiting call. The default is ten times `delay`. */
+  /**
+   * With `"replace"`: the longest time by which further calls can postpone the waiting call. The
+   * default is ten times `delay`.
+   */
   maxWait?: Duration;
 }
 
@@ -98,14 +124,25 @@ export type AnyJob = Job<never, unknown>;
 
 /** The destination of enqueued jobs: a real cluster, or a fake queue in tests. */
 export interface Backend {
-  /** Enqueues the job once for each element of `calls`. Each element is a job argument, encoded as JSON. */
-  enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions, headers?: Headers): Promise<Handle<unknown>[]>;
+  /**
+   * Enqueues the job once for each element of `calls`. Each element is a job argument, encoded as
+   * JSON.
+   */
+  enqueue(
+    job: AnyJob,
+    calls: (string | undefined)[],
+    options: EnqueueOptions,
+    headers?: Headers,
+  ): Promise<Handle<unknown>[]>;
   /** Enqueues calls that are already encoded, with one request. Returns their runs. */
   send(calls: string[]): Promise<string[]>;
   handle(job: AnyJob, id: string): Handle<unknown>;
   find(job: AnyJob, key: string): Promise<Handle<unknown> | undefined>;
   answer(job: AnyJob, body: string): Promise<unknown>;
-  /** Creates or replaces the task with this name. Without a document, dequeues the task if it exists. */
+  /**
+   * Creates or replaces the task with this name. Without a document, dequeues the task if it
+   * exists.
+   */
   putTask(name: string, task?: TaskDocument): Promise<void>;
 }
 
@@ -133,31 +170,59 @@ export class Job<Args, Result> {
     /** @internal */
     readonly handler?: Handler<never, unknown>,
   ) {
-    if (!/^[\w.-]+$/.test(name)) throw new RangeError(`job "${name}": expected a name of letters, digits, _, - and dots`);
-    checkOptions(name, options, ["args", "result", "queue", "cron", "every", "tz", "retryOn", ...POLICY_OPTIONS]);
-    if (options.retryOn && !options.retryOn.every?.((type) => type?.prototype)) throw new TypeError(`${name}: retryOn: expected [CLASS]`);
+    if (!/^[\w.-]+$/.test(name))
+      throw new RangeError(`job "${name}": expected a name of letters, digits, _, - and dots`);
+    checkOptions(name, options, [
+      "args",
+      "result",
+      "queue",
+      "cron",
+      "every",
+      "tz",
+      "retryOn",
+      ...POLICY_OPTIONS,
+    ]);
+    if (options.retryOn && !options.retryOn.every?.((type) => type?.prototype))
+      throw new TypeError(`${name}: retryOn: expected [CLASS]`);
     for (const part of ["args", "result"] as const) {
-      if (options[part] && !options[part]["~standard"]) throw new TypeError(`${name}: ${part}: expected a schema, such as z.object({…})`);
+      if (options[part] && !options[part]["~standard"])
+        throw new TypeError(`${name}: ${part}: expected a schema, such as z.object({…})`);
     }
     this.taskName = `${app.name}.${name}`;
     this.queue = options.queue ?? app.name;
     this.#app = app;
   }
 
-  /** Enqueues a call, and returns when a majority of the nodes has stored it. A wrong argument throws `InvalidValue`. */
+  /**
+   * Enqueues a call, and returns when a majority of the nodes has stored it. A wrong argument
+   * throws `InvalidValue`.
+   */
   async enqueue(args: Args, options: EnqueueOptions = {}): Promise<Handle<Result>> {
     this.#checkCallOptions(options, CALL_OPTIONS);
     return (await this.#send([args], [await this.encodeArgs(args)], options))[0]!;
   }
 
-  /** Enqueues a call for each argument, in batches. If any argument does not match the schema, no call is enqueued. */
-  async enqueueMany(list: Iterable<Args>, options: Omit<EnqueueOptions, "key" | "ifExists" | "maxWait"> = {}): Promise<Handle<Result>[]> {
+  /**
+   * Enqueues a call for each argument, in batches. If any argument does not match the schema, no
+   * call is enqueued.
+   */
+  async enqueueMany(
+    list: Iterable<Args>,
+    options: Omit<EnqueueOptions, "key" | "ifExists" | "maxWait"> = {},
+  ): Promise<Handle<Result>[]> {
     this.#checkCallOptions(options, BATCH_OPTIONS);
     const all = [...list];
-    return this.#send(all, await Promise.all(all.map((args, index) => this.encodeArgs(args, `[${index}]`))), options);
+    return this.#send(
+      all,
+      await Promise.all(all.map((args, index) => this.encodeArgs(args, `[${index}]`))),
+      options,
+    );
   }
 
-  /** Returns a call without enqueuing it, for an outbox, a schedule or `steps.gather`. Those check its argument. */
+  /**
+   * Returns a call without enqueuing it, for an outbox, a schedule or `steps.gather`. Those check
+   * its argument.
+   */
   prepare(args: Args, options: EnqueueOptions = {}): Call<Result> {
     this.#checkCallOptions(options, CALL_OPTIONS);
     return new Call(this.#app, this, args, options);
@@ -173,31 +238,46 @@ export class Job<Args, Result> {
     return this.#app.backend.find(this, key) as Promise<Handle<Result> | undefined>;
   }
 
-  /** Like `handle.answer`, for the unfinished call with this key. Without a key, it answers the job's oldest periodic run. */
+  /**
+   * Like `handle.answer`, for the unfinished call with this key. Without a key, it answers the
+   * job's oldest periodic run.
+   */
   async answer(name: string, value: unknown, options: { key?: string } = {}): Promise<void> {
     this.#checkCallOptions(options, ["key"]);
-    await this.#app.backend.answer(this, await encodeValue(JSON.stringify({ name, key: options.key }), value));
+    await this.#app.backend.answer(
+      this,
+      await encodeValue(JSON.stringify({ name, key: options.key }), value),
+    );
   }
 
-  async #send(list: Args[], encoded: (string | undefined)[], options: EnqueueOptions): Promise<Handle<Result>[]> {
+  async #send(
+    list: Args[],
+    encoded: (string | undefined)[],
+    options: EnqueueOptions,
+  ): Promise<Handle<Result>[]> {
     const calls = list.map((args) => ({ job: this, args }));
-    return (await this.hooks.send(calls, (headers) => this.#app.backend.enqueue(this, encoded, options, headers))) as Handle<Result>[];
+    return (await this.hooks.send(calls, (headers) =>
+      this.#app.backend.enqueue(this, encoded, options, headers),
+    )) as Handle<Result>[];
   }
 
   #checkCallOptions(options: EnqueueOptions, known: readonly (keyof EnqueueOptions)[]): void {
     checkOptions(this.name, options, known);
-    if (options.ifExists && options.key === undefined) throw new TypeError(`${this.name}: ifExists needs a key`);
-    // Reject objects and `null` as keys. Different objects convert to the same string, so unrelated calls would share a key.
+    if (options.ifExists && options.key === undefined)
+      throw new TypeError(`${this.name}: ifExists needs a key`);
+    // Reject objects and `null` as keys. Different objects convert to the same string, so unrelated
+    // calls would share a key.
     const wrong = (["key", "groupKey"] as const).find((name) => typeof options[name] === "object");
     if (wrong) throw new TypeError(`${this.name}: ${wrong}: expected a text`);
   }
 
   /**
-   * Returns a handle for a call of this job that was enqueued earlier. If `id` does not identify such a call, the handle's methods throw
-   * `Refused`.
+   * Returns a handle for a call of this job that was enqueued earlier. If `id` does not identify
+   * such a call, the handle's methods throw `Refused`.
    */
   handle(id: string): Handle<Result> {
-    if (!/^\d+:\d+$/.test(id)) throw new RangeError(`id: ${id}; expected the id of a call, such as "42:7"`);
+    if (!/^\d+:\d+$/.test(id))
+      throw new RangeError(`id: ${id}; expected the id of a call, such as "42:7"`);
     return this.#app.backend.handle(this, id) as Handle<Result>;
   }
 
@@ -214,21 +294,29 @@ export class Job<Args, Result> {
   /** @internal */
   async decodeResult(result: unknown): Promise<unknown> {
     const reason = (result as Record<string, unknown> | null | undefined)?.[UNSTORED];
-    if (reason !== undefined && Object.keys(result as object).length === 1) throw new ResultNotStored(`${NOT_STORED}: ${reason}`);
-    return this.options.result ? decode(`${this.name}: result`, result, this.options.result) : result;
+    if (reason !== undefined && Object.keys(result as object).length === 1)
+      throw new ResultNotStored(`${NOT_STORED}: ${reason}`);
+    return this.options.result
+      ? decode(`${this.name}: result`, result, this.options.result)
+      : result;
   }
 
   /** @internal Runs the handler, and returns its result as JSON. */
   async execute(received: unknown, context: AttemptContext): Promise<string | undefined> {
     const { name, options, handler } = this;
     if (!handler) throw new GiveUp(`${name} has no handler in this program`);
-    const args = options.args ? await decode(`${name}: args`, received, options.args).catch(markUnfit) : received;
-    const result = await around(this.hooks.attempt, [context], () => context.supervise(this, () => handler(args as never, context)));
+    const args = options.args
+      ? await decode(`${name}: args`, received, options.args).catch(markUnfit)
+      : received;
+    const result = await around(this.hooks.attempt, [context], () =>
+      context.supervise(this, () => handler(args as never, context)),
+    );
     if (result === undefined && !options.result) return undefined;
     try {
       return await encode(`${name}: result`, result, options.result);
     } catch (error) {
-      // Return a placeholder instead of failing the job. The job's work is done, and a failure would cause that work to be repeated.
+      // Return a placeholder instead of failing the job. The job's work is done, and a failure
+      // would cause that work to be repeated.
       const reason = shorten(error instanceof Error ? error.message : String(error));
       console.error(`sched: ${NOT_STORED}:`, reason);
       return JSON.stringify({ [UNSTORED]: reason });
@@ -237,15 +325,35 @@ export class Job<Args, Result> {
 
   /** @internal Whether the job may get another try after its handler has thrown this. */
   mayRetry(error: unknown): boolean {
-    return error instanceof Retry || (!(error instanceof GiveUp) && (this.options.retryOn?.some((type) => error instanceof type) ?? true));
+    return (
+      error instanceof Retry ||
+      (!(error instanceof GiveUp) &&
+        (this.options.retryOn?.some((type) => error instanceof type) ?? true))
+    );
   }
 
   /** @internal */
   toTask(): TaskDocument {
-    const { cron, every, tz, tries, retryDelay, timeLimit, progressTimeout, lease, priority, rate, concurrency, policy } = this.options;
+    const {
+      cron,
+      every,
+      tz,
+      tries,
+      retryDelay,
+      timeLimit,
+      progressTimeout,
+      lease,
+      priority,
+      rate,
+      concurrency,
+      policy,
+    } = this.options;
     return {
       name: this.taskName,
-      schedule: cron === undefined && every === undefined ? { manual: true } : { cron, every: toText(every), tz },
+      schedule:
+        cron === undefined && every === undefined
+          ? { manual: true }
+          : { cron, every: toText(every), tz },
       action: { queue: this.queue, job: true, progress_timeout: toText(progressTimeout) },
       policy: {
         tries,
@@ -276,29 +384,40 @@ export class Call<Result = unknown> {
   }
 
   /**
-   * Creates or replaces the job's schedule with this name, which enqueues the call at each occurrence. It is the task `APP/JOB/NAME`, so
-   * the call can have up to 64 KiB.
+   * Creates or replaces the job's schedule with this name, which enqueues the call at each
+   * occurrence. It is the task `APP/JOB/NAME`, so the call can have up to 64 KiB.
    */
   async schedule(name: string, times: Pick<JobOptions, "cron" | "tz" | "every">): Promise<void> {
     const { job, args, options } = this;
     checkOptions(job.name, times, ["cron", "tz", "every"]);
-    if (!times.cron === !times.every) throw new TypeError(`${job.name}: expected either cron, with an optional tz, or every`);
+    if (!times.cron === !times.every)
+      throw new TypeError(`${job.name}: expected either cron, with an optional tz, or every`);
     if (options.at || typeof options.expires === "object") {
-      throw new TypeError(`${job.name}: the calls of a schedule cannot share an instant; expected durations in delay and expires`);
+      throw new TypeError(
+        `${job.name}: the calls of a schedule cannot share an instant; expected durations in delay and expires`,
+      );
     }
     const headers = await this.#app.hooks.send([this], async (all) => ({ ...all }));
     for (const header of TRACE_HEADERS) delete headers[header];
     await this.#app.backend.putTask(`${this.#app.name}/${job.name}/${name}`, {
       schedule: { ...times, every: toText(times.every) },
       // As a text, the argument keeps the order of its keys.
-      action: { queue: options.queue ?? job.queue, payload: { call: encodeCall(job, await job.encodeArgs(args), options, { headers }) } },
+      action: {
+        queue: options.queue ?? job.queue,
+        payload: { call: encodeCall(job, await job.encodeArgs(args), options, { headers }) },
+      },
       policy: { require: { app: this.#app.name }, tries: SCHEDULE_TRIES },
     });
   }
 }
 
 /** Returns a call as JSON. `fields` are further fields of the HTTP API. */
-export function encodeCall(job: AnyJob, args: string | undefined, options: EnqueueOptions, fields: object): string {
+export function encodeCall(
+  job: AnyJob,
+  args: string | undefined,
+  options: EnqueueOptions,
+  fields: object,
+): string {
   const head = encodeOptions(job, options, fields);
   return args === undefined ? head : `${head.slice(0, -1)},"args":${args}}`;
 }
@@ -320,7 +439,10 @@ export function encodeOptions(job: AnyJob, options: EnqueueOptions, fields: obje
   });
 }
 
-/** Turns `InvalidValue` into `UnfitArguments`. Any other error that the schema throws is an ordinary failure. */
+/**
+ * Turns `InvalidValue` into `UnfitArguments`. Any other error that the schema throws is an ordinary
+ * failure.
+ */
 function markUnfit(error: unknown): never {
   throw error instanceof InvalidValue ? new UnfitArguments(error.message) : error;
 }

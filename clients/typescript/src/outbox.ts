@@ -1,8 +1,9 @@
-// A transactional outbox for PostgreSQL. A call becomes a row in the application's own transaction, and a relay in each worker moves the
-// committed rows to the cluster. Each row has a request id, so it becomes one run however often it is sent within 24 hours.
+// A transactional outbox for PostgreSQL. A call becomes a row in the application's own transaction,
+// and a relay in each worker moves the committed rows to the cluster. Each row has a request id, so
+// it becomes one run however often it is sent within 24 hours.
 //
-// The relay keeps no cursor, because a lower id can commit later. It uses neither LISTEN nor locks that outlast a transaction, so that
-// connection poolers work.
+// The relay keeps no cursor, because a lower id can commit later. It uses neither LISTEN nor locks
+// that outlast a transaction, so that connection poolers work.
 
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -13,9 +14,15 @@ import { type Call, encodeCall, type EnqueueOptions, type JobOwner } from "./job
 /** Interval between two looks at an empty table, and the pause after an error. */
 const POLL_INTERVAL_MS = 40;
 const ERROR_PAUSE_MS = 1000;
-/** A row is overdue after this time. PostgreSQL also waits this long for a relay that holds locks and has gone silent. */
+/**
+ * A row is overdue after this time. PostgreSQL also waits this long for a relay that holds locks
+ * and has gone silent.
+ */
 export const AGE_MS_MAX = 60_000;
-/** The statuses with which the cluster refuses a call for good. Others concern the token, the quota or the cluster, and so all rows. */
+/**
+ * The statuses with which the cluster refuses a call for good. Others concern the token, the quota
+ * or the cluster, and so all rows.
+ */
 const FINAL_STATUSES = [400, 404, 409, 413, 422];
 const WAITING = "FROM sched_outbox WHERE app = $1 AND error IS NULL ORDER BY id";
 /** Locks the oldest 250 rows, and returns those that begin within the first MiB. */
@@ -51,20 +58,26 @@ export class Outbox {
     this.#pool = pool;
   }
 
-  /** Adds calls from `job.prepare` to the transaction of `client`. It needs no cluster. A wrong argument throws `InvalidValue`. */
+  /**
+   * Adds calls from `job.prepare` to the transaction of `client`. It needs no cluster. A wrong
+   * argument throws `InvalidValue`.
+   */
   async add(client: Queryable, ...calls: Call[]): Promise<void> {
     const encoded = await Promise.all(calls.map(({ job, args }) => job.encodeArgs(args)));
     await this.#app.hooks.send(calls, (headers) => {
       const fields = () => ({ request_id: `outbox:${randomBytes(16).toString("hex")}`, headers });
-      const documents = calls.map(({ job, options }, index) => encodeCall(job, encoded[index], withAbsoluteTimes(options), fields()));
-      const insert = "INSERT INTO sched_outbox (app, document, created_at) SELECT $1, unnest($2::text[]), $3";
+      const documents = calls.map(({ job, options }, index) =>
+        encodeCall(job, encoded[index], withAbsoluteTimes(options), fields()),
+      );
+      const insert =
+        "INSERT INTO sched_outbox (app, document, created_at) SELECT $1, unnest($2::text[]), $3";
       return client.query(insert, [this.#app.name, documents, Math.floor(Date.now() / 1000)]);
     });
   }
 
   /**
-   * Sends a batch of the oldest committed rows, and returns their number. A row that the cluster refuses for good stays, with the reason
-   * in its column `error`. Throws if the rows have to wait.
+   * Sends a batch of the oldest committed rows, and returns their number. A row that the cluster
+   * refuses for good stays, with the reason in its column `error`. Throws if the rows have to wait.
    */
   async flush(): Promise<number> {
     const client = await this.#pool.connect();
@@ -89,7 +102,11 @@ export class Outbox {
       await this.#app.backend.send(rows.map(({ document }) => document));
     } catch (error) {
       if (!(error instanceof Refused && FINAL_STATUSES.includes(error.problem.status))) throw error;
-      if (rows.length === 1) return client.query("UPDATE sched_outbox SET error = $2 WHERE id = ANY($1)", [ids, error.message]);
+      if (rows.length === 1)
+        return client.query("UPDATE sched_outbox SET error = $2 WHERE id = ANY($1)", [
+          ids,
+          error.message,
+        ]);
       // One wrong call refuses the whole batch, so search for it by halving.
       await this.#send(client, rows.slice(0, rows.length >> 1));
       return this.#send(client, rows.slice(rows.length >> 1));
@@ -109,7 +126,11 @@ export class Outbox {
       } catch (error) {
         if (now() >= warnAt) {
           warnAt = now() + AGE_MS_MAX;
-          console.error("sched: the outbox of %s is not relayed, still trying: %s", this.#app.name, String(error));
+          console.error(
+            "sched: the outbox of %s is not relayed, still trying: %s",
+            this.#app.name,
+            String(error),
+          );
         }
         await sleep(ERROR_PAUSE_MS);
       }
@@ -117,23 +138,36 @@ export class Outbox {
     this.#pool.off("error", ignoreError);
   }
 
-  /** @internal Throws if rows are refused or overdue, so that the usual alerts cover them. Gives the refused rows another try. */
+  /**
+   * @internal Throws if rows are refused or overdue, so that the usual alerts cover them. Gives the
+   * refused rows another try.
+   */
   async check(): Promise<void> {
     const stuck = `SELECT count(*), min(id) AS first, min(error) AS error FROM sched_outbox
       WHERE app = $1 AND (error IS NOT NULL OR created_at < $2)`;
-    const [{ count, first, error }] = (await this.#pool.query(stuck, [this.#app.name, Math.floor((Date.now() - AGE_MS_MAX) / 1000)])).rows;
+    const [{ count, first, error }] = (
+      await this.#pool.query(stuck, [this.#app.name, Math.floor((Date.now() - AGE_MS_MAX) / 1000)])
+    ).rows;
     if (first === null) return;
-    await this.#pool.query("UPDATE sched_outbox SET error = NULL WHERE app = $1 AND error IS NOT NULL", [this.#app.name]);
-    throw new SchedError(`calls stuck in sched_outbox: ${count}, from row ${first} on: ${error ?? "the log of a worker says why"}`);
+    await this.#pool.query(
+      "UPDATE sched_outbox SET error = NULL WHERE app = $1 AND error IS NOT NULL",
+      [this.#app.name],
+    );
+    throw new SchedError(
+      `calls stuck in sched_outbox: ${count}, from row ${first} on: ${error ?? "the log of a worker says why"}`,
+    );
   }
 }
 
 /** Returns options whose times count from now, however late the relay is. */
 function withAbsoluteTimes({ delay, ...options }: EnqueueOptions): EnqueueOptions {
-  const after = (name: string, duration: Duration) => new Date(Date.now() + toMilliseconds(name, notNegative(duration)));
+  const after = (name: string, duration: Duration) =>
+    new Date(Date.now() + toMilliseconds(name, notNegative(duration)));
   if (delay !== undefined && options.at) throw new TypeError("expected either delay or at");
   if (delay) options.at = after("delay", delay);
-  if (delay && options.ifExists === "replace") options.maxWait ??= 10 * toMilliseconds("delay", notNegative(delay));
-  if (options.expires !== undefined && typeof options.expires !== "object") options.expires = after("expires", options.expires);
+  if (delay && options.ifExists === "replace")
+    options.maxWait ??= 10 * toMilliseconds("delay", notNegative(delay));
+  if (options.expires !== undefined && typeof options.expires !== "object")
+    options.expires = after("expires", options.expires);
   return options;
 }

@@ -21,9 +21,22 @@ const CALLS_MAX = 100_000;
 
 export type RunOptions = Partial<Omit<Context, "job" | "assignment" | "steps">>;
 
-/** Runs one attempt of a job here. Argument and result pass their schemas and JSON, as with a cluster. Throws what the handler throws. */
-export async function runJob<Args, Result>(job: Job<Args, Result>, args: NoInfer<Args>, options: RunOptions = {}): Promise<Result> {
-  const call = new FakeCall(options.run ?? "1:1", job, await job.encodeArgs(args), {}, options.headers);
+/**
+ * Runs one attempt of a job here. Argument and result pass their schemas and JSON, as with a
+ * cluster. Throws what the handler throws.
+ */
+export async function runJob<Args, Result>(
+  job: Job<Args, Result>,
+  args: NoInfer<Args>,
+  options: RunOptions = {},
+): Promise<Result> {
+  const call = new FakeCall(
+    options.run ?? "1:1",
+    job,
+    await job.encodeArgs(args),
+    {},
+    options.headers,
+  );
   await call.runAttempt(options);
   return (await call.decodeResult()) as Result;
 }
@@ -70,9 +83,25 @@ class FakeCall implements Handle<unknown> {
 
   async runAttempt(options: RunOptions): Promise<void> {
     const { id: run, job, args, headers } = this;
-    const { tryNumber = 1, attemptNumber = tryNumber, scheduledAt = new Date(), signal, progress = () => {} } = options;
-    const numbers = { try_number: tryNumber, attempt_number: attemptNumber, scheduled_at_ms: scheduledAt.getTime() };
-    const names = { attempt: `${run}@1.0`, run, namespace: "default", name: job.taskName, queue: job.queue };
+    const {
+      tryNumber = 1,
+      attemptNumber = tryNumber,
+      scheduledAt = new Date(),
+      signal,
+      progress = () => {},
+    } = options;
+    const numbers = {
+      try_number: tryNumber,
+      attempt_number: attemptNumber,
+      scheduled_at_ms: scheduledAt.getTime(),
+    };
+    const names = {
+      attempt: `${run}@1.0`,
+      run,
+      namespace: "default",
+      name: job.taskName,
+      queue: job.queue,
+    };
     const context = new AttemptContext({ ...names, ...numbers, headers }, progress, this);
     if (signal) Object.defineProperty(context, "signal", { value: signal });
     this.#tryNumber = tryNumber;
@@ -86,17 +115,35 @@ class FakeCall implements Handle<unknown> {
   /** Stands in for the node. No step stays open: time passes at once, and subtasks run here. */
   async requestSteps(run: string, body?: string, prepared: readonly Call[] = []): Promise<unknown> {
     if (!body) return { steps: this.#steps };
-    const { name, value, error, retry = this.#hasTryLeft, sleep, timeout, calls } = JSON.parse(body);
+    const {
+      name,
+      value,
+      error,
+      retry = this.#hasTryLeft,
+      sleep,
+      timeout,
+      calls,
+    } = JSON.parse(body);
     if (error && retry) return { state: "retrying" };
     const subtasks = [];
     for (const [n, { job, options }] of prepared.entries()) {
-      const call = new FakeCall(`${run}/${name}/${n}`, job, JSON.stringify(calls[n].args), options, calls[n].headers);
+      const call = new FakeCall(
+        `${run}/${name}/${n}`,
+        job,
+        JSON.stringify(calls[n].args),
+        options,
+        calls[n].headers,
+      );
       const error = await call.runOnce().then(() => null, String);
       subtasks.push({ state: call.state.toLowerCase(), result: call.#resultJson, error });
     }
     const kind = calls ? "gather" : timeout ? "wait" : sleep ? "sleep" : "run";
     const hasFailed = error || subtasks.some(({ error }) => error);
-    const state = hasFailed ? "failed" : timeout && !this.#answers.has(name) ? "timed_out" : "finished";
+    const state = hasFailed
+      ? "failed"
+      : timeout && !this.#answers.has(name)
+        ? "timed_out"
+        : "finished";
     const value_json = timeout ? this.#answers.get(name) : JSON.stringify(value);
     this.#tryNumber = 1;
     this.#steps.push({ name, kind, state, value_json, error, total: subtasks.length, subtasks });
@@ -118,7 +165,8 @@ class FakeCall implements Handle<unknown> {
       } catch (cause) {
         this.state = "FAILED";
         if (cause instanceof Snooze) throw cause;
-        if (!this.job.mayRetry(cause) || !this.#hasTryLeft) throw new JobFailed(`${this.job.name} has failed: ${cause}`, { cause });
+        if (!this.job.mayRetry(cause) || !this.#hasTryLeft)
+          throw new JobFailed(`${this.job.name} has failed: ${cause}`, { cause });
       }
     }
   }
@@ -127,8 +175,9 @@ class FakeCall implements Handle<unknown> {
 export type FakeQueue = ReturnType<typeof fakeQueue>;
 
 /**
- * Keeps the calls of an application in memory. `handle.result` runs its call. Delays, expiry, keys and rates have no effect. Sleeps are
- * skipped, and a wait times out at once unless it has got its answer before.
+ * Keeps the calls of an application in memory. `handle.result` runs its call. Delays, expiry, keys
+ * and rates have no effect. Sleeps are skipped, and a wait times out at once unless it has got its
+ * answer before.
  */
 export function fakeQueue(app: App) {
   const calls: FakeCall[] = [];
@@ -136,8 +185,10 @@ export function fakeQueue(app: App) {
   const restore = replaceBackend(app, {
     async enqueue(job, list, options, headers) {
       const first = calls.length;
-      if (first + list.length > CALLS_MAX) throw new RangeError(`a fake queue takes at most ${CALLS_MAX} calls`);
-      for (const args of list) calls.push(new FakeCall(`1:${calls.length + 1}`, job, args, options, headers));
+      if (first + list.length > CALLS_MAX)
+        throw new RangeError(`a fake queue takes at most ${CALLS_MAX} calls`);
+      for (const args of list)
+        calls.push(new FakeCall(`1:${calls.length + 1}`, job, args, options, headers));
       return calls.slice(first);
     },
     async send(documents) {
@@ -145,14 +196,28 @@ export function fakeQueue(app: App) {
         const { job, args, headers, key, tries } = JSON.parse(document);
         const [id, name] = [`1:${calls.length + 1}`, job.slice(app.name.length + 1)];
         const options = { ...(key && { key }), ...(tries && { tries }) };
-        calls.push(new FakeCall(id, app.jobs.get(name) ?? app.declare(name), JSON.stringify(args), options, headers));
+        calls.push(
+          new FakeCall(
+            id,
+            app.jobs.get(name) ?? app.declare(name),
+            JSON.stringify(args),
+            options,
+            headers,
+          ),
+        );
         return id;
       });
     },
-    find: async (job, key) => calls.findLast((call) => call.job.name === job.name && call.options.key === key),
+    find: async (job, key) =>
+      calls.findLast((call) => call.job.name === job.name && call.options.key === key),
     async answer(job, body) {
       const { name, key, value } = JSON.parse(body);
-      const call = calls.find((call) => call.job.name === job.name && call.isWaiting && (key === undefined || call.options.key === key));
+      const call = calls.find(
+        (call) =>
+          call.job.name === job.name &&
+          call.isWaiting &&
+          (key === undefined || call.options.key === key),
+      );
       if (!call) throw new RangeError(`the fake queue has no such waiting call of ${job.name}`);
       return call.answer(name, value);
     },
@@ -169,7 +234,10 @@ export function fakeQueue(app: App) {
       const waiting = calls.filter((call) => call.job === job && call.isWaiting);
       return waiting.map(({ args, options }) => ({ args: args && JSON.parse(args), ...options }));
     },
-    /** Runs the waiting calls in order, with all their tries, and also those that they enqueue. Throws the first `JobFailed` or `Snooze`. */
+    /**
+     * Runs the waiting calls in order, with all their tries, and also those that they enqueue.
+     * Throws the first `JobFailed` or `Snooze`.
+     */
     async runAll() {
       for (const call of calls) if (call.isWaiting && call.job.handler) await call.runOnce();
     },
@@ -193,12 +261,22 @@ export interface TestNode {
   stop(): Promise<void>;
 }
 
-/** Starts a real node with a free port and a temporary folder, and connects the application to it. `schednode` must be in the PATH. */
+/**
+ * Starts a real node with a free port and a temporary folder, and connects the application to it.
+ * `schednode` must be in the PATH.
+ */
 export async function startNode(app?: App): Promise<TestNode> {
   const folder = await mkdtemp(join(tmpdir(), "sched-"));
   const inherited = Object.entries(process.env).filter(([name]) => !name.startsWith("SCHED_"));
   const env = { ...Object.fromEntries(inherited), XDG_STATE_HOME: folder, XDG_CONFIG_HOME: folder };
-  const flags = ["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--data-dir", join(folder, "data")];
+  const flags = [
+    "--listen",
+    "127.0.0.1:0",
+    "--peer-listen",
+    "127.0.0.1:0",
+    "--data-dir",
+    join(folder, "data"),
+  ];
   const node = spawn("schednode", ["dev", ...flags], { env });
   const closed = once(node, "close").catch((error: Error) => error.message);
   const kill = () => node.kill("SIGKILL");
@@ -216,7 +294,11 @@ export async function startNode(app?: App): Promise<TestNode> {
   try {
     const endpoint = await readEndpoint([node.stdout, node.stderr], closed);
     const token = readAdminToken(join(folder, "sched/cluster.key"))!.text;
-    if (app) restore = replaceBackend(app, new ClusterBackend({ endpoints: endpoint, token, deadlineMs: START_MS }));
+    if (app)
+      restore = replaceBackend(
+        app,
+        new ClusterBackend({ endpoints: endpoint, token, deadlineMs: START_MS }),
+      );
     return { endpoint, token, stop };
   } catch (error) {
     await stop();
@@ -236,6 +318,8 @@ function readEndpoint(streams: NodeJS.ReadableStream[], closed: Promise<unknown>
       if (endpoint) resolve(endpoint);
     };
     for (const stream of streams) stream.on("data", read);
-    void closed.then((cause) => reject(new SchedError(`schednode has not started: ${printed || cause}`)));
+    void closed.then((cause) =>
+      reject(new SchedError(`schednode has not started: ${printed || cause}`)),
+    );
   });
 }

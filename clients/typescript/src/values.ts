@@ -1,21 +1,36 @@
-// Encodes arguments and results as JSON. The sender validates a value against the schema, but sends the original value. The receiver
-// applies the schema and uses its output. This way, a schema's transform is never applied twice to the same value. Values that JSON would
-// silently change are rejected.
+// Encodes arguments and results as JSON. The sender validates a value against the schema, but sends
+// the original value. The receiver applies the schema and uses its output. This way, a schema's
+// transform is never applied twice to the same value. Values that JSON would silently change are
+// rejected.
 
 import { inspect, types } from "node:util";
 import { InvalidValue, StepFailed } from "./errors.js";
 
-/** Maximum nesting of a value. The node parses 128 levels, and the request around the value uses some of them. */
+/**
+ * Maximum nesting of a value. The node parses 128 levels, and the request around the value uses
+ * some of them.
+ */
 const DEPTH_MAX = 100;
-/** Maximum size of an argument or result. The node checks it too, but a much larger value would not even fit into a request. */
+/**
+ * Maximum size of an argument or result. The node checks it too, but a much larger value would not
+ * even fit into a request.
+ */
 const BYTES_MAX = 1024 * 1024;
-/** Maximum length of reasons and progress messages. It keeps them below the node's limit of 4 KiB. */
+/**
+ * Maximum length of reasons and progress messages. It keeps them below the node's limit of 4 KiB.
+ */
 const TEXT_CHARACTERS_MAX = 1000;
 
-/** The argument of a call does not match the schema in this version of the application. Another version may accept it. */
+/**
+ * The argument of a call does not match the schema in this version of the application. Another
+ * version may accept it.
+ */
 export class UnfitArguments extends InvalidValue {}
 
-/** A validator that follows [Standard Schema](https://standardschema.dev), for example from Zod or Valibot. */
+/**
+ * A validator that follows [Standard Schema](https://standardschema.dev), for example from Zod or
+ * Valibot.
+ */
 export interface Schema<Input = unknown, Output = Input> {
   readonly "~standard": {
     readonly version: 1;
@@ -24,7 +39,8 @@ export interface Schema<Input = unknown, Output = Input> {
   };
 }
 
-type Validation<Output> = { readonly value: Output; readonly issues?: undefined } | { readonly issues: readonly Issue[] };
+type Validation<Output> =
+  { readonly value: Output; readonly issues?: undefined } | { readonly issues: readonly Issue[] };
 
 interface Issue {
   readonly message: string;
@@ -32,20 +48,30 @@ interface Issue {
 }
 
 /**
- * Validates a value and returns it as JSON. Returns `undefined` if the value is `undefined`. `name` identifies the value in error messages.
+ * Validates a value and returns it as JSON. Returns `undefined` if the value is `undefined`. `name`
+ * identifies the value in error messages.
  */
-export async function encode(name: string, value: unknown, schema: Schema | undefined): Promise<string | undefined> {
+export async function encode(
+  name: string,
+  value: unknown,
+  schema: Schema | undefined,
+): Promise<string | undefined> {
   const dates = new Map<number, string>();
   if (value !== undefined) checkJson(value, [name], dates);
   const json: string | undefined = JSON.stringify(value);
   const bytes = Buffer.byteLength(json ?? "");
-  if (bytes > BYTES_MAX) throw new InvalidValue(`${name}: has ${bytes} bytes; expected at most 1 MiB, so pass the address of large data`);
+  if (bytes > BYTES_MAX)
+    throw new InvalidValue(
+      `${name}: has ${bytes} bytes; expected at most 1 MiB, so pass the address of large data`,
+    );
   const expected = schema && (await validate(name, value, schema));
   if (dates.size === 0) return json;
   const received = await schema?.["~standard"].validate(JSON.parse(json));
   if (received && !received.issues && keepsDates(expected, received.value, dates)) return json;
   const paths = [...dates.values()].join(", ");
-  throw new InvalidValue(`${paths}: a Date arrives as text; expected a schema that converts it back, such as z.coerce.date()`);
+  throw new InvalidValue(
+    `${paths}: a Date arrives as text; expected a schema that converts it back, such as z.coerce.date()`,
+  );
 }
 
 /** Adds the field `value` to the JSON object `head`, for a step or an answer. */
@@ -55,20 +81,29 @@ export async function encodeValue(head: string, value: unknown, schema?: Schema)
 
 /** Validates a received value against the schema, and returns the schema's output. */
 export async function decode(name: string, value: unknown, schema: Schema): Promise<unknown> {
-  // If the schema rejects `null`, try `undefined`, because JSON has no `undefined` and other languages send `null` in its place.
-  if (value === null) return validate(name, null, schema).catch(() => validate(name, undefined, schema));
+  // If the schema rejects `null`, try `undefined`, because JSON has no `undefined` and other
+  // languages send `null` in its place.
+  if (value === null)
+    return validate(name, null, schema).catch(() => validate(name, undefined, schema));
   return validate(name, value, schema);
 }
 
 /**
- * Returns a text that changes with the structure of a schema, or `undefined` if the schema does not show its structure. Default values are
- * left out, because they can differ between processes with the same code, as a random id does.
+ * Returns a text that changes with the structure of a schema, or `undefined` if the schema does not
+ * show its structure. Default values are left out, because they can differ between processes with
+ * the same code, as a random id does.
  */
 export function describeSchema(schema: Schema | undefined): string | undefined {
   try {
-    const { jsonSchema } = (schema?.["~standard"] ?? {}) as { jsonSchema?: { input(options: object): unknown } };
-    const structure = jsonSchema?.input({ target: "draft-07", libraryOptions: { unrepresentable: "any" } }) ?? schema;
-    return JSON.stringify(structure, (key, value) => (key === "default" || key === "fallback" ? undefined : value));
+    const { jsonSchema } = (schema?.["~standard"] ?? {}) as {
+      jsonSchema?: { input(options: object): unknown };
+    };
+    const structure =
+      jsonSchema?.input({ target: "draft-07", libraryOptions: { unrepresentable: "any" } }) ??
+      schema;
+    return JSON.stringify(structure, (key, value) =>
+      key === "default" || key === "fallback" ? undefined : value,
+    );
   } catch {
     return undefined;
   }
@@ -83,20 +118,30 @@ async function validate(name: string, value: unknown, schema: Schema): Promise<u
 }
 
 function formatPath([name, ...steps]: PropertyKey[]): string {
-  return String(name) + steps.map((step) => (typeof step === "number" ? `[${step}]` : `.${String(step)}`)).join("");
+  return (
+    String(name) +
+    steps.map((step) => (typeof step === "number" ? `[${step}]` : `.${String(step)}`)).join("")
+  );
 }
 
 /**
- * Throws if a round trip through JSON would change the value. Dates are allowed as an exception, and the time and path of each `Date` are
- * recorded in `dates`.
+ * Throws if a round trip through JSON would change the value. Dates are allowed as an exception,
+ * and the time and path of each `Date` are recorded in `dates`.
  */
 function checkJson(value: unknown, path: PropertyKey[], dates: Map<number, string>): void {
   if (value === null || typeof value === "boolean" || Number.isFinite(value)) return;
   if (typeof value === "string" && value.isWellFormed()) return;
-  if (types.isDate(value) && !Number.isNaN(value.getTime())) return void dates.set(value.getTime(), formatPath(path));
-  if (path.length > DEPTH_MAX) throw new InvalidValue(`${formatPath(path.slice(0, 2))}: is circular, or has more than ${DEPTH_MAX} levels`);
-  const entries = Array.isArray(value) ? value.entries() : isPlainObject(value) && Object.entries(value);
-  if (!entries) throw new InvalidValue(`${formatPath(path)}: JSON cannot carry ${describeValue(value)}`);
+  if (types.isDate(value) && !Number.isNaN(value.getTime()))
+    return void dates.set(value.getTime(), formatPath(path));
+  if (path.length > DEPTH_MAX)
+    throw new InvalidValue(
+      `${formatPath(path.slice(0, 2))}: is circular, or has more than ${DEPTH_MAX} levels`,
+    );
+  const entries = Array.isArray(value)
+    ? value.entries()
+    : isPlainObject(value) && Object.entries(value);
+  if (!entries)
+    throw new InvalidValue(`${formatPath(path)}: JSON cannot carry ${describeValue(value)}`);
   for (const [key, item] of entries) {
     checkJson(key, path, dates);
     path.push(key);
@@ -105,39 +150,58 @@ function checkJson(value: unknown, path: PropertyKey[], dates: Map<number, strin
   }
 }
 
-/** Whether a value is a plain object. This also recognizes objects from another `vm` context, which some test runners use. */
+/**
+ * Whether a value is a plain object. This also recognizes objects from another `vm` context, which
+ * some test runners use.
+ */
 function isPlainObject(value: unknown): value is Record<string, unknown> {
-  return typeof value === "object" && value !== null && Object.getPrototypeOf(Object.getPrototypeOf(value) ?? value) === null;
+  return (
+    typeof value === "object" &&
+    value !== null &&
+    Object.getPrototypeOf(Object.getPrototypeOf(value) ?? value) === null
+  );
 }
 
 function describeValue(value: unknown): string {
   if (typeof value === "string") return "half of a surrogate pair";
   if (typeof value === "number" || value === undefined || types.isDate(value)) return String(value);
-  return typeof value === "object" ? `an instance of ${value?.constructor?.name}` : `a ${typeof value}`;
+  return typeof value === "object"
+    ? `an instance of ${value?.constructor?.name}`
+    : `a ${typeof value}`;
 }
 
 /**
- * Whether every `Date` in `expected` is also in `received`, with the same time. The times are compared only for dates that the caller
- * supplied. Other dates may differ, for example if the schema fills in the current time as a default.
+ * Whether every `Date` in `expected` is also in `received`, with the same time. The times are
+ * compared only for dates that the caller supplied. Other dates may differ, for example if the
+ * schema fills in the current time as a default.
  */
 function keepsDates(expected: unknown, received: unknown, given: Map<number, string>): boolean {
-  if (types.isDate(expected)) return types.isDate(received) && (+received === +expected || !given.has(+expected));
+  if (types.isDate(expected))
+    return types.isDate(received) && (+received === +expected || !given.has(+expected));
   if (!Array.isArray(expected) && !isPlainObject(expected)) return true;
-  return Object.entries(expected).every(([key, item]) => keepsDates(item, (received as Record<string, unknown> | undefined)?.[key], given));
+  return Object.entries(expected).every(([key, item]) =>
+    keepsDates(item, (received as Record<string, unknown> | undefined)?.[key], given),
+  );
 }
 
 /**
- * Truncates a string. A surrogate pair that is cut in half is replaced, because the node cannot parse a request that contains a lone
- * surrogate.
+ * Truncates a string. A surrogate pair that is cut in half is replaced, because the node cannot
+ * parse a request that contains a lone surrogate.
  */
 export function shorten(text: string): string {
   return text.slice(0, TEXT_CHARACTERS_MAX).toWellFormed();
 }
 
-/** Returns a reason such as `TypeError in charge (shop.js:42): MESSAGE`. The cluster groups failed calls by the part before the message. */
+/**
+ * Returns a reason such as `TypeError in charge (shop.js:42): MESSAGE`. The cluster groups failed
+ * calls by the part before the message.
+ */
 export function describeFailure(error: unknown, place = ""): string {
   if (!(error instanceof Error)) return shorten(`thrown ${typeof error}: ${inspect(error)}`);
-  // A subclass inherits the name "Error" unless it sets its own. A failed step gives the type of its own error.
+  // A subclass inherits the name "Error" unless it sets its own. A failed step gives the type of
+  // its own error.
   const name = (error.name === "Error" && error.constructor.name) || error.name;
-  return shorten(`${error instanceof StepFailed ? String(error.reason).split(/: | in /)[0] : name}${place}: ${error.message}`);
+  return shorten(
+    `${error instanceof StepFailed ? String(error.reason).split(/: | in /)[0] : name}${place}: ${error.message}`,
+  );
 }

@@ -12,7 +12,9 @@ import { pack, PACKAGE, readBlocks, readme } from "./packed.mjs";
 import { REPOSITORY } from "./support.mjs";
 
 test("the types accept right calls and refuse wrong ones", () => {
-  execFileSync(join(PACKAGE, "node_modules/.bin/tsc"), ["-p", join(PACKAGE, "test")], { stdio: ["ignore", process.stderr, "inherit"] });
+  execFileSync(join(PACKAGE, "node_modules/.bin/tsc"), ["-p", join(PACKAGE, "test")], {
+    stdio: ["ignore", process.stderr, "inherit"],
+  });
 });
 
 test("the installed package", async (t) => {
@@ -23,11 +25,16 @@ test("the installed package", async (t) => {
   for (const version of ["oldest", "newest"]) {
     await t.test(`works with import and require on the ${version} Node.js`, async () => {
       const program = `"${join(REPOSITORY, ".tools/node", version, "bin/node")}"`;
-      // Node.js prints no warning. The worker reports a slow answer, which a busy machine can cause.
-      const expected = /^((sched: worker \S+ has no contact .*\n)*sched: worker \S+ is connected, and serves hello; .*: hello.add\n)+3$/;
+      // Node.js prints no warning. The worker reports a slow answer, which a busy machine can
+      // cause.
+      const expected =
+        /^((sched: worker \S+ has no contact .*\n)*sched: worker \S+ is connected, and serves hello; .*: hello.add\n)+3$/;
       assert.match(await run(`${program} hello.mjs 2>&1`), expected);
       const compare = `import("sched-client").then(({ GiveUp }) => console.log(GiveUp === require("sched-client").GiveUp))`;
-      assert.equal(await run(`${program} -e 'require("sched-client/testing"); ${compare}'`), "true");
+      assert.equal(
+        await run(`${program} -e 'require("sched-client/testing"); ${compare}'`),
+        "true",
+      );
       // Each has its own OpenSSL.
       await run(`${program} "${PACKAGE}/test/connection.test.mjs"`);
     });
@@ -37,9 +44,17 @@ test("the installed package", async (t) => {
     for (const name of ["zod", "@types", "@opentelemetry"])
       symlinkSync(join(PACKAGE, "node_modules", name), join(folder, "node_modules", name));
     writeFileSync(join(folder, "readme.mts"), readme("ts").join(""));
-    writeFileSync(join(folder, "book.mts"), readBlocks("docs/tutorials/typescript.md", "ts").join(""));
-    writeFileSync(join(folder, "required.cts"), 'import sched = require("sched-client"); new sched.App("shop");');
-    await run(`"${PACKAGE}/node_modules/.bin/tsc" --strict --module node16 --lib es2023 readme.mts book.mts required.cts >&2`);
+    writeFileSync(
+      join(folder, "book.mts"),
+      readBlocks("docs/tutorials/typescript.md", "ts").join(""),
+    );
+    writeFileSync(
+      join(folder, "required.cts"),
+      'import sched = require("sched-client"); new sched.App("shop");',
+    );
+    await run(
+      `"${PACKAGE}/node_modules/.bin/tsc" --strict --module node16 --lib es2023 readme.mts book.mts required.cts >&2`,
+    );
     const node = await startNode();
     t.after(node.stop);
     Object.assign(env, { SCHED_ENDPOINT: node.endpoint, SCHED_TOKEN: node.token });
@@ -47,9 +62,16 @@ test("the installed package", async (t) => {
   });
 
   await t.test("runs the table for users of BullMQ", async () => {
-    const rows = readFileSync(join(REPOSITORY, "docs/guides/bullmq.md"), "utf8").match(/^\|.*/gm).slice(2);
-    const examples = rows.flatMap((row) => [...row.split("|")[2].matchAll(/`(.*?)`/g)].map(([, code]) => code.replace("throw ", "")));
-    writeFileSync(join(folder, "table.mjs"), [...readBlocks("docs/guides/bullmq.md", "js"), ...examples].join(";\n"));
+    const rows = readFileSync(join(REPOSITORY, "docs/guides/bullmq.md"), "utf8")
+      .match(/^\|.*/gm)
+      .slice(2);
+    const examples = rows.flatMap((row) =>
+      [...row.split("|")[2].matchAll(/`(.*?)`/g)].map(([, code]) => code.replace("throw ", "")),
+    );
+    writeFileSync(
+      join(folder, "table.mjs"),
+      [...readBlocks("docs/guides/bullmq.md", "js"), ...examples].join(";\n"),
+    );
     await run("SCHED_NAMESPACE=moved node table.mjs");
     assert.ok(examples.length > 20);
   });

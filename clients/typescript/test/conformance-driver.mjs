@@ -9,7 +9,17 @@ import { install } from "./conformance-extras.mjs";
 import { healthy, misbehave } from "./neighbours.cjs";
 
 const settings = JSON.parse(process.env.CONFORMANCE);
-const { app: appName, folder, name, slots, prefetch, grace, periodic, options, is_newer } = settings;
+const {
+  app: appName,
+  folder,
+  name,
+  slots,
+  prefetch,
+  grace,
+  periodic,
+  options,
+  is_newer,
+} = settings;
 const app = new App(appName);
 const integer = v.pipe(v.number(), v.integer());
 const record = (event, tag) => appendFileSync(`${folder}/events`, `${event} ${tag}\n`);
@@ -23,7 +33,11 @@ function mark({ tag }) {
 function define(name, ...rest) {
   const handler = rest.pop();
   const { time_limit, progress_timeout, ...further } = options?.[name] ?? {};
-  return app.job(name, { ...rest[0], ...further, timeLimit: time_limit, progressTimeout: progress_timeout }, handler);
+  return app.job(
+    name,
+    { ...rest[0], ...further, timeLimit: time_limit, progressTimeout: progress_timeout },
+    handler,
+  );
 }
 
 /** Runs one operation of the job `steps`. */
@@ -39,7 +53,8 @@ async function interpret(operation, tag, context) {
       await passGate();
       if (operation.nested) await steps.run("inner", () => {});
       const events = readFileSync(`${folder}/events`, "utf8").split("\n");
-      if (events.filter((event) => event === `${run} ${tag}`).length <= fail) throw new (operation.give_up ? GiveUp : Error)("boom");
+      if (events.filter((event) => event === `${run} ${tag}`).length <= fail)
+        throw new (operation.give_up ? GiveUp : Error)("boom");
       return size ? "x".repeat(size) : value;
     });
   }
@@ -48,14 +63,20 @@ async function interpret(operation, tag, context) {
     return steps.wait(wait, options);
   }
   if ("gather" in operation) {
-    const calls = operation.programs.map((program, n) => findJob("steps").prepare({ tag: `${tag}.${n}`, program }));
+    const calls = operation.programs.map((program, n) =>
+      findJob("steps").prepare({ tag: `${tag}.${n}`, program }),
+    );
     return steps.gather(operation.gather, calls);
   }
   if ("try" in operation) {
-    const describe = ({ name, results, errors }) => ({ caught: name, ...(errors?.length && { results, errors }) });
+    const describe = ({ name, results, errors }) => ({
+      caught: name,
+      ...(errors?.length && { results, errors }),
+    });
     return interpret(operation.try, tag, context).catch(describe);
   }
-  if ("all" in operation) return Promise.all(operation.all.map((branch) => interpret(branch, tag, context)));
+  if ("all" in operation)
+    return Promise.all(operation.all.map((branch) => interpret(branch, tag, context)));
   if ("sleep" in operation) return steps.sleep(operation.sleep, operation.for).then(() => null);
   record(`gate-${gate}`, tag);
   await passGate();
@@ -72,7 +93,11 @@ const jobs = [
   }),
   define("echo", ({ value }) => value),
   define("add", { args: v.object({ a: integer, b: integer }) }, ({ a, b }) => a + b),
-  define("greet", { args: v.object({ who: is_newer ? v.string() : integer }), tries: 2, retryDelay: 200 }, ({ who }) => who),
+  define(
+    "greet",
+    { args: v.object({ who: is_newer ? v.string() : integer }), tries: 2, retryDelay: 200 },
+    ({ who }) => who,
+  ),
   define("repeat", ({ text, times }) => text.repeat(times)),
   define("mark", mark),
   define("limited", { rate: "2/s" }, mark),
@@ -90,13 +115,21 @@ const jobs = [
     record("end", tag);
     return tag;
   }),
-  define("flaky", { args: v.object({ tag: v.string(), failures: integer }), tries: 3, retryDelay: 200 }, (args, { tryNumber }) => {
-    record("start", args.tag);
-    if (tryNumber <= args.failures) throw new Error(`try ${tryNumber} failed`);
-    return tryNumber;
-  }),
+  define(
+    "flaky",
+    { args: v.object({ tag: v.string(), failures: integer }), tries: 3, retryDelay: 200 },
+    (args, { tryNumber }) => {
+      record("start", args.tag);
+      if (tryNumber <= args.failures) throw new Error(`try ${tryNumber} failed`);
+      return tryNumber;
+    },
+  ),
   define("picky", { tries: 3, retryDelay: "1h", retryOn: [RangeError] }, ({ error }) => {
-    throw { listed: new RangeError(), unlisted: new TypeError(), retry: new Retry(10, new TypeError()) }[error];
+    throw {
+      listed: new RangeError(),
+      unlisted: new TypeError(),
+      retry: new Retry(10, new TypeError()),
+    }[error];
   }),
   define("process_id", () => process.pid),
   define("give_up", { tries: 3 }, () => {
@@ -151,19 +184,32 @@ const calls = {
   ...(await install(app, settings, record, findJob)),
   async find({ job, key }) {
     const handle = await findJob(job).find(key);
-    return handle?.status().then(({ state, progress, message }) => [handle.id, state, progress, message]);
+    return handle
+      ?.status()
+      .then(({ state, progress, message }) => [handle.id, state, progress, message]);
   },
   schedule: ({ job, name, args, times }) => findJob(job).prepare(args).schedule(name, times),
   unschedule: ({ job, name }) => findJob(job).unschedule(name),
-  traffic: ({ rate, seconds }) => Promise.all(Array.from({ length: rate * seconds }, (_, number) => callAfter(number / rate))),
-  crowd: async (request) => (await Promise.all(Array(request.callers).fill(request).map(callRepeatedly))).reduce((a, b) => a + b),
+  traffic: ({ rate, seconds }) =>
+    Promise.all(Array.from({ length: rate * seconds }, (_, number) => callAfter(number / rate))),
+  crowd: async (request) =>
+    (await Promise.all(Array(request.callers).fill(request).map(callRepeatedly))).reduce(
+      (a, b) => a + b,
+    ),
   enqueue: async ({ job, args, options: { at, if_exists, max_wait, group_key, ...options } }) =>
     remember(
-      await findJob(job).enqueue(args, { ...options, at: at && new Date(at), ifExists: if_exists, maxWait: max_wait, groupKey: group_key }),
+      await findJob(job).enqueue(args, {
+        ...options,
+        at: at && new Date(at),
+        ifExists: if_exists,
+        maxWait: max_wait,
+        groupKey: group_key,
+      }),
     ),
   enqueue_many: async ({ job, args }) => (await findJob(job).enqueueMany(args)).map(remember),
   result: ({ id, timeout }) => handles.get(id).result({ timeout: timeout * 1000 }),
-  answer: ({ id, job, key, name, value }) => (id ? handles.get(id).answer(name, value) : findJob(job).answer(name, value, { key })),
+  answer: ({ id, job, key, name, value }) =>
+    id ? handles.get(id).answer(name, value) : findJob(job).answer(name, value, { key }),
   cancel: ({ id }) => handles.get(id).cancel(),
 };
 const kinds = {
@@ -175,7 +221,14 @@ const kinds = {
 };
 
 if (process.argv[2] === "worker") {
-  await app.work({ name, slots, prefetch, grace: grace * 1000, maxJobs: settings.max_jobs, maxMemory: settings.max_memory }).done;
+  await app.work({
+    name,
+    slots,
+    prefetch,
+    grace: grace * 1000,
+    maxJobs: settings.max_jobs,
+    maxMemory: settings.max_memory,
+  }).done;
 } else {
   for await (const line of createInterface({ input: process.stdin })) {
     const request = JSON.parse(line);

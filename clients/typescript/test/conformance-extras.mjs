@@ -1,4 +1,5 @@
-// The parts of the driver that only some tests ask for. Each imports its packages late, because they slow down the start.
+// The parts of the driver that only some tests ask for. Each imports its packages late, because
+// they slow down the start.
 
 import { existsSync } from "node:fs";
 import { useOpenTelemetry, useSentry } from "sched-client";
@@ -6,24 +7,48 @@ import { useOpenTelemetry, useSentry } from "sched-client";
 /** Returns further calls of the driver, by name. */
 export async function install(app, settings, record, findJob) {
   const calls = {};
-  const enqueueIn = async (span, { job, args }) => [(await findJob(job).enqueue(args)).id, span.spanContext().traceId];
+  const enqueueIn = async (span, { job, args }) => [
+    (await findJob(job).enqueue(args)).id,
+    span.spanContext().traceId,
+  ];
   if (settings.hooks) addHooks(app, record, () => existsSync(`${settings.folder}/faulty`));
   if (settings.sentry) {
     const Sentry = await import("@sentry/node");
     Sentry.init({ dsn: settings.sentry, tracesSampleRate: 1 });
     useSentry(app, Sentry);
-    calls.request = (request) => Sentry.startNewTrace(() => Sentry.startSpan({ name: "request" }, (span) => enqueueIn(span, request)));
+    calls.request = (request) =>
+      Sentry.startNewTrace(() =>
+        Sentry.startSpan({ name: "request" }, (span) => enqueueIn(span, request)),
+      );
   }
   if (settings.opentelemetry) {
-    const [api, { NodeTracerProvider }] = [await import("@opentelemetry/api"), await import("@opentelemetry/sdk-trace-node")];
+    const [api, { NodeTracerProvider }] = [
+      await import("@opentelemetry/api"),
+      await import("@opentelemetry/sdk-trace-node"),
+    ];
     const onEnd = (span) => {
-      const [{ traceId: trace, spanId: id }, parent] = [span.spanContext(), span.parentSpanContext?.spanId];
-      record("span", JSON.stringify({ trace, id, parent, name: span.name, is_error: span.status.code === api.SpanStatusCode.ERROR }));
+      const [{ traceId: trace, spanId: id }, parent] = [
+        span.spanContext(),
+        span.parentSpanContext?.spanId,
+      ];
+      record(
+        "span",
+        JSON.stringify({
+          trace,
+          id,
+          parent,
+          name: span.name,
+          is_error: span.status.code === api.SpanStatusCode.ERROR,
+        }),
+      );
     };
     new NodeTracerProvider({ spanProcessors: [{ onStart() {}, onEnd }] }).register();
     useOpenTelemetry(app, api);
     const tracer = api.trace.getTracer("web");
-    calls.request = (request) => tracer.startActiveSpan("request", (span) => enqueueIn(span, request).finally(() => span.end()));
+    calls.request = (request) =>
+      tracer.startActiveSpan("request", (span) =>
+        enqueueIn(span, request).finally(() => span.end()),
+      );
   }
   if (settings.database) {
     const pool = new (await import("pg")).Pool({ allowExitOnIdle: true });
@@ -63,5 +88,7 @@ function addHooks(app, record, isFaulty) {
     await next();
     record("process", "end");
   });
-  app.onFailure(({ job, run, args, reason }) => record("failure", `${job} ${run} ${args.tag}: ${reason}`));
+  app.onFailure(({ job, run, args, reason }) =>
+    record("failure", `${job} ${run} ${args.tag}: ${reason}`),
+  );
 }

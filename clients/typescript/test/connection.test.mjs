@@ -12,25 +12,42 @@ import { Transport } from "../dist/cluster/transport.js";
 import { now } from "../dist/duration.js";
 import { CLUSTER, REPOSITORY, setEnv, temporaryFolder, token } from "./support.mjs";
 
-/** A node's key and certificates: `node` of CLUSTER, `successor` of a key that has replaced it, `company` of an expired authority. */
-const readKeys = (name) => readFileSync(join(REPOSITORY, `clients/python/tests/keys/${name}.pem`), "utf8");
+/**
+ * A node's key and certificates: `node` of CLUSTER, `successor` of a key that has replaced it,
+ * `company` of an expired authority.
+ */
+const readKeys = (name) =>
+  readFileSync(join(REPOSITORY, `clients/python/tests/keys/${name}.pem`), "utf8");
 
 async function startServer(t, { keys = "node", trust = keys, answer = () => ({}) } = {}) {
   const pem = readKeys(keys);
   const calls = [];
   const server = createServer({ key: pem, cert: pem }, (request, response) => {
-    if (request.headers.authorization) calls.push({ ...request.headers, port: request.socket.remotePort });
-    if (request.url === "/trust") return response.end(readKeys(trust).replace(/.*?END CERTIFICATE-----/s, ""));
+    if (request.headers.authorization)
+      calls.push({ ...request.headers, port: request.socket.remotePort });
+    if (request.url === "/trust")
+      return response.end(readKeys(trust).replace(/.*?END CERTIFICATE-----/s, ""));
     const { leader = "", ...body } = answer(request);
-    response.writeHead(body.status ?? 200, { "content-type": "application/json", "sched-leader": leader }).end(JSON.stringify(body));
+    response
+      .writeHead(body.status ?? 200, { "content-type": "application/json", "sched-leader": leader })
+      .end(JSON.stringify(body));
   });
   server.keepAliveTimeout = 0;
   await once(server.listen(0, "127.0.0.1"), "listening");
   t.after(() => server.close().closeAllConnections());
-  return { address: `127.0.0.1:${server.address().port}`, cluster: fingerprintOf(parseCertificates(pem)[1]), calls };
+  return {
+    address: `127.0.0.1:${server.address().port}`,
+    cluster: fingerprintOf(parseCertificates(pem)[1]),
+    calls,
+  };
 }
 
-const connect = (servers, options) => new App("shop", { endpoints: servers.map(({ address }) => address), token: token(7), ...options });
+const connect = (servers, options) =>
+  new App("shop", {
+    endpoints: servers.map(({ address }) => address),
+    token: token(7),
+    ...options,
+  });
 
 test("the fingerprint alone decides, also for a replaced key and an expired authority", async (t) => {
   for (const [keys, cluster] of [["node"], ["company"], ["successor"], ["successor", CLUSTER]]) {
@@ -46,7 +63,10 @@ test("a foreign server gets no token, even if the environment turns checks off",
   const stranger = await startServer(t, { keys: "company" });
   const impostor = await startServer(t, { keys: "company", trust: "node" });
   await assert.rejects(connect([stranger]).request("GET", "/status"), Untrusted);
-  await assert.rejects(connect([impostor], { deadline: 500 }).request("GET", "/status"), /^Unreachable: .*127\.0\.0\.1/);
+  await assert.rejects(
+    connect([impostor], { deadline: 500 }).request("GET", "/status"),
+    /^Unreachable: .*127\.0\.0\.1/,
+  );
   await connect([stranger, impostor, await startServer(t)]).request("GET", "/status");
   assert.deepEqual([stranger.calls, impostor.calls], [[], []]);
 });
@@ -63,7 +83,8 @@ test("calls go to the leader if its address was given, and share a connection", 
 
 test("a new token in the file is noticed", async (t) => {
   setEnv(t, { SCHED_TOKEN_FILE: join(temporaryFolder(t), "token") });
-  const answer = ({ headers }) => (headers.authorization.endsWith(token(1)) ? { status: 401, detail: "revoked" } : {});
+  const answer = ({ headers }) =>
+    headers.authorization.endsWith(token(1)) ? { status: 401, detail: "revoked" } : {};
   const app = connect([await startServer(t, { answer })], { token: undefined });
   writeFileSync(process.env.SCHED_TOKEN_FILE, token(1));
   await assert.rejects(app.request("GET", "/status"), /^Refused: revoked/);
@@ -77,7 +98,10 @@ test("a batch is repeated with its key, and a final refusal names the accepted c
   const server = await startServer(t, { answer: () => answers.shift() });
   const job = connect([server]).declare("send");
   const error = await job.enqueueMany(Array(3).fill("x".repeat(500_000))).catch((error) => error);
-  assert.deepEqual([error.name, ...error.handles.map((handle) => handle.id)], ["PartlyEnqueued", "1:1", "1:2"]);
+  assert.deepEqual(
+    [error.name, ...error.handles.map((handle) => handle.id)],
+    ["PartlyEnqueued", "1:1", "1:2"],
+  );
   assert.ok(server.calls.every((call) => call["content-length"] < 2 ** 20));
   assert.match(server.calls[0]["idempotency-key"], /^once-\d+-[\da-f]{32}$/);
   assert.equal(server.calls[0]["idempotency-key"], server.calls[1]["idempotency-key"]);
@@ -85,7 +109,10 @@ test("a batch is repeated with its key, and a final refusal names the accepted c
 
 test("after a stall, a client stays with its node", async (t) => {
   const stalls = [0, 3000];
-  const answer = () => (Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, stalls.shift() ?? 0), {});
+  const answer = () => (
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, stalls.shift() ?? 0),
+    {}
+  );
   const [leader, follower] = [await startServer(t, { answer }), await startServer(t)];
   const app = connect([leader, follower]);
   for (let call = 0; call < 3; call++) await app.request("GET", "/status");
@@ -101,7 +128,11 @@ test("the calls of a burst share sockets, instead of opening one each", async (t
 
 test("a call whose deadline passes before it gets a socket is not sent", async (t) => {
   const server = await startServer(t);
-  const transport = new Transport({ endpoints: server.address, token: token(7), deadlineMs: 60_000 });
+  const transport = new Transport({
+    endpoints: server.address,
+    token: token(7),
+    deadlineMs: 60_000,
+  });
   const request = { method: "GET", path: "/status" };
   await transport.send(request, 60_000);
 
@@ -117,7 +148,9 @@ test("a call whose deadline passes before it gets a socket is not sent", async (
 test("a small call overtakes the large calls that wait for their turn", async (t) => {
   const server = await startServer(t);
   const app = connect([server], { deadline: "1m" });
-  const large = Array.from({ length: 64 }, () => app.request("POST", "/calls", ["x".repeat(128 * 1024)]));
+  const large = Array.from({ length: 64 }, () =>
+    app.request("POST", "/calls", ["x".repeat(128 * 1024)]),
+  );
   await Promise.all([...large, app.request("POST", "/calls", [])]);
   const place = server.calls.findIndex((call) => call["content-length"] === "2");
   assert.ok(place >= 0 && place < 48, `it came after ${place} large calls`);
@@ -129,7 +162,10 @@ test("errors name the variables that chose the nodes and the namespace", async (
   const app = connect([], { endpoints: undefined, deadline: 200 });
   await assert.rejects(enqueue(app), /SCHED_ENDPOINT has not answered within/);
   await assert.rejects(enqueue(app), /not sent: .*SCHED_ENDPOINT/);
-  await assert.rejects(enqueue(connect([{ address: "127.0.0.1:2" }], { deadline: 200 })), /the cluster has not answered/);
+  await assert.rejects(
+    enqueue(connect([{ address: "127.0.0.1:2" }], { deadline: 200 })),
+    /the cluster has not answered/,
+  );
   const server = await startServer(t, { answer: () => ({ status: 404, detail: "no job" }) });
   await assert.rejects(enqueue(connect([server])), /no job; SCHED_NAMESPACE is shop$/);
   await assert.rejects(enqueue(connect([server], { namespace: "other" })), /no job$/);

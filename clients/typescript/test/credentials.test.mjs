@@ -21,13 +21,20 @@ function createUser(t) {
 test("the first source of a token counts, even if it is damaged", (t) => {
   const write = createUser(t);
   assert.throws(findToken, /no credentials found/);
-  write(".local/state/sched/cluster.key", readFileSync(join(REPOSITORY, "trust/tests/trust/cluster.key")));
+  write(
+    ".local/state/sched/cluster.key",
+    readFileSync(join(REPOSITORY, "trust/tests/trust/cluster.key")),
+  );
   process.env.SCHED_DATA_DIR = join(process.env.HOME, "data");
-  assert.equal(findToken().text, `sched_${CLUSTER}_0_tna2g7whcggpdvgdr7fac25prk23zz5ro7fglvxr5ncc4xpulywa`);
+  assert.equal(
+    findToken().text,
+    `sched_${CLUSTER}_0_tna2g7whcggpdvgdr7fac25prk23zz5ro7fglvxr5ncc4xpulywa`,
+  );
   write("data/keys/cluster.key", "");
   assert.throws(findToken, /is not a cluster key/);
 
-  const context = (name, id) => `[contexts.${name}]\nendpoints = [\n"node${id}", '[::1]:1',\n]\ntoken = "${token(id)}" # mine\n`;
+  const context = (name, id) =>
+    `[contexts.${name}]\nendpoints = [\n"node${id}", '[::1]:1',\n]\ntoken = "${token(id)}" # mine\n`;
   write(CONTEXTS, `current = "a.b"\n${context('"a.b"', 1)}${context("c", 2)}`);
   assert.deepEqual([findToken().text, findEndpoints()], [token(1), ["node1:7400", "[::1]:1"]]);
   process.env.SCHED_TOKEN_FILE = write("token", `${token(3)}\n`);
@@ -47,7 +54,10 @@ test("a damaged or public file is refused, and the message has no secret", (t) =
     ["#".repeat(300_000), /at most 256 KiB/],
   ]) {
     write(CONTEXTS, text);
-    assert.throws(findToken, ({ message }) => expected.test(message) && !message.includes("aaaaaaaa"));
+    assert.throws(
+      findToken,
+      ({ message }) => expected.test(message) && !message.includes("aaaaaaaa"),
+    );
   }
   chmodSync(write(CONTEXTS, ""), 0o644);
   assert.throws(findToken, /chmod 600/);
@@ -56,6 +66,7 @@ test("a damaged or public file is refused, and the message has no secret", (t) =
 test("endpoints are completed or refused", (t) => {
   setEnv(t, { SCHED_ENDPOINT: "a, https://b:1/,[::1]" });
   assert.deepEqual(findEndpoints(), ["a:7400", "b:1", "[::1]:7400"]);
-  for (const wrong of ["", [], "a:b", "a:70000", "user@a", "a/v1"]) assert.throws(() => findEndpoints(wrong), /expected HOST:PORT/);
+  for (const wrong of ["", [], "a:b", "a:70000", "user@a", "a/v1"])
+    assert.throws(() => findEndpoints(wrong), /expected HOST:PORT/);
   assert.throws(() => findEndpoints("http://a"), /always use TLS/);
 });

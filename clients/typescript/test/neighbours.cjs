@@ -1,4 +1,5 @@
-// Jobs that misbehave, and a healthy one. They use no job library, so tests/bench/jobs/neighbours.py also runs them on BullMQ.
+// Jobs that misbehave, and a healthy one. They use no job library, so
+// tests/bench/jobs/neighbours.py also runs them on BullMQ.
 
 const assert = require("node:assert");
 const { AsyncLocalStorage } = require("node:async_hooks");
@@ -18,7 +19,8 @@ exports.healthy = async () => {
   assert(readFileSync(ownPath) && !tenant.getStore());
 };
 
-const runSleeper = (file, detached) => once(spawn("sh", ["-c", 'sleep 600 & echo $! >>"$0"; wait', file], { detached }), "exit");
+const runSleeper = (file, detached) =>
+  once(spawn("sh", ["-c", 'sleep 600 & echo $! >>"$0"; wait', file], { detached }), "exit");
 
 const kinds = {
   throw() {
@@ -39,10 +41,20 @@ const kinds = {
   block_natively: (file) => execSync(`echo $$ >>${file}; exec sleep 600`),
   subprocess: (file) => runSleeper(file, false),
   daemon: (file) => runSleeper(file, true),
-  orphan: (file) => new Promise(() => spawn("sh", ["-c", 'sleep 600 & echo $! >>"$0"', file], { detached: true, stdio: "ignore" })),
-  chatty_program: async () => assert.deepEqual(await once(spawn("seq", ["200000"], { stdio: "inherit" }), "close"), [0, null]),
+  orphan: (file) =>
+    new Promise(() =>
+      spawn("sh", ["-c", 'sleep 600 & echo $! >>"$0"', file], { detached: true, stdio: "ignore" }),
+    ),
+  chatty_program: async () =>
+    assert.deepEqual(await once(spawn("seq", ["200000"], { stdio: "inherit" }), "close"), [
+      0,
+      null,
+    ]),
   fork(file) {
-    const child = spawn(process.execPath, ["-e", 'process.on("SIGTERM", () => {}); setTimeout(() => {}, 600_000)']);
+    const child = spawn(process.execPath, [
+      "-e",
+      'process.on("SIGTERM", () => {}); setTimeout(() => {}, 600_000)',
+    ]);
     writeFileSync(file, String(child.pid));
     return once(child, "exit");
   },

@@ -15,16 +15,24 @@ export function readBlocks(file, language) {
 
 export const readme = (language) => readBlocks("clients/typescript/README.md", language);
 
-/** Packs the package. Returns its archive, an empty project, and a function that runs commands there. */
+/**
+ * Packs the package. Returns its archive, an empty project, and a function that runs commands
+ * there.
+ */
 export async function pack(t) {
   const folder = temporaryFolder(t);
   const archives = temporaryFolder(t);
 
-  const inherited = Object.entries(process.env).filter(([name]) => !/^(npm_|NODE_TEST|FORCE_COLOR)/.test(name));
+  const inherited = Object.entries(process.env).filter(
+    ([name]) => !/^(npm_|NODE_TEST|FORCE_COLOR)/.test(name),
+  );
   const env = { ...Object.fromEntries(inherited), npm_config_offline: "true" };
-  const run = async (command) => (await promisify(execFile)("sh", ["-ec", command], { cwd: folder, env })).stdout.trim();
+  const run = async (command) =>
+    (await promisify(execFile)("sh", ["-ec", command], { cwd: folder, env })).stdout.trim();
 
   // Without a new build, because other tests are reading its files.
-  const name = await run(`npm pack --silent --ignore-scripts --pack-destination "${archives}" "${PACKAGE}"`);
+  const name = await run(
+    `npm pack --silent --ignore-scripts --pack-destination "${archives}" "${PACKAGE}"`,
+  );
   return { archive: join(archives, name), folder, env, run };
 }

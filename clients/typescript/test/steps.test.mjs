@@ -1,4 +1,5 @@
-// What is special about steps in JavaScript, against a scripted node and the fake queue. clients/conformance has the rest.
+// What is special about steps in JavaScript, against a scripted node and the fake queue.
+// clients/conformance has the rest.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -15,7 +16,10 @@ const never = () => new Promise(() => {});
 const raise = (error) => Promise.reject(error);
 const slowly = () => turn().then(turn).then(turn);
 
-/** Starts an attempt as a worker does. By default, the node stores values, leaves sleeps open, and has failures repeated. */
+/**
+ * Starts an attempt as a worker does. By default, the node stores values, leaves sleeps open, and
+ * has failures repeated.
+ */
 function start(handler, { app = new App("steps"), listed, intercept } = {}) {
   const written = [];
   const host = {
@@ -24,58 +28,100 @@ function start(handler, { app = new App("steps"), listed, intercept } = {}) {
       const { name, value, sleep, error } = JSON.parse(body);
       await intercept?.(body);
       written.push(name);
-      return { kind: sleep ? "sleep" : "run", state: sleep ? "open" : error ? "retrying" : "finished", value_json: JSON.stringify(value) };
+      return {
+        kind: sleep ? "sleep" : "run",
+        state: sleep ? "open" : error ? "retrying" : "finished",
+        value_json: JSON.stringify(value),
+      };
     },
   };
   const job = app.job("job", (_, context) => handler(context.steps, context));
-  const running = new RunningAttempt(1, true, { run: "1:1", attempt: "1:1@1.0", attempt_number: listed ? 2 : 1 }, () => {}, host);
-  const ended = running.run(job, (context) => job.execute(null, context)).then(() => ({ ...running.ending, written }));
+  const running = new RunningAttempt(
+    1,
+    true,
+    { run: "1:1", attempt: "1:1@1.0", attempt_number: listed ? 2 : 1 },
+    () => {},
+    host,
+  );
+  const ended = running
+    .run(job, (context) => job.execute(null, context))
+    .then(() => ({ ...running.ending, written }));
   return Object.assign(ended, { running });
 }
 
 test("a suspension passes by catch and finally, and ends the hooks with a snooze", async () => {
   const [app, seen] = [new App("steps"), []];
   app.aroundAttempt((_, next) => next().catch((error) => seen.push(error instanceof Snooze)));
-  const { outcome } = await start((steps) => steps.sleep("a", "1h").finally(() => seen.push("finally")), { app });
+  const { outcome } = await start(
+    (steps) => steps.sleep("a", "1h").finally(() => seen.push("finally")),
+    { app },
+  );
   assert.deepEqual([outcome, seen], ["snoozed", [true]]);
 });
 
 test("a branch beside an open sleep runs all its steps", async () => {
   const branch = (steps) => steps.run("b", slowly).then(() => steps.run("c", slowly));
-  const { outcome, written } = await start((steps) => Promise.all([steps.sleep("a", "1h"), branch(steps)]));
+  const { outcome, written } = await start((steps) =>
+    Promise.all([steps.sleep("a", "1h"), branch(steps)]),
+  );
   assert.deepEqual([outcome, written], ["snoozed", ["a", "b", "c"]]);
 });
 
 test("a failure cannot be caught, outranks a suspension, and waits for running steps", async () => {
   const failing = (steps) => steps.run("b", () => raise(new RangeError("boom"))).catch(() => {});
   const branch = (steps) => steps.run("c", slowly).then(() => steps.run("d", slowly));
-  const { retry, reason, written } = await start((steps) => Promise.all([steps.sleep("a", "1h"), failing(steps), branch(steps)]));
+  const { retry, reason, written } = await start((steps) =>
+    Promise.all([steps.sleep("a", "1h"), failing(steps), branch(steps)]),
+  );
   assert.deepEqual([retry, written], [true, ["a", "b", "c"]]);
   assert.match(reason, /^RangeError in .*: boom$/);
 });
 
 test("a forgotten await loses no step and skips no sleep", async () => {
-  const { outcome, written } = await start((steps) => void [steps.sleep("a", "1h"), steps.run("b", slowly)]);
+  const { outcome, written } = await start(
+    (steps) => void [steps.sleep("a", "1h"), steps.run("b", slowly)],
+  );
   assert.deepEqual([outcome, written], ["snoozed", ["a", "b"]]);
 });
 
 test("a later attempt reads the list once, and writes only steps that are not closed", async () => {
-  const listed = Object.entries({ a: "finished", b: "retrying" }).map(([name, state]) => ({ name, kind: "run", state, value_json: "1" }));
-  const { result, written } = await start((steps) => Promise.all(["a", "b"].map((name) => steps.run(name, (key) => key))), { listed });
+  const listed = Object.entries({ a: "finished", b: "retrying" }).map(([name, state]) => ({
+    name,
+    kind: "run",
+    state,
+    value_json: "1",
+  }));
+  const { result, written } = await start(
+    (steps) => Promise.all(["a", "b"].map((name) => steps.run(name, (key) => key))),
+    { listed },
+  );
   assert.deepEqual([result, written], ['[1,"1:1/b"]', ["(list)", "b"]]);
 });
 
 test("a misused step fails the run, whatever the handler catches", async () => {
-  const stored = (kind) => ({ listed: [{ name: "a", kind, state: "finished", value_json: "1", total: 1 }] });
+  const stored = (kind) => ({
+    listed: [{ name: "a", kind, state: "finished", value_json: "1", total: 1 }],
+  });
   const cases = [
     [/twice/, (steps) => steps.run("a", turn).then(() => steps.run("a", turn))],
-    [/nested/, (steps) => steps.run("a", () => turn().then(() => steps.run("b", turn).catch(() => {})))],
+    [
+      /nested/,
+      (steps) => steps.run("a", () => turn().then(() => steps.run("b", turn).catch(() => {}))),
+    ],
     [/Map/, (steps) => steps.run("a", () => new Map())],
     [/Date/, (steps) => steps.run("a", () => new Date())],
     [/stored as a wait/, (steps) => steps.run("a", turn), stored("wait")],
     [/1 subtasks/, (steps) => steps.gather("a", []), stored("gather")],
-    [/expected string/, (steps) => steps.wait("a", { timeout: 1, schema: z.string() }), stored("wait")],
-    [/too large/, (steps) => steps.run("a", turn), { intercept: () => raise(new Refused({ status: 422, detail: "too large" })) }],
+    [
+      /expected string/,
+      (steps) => steps.wait("a", { timeout: 1, schema: z.string() }),
+      stored("wait"),
+    ],
+    [
+      /too large/,
+      (steps) => steps.run("a", turn),
+      { intercept: () => raise(new Refused({ status: 422, detail: "too large" })) },
+    ],
   ];
   for (const [expected, handler, options] of cases) {
     const { retry, reason } = await start((steps) => handler(steps).catch(() => {}), options);
@@ -86,20 +132,26 @@ test("a misused step fails the run, whatever the handler catches", async () => {
 
 test("an outage repeats the request, but not the work", async () => {
   const [errors, work] = [[new Unreachable(), new Refused({ status: 429 })], mock.fn(() => 7)];
-  const { result } = await start((steps) => steps.run("a", work), { intercept: () => errors.length && raise(errors.pop()) });
+  const { result } = await start((steps) => steps.run("a", work), {
+    intercept: () => errors.length && raise(errors.pop()),
+  });
   assert.deepEqual([result, work.mock.callCount()], ["7", 1]);
 });
 
 test("a stopping worker stores the running step, and starts no other", async () => {
-  const handler = (steps, { host }) => steps.run("a", () => (host.isStopping = true)).then(() => steps.run("b", turn));
+  const handler = (steps, { host }) =>
+    steps.run("a", () => (host.isStopping = true)).then(() => steps.run("b", turn));
   const { outcome, written } = await start(handler);
   assert.deepEqual([outcome, written], ["snoozed", ["a"]]);
 });
 
 test("a stale attempt aborts its other steps, and does not store their values", async () => {
   const errors = [new Refused({ status: 409, code: "stale_attempt", detail: "stale" })];
-  const handler = (steps, { signal }) => Promise.all([steps.run("a", turn), steps.run("b", () => once(signal, "abort").then(() => 1))]);
-  const { outcome, written } = await start(handler, { intercept: () => errors.length && raise(errors.pop()) });
+  const handler = (steps, { signal }) =>
+    Promise.all([steps.run("a", turn), steps.run("b", () => once(signal, "abort").then(() => 1))]);
+  const { outcome, written } = await start(handler, {
+    intercept: () => errors.length && raise(errors.pop()),
+  });
   assert.deepEqual([outcome, written], ["stopped", []]);
 });
 
@@ -115,15 +167,22 @@ test("a stop waits neither for a silent node, nor for a promise that can never s
 test("each step has its own tries, and values and errors are the same in all attempts", async () => {
   const [app, seen, ran] = [new App("fake"), [], []];
   const job = app.job("job", { tries: 2 }, async (_, { steps }) => {
-    const date = await steps.run("date", () => ran.push("date") && new Date(5), { schema: z.coerce.date() });
-    const error = await steps.run("a", () => ran.push("a") && raise(new RangeError("boom"))).catch((error) => error);
+    const date = await steps.run("date", () => ran.push("date") && new Date(5), {
+      schema: z.coerce.date(),
+    });
+    const error = await steps
+      .run("a", () => ran.push("a") && raise(new RangeError("boom")))
+      .catch((error) => error);
     seen.push([date, error instanceof StepFailed, error.message]);
     await steps.run("b", () => ran.push("b") && raise(undefined));
   });
   fakeQueue(app);
   await assert.rejects((await job.enqueue()).result(), /StepFailed: step "b"/);
   assert.deepEqual(ran, ["date", "a", "a", "b", "b"]);
-  assert.deepEqual(seen, Array(2).fill([new Date(5), true, 'step "a" has failed: RangeError: boom']));
+  assert.deepEqual(
+    seen,
+    Array(2).fill([new Date(5), true, 'step "a" has failed: RangeError: boom']),
+  );
 });
 
 test("the fake queue skips sleeps, takes answers, and times out other waits", async () => {
@@ -135,7 +194,10 @@ test("the fake queue skips sleeps, takes answers, and times out other waits", as
   });
   await assert.rejects(runJob(job), StepTimeout);
   fakeQueue(app);
-  const [first, second] = [await job.enqueue(), await job.enqueue(undefined, { key: "k", ifExists: "join" })];
+  const [first, second] = [
+    await job.enqueue(),
+    await job.enqueue(undefined, { key: "k", ifExists: "join" }),
+  ];
   await job.answer("c", false, { key: "k" });
   await first.answer("c", null);
   assert.deepEqual([await first.result(), await second.result()], [null, false]);
@@ -145,24 +207,38 @@ test("subtasks get the headers of hooks, and their results pass their schema onc
   const app = new App("fake");
   app.aroundEnqueue((calls, headers, next) => (headers.count = `${calls.length}`) && next());
   const result = z.string().transform((text) => `${text}!`);
-  const part = app.job("part", { result }, (n, { headers }) => (n ? `${n} of ${headers.count}` : raise(new GiveUp("zero"))));
+  const part = app.job("part", { result }, (n, { headers }) =>
+    n ? `${n} of ${headers.count}` : raise(new GiveUp("zero")),
+  );
   const prepare = (n) => part.prepare(n);
   const job = app.job("job", (list, { steps }) => steps.gather("a", list.map(prepare)));
-  assert.deepEqual([await runJob(job, []), await runJob(job, [1, 2])], [[], ["1 of 2!", "2 of 2!"]]);
-  await assert.rejects(runJob(job, [0, 1]), { results: [null, "1 of 2!"], errors: ["JobFailed: part has failed: GiveUp: zero", null] });
+  assert.deepEqual(
+    [await runJob(job, []), await runJob(job, [1, 2])],
+    [[], ["1 of 2!", "2 of 2!"]],
+  );
+  await assert.rejects(runJob(job, [0, 1]), {
+    results: [null, "1 of 2!"],
+    errors: ["JobFailed: part has failed: GiveUp: zero", null],
+  });
 });
 
 test("a wait for a boolean lets the node refuse other answers", async () => {
   for (const schema of [z.boolean(), z.boolean().nullable(), z.string(), undefined]) {
     const intercept = mock.fn();
     await start((steps) => steps.wait("a", { timeout: 1, schema }), { intercept });
-    assert.equal(JSON.parse(intercept.mock.calls[0].arguments[0]).boolean, schema?.type === "boolean");
+    assert.equal(
+      JSON.parse(intercept.mock.calls[0].arguments[0]).boolean,
+      schema?.type === "boolean",
+    );
   }
 });
 
 test("an answer that matches no open wait is logged", async (t) => {
   const logged = t.mock.method(console, "error", () => {});
-  t.mock.method(Transport.prototype, "call", async () => ({ name: "shop.job", warnings: ["a typo?"] }));
+  t.mock.method(Transport.prototype, "call", async () => ({
+    name: "shop.job",
+    warnings: ["a typo?"],
+  }));
   const job = new App("shop").declare("job");
   await job.answer("a", true, { key: "k" });
   await job.handle("1:1").answer("a", true);
@@ -174,7 +250,10 @@ test("a failed step is grouped by the class of its error", async () => {
   const intercept = mock.fn();
   await start((steps) => steps.run("a", () => raise(new Declined("boom"))), { intercept });
   // The second error is that of a subtask.
-  for (const error of [JSON.parse(intercept.mock.calls[0].arguments[0]).error, "Declined in charge (shop.js:4): boom"]) {
+  for (const error of [
+    JSON.parse(intercept.mock.calls[0].arguments[0]).error,
+    "Declined in charge (shop.js:4): boom",
+  ]) {
     const listed = [{ name: "a", kind: "run", state: "failed", error, subtasks: [] }];
     const { reason } = await start((steps) => steps.run("a", turn), { listed });
     assert.match(reason, /^Declined\b.*: step "a" has failed: .*boom$/);

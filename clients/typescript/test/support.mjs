@@ -9,7 +9,8 @@ export const REPOSITORY = fileURLToPath(new URL("../../..", import.meta.url));
 /** Fingerprint of the cluster key in trust/tests. */
 export const CLUSTER = "wauxr24dnml3ahn3yh3gcymy7q";
 
-for (const name of Object.keys(process.env)) if (name.startsWith("SCHED_")) delete process.env[name];
+for (const name of Object.keys(process.env))
+  if (name.startsWith("SCHED_")) delete process.env[name];
 process.env.PATH = `${process.env.TARGET_DIR ?? join(REPOSITORY, "target/debug")}:${process.env.PATH}`;
 
 export const token = (id, cluster = CLUSTER) => `sched_${cluster}_${id}_${"a".repeat(52)}`;
@@ -28,6 +29,7 @@ export function setEnv(t, variables) {
 }
 
 export async function eventually(look) {
-  for (const until = Date.now() + 30_000; Date.now() < until; await sleep(50)) if (await look()) return;
+  for (const until = Date.now() + 30_000; Date.now() < until; await sleep(50))
+    if (await look()) return;
   assert.fail(`not within 30 s: ${look}`);
 }

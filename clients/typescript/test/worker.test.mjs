@@ -20,7 +20,9 @@ const readRun = (app, { id }) => app.request("GET", `/runs/${id}`);
 function startProgram(t, app, code, options = connection, stderr = "ignore") {
   const prelude = `const app = new (require("sched-client").App)("${app.name}", ${JSON.stringify(options)});
     const block = () => require("node:fs").readSync(0, Buffer.alloc(1));`;
-  const child = spawn(process.execPath, ["-e", prelude + code], { stdio: ["pipe", "pipe", stderr] });
+  const child = spawn(process.execPath, ["-e", prelude + code], {
+    stdio: ["pipe", "pipe", stderr],
+  });
   t.after(() => child.kill("SIGKILL"));
   return child;
 }
@@ -80,7 +82,9 @@ test("a run that waits behind a blocked event loop moves, and does not start the
   const child = startProgram(t, app, code, connection, "pipe");
   let log = "";
   child.stderr.on("data", (text) => (log += text));
-  await eventually(async () => /refused by its worker: .*blocks its event loop/.test((await readRun(app, waiting)).reason));
+  await eventually(async () =>
+    /refused by its worker: .*blocks its event loop/.test((await readRun(app, waiting)).reason),
+  );
   await eventually(async () => /takes no runs while .*blocks its event loop/.test(log));
   startWorker(t, app);
   assert.equal(await waiting.result(), "moved");
@@ -110,12 +114,17 @@ test("odd errors and progress do not end the worker", async (t) => {
     });
     app.work();`;
   startProgram(t, app, code);
-  for (const handle of await app.declare("throw").enqueueMany([0, 1, 2, 3, 4])) await assert.rejects(handle.result(), /^JobFailed/);
+  for (const handle of await app.declare("throw").enqueueMany([0, 1, 2, 3, 4]))
+    await assert.rejects(handle.result(), /^JobFailed/);
 });
 
 test("the output of a failed job ends with the application's own frame", async (t) => {
   const app = new App("frames", connection);
-  startProgram(t, app, `app.job("throw", { tries: 1 }, function handler() { throw new Error("bad config"); }); app.work();`);
+  startProgram(
+    t,
+    app,
+    `app.job("throw", { tries: 1 }, function handler() { throw new Error("bad config"); }); app.work();`,
+  );
   const handle = await app.declare("throw").enqueue();
   await assert.rejects(handle.result());
   assert.match((await readRun(app, handle)).output_tail, /bad config\n +at .*handler .*\n$/);
@@ -135,7 +144,8 @@ test("results and output beyond the size of a request all arrive", async (t) => 
     .fill(16_000)
     .fill(2 ** 20 - 2, 45);
   const handles = await app.declare("large").enqueueMany(lengths);
-  for (const [index, handle] of handles.entries()) assert.equal((await handle.result()).length, lengths[index]);
+  for (const [index, handle] of handles.entries())
+    assert.equal((await handle.result()).length, lengths[index]);
   assert.equal((await readRun(app, handles[0])).output_tail, `€${"\x01".repeat(16_380)}`);
 });
 
@@ -144,15 +154,28 @@ test("calls and periodic jobs are in the application's namespace", async (t) => 
   await app.request("PUT", "/namespaces/team", {});
   const job = app.job("where", { cron: "@yearly" }, (_, { assignment }) => assignment.namespace);
   startWorker(t, app);
-  for (const handle of [await job.enqueue(), ...(await job.enqueueMany([1, 2]))]) assert.equal(await handle.result(), "team");
-  await eventually(async () => (await app.request("GET", "/tasks?namespace=team")).tasks.some(({ name }) => name === "spaced.where"));
+  for (const handle of [await job.enqueue(), ...(await job.enqueueMany([1, 2]))])
+    assert.equal(await handle.result(), "team");
+  await eventually(async () =>
+    (await app.request("GET", "/tasks?namespace=team")).tasks.some(
+      ({ name }) => name === "spaced.where",
+    ),
+  );
 });
 
 test("every option of a job reaches the node, with the context of schedcli login", async (t) => {
   setEnv(t, { XDG_CONFIG_HOME: temporaryFolder(t) });
   execFileSync("schedcli", ["login", node.endpoint], { input: node.token, stdio: "pipe" });
   const app = new App("options");
-  const limits = { tries: 2, retryDelay: 3000, timeLimit: "4m", progressTimeout: "5s", priority: 6, rate: "7/s", concurrency: 8 };
+  const limits = {
+    tries: 2,
+    retryDelay: 3000,
+    timeLimit: "4m",
+    progressTimeout: "5s",
+    priority: 6,
+    rate: "7/s",
+    concurrency: 8,
+  };
   const served = new App("options", connection);
   served.job("all", { ...limits, queue: "other", lease: "9m" }, () => {});
   startWorker(t, served);
@@ -172,9 +195,20 @@ test("every option of a job reaches the node, with the context of schedcli login
 
 test("every option of a call reaches the node", async (t) => {
   const app = new App("calls", connection);
-  const job = app.job("all", { retryDelay: 1 }, (text, { tryNumber }) => (tryNumber === 2 ? text : Promise.reject("again")));
+  const job = app.job("all", { retryDelay: 1 }, (text, { tryNumber }) =>
+    tryNumber === 2 ? text : Promise.reject("again"),
+  );
   const expires = new Date("2099-01-01");
-  const options = { key: "a,b:1", ifExists: "replace", delay: "1h", maxWait: 1, expires, queue: "own", tries: 2, groupKey: 7 };
+  const options = {
+    key: "a,b:1",
+    ifExists: "replace",
+    delay: "1h",
+    maxWait: 1,
+    expires,
+    queue: "own",
+    tries: 2,
+    groupKey: 7,
+  };
   const [first, second] = [await job.enqueue("old", options), await job.enqueue("new", options)];
   startWorker(t, app, { queues: ["own"] });
   assert.deepEqual([first.id, await first.result({ timeout: "1m" })], [second.id, "new"]);
@@ -202,7 +236,10 @@ test("a handle neither reads nor cancels a call of another job", async () => {
   const handle = app.declare("public").handle(id);
   await assert.rejects(handle.result({ timeout: 0 }), /not a call of public/);
   await assert.rejects(handle.cancel(), /not a call of public/);
-  await assert.rejects(new App("other", connection).declare("private").handle(id).cancel(), /not a call of private/);
+  await assert.rejects(
+    new App("other", connection).declare("private").handle(id).cancel(),
+    /not a call of private/,
+  );
   assert.equal((await readRun(app, { id })).state, "PENDING");
 });
 
@@ -238,16 +275,26 @@ test("a worker whose slots are stuck exits, after it has reported them", async (
   await assert.rejects(handle.result({ timeout: 0 }), /time limit/);
 });
 
-test("a worker that has reached maxJobs exits although its last handler is stuck", { timeout: 60_000 }, async (t) => {
-  const exits = Object.entries({ waiting: "new Promise(() => {})", blocking: "block()" }).map(async ([name, work]) => {
-    const app = new App(`retired-${name}`, connection);
-    const child = startProgram(t, app, `app.job("stuck", { timeLimit: 100, concurrency: 1 }, () => ${work}); app.work({ maxJobs: 1 });`);
-    await app.declare("stuck").enqueue();
-    const [code, signal] = await once(child, "exit");
-    return code ?? signal;
-  });
-  assert.deepEqual(await Promise.all(exits), [75, "SIGKILL"]);
-});
+test(
+  "a worker that has reached maxJobs exits although its last handler is stuck",
+  { timeout: 60_000 },
+  async (t) => {
+    const exits = Object.entries({ waiting: "new Promise(() => {})", blocking: "block()" }).map(
+      async ([name, work]) => {
+        const app = new App(`retired-${name}`, connection);
+        const child = startProgram(
+          t,
+          app,
+          `app.job("stuck", { timeLimit: 100, concurrency: 1 }, () => ${work}); app.work({ maxJobs: 1 });`,
+        );
+        await app.declare("stuck").enqueue();
+        const [code, signal] = await once(child, "exit");
+        return code ?? signal;
+      },
+    );
+    assert.deepEqual(await Promise.all(exits), [75, "SIGKILL"]);
+  },
+);
 
 test("a crash counts against the last job of a worker that has reached maxJobs", async (t) => {
   const app = new App("retired-crash", connection);
@@ -265,9 +312,12 @@ test("a crash counts against the last job of a worker that has reached maxJobs",
 test("prefetched runs are given back if later runs of another job have taken the slots", async (t) => {
   const [app, slots] = [new App("turns", connection), 20];
   let started = 0;
-  // These calls end often enough for the prefetch to grow, and take long enough for prefetched calls to wait.
+  // These calls end often enough for the prefetch to grow, and take long enough for prefetched
+  // calls to wait.
   await app.job("quick", () => sleep(50)).enqueueMany(Array(600).fill());
-  await app.job("slow", { priority: -1 }, (_, { signal }) => (started++, once(signal, "abort"))).enqueueMany(Array(slots).fill());
+  await app
+    .job("slow", { priority: -1 }, (_, { signal }) => (started++, once(signal, "abort")))
+    .enqueueMany(Array(slots).fill());
   startWorker(t, app, { slots, grace: 0 });
   await eventually(() => started === slots);
   await eventually(async () => (await app.request("GET", "/tasks/turns.quick")).job.running === 0);
@@ -289,7 +339,11 @@ test("an error outside of handlers ends the process as usual, and its runs move 
 
 test("SIGTERM ends a process that also serves HTTP", async (t) => {
   const app = new App("server", connection);
-  const child = startProgram(t, app, `app.job("quick", () => {}); app.work(); require("node:http").createServer().listen(0, "127.0.0.1");`);
+  const child = startProgram(
+    t,
+    app,
+    `app.job("quick", () => {}); app.work(); require("node:http").createServer().listen(0, "127.0.0.1");`,
+  );
   await (await app.declare("quick").enqueue()).result();
   child.kill();
   assert.deepEqual(await once(child, "exit"), [0, null]);
@@ -331,10 +385,14 @@ test("the output of a handler's program reaches the log whole, and the worker st
     });
     const worker = app.work();`;
   const child = startProgram(t, app, code);
-  // With this listener, nothing is read before the job has ended, and nothing is discarded at the exit.
+  // With this listener, nothing is read before the job has ended, and nothing is discarded at the
+  // exit.
   const log = child.stdout.on("readable", () => {});
   await (await app.declare("count").enqueue()).result();
-  assert.ok((await log.toArray()).join("") === Array.from({ length: 200_000 }, (_, n) => `${n + 1}\n`).join(""));
+  assert.ok(
+    (await log.toArray()).join("") ===
+      Array.from({ length: 200_000 }, (_, n) => `${n + 1}\n`).join(""),
+  );
 });
 
 test("with one slot a handler may change the folder, and the next one finds it restored", async (t) => {
@@ -366,7 +424,8 @@ test("without mkfifo, programs write to the log directly, and the worker warns o
   assert.match(warnings.join(""), /a closed or stalled log can harm them: .*mkfifo/);
 });
 
-const isAlive = (pid) => ignoringErrors(() => !readFileSync(`/proc/${pid}/stat`, "utf8").includes(") Z "));
+const isAlive = (pid) =>
+  ignoringErrors(() => !readFileSync(`/proc/${pid}/stat`, "utf8").includes(") Z "));
 
 test("a program that makes its output non-blocking does not change that of another", async (t) => {
   const app = new App("modes", connection);
@@ -374,7 +433,9 @@ test("a program that makes its output non-blocking does not change that of anoth
     app.job("shell", async (script) => (await runShell(script))[0]);
     app.work();`;
   const [child, job] = [startProgram(t, app, code), app.declare("shell")];
-  const waiting = await job.enqueue("echo; read _; test $(( $(sed -n s/^flags://p /proc/$$/fdinfo/1) & 04000 )) = 0");
+  const waiting = await job.enqueue(
+    "echo; read _; test $(( $(sed -n s/^flags://p /proc/$$/fdinfo/1) & 04000 )) = 0",
+  );
   await once(child.stdout, "data");
   await (await job.enqueue("dd if=/dev/null oflag=nonblock")).result();
   child.stdin.write("\n");
@@ -383,10 +444,15 @@ test("a program that makes its output non-blocking does not change that of anoth
 
 test("a supervisor that was killed is replaced, and the new one knows the running programs", async (t) => {
   const app = new App("supervisor", connection);
-  const child = startProgram(t, app, `${RUN_SHELL} app.job("wait", () => runShell("echo $$; read _; echo; exec sleep 600")); app.work();`);
+  const child = startProgram(
+    t,
+    app,
+    `${RUN_SHELL} app.job("wait", () => runShell("echo $$; read _; echo; exec sleep 600")); app.work();`,
+  );
   await app.declare("wait").enqueue();
   const program = Number(await once(child.stdout, "data"));
-  const findParent = (pid) => Number(ignoringErrors(() => /PPid:(.*)/.exec(readFileSync(`/proc/${pid}/status`, "utf8"))[1]));
+  const findParent = (pid) =>
+    Number(ignoringErrors(() => /PPid:(.*)/.exec(readFileSync(`/proc/${pid}/status`, "utf8"))[1]));
   const supervisor = readdirSync("/proc")
     .map(Number)
     .find((pid) => pid !== program && findParent(pid) === child.pid);
@@ -418,5 +484,7 @@ test("a worker that has too few files left for a program exits, and its job keep
     app.work();`;
   const child = startProgram(t, app, code);
   const handle = await app.declare("spawn").enqueue();
-  await eventually(async () => child.exitCode === 75 && (await readRun(app, handle)).state === "PENDING");
+  await eventually(
+    async () => child.exitCode === 75 && (await readRun(app, handle)).state === "PENDING",
+  );
 });

@@ -27,7 +27,8 @@ test("the server enqueues a valid event, and names the mistake in another", asyn
   await once(server.listen(0, "127.0.0.1"), "listening");
   t.after(() => server.close());
   const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}/events`;
-  const post = async (body: object) => (await fetch(url, { method: "POST", body: JSON.stringify(body) })).text();
+  const post = async (body: object) =>
+    (await fetch(url, { method: "POST", body: JSON.stringify(body) })).text();
   await post(event);
   assert.match(await post({ ...event, order: "many" }), /args\.order/);
   assert.deepEqual(queue.enqueued(deliver), [{ args: event }]);
@@ -45,7 +46,9 @@ test("receipts stay for 30 days", async (t) => {
   answerWith(t, 204);
   await runJob(deliver, event);
   async function countAfter(days: number): Promise<number> {
-    await runJob(deleteOldReceipts, undefined, { scheduledAt: new Date(Date.now() + days * 86_400_000) });
+    await runJob(deleteOldReceipts, undefined, {
+      scheduledAt: new Date(Date.now() + days * 86_400_000),
+    });
     return (await readdir(settings.receipts)).length;
   }
   assert.deepEqual([await countAfter(29), await countAfter(31)], [1, 0]);

@@ -12,7 +12,11 @@ export const settings = {
 
 export const app = new App("webhooks");
 
-const OrderEvent = z.object({ type: z.enum(["paid", "shipped"]), order: z.int(), at: z.coerce.date<Date | string>() });
+const OrderEvent = z.object({
+  type: z.enum(["paid", "shipped"]),
+  order: z.int(),
+  at: z.coerce.date<Date | string>(),
+});
 
 export const deliver = app.job(
   "deliver",
@@ -21,7 +25,12 @@ export const deliver = app.job(
     console.log(`order ${event.order} was ${event.type} on ${event.at.toDateString()}`);
     // A job can run twice. The key lets the subscriber notice that.
     const headers = { "content-type": "application/json", "idempotency-key": run };
-    const { ok, status, body } = await fetch(settings.subscriberUrl, { method: "POST", headers, body: JSON.stringify(event), signal });
+    const { ok, status, body } = await fetch(settings.subscriberUrl, {
+      method: "POST",
+      headers,
+      body: JSON.stringify(event),
+      signal,
+    });
     await body?.cancel();
     if (status === 410) throw new GiveUp("the subscription has ended");
     if (status === 429) throw new Snooze("1m", "the subscriber is busy");
@@ -33,13 +42,18 @@ export const deliver = app.job(
   },
 );
 
-export const deleteOldReceipts = app.job("delete_old_receipts", { cron: "0 3 * * *", tz: "Europe/Berlin" }, async (_, context) => {
-  await mkdir(settings.receipts, { recursive: true });
-  const names = await readdir(settings.receipts);
-  for (const [index, name] of names.entries()) {
-    context.signal.throwIfAborted();
-    context.progress((100 * index) / names.length);
-    const path = join(settings.receipts, name);
-    if (context.scheduledAt.getTime() - (await stat(path)).mtimeMs > RECEIPT_AGE_MS_MAX) await rm(path);
-  }
-});
+export const deleteOldReceipts = app.job(
+  "delete_old_receipts",
+  { cron: "0 3 * * *", tz: "Europe/Berlin" },
+  async (_, context) => {
+    await mkdir(settings.receipts, { recursive: true });
+    const names = await readdir(settings.receipts);
+    for (const [index, name] of names.entries()) {
+      context.signal.throwIfAborted();
+      context.progress((100 * index) / names.length);
+      const path = join(settings.receipts, name);
+      if (context.scheduledAt.getTime() - (await stat(path)).mtimeMs > RECEIPT_AGE_MS_MAX)
+        await rm(path);
+    }
+  },
+);

@@ -6,13 +6,16 @@ import { deliver } from "./jobs.js";
 const BODY_BYTES_MAX = 4096;
 
 async function route(request: IncomingMessage): Promise<[status: number, body: object]> {
-  if (request.method !== "POST" || request.url !== "/events") return [404, { error: "expected POST /events" }];
-  if (Number(request.headers["content-length"] ?? Infinity) > BODY_BYTES_MAX) return [413, { error: "the event is too large" }];
+  if (request.method !== "POST" || request.url !== "/events")
+    return [404, { error: "expected POST /events" }];
+  if (Number(request.headers["content-length"] ?? Infinity) > BODY_BYTES_MAX)
+    return [413, { error: "the event is too large" }];
   try {
     const { id } = await deliver.enqueue(JSON.parse(await text(request)));
     return [202, { id }];
   } catch (error) {
-    if (error instanceof InvalidValue || error instanceof SyntaxError) return [422, { error: error.message }];
+    if (error instanceof InvalidValue || error instanceof SyntaxError)
+      return [422, { error: error.message }];
     console.error(error);
     return [503, { error: "try again later" }];
   }

@@ -1,4 +1,5 @@
-// Forwards connections on loopback, and delays their data in each direction: node delay.js PORT TARGET_PORT MILLISECONDS
+// Forwards connections on loopback, and delays their data in each direction: node delay.js PORT
+// TARGET_PORT MILLISECONDS
 const { connect, createServer } = require("node:net");
 const [port, target, delayMs] = process.argv.slice(2).map(Number);
 

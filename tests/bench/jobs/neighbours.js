@@ -1,4 +1,5 @@
-// The application of neighbours.py in Node.js. With kinds of jobs as arguments it enqueues them, and without it is a worker.
+// The application of neighbours.py in Node.js. With kinds of jobs as arguments it enqueues them,
+// and without it is a worker.
 const { writeFileSync } = require("node:fs");
 const { basename } = require("node:path");
 const { healthy, misbehave } = require("../../../clients/typescript/test/neighbours.cjs");
@@ -11,10 +12,13 @@ async function work({ kind, tag }, { signal }) {
   return misbehave(kind, `${folder}/pids`, signal);
 }
 
-// BullMQ has no time limit. Its guide suggests a timer that aborts a signal, or that exits a sandboxed process.
+// BullMQ has no time limit. Its guide suggests a timer that aborts a signal, or that exits a
+// sandboxed process.
 module.exports = async ({ data }) => {
   const controller = new AbortController();
-  const timer = data.kind !== "healthy" && setTimeout(() => (system === "sandbox" ? process.exit(10) : controller.abort()), 2000);
+  const timer =
+    data.kind !== "healthy" &&
+    setTimeout(() => (system === "sandbox" ? process.exit(10) : controller.abort()), 2000);
   return work(data, controller).finally(() => clearTimeout(timer));
 };
 
@@ -28,10 +32,17 @@ async function main(calls) {
     const { Queue, Worker } = require("bullmq");
     const connection = { host: "127.0.0.1", port: +port };
     const processor = system === "sandbox" ? __filename : module.exports;
-    if (calls.length === 0) return new Worker(basename(folder), processor, { connection, concurrency: SLOTS }).on("error", () => {});
-    await new Queue(basename(folder), { connection }).addBulk(calls.map((data) => ({ name: "t", data })));
+    if (calls.length === 0)
+      return new Worker(basename(folder), processor, { connection, concurrency: SLOTS }).on(
+        "error",
+        () => {},
+      );
+    await new Queue(basename(folder), { connection }).addBulk(
+      calls.map((data) => ({ name: "t", data })),
+    );
   }
   process.exit(0);
 }
 
-if (require.main === module) main(process.argv.slice(2).map((kind) => ({ kind, tag: String(process.hrtime.bigint()) })));
+if (require.main === module)
+  main(process.argv.slice(2).map((kind) => ({ kind, tag: String(process.hrtime.bigint()) })));

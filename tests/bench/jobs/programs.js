@@ -1,13 +1,22 @@
 // Client and worker of the system BENCH_SYSTEM at BENCH_PORT, with jobs that do nothing.
-//   node programs.js work SLOTS PREFETCH | poll SLOTS | idle WORKERS | fill COUNT | feed RATE SECONDS [BYTES] | cron COUNT EXPRESSION
-// Ten times a second, the worker appends the start of each job and its lateness, in milliseconds, to the file BENCH_STARTS.
-// BENCH_JOB selects a job with steps. The job `steps` notes its end in place of its start.
+//   node programs.js work SLOTS PREFETCH | poll SLOTS | idle WORKERS | fill COUNT | feed RATE
+//   SECONDS [BYTES] | cron COUNT EXPRESSION
+// Ten times a second, the worker appends the start of each job and its lateness, in milliseconds,
+// to the file BENCH_STARTS. BENCH_JOB selects a job with steps. The job `steps` notes its end in
+// place of its start.
 const { randomBytes } = require("node:crypto");
 const { appendFileSync } = require("node:fs");
 const { createServer } = require("node:http2");
 const { connect } = require("node:net");
 const { createInterface } = require("node:readline");
-const { BENCH_SYSTEM, BENCH_PORT: port, BENCH_STARTS, BENCH_CHECKOUT, BENCH_APP, BENCH_JOB } = process.env;
+const {
+  BENCH_SYSTEM,
+  BENCH_PORT: port,
+  BENCH_STARTS,
+  BENCH_CHECKOUT,
+  BENCH_APP,
+  BENCH_JOB,
+} = process.env;
 const [verb, a, b, bytes] = process.argv.slice(2);
 const now = () => performance.timeOrigin + performance.now();
 const pad = bytes ? randomBytes(0.75 * bytes).toString("base64") : "x".repeat(256);
@@ -31,16 +40,36 @@ const systems = {
     };
     const t = app.job("t", handlers[BENCH_JOB] ?? ((job) => started(job.due)));
     if (BENCH_JOB == "gather") {
-      app.job("gather", async ({ count, args }, { steps }) => (await steps.gather("all", times(count, () => t.prepare(args)))).length);
+      app.job(
+        "gather",
+        async ({ count, args }, { steps }) =>
+          (
+            await steps.gather(
+              "all",
+              times(count, () => t.prepare(args)),
+            )
+          ).length,
+      );
     }
     const work = (slots, prefetch) => app.work({ slots, prefetch: prefetch || undefined });
-    // A worker for tasks in a queue, which the library's worker does not get. It prefetches as many as that one does at most.
+    // A worker for tasks in a queue, which the library's worker does not get. It prefetches as many
+    // as that one does at most.
     async function poll(slots) {
-      const worker = { worker: "plain", instance: randomBytes(16).toString("hex"), queues: ["t"], slots, prefetch: 256 };
+      const worker = {
+        worker: "plain",
+        instance: randomBytes(16).toString("hex"),
+        queues: ["t"],
+        slots,
+        prefetch: 256,
+      };
       const unrecorded = new Set();
       for (let seq = 1; ; seq++) {
         const ended = [...unrecorded].map((attempt) => ({ attempt, outcome: "finished" }));
-        const { start, recorded } = await app.request("POST", "/poll?wait=1s", { ...worker, seq, ended });
+        const { start, recorded } = await app.request("POST", "/poll?wait=1s", {
+          ...worker,
+          seq,
+          ended,
+        });
         for (const { attempt, scheduled_at_ms } of start) {
           if (!unrecorded.has(attempt)) started(scheduled_at_ms);
           unrecorded.add(attempt);
@@ -57,10 +86,20 @@ const systems = {
         while ((await connected()) <= before + n) await new Promise((go) => setTimeout(go, 100));
       }
     }
-    return { work, idle, poll: (slots) => void poll(slots), add: (job) => t.enqueue(job), addMany: (many) => t.enqueueMany(many) };
+    return {
+      work,
+      idle,
+      poll: (slots) => void poll(slots),
+      add: (job) => t.enqueue(job),
+      addMany: (many) => t.enqueueMany(many),
+    };
   },
   async floor() {
-    const socket = connect({ port: verb == "work" ? +process.env.BENCH_WORKER_PORT : +port, host: "127.0.0.1", noDelay: true });
+    const socket = connect({
+      port: verb == "work" ? +process.env.BENCH_WORKER_PORT : +port,
+      host: "127.0.0.1",
+      noDelay: true,
+    });
     createInterface(socket).on("line", (line) => line && started(JSON.parse(line).due));
     return { work() {}, add: (job) => socket.write(`${JSON.stringify(job)}\n`) };
   },
@@ -69,31 +108,53 @@ const systems = {
     const options = { connectionString: database, logger: new Logger(() => () => {}) };
     const utils = verb == "work" || (await makeWorkerUtils(options));
     // Its own way to prefetch: a local queue, and completions in batches.
-    const worker = (size) => (size ? { localQueue: { size }, completeJobBatchDelay: 0, failJobBatchDelay: 0 } : {});
+    const worker = (size) =>
+      size ? { localQueue: { size }, completeJobBatchDelay: 0, failJobBatchDelay: 0 } : {};
     const taskList = { t: (job) => started(job.due) };
     return {
-      work: (slots, prefetch) => run({ ...options, concurrency: slots, maxPoolSize: slots + 2, preset: { worker: worker(prefetch) }, taskList }),
+      work: (slots, prefetch) =>
+        run({
+          ...options,
+          concurrency: slots,
+          maxPoolSize: slots + 2,
+          preset: { worker: worker(prefetch) },
+          taskList,
+        }),
       add: (job) => utils.addJob("t", job),
       addMany: (many) => utils.addJobs(many.map((payload) => ({ identifier: "t", payload }))),
     };
   },
   async dbos() {
     const { DBOS, DBOSClient } = require("@dbos-inc/dbos-sdk");
-    DBOS.registerWorkflow((job) => tenSteps(job, (name, work) => DBOS.runStep(work, { name })), { name: "t" });
-    DBOS.setConfig({ name: "bench", systemDatabaseUrl: database, systemDatabasePoolSize: verb == "work" ? +a + 4 : 4, logLevel: "error" });
+    DBOS.registerWorkflow((job) => tenSteps(job, (name, work) => DBOS.runStep(work, { name })), {
+      name: "t",
+    });
+    DBOS.setConfig({
+      name: "bench",
+      systemDatabaseUrl: database,
+      systemDatabasePoolSize: verb == "work" ? +a + 4 : 4,
+      logLevel: "error",
+    });
     // The launch creates the tables. Nothing runs until the worker registers the queue.
     await DBOS.launch();
     const client = verb == "work" || (await DBOSClient.create({ systemDatabaseUrl: database }));
     return {
       // By default, it fills its free slots only once a second.
-      work: (slots) => DBOS.registerQueue("t", { workerConcurrency: slots, minPollingIntervalMs: 10 }),
-      addMany: (many) => Promise.all(many.map((job) => client.enqueue({ queueName: "t", workflowName: "t" }, job))),
+      work: (slots) =>
+        DBOS.registerQueue("t", { workerConcurrency: slots, minPollingIntervalMs: 10 }),
+      addMany: (many) =>
+        Promise.all(many.map((job) => client.enqueue({ queueName: "t", workflowName: "t" }, job))),
     };
   },
   async absurd() {
     const [{ Absurd }, { Pool }] = [require("absurd-sdk"), require("pg")];
-    const app = new Absurd({ db: new Pool({ connectionString: database, max: verb == "work" ? +a + 4 : 10 }), queueName: "t" });
-    app.registerTask({ name: "t" }, (job, context) => tenSteps(job, (name, work) => context.step(name, work)));
+    const app = new Absurd({
+      db: new Pool({ connectionString: database, max: verb == "work" ? +a + 4 : 10 }),
+      queueName: "t",
+    });
+    app.registerTask({ name: "t" }, (job, context) =>
+      tenSteps(job, (name, work) => context.step(name, work)),
+    );
     await app.createQueue();
     return {
       work: (slots) => app.startWorker({ concurrency: slots }),
@@ -102,20 +163,34 @@ const systems = {
   },
   async restate() {
     // The library needs this function, which Node.js 20 lacks.
-    Promise.withResolvers ??= (ends = {}) => ({ promise: new Promise((resolve, reject) => (ends = { resolve, reject })), ...ends });
+    Promise.withResolvers ??= (ends = {}) => ({
+      promise: new Promise((resolve, reject) => (ends = { resolve, reject })),
+      ...ends,
+    });
     const { object, createEndpointHandler } = require("@restatedev/restate-sdk");
     const { BENCH_ADMIN_PORT, BENCH_WORKER_PORT } = process.env;
     async function post(port, path, body) {
-      const request = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) };
+      const request = {
+        method: "POST",
+        headers: { "content-type": "application/json" },
+        body: JSON.stringify(body),
+      };
       const response = await fetch(`http://127.0.0.1:${port}${path}`, request);
       const text = await response.text();
       if (!response.ok) throw new Error(text);
     }
-    // Restate accepts jobs only for a known endpoint. So the client serves one that hangs, until the worker takes over its port.
-    const run = (context, job) => (verb == "work" ? tenSteps(job, (name, work) => context.run(name, work)) : new Promise(() => {}));
+    // Restate accepts jobs only for a known endpoint. So the client serves one that hangs, until
+    // the worker takes over its port.
+    const run = (context, job) =>
+      verb == "work"
+        ? tenSteps(job, (name, work) => context.run(name, work))
+        : new Promise(() => {});
     const services = [object({ name: "t", handlers: { run } })];
     createServer(createEndpointHandler({ services })).listen(+BENCH_WORKER_PORT, "127.0.0.1");
-    if (verb != "work") await post(BENCH_ADMIN_PORT, "/deployments", { uri: `http://127.0.0.1:${BENCH_WORKER_PORT}` });
+    if (verb != "work")
+      await post(BENCH_ADMIN_PORT, "/deployments", {
+        uri: `http://127.0.0.1:${BENCH_WORKER_PORT}`,
+      });
     // An object runs one job at a time for each key, so the keys are the 16 slots.
     async function send(key, many) {
       for (let n = key; n < many.length; n += 16) await post(port, `/t/${key}/run/send`, many[n]);
@@ -127,10 +202,15 @@ const systems = {
     const connection = { host: "127.0.0.1", port: +port };
     const queue = new Queue(BENCH_APP, { connection });
     return {
-      work: (slots) => new Worker(BENCH_APP, async (job) => started(job.data.due ?? job.opts.prevMillis), { connection, concurrency: slots }),
+      work: (slots) =>
+        new Worker(BENCH_APP, async (job) => started(job.data.due ?? job.opts.prevMillis), {
+          connection,
+          concurrency: slots,
+        }),
       add: (job) => queue.add("t", job),
       addMany: (many) => queue.addBulk(many.map((data) => ({ name: "t", data }))),
-      cron: (n, pattern) => queue.upsertJobScheduler(`s${n}`, { pattern, tz: "UTC" }, { data: { pad } }),
+      cron: (n, pattern) =>
+        queue.upsertJobScheduler(`s${n}`, { pattern, tz: "UTC" }, { data: { pad } }),
     };
   },
 };
@@ -140,13 +220,21 @@ const systems = {
   const job = () => ({ due: now(), pad });
   if (["work", "poll", "idle"].includes(verb)) {
     await (system[verb] ?? system.work)(+a, +b);
-    return setInterval(() => jobs.length && (appendFileSync(BENCH_STARTS, `${jobs.join(" ")}\n`), (jobs = [])), 100);
+    return setInterval(
+      () => jobs.length && (appendFileSync(BENCH_STARTS, `${jobs.join(" ")}\n`), (jobs = [])),
+      100,
+    );
   }
-  for (let n = 0; verb == "fill" && n < +a; n += 500) await system.addMany(times(Math.min(500, a - n), job));
-  for (let n = 0; verb == "cron" && n < +a; n += 100) await Promise.all(times(100, (k) => system.cron(n + k, b)));
+  for (let n = 0; verb == "fill" && n < +a; n += 500)
+    await system.addMany(times(Math.min(500, a - n), job));
+  for (let n = 0; verb == "cron" && n < +a; n += 100)
+    await Promise.all(times(100, (k) => system.cron(n + k, b)));
   if (verb == "feed") {
     const begin = now();
-    const send = (n) => new Promise((go) => setTimeout(go, begin + (1000 * n) / a - now())).then(() => system.add(job()));
+    const send = (n) =>
+      new Promise((go) => setTimeout(go, begin + (1000 * n) / a - now())).then(() =>
+        system.add(job()),
+      );
     // Large calls may overload the system, and the load then counts how many have run.
     await Promise[bytes ? "allSettled" : "all"](times(a * b, send));
   }

@@ -6,7 +6,10 @@ import { type AnyJob, type Backend, encodeOptions, type EnqueueOptions } from ".
 import { ClusterHandle, sendAnswer } from "./handle.js";
 import { ignoring, Transport, type TransportOptions } from "./transport.js";
 
-/** Maximum size of a batch, which becomes one entry of the cluster's log. A larger call is sent alone. */
+/**
+ * Maximum size of a batch, which becomes one entry of the cluster's log. A larger call is sent
+ * alone.
+ */
 const BATCH_CALLS_MAX = 500;
 const BATCH_BYTES_MAX = 1024 * 1024;
 
@@ -23,7 +26,10 @@ export class ClusterBackend implements Backend {
     return this.#options;
   }
 
-  /** The transport is created at its first use, so that a module can define jobs before the environment is loaded. */
+  /**
+   * The transport is created at its first use, so that a module can define jobs before the
+   * environment is loaded.
+   */
   get transport(): Transport {
     return (this.#transport ??= new Transport(this.#options));
   }
@@ -32,7 +38,12 @@ export class ClusterBackend implements Backend {
     return new ClusterHandle(this.transport, job, id);
   }
 
-  async enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions, headers?: Headers): Promise<Handle<unknown>[]> {
+  async enqueue(
+    job: AnyJob,
+    calls: (string | undefined)[],
+    options: EnqueueOptions,
+    headers?: Headers,
+  ): Promise<Handle<unknown>[]> {
     const handles: Handle<unknown>[] = [];
     try {
       for (const body of encodeBatches(encodeOptions(job, options, { headers }), calls)) {
@@ -53,13 +64,19 @@ export class ClusterBackend implements Backend {
   }
 
   answer(job: AnyJob, body: string): Promise<unknown> {
-    return sendAnswer(this.transport, this.transport.inNamespace(`/tasks/${job.taskName}/answer`), body);
+    return sendAnswer(
+      this.transport,
+      this.transport.inNamespace(`/tasks/${job.taskName}/answer`),
+      body,
+    );
   }
 
   async find(job: AnyJob, key: string): Promise<Handle<unknown> | undefined> {
-    const page = await this.#call<{ runs: { run: string }[] }>("GET", "/runs", { task: job.taskName, key, limit: "1" }).catch(
-      ignoring(404),
-    );
+    const page = await this.#call<{ runs: { run: string }[] }>("GET", "/runs", {
+      task: job.taskName,
+      key,
+      limit: "1",
+    }).catch(ignoring(404));
     return page?.runs[0] && this.handle(job, page.runs[0].run);
   }
 
@@ -74,7 +91,9 @@ export class ClusterBackend implements Backend {
   }
 }
 
-/** Returns the bodies of the requests that carry the calls. `head` is a call without its argument. */
+/**
+ * Returns the bodies of the requests that carry the calls. `head` is a call without its argument.
+ */
 function* encodeBatches(head: string, calls: (string | undefined)[]): Generator<Buffer> {
   let batch: string[][] = [];
   let bytes = 0;
@@ -91,7 +110,10 @@ function* encodeBatches(head: string, calls: (string | undefined)[]): Generator<
   if (batch.length > 0) yield encodeList(batch, bytes);
 }
 
-/** Writes a JSON list from the pieces of its elements, which have `bytes` in all. Joining texts would copy a large argument repeatedly. */
+/**
+ * Writes a JSON list from the pieces of its elements, which have `bytes` in all. Joining texts
+ * would copy a large argument repeatedly.
+ */
 function encodeList(elements: string[][], bytes: number): Buffer {
   const body = Buffer.allocUnsafe(bytes + elements.length + 1);
   let end = 0;

@@ -2,15 +2,21 @@ import { now } from "../duration.js";
 
 /** Capacity of the token bucket that limits retries. */
 const TOKENS_MAX = 32;
-/** Tokens added each second. The rate is enough for a single call to keep retrying at the maximum backoff. */
+/**
+ * Tokens added each second. The rate is enough for a single call to keep retrying at the maximum
+ * backoff.
+ */
 const TOKENS_PER_SECOND = 4;
 /**
- * Tokens added by each successful call. Each success pays for two retries, so after the cluster recovers, each wave of retries is twice as
- * large as the last.
+ * Tokens added by each successful call. Each success pays for two retries, so after the cluster
+ * recovers, each wave of retries is twice as large as the last.
  */
 const TOKENS_PER_ANSWER = 2;
 
-/** The retry budget that all calls of a client share, as a token bucket. One token allows a call to try every node once more. */
+/**
+ * The retry budget that all calls of a client share, as a token bucket. One token allows a call to
+ * try every node once more.
+ */
 export class RetryBudget {
   #tokens = TOKENS_MAX;
   #refilledAt = now();
@@ -21,7 +27,10 @@ export class RetryBudget {
 
   tryWithdraw(): boolean {
     const time = now();
-    const tokens = Math.min(this.#tokens + (TOKENS_PER_SECOND * (time - this.#refilledAt)) / 1000, TOKENS_MAX);
+    const tokens = Math.min(
+      this.#tokens + (TOKENS_PER_SECOND * (time - this.#refilledAt)) / 1000,
+      TOKENS_MAX,
+    );
     [this.#tokens, this.#refilledAt] = [tokens >= 1 ? tokens - 1 : tokens, time];
     return tokens >= 1;
   }

@@ -8,11 +8,14 @@ import { checkOptions } from "../options.js";
 import { encodeValue } from "../values.js";
 import { ignoring, type Transport } from "./transport.js";
 
-/** Maximum duration of one long poll. The limit lets the client notice an unresponsive node, and gives other waiting calls their turn. */
+/**
+ * Maximum duration of one long poll. The limit lets the client notice an unresponsive node, and
+ * gives other waiting calls their turn.
+ */
 const WAIT_MS_MAX = 5000;
 /**
- * How much longer to wait for the last response after the caller's timeout has expired. With this extra time, `result` can return the
- * result of an ended job even if the timeout is 0.
+ * How much longer to wait for the last response after the caller's timeout has expired. With this
+ * extra time, `result` can return the result of an ended job even if the timeout is 0.
  */
 const LAST_ANSWER_MS = 2000;
 /** Poll interval while the cluster is unreachable. `result` keeps waiting through an outage. */
@@ -40,7 +43,10 @@ export class ClusterHandle implements Handle<unknown> {
     const timeoutMs = timeout === undefined ? Infinity : toMilliseconds("timeout", timeout);
     const subject = `${this.#job.name} (run ${this.id})`;
     const ended = await within(timeoutMs + LAST_ANSWER_MS, this.#waitForEnd(now() + timeoutMs));
-    if (!ended) throw new ResultTimeout(`${subject} has not ended within ${timeoutMs} ms; \`schedcli explain ${this.id}\` says why`);
+    if (!ended)
+      throw new ResultTimeout(
+        `${subject} has not ended within ${timeoutMs} ms; \`schedcli explain ${this.id}\` says why`,
+      );
     if (ended.state === "TERMINATED") throw new JobCancelled(`${subject} was cancelled`);
     if (ended.state !== "FINISHED") throw new JobFailed(`${subject} has failed: ${ended.reason}`);
     return this.#job.decodeResult(ended.result);
@@ -58,16 +64,34 @@ export class ClusterHandle implements Handle<unknown> {
     return undefined;
   }
 
-  /** Reads the run. Throws if it belongs to another job, so that a user-supplied id cannot be used to read or cancel unrelated work. */
+  /**
+   * Reads the run. Throws if it belongs to another job, so that a user-supplied id cannot be used
+   * to read or cancel unrelated work.
+   */
   async #read(waitMs?: number): Promise<RunDetails> {
-    const run = await this.#transport.call<RunDetails>("GET", `/runs/${this.id}?wait=${waitMs ?? 0}ms`, undefined, waitMs);
+    const run = await this.#transport.call<RunDetails>(
+      "GET",
+      `/runs/${this.id}?wait=${waitMs ?? 0}ms`,
+      undefined,
+      waitMs,
+    );
     if (run.name === this.#job.taskName) return run;
-    throw new Refused({ status: 404, code: "not_found", title: "Not Found", detail: `run ${this.id} is not a call of ${this.#job.name}` });
+    throw new Refused({
+      status: 404,
+      code: "not_found",
+      title: "Not Found",
+      detail: `run ${this.id} is not a call of ${this.#job.name}`,
+    });
   }
 
   async status(): Promise<Status> {
     const { state, progress, reason } = await this.#read();
-    return { state: state as Status["state"], progress: progress?.percent ?? null, message: progress?.message ?? "", reason: reason ?? "" };
+    return {
+      state: state as Status["state"],
+      progress: progress?.percent ?? null,
+      message: progress?.message ?? "",
+      reason: reason ?? "",
+    };
   }
 
   async answer(name: string, value: unknown): Promise<void> {

@@ -1,9 +1,9 @@
-// Chooses a node for each call, and retries failed calls. A call that changes state uses the same idempotency key in all tries, so the
-// cluster carries it out only once.
+// Chooses a node for each call, and retries failed calls. A call that changes state uses the same
+// idempotency key in all tries, so the cluster carries it out only once.
 //
-// Two mechanisms limit the damage of an outage. Retries share a budget, so the load on the cluster does not grow with the number of waiting
-// calls. And a circuit breaker opens when a call reaches its deadline. Further calls then fail at once, until a probe request reaches the
-// cluster.
+// Two mechanisms limit the damage of an outage. Retries share a budget, so the load on the cluster
+// does not grow with the number of waiting calls. And a circuit breaker opens when a call reaches
+// its deadline. Further calls then fail at once, until a probe request reaches the cluster.
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -15,28 +15,50 @@ import { type Answer, Connection, type Request } from "./connection.js";
 import { findEndpoints, findToken } from "./credentials.js";
 import { Limiter } from "./limiter.js";
 
-/** Timeout for the first try at each node. Later tries get longer timeouts, in case the network is slow. */
+/**
+ * Timeout for the first try at each node. Later tries get longer timeouts, in case the network is
+ * slow.
+ */
 const TRY_MS = 2000;
-/** Timeout for the first try of a large request. It is long, because an early retry would only add to the load of a slow cluster. */
+/**
+ * Timeout for the first try of a large request. It is long, because an early retry would only add
+ * to the load of a slow cluster.
+ */
 const LARGE_TRY_MS = 8000;
 const LARGE_BYTES_MIN = 16 * 1024;
-/** Lifetime of an idempotency key. It is long enough even if the client's clock is wrong by some minutes. */
+/**
+ * Lifetime of an idempotency key. It is long enough even if the client's clock is wrong by some
+ * minutes.
+ */
 const KEY_MS = 600_000;
-/** After this client has failed to reach the leader, it sends its calls through the other nodes for this long. */
+/**
+ * After this client has failed to reach the leader, it sends its calls through the other nodes for
+ * this long.
+ */
 const AVOID_MS = 30_000;
 /** Maximum number of calls in progress, because each needs a socket. */
 const CALLS_MAX = 128;
-/** Size from which the leader replicates calls one after the other. They wait apart, so that they take no sockets from small calls. */
+/**
+ * Size from which the leader replicates calls one after the other. They wait apart, so that they
+ * take no sockets from small calls.
+ */
 const BULK_BYTES_MIN = 128 * 1024;
 const BULK_CALLS_MAX = 8;
 /**
- * After a failed probe, the circuit breaker blocks calls for at most this long. Some hosting platforms freeze the process between requests,
- * so no further probe can run. Without this timeout, calls would stay blocked on those platforms.
+ * After a failed probe, the circuit breaker blocks calls for at most this long. Some hosting
+ * platforms freeze the process between requests, so no further probe can run. Without this timeout,
+ * calls would stay blocked on those platforms.
  */
 const BREAKER_MS = 10_000;
-/** The client stops probing an unreachable cluster if the application has made no call for this long. */
+/**
+ * The client stops probing an unreachable cluster if the application has made no call for this
+ * long.
+ */
 const PROBING_MS = 300_000;
-/** The request that tests whether the cluster is available again. It is cheap, and succeeds only if there is a quorum. */
+/**
+ * The request that tests whether the cluster is available again. It is cheap, and succeeds only if
+ * there is a quorum.
+ */
 const PROBE: Request = { method: "GET", path: "/tasks?limit=1" };
 const PROBE_PAUSE_MS_MAX = 1000;
 
@@ -87,7 +109,9 @@ export class Transport {
 
   /** What messages call the cluster. */
   get cluster(): string {
-    return !this.#options.endpoints && process.env.SCHED_ENDPOINT ? "the cluster in SCHED_ENDPOINT" : "the cluster";
+    return !this.#options.endpoints && process.env.SCHED_ENDPOINT
+      ? "the cluster in SCHED_ENDPOINT"
+      : "the cluster";
   }
 
   get namespace(): string {
@@ -99,18 +123,31 @@ export class Transport {
     return `${path}?${new URLSearchParams({ ...parameters, namespace: this.namespace })}`;
   }
 
-  /** Retries a request until it succeeds, is rejected permanently, or reaches the deadline. The node may wait `waitMs` to respond. */
+  /**
+   * Retries a request until it succeeds, is rejected permanently, or reaches the deadline. The node
+   * may wait `waitMs` to respond.
+   */
   async call<T>(method: string, path: string, body?: Request["body"], waitMs?: number): Promise<T> {
     if ((this.#calledAt = now()) < this.#brokenUntil) {
-      throw new Unreachable(`not sent: ${this.cluster} at ${this.addresses.join(", ")} has not answered since an earlier call failed`);
+      throw new Unreachable(
+        `not sent: ${this.cluster} at ${this.addresses.join(", ")} has not answered since an earlier call failed`,
+      );
     }
-    const idempotencyKey = method === "GET" ? undefined : `once-${Date.now() + KEY_MS}-${randomUUID().replaceAll("-", "")}`;
+    const idempotencyKey =
+      method === "GET"
+        ? undefined
+        : `once-${Date.now() + KEY_MS}-${randomUUID().replaceAll("-", "")}`;
     const request = { method, path, body, idempotencyKey };
     const { deadlineMs } = this.#options;
-    if (waitMs !== undefined) return this.#waitingCalls.run(() => this.#repeat(request, now() + waitMs + deadlineMs, TRY_MS, waitMs));
+    if (waitMs !== undefined)
+      return this.#waitingCalls.run(() =>
+        this.#repeat(request, now() + waitMs + deadlineMs, TRY_MS, waitMs),
+      );
     const [until, size] = [now() + deadlineMs, body?.length ?? 0];
     const limiter = size >= BULK_BYTES_MIN ? this.#bulkCalls : this.#shortCalls;
-    return limiter.run(() => this.#repeat(request, until, size >= LARGE_BYTES_MIN ? LARGE_TRY_MS : TRY_MS));
+    return limiter.run(() =>
+      this.#repeat(request, until, size >= LARGE_BYTES_MIN ? LARGE_TRY_MS : TRY_MS),
+    );
   }
 
   async #repeat<T>(request: Request, until: number, tryMs: number, waitMs = 0): Promise<T> {
@@ -118,27 +155,37 @@ export class Transport {
     for (let tries = 1; now() < until; tries++) {
       const address = this.address;
       try {
-        const answer = await this.send<T>(request, waitMs + tryMs * Math.ceil(tries / this.addresses.length), until);
+        const answer = await this.send<T>(
+          request,
+          waitMs + tryMs * Math.ceil(tries / this.addresses.length),
+          until,
+        );
         this.#budget.recordAnswer();
         return answer;
       } catch (error) {
         const problem = error instanceof Refused ? error.problem : undefined;
         if (error instanceof CredentialsError || (problem && !isTemporary(problem))) throw error;
         errors.set(address, error as Error);
-        if (this.addresses.every((address) => errors.get(address) instanceof Untrusted)) throw error;
+        if (this.addresses.every((address) => errors.get(address) instanceof Untrusted))
+          throw error;
         if (await this.#waitForRetry(tries, problem?.retry_after_ms ?? 0, until)) continue;
         if (problem?.status === 429) throw error;
         break;
       }
     }
-    if (Math.max(...this.#answeredAt.values()) < now() - this.#options.deadlineMs / 2) void this.#probeUntilAnswered();
-    const details = [...errors].map(([address, error]) => `; ${address}: ${error.message}`).join("");
-    throw new Unreachable(`${this.cluster} has not answered within ${this.#options.deadlineMs} ms${details}`);
+    if (Math.max(...this.#answeredAt.values()) < now() - this.#options.deadlineMs / 2)
+      void this.#probeUntilAnswered();
+    const details = [...errors]
+      .map(([address, error]) => `; ${address}: ${error.message}`)
+      .join("");
+    throw new Unreachable(
+      `${this.cluster} has not answered within ${this.#options.deadlineMs} ms${details}`,
+    );
   }
 
   /**
-   * Pauses before a retry. After each full round over all nodes, it also waits until the retry budget allows another try. Returns false if
-   * too little time is left before `until`.
+   * Pauses before a retry. After each full round over all nodes, it also waits until the retry
+   * budget allows another try. Returns false if too little time is left before `until`.
    */
   async #waitForRetry(tries: number, pauseMsMin: number, until: number): Promise<boolean> {
     for (let pauses = tries; ; pauses++) {
@@ -150,8 +197,8 @@ export class Transport {
   }
 
   /**
-   * Opens the circuit breaker, so that calls fail at once, and probes the nodes in turn. Any response with a status below 500 closes the
-   * breaker.
+   * Opens the circuit breaker, so that calls fail at once, and probes the nodes in turn. Any
+   * response with a status below 500 closes the breaker.
    */
   async #probeUntilAnswered(): Promise<void> {
     if (now() < this.#brokenUntil) return;
@@ -167,7 +214,9 @@ export class Transport {
   async send<T>(request: Request, timeoutMs: number, until = Infinity): Promise<T> {
     timeoutMs = Math.min(timeoutMs, until - now());
     const address = this.address;
-    const connection = this.#connections.get(address) ?? new Connection(address, findToken(this.#options.token), timeoutMs);
+    const connection =
+      this.#connections.get(address) ??
+      new Connection(address, findToken(this.#options.token), timeoutMs);
     this.#connections.set(address, connection);
     const sentAt = now();
     let answer: Answer;
@@ -175,11 +224,12 @@ export class Transport {
     try {
       answer = await connection.send(request, timeoutMs, until);
       const isJson = answer.headers["content-type"]?.includes("json");
-      if (!isJson && answer.status >= 300) throw new Error(`unexpected answer with status ${answer.status}`);
+      if (!isJson && answer.status >= 300)
+        throw new Error(`unexpected answer with status ${answer.status}`);
       document = isJson ? JSON.parse(answer.text) : answer.text;
     } catch (error) {
-      // If the node has responded to other calls meanwhile, only this socket is bad. Keep the node's other sockets, because handshakes are
-      // expensive.
+      // If the node has responded to other calls meanwhile, only this socket is bad. Keep the
+      // node's other sockets, because handshakes are expensive.
       if ((this.#answeredAt.get(address) ?? 0) > sentAt) throw error;
       this.#avoidedUntil.set(address, now() + AVOID_MS);
       this.#disconnect(address, connection);
@@ -193,7 +243,8 @@ export class Transport {
     }
     if (answer.status < 300) {
       const leader = String(answer.headers["sched-leader"]);
-      if (this.addresses.includes(leader) && now() >= (this.#avoidedUntil.get(leader) ?? 0)) this.address = leader;
+      if (this.addresses.includes(leader) && now() >= (this.#avoidedUntil.get(leader) ?? 0))
+        this.address = leader;
       return document as T;
     }
     if (answer.status >= 500) this.moveOnFrom(address);
@@ -202,7 +253,10 @@ export class Transport {
       throw new Error("the token has been replaced");
     }
     const problem = document as Problem;
-    if ([403, 404].includes(answer.status) && request.path.endsWith(`namespace=${process.env.SCHED_NAMESPACE}`)) {
+    if (
+      [403, 404].includes(answer.status) &&
+      request.path.endsWith(`namespace=${process.env.SCHED_NAMESPACE}`)
+    ) {
       problem.detail += `; SCHED_NAMESPACE is ${process.env.SCHED_NAMESPACE}`;
     }
     throw new Refused(problem);
@@ -214,6 +268,7 @@ export class Transport {
   }
 
   moveOnFrom(address: string): void {
-    if (this.address === address) this.address = this.addresses[(this.addresses.indexOf(address) + 1) % this.addresses.length]!;
+    if (this.address === address)
+      this.address = this.addresses[(this.addresses.indexOf(address) + 1) % this.addresses.length]!;
   }
 }

@@ -3,8 +3,8 @@ import { runInNewContext } from "node:vm";
 import { now } from "../duration.js";
 
 /**
- * Minimum interval between forced garbage collections. A collection blocks the event loop, so handlers that are stopped together share one
- * collection.
+ * Minimum interval between forced garbage collections. A collection blocks the event loop, so
+ * handlers that are stopped together share one collection.
  */
 const COLLECTION_INTERVAL_MS = 1000;
 
@@ -12,8 +12,8 @@ let collect: (() => void) | undefined;
 let collectedAt = -Infinity;
 
 /**
- * Whether an object has been garbage collected. If a pending promise was collected, it can never settle, because any timer or socket that
- * could settle it would have kept it alive.
+ * Whether an object has been garbage collected. If a pending promise was collected, it can never
+ * settle, because any timer or socket that could settle it would have kept it alive.
  */
 export function isGarbage(reference: WeakRef<object>): boolean {
   if (!collect) setFlagsFromString("--expose-gc");

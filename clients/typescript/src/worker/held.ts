@@ -7,8 +7,8 @@ export interface StopCause {
   outcome: "stopped" | "failed" | "crashed";
   reason: string;
   /**
-   * Whether the attempt stops only because the worker has lost contact with the cluster. In that case, the cluster may still want the
-   * attempt's work done.
+   * Whether the attempt stops only because the worker has lost contact with the cluster. In that
+   * case, the cluster may still want the attempt's work done.
    */
   isPrecaution?: boolean;
 }
@@ -37,8 +37,8 @@ export class HeldAttempt {
   }
 
   /**
-   * Returns the reason why the attempt must stop, if any. An attempt must stop once it exceeds its time limit, its progress timeout, or the
-   * time allowed without contact with the cluster.
+   * Returns the reason why the attempt must stop, if any. An attempt must stop once it exceeds its
+   * time limit, its progress timeout, or the time allowed without contact with the cluster.
    */
   findExceededLimit(time: number, contactAt: number): StopCause | undefined {
     const { time_limit_ms, progress_timeout_ms, stop_after_ms } = this.assignment;
@@ -50,24 +50,50 @@ export class HeldAttempt {
       return { outcome: "failed", reason: `reported no progress for ${progress_timeout_ms} ms` };
     }
     if (stop_after_ms && time - contactAt >= stop_after_ms) {
-      return { outcome: "stopped", reason: "the worker has lost contact with the cluster", isPrecaution: true };
+      return {
+        outcome: "stopped",
+        reason: "the worker has lost contact with the cluster",
+        isPrecaution: true,
+      };
     }
     return undefined;
   }
 
   toRunningReport(withOutput: boolean): string {
-    const report: RunningReport = { attempt: this.assignment.attempt, progress: this.progress?.progress, message: this.progress?.message };
-    return JSON.stringify(withOutput ? { ...report, output: "", output_size: 0, ...this.output?.toReport() } : report);
+    const report: RunningReport = {
+      attempt: this.assignment.attempt,
+      progress: this.progress?.progress,
+      message: this.progress?.message,
+    };
+    return JSON.stringify(
+      withOutput ? { ...report, output: "", output_size: 0, ...this.output?.toReport() } : report,
+    );
   }
 
   toEndedReport(ending: Ending): string {
     // If the handler has not returned, the session ends the attempt, and the ending has no times.
     const { attempt, started_at_ms = this.startedAtMs, ended_at_ms = Date.now() } = ending;
-    // A handler that reacts to the abort signal may return normally without having finished its work. So an attempt that was asked to stop
-    // counts as finished only if the signal did not affect its handler.
-    const isDone = this.stop?.outcome === "stopped" && ending.outcome === "finished" && !ending.isDisturbed;
-    if (this.stop && !isDone) ending = { attempt, started_at_ms, ended_at_ms, outcome: this.stop.outcome, reason: this.stop.reason };
-    const report = JSON.stringify({ ...ending, ...this.output?.toReport(), result: undefined, isDisturbed: undefined });
-    return ending.result === undefined ? report : `${report.slice(0, -1)},"result":${ending.result}}`;
+    // A handler that reacts to the abort signal may return normally without having finished its
+    // work. So an attempt that was asked to stop counts as finished only if the signal did not
+    // affect its handler.
+    const isDone =
+      this.stop?.outcome === "stopped" && ending.outcome === "finished" && !ending.isDisturbed;
+    if (this.stop && !isDone)
+      ending = {
+        attempt,
+        started_at_ms,
+        ended_at_ms,
+        outcome: this.stop.outcome,
+        reason: this.stop.reason,
+      };
+    const report = JSON.stringify({
+      ...ending,
+      ...this.output?.toReport(),
+      result: undefined,
+      isDisturbed: undefined,
+    });
+    return ending.result === undefined
+      ? report
+      : `${report.slice(0, -1)},"result":${ending.result}}`;
   }
 }

@@ -1,4 +1,5 @@
-// Copies a handler's stdout and stderr, including its `console` messages, into the output of its run.
+// Copies a handler's stdout and stderr, including its `console` messages, into the output of its
+// run.
 
 import { constants, readFileSync } from "node:fs";
 import { Socket } from "node:net";
@@ -9,17 +10,20 @@ import { BACKLOG_BYTES_MAX, BackgroundWriter } from "./log.js";
 export const TAIL_BYTES_MAX = 16 * 1024;
 
 /**
- * Wraps `stream.write`, so that a handler's output is also copied to the receiver that `findReceiver` returns. A handler's writes never
- * block or fail, even if the stream is closed or full.
+ * Wraps `stream.write`, so that a handler's output is also copied to the receiver that
+ * `findReceiver` returns. A handler's writes never block or fail, even if the stream is closed or
+ * full.
  *
- * The wrapper is never removed, because other libraries may have wrapped `stream.write` again on top of it.
+ * The wrapper is never removed, because other libraries may have wrapped `stream.write` again on
+ * top of it.
  */
 export function wrapStream(
   stream: NodeJS.WriteStream & { fd: number },
   findReceiver: () => { write(text: string): void } | undefined,
 ): void {
   const write = stream.write;
-  const background = stream instanceof Socket && !stream.isTTY ? new BackgroundWriter(stream.fd) : undefined;
+  const background =
+    stream instanceof Socket && !stream.isTTY ? new BackgroundWriter(stream.fd) : undefined;
   stream.on("error", () => {});
   stream.write = (...args: [string | Uint8Array, ...unknown[]]) => {
     const receiver = findReceiver();
@@ -30,16 +34,22 @@ export function wrapStream(
       if (background && isBlocking(stream.fd)) background.write(Buffer.from(args[0]));
       else if (stream.writableLength < BACKLOG_BYTES_MAX) Reflect.apply(write, stream, args);
     } catch {
-      // Ignore a failed write to the worker's log, because the same text was already added to the run's output.
+      // Ignore a failed write to the worker's log, because the same text was already added to the
+      // run's output.
     }
     return true;
   };
 }
 
-/** Whether writes to a descriptor block. In Node.js, a pipe becomes blocking as soon as a child process inherits it. */
+/**
+ * Whether writes to a descriptor block. In Node.js, a pipe becomes blocking as soon as a child
+ * process inherits it.
+ */
 function isBlocking(descriptor: number): boolean {
   try {
-    const flags = /flags:\s+(\d+)/.exec(readFileSync(`/proc/self/fdinfo/${descriptor}`, "utf8"))![1]!;
+    const flags = /flags:\s+(\d+)/.exec(
+      readFileSync(`/proc/self/fdinfo/${descriptor}`, "utf8"),
+    )![1]!;
     return (parseInt(flags, 8) & constants.O_NONBLOCK) === 0;
   } catch {
     return false;

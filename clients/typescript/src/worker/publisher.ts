@@ -9,19 +9,30 @@ const SETTLED_INTERVAL_MS = 10_000;
 const UNSETTLED_INTERVAL_MS = 2000;
 
 /**
- * Tells the cluster which jobs this version of the application has. A worker gets only runs of the jobs that its version has published. If
- * several versions run during a deployment, the node decides whose options apply.
+ * Tells the cluster which jobs this version of the application has. A worker gets only runs of the
+ * jobs that its version has published. If several versions run during a deployment, the node
+ * decides whose options apply.
  */
 export class Publisher {
   #pause = new AbortController();
 
-  /** Publishes again at once. The cluster may have forgotten this version while the worker had no contact. */
+  /**
+   * Publishes again at once. The cluster may have forgotten this version while the worker had no
+   * contact.
+   */
   wake(): void {
     this.#pause.abort();
   }
 
-  /** Publishes at intervals, until `isWanted` returns false. Stops and returns the error if the cluster rejects the jobs from the start. */
-  async run(transport: Transport, { app, version, jobs }: SessionOptions, isWanted: () => boolean): Promise<Problem | undefined> {
+  /**
+   * Publishes at intervals, until `isWanted` returns false. Stops and returns the error if the
+   * cluster rejects the jobs from the start.
+   */
+  async run(
+    transport: Transport,
+    { app, version, jobs }: SessionOptions,
+    isWanted: () => boolean,
+  ): Promise<Problem | undefined> {
     const path = transport.inNamespace(`/apps/${app}/tasks`, { version });
     let [warning, hasPublished] = ["", false];
     while (isWanted()) {
@@ -33,14 +44,19 @@ export class Publisher {
         isSettled = answer.waiting_for.length === 0;
         hasPublished = true;
       } catch (error) {
-        const cause = (error as Error).message.replace(/^\[(\d+)\]\./, (_, index) => `${jobs[index]?.name}: `);
+        const cause = (error as Error).message.replace(
+          /^\[(\d+)\]\./,
+          (_, index) => `${jobs[index]?.name}: `,
+        );
         const problem = error instanceof Refused ? error.problem : undefined;
         const advice = problem?.status === 403 ? "; a worker needs a token with the role app" : "";
         const detail = `cannot publish the jobs of ${app}: ${cause}${advice}`;
         if (problem && !isTemporary(problem) && !hasPublished) return { ...problem, detail };
         if (detail !== warning) warn((warning = detail));
       }
-      await sleep(isSettled ? SETTLED_INTERVAL_MS : UNSETTLED_INTERVAL_MS, undefined, { signal }).catch(() => {});
+      await sleep(isSettled ? SETTLED_INTERVAL_MS : UNSETTLED_INTERVAL_MS, undefined, {
+        signal,
+      }).catch(() => {});
     }
     return undefined;
   }

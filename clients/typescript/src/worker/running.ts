@@ -18,11 +18,14 @@ import { ignoringErrors } from "./processes.js";
 import { type Scope, scopes } from "./scope.js";
 import type { Ending, ToSession } from "./threads.js";
 
-/** Minimum interval between two identical progress reports, so that a tight loop does not flood the session. */
+/**
+ * Minimum interval between two identical progress reports, so that a tight loop does not flood the
+ * session.
+ */
 const SAME_PROGRESS_MS = 50;
 /**
- * Time between SIGTERM and SIGKILL for the processes of a stopped handler. It is short enough that the processes are killed before even the
- * shortest lease expires.
+ * Time between SIGTERM and SIGKILL for the processes of a stopped handler. It is short enough that
+ * the processes are killed before even the shortest lease expires.
  */
 const KILL_DELAY_MS = 1500;
 /** A line of a stack trace, with the function if it has a name, the file and the line number. */
@@ -50,12 +53,22 @@ export class RunningAttempt implements Scope {
     private readonly send: (message: ToSession) => void,
     host: StepHost,
   ) {
-    this.context = new AttemptContext(assignment, (percent, text) => this.#reportProgress(percent, text), host);
+    this.context = new AttemptContext(
+      assignment,
+      (percent, text) => this.#reportProgress(percent, text),
+      host,
+    );
     this.ending = { attempt: assignment.attempt, outcome: "finished", started_at_ms: Date.now() };
   }
 
-  /** Runs the handler, and fills in `ending`. The caller must make this attempt the current scope, with `scopes.run`. */
-  async run(job: AnyJob | undefined, execute: (context: AttemptContext) => Promise<string | undefined>): Promise<void> {
+  /**
+   * Runs the handler, and fills in `ending`. The caller must make this attempt the current scope,
+   * with `scopes.run`.
+   */
+  async run(
+    job: AnyJob | undefined,
+    execute: (context: AttemptContext) => Promise<string | undefined>,
+  ): Promise<void> {
     try {
       this.#handler = execute(this.context);
       this.ending.result = await new Promise<string | undefined>((resolve, reject) => {
@@ -69,10 +82,16 @@ export class RunningAttempt implements Scope {
         this.#printFailure(Retry.causeOf(error));
       }
     }
-    if (this.#isStopped) this.ending.isDisturbed = this.context.hasReadSignal || this.#children !== undefined;
-    // Kill the child processes only if the attempt was stopped, or if an exclusive attempt failed. After an ordinary failure they keep
-    // running, because a child may be a helper that all jobs share.
-    if (this.#isStopped || (isExclusive(this.context.assignment) && this.ending.outcome === "failed")) this.killProcesses();
+    if (this.#isStopped)
+      this.ending.isDisturbed = this.context.hasReadSignal || this.#children !== undefined;
+    // Kill the child processes only if the attempt was stopped, or if an exclusive attempt failed.
+    // After an ordinary failure they keep running, because a child may be a helper that all jobs
+    // share.
+    if (
+      this.#isStopped ||
+      (isExclusive(this.context.assignment) && this.ending.outcome === "failed")
+    )
+      this.killProcesses();
     this.#children?.release();
     if (this.#folder) ignoringErrors(() => process.chdir(this.#folder!));
     this.ending.ended_at_ms = Date.now();
@@ -81,19 +100,20 @@ export class RunningAttempt implements Scope {
   stop(reason: string): void {
     if (this.#isStopped) return;
     this.#isStopped = true;
-    // Terminate the child processes before the abort signal fires. The signal can end a shell, and the shell's children would then be
-    // harder to find.
+    // Terminate the child processes before the abort signal fires. The signal can end a shell, and
+    // the shell's children would then be harder to find.
     this.#children?.terminate();
     const handler = this.#handler && new WeakRef(this.#handler);
     this.#handler = undefined;
     setTimeout(() => this.#enforceStop(handler), KILL_DELAY_MS).unref();
-    // Abort within this attempt's scope, so that an error thrown by a listener of the signal is attributed to this attempt.
+    // Abort within this attempt's scope, so that an error thrown by a listener of the signal is
+    // attributed to this attempt.
     scopes.run(this, () => this.context.abort(new Stopped(reason)));
   }
 
   /**
-   * Kills the attempt's processes. Also stops waiting for the handler if its promise was garbage-collected, because that promise can never
-   * settle.
+   * Kills the attempt's processes. Also stops waiting for the handler if its promise was
+   * garbage-collected, because that promise can never settle.
    */
   #enforceStop(handler: WeakRef<object> | undefined): void {
     this.killProcesses();
@@ -110,23 +130,35 @@ export class RunningAttempt implements Scope {
   }
 
   prepareFolderChange(target: string): void {
-    // Avoid `process.cwd`: graceful-fs would cache its result, and still return it after the folder has changed.
+    // Avoid `process.cwd`: graceful-fs would cache its result, and still return it after the folder
+    // has changed.
     const folder = ignoringErrors(() => realpathSync.native("."));
     if (target === folder) return;
     if (this.hasNeighbours || this.ending.ended_at_ms) {
-      throw new Error("process.chdir would also move other jobs; use absolute paths and the option `cwd`, or a worker with one slot");
+      throw new Error(
+        "process.chdir would also move other jobs; use absolute paths and the option `cwd`, or a worker with one slot",
+      );
     }
     this.#folder ??= folder;
   }
 
   write(text: string): void {
     if (this.isReported) return;
-    this.send({ kind: "output", attempt: this.ending.attempt, text: text.slice(-TAIL_BYTES_MAX), bytes: Buffer.byteLength(text) });
+    this.send({
+      kind: "output",
+      attempt: this.ending.attempt,
+      text: text.slice(-TAIL_BYTES_MAX),
+      bytes: Buffer.byteLength(text),
+    });
   }
 
   contain(error: unknown): void {
     if (this.isReported)
-      return console.error("sched: uncaught error in what run %s has left behind:", this.context.run, formatError(error));
+      return console.error(
+        "sched: uncaught error in what run %s has left behind:",
+        this.context.run,
+        formatError(error),
+      );
     if (this.#isStopped) return;
     this.#printFailure(error);
     const reason = `uncaught ${describeError(error).reason}`;
@@ -135,41 +167,62 @@ export class RunningAttempt implements Scope {
   }
 
   #printFailure(error: unknown): void {
-    console.error("sched: try %d of run %s has failed:", this.context.tryNumber, this.context.run, formatError(error));
+    console.error(
+      "sched: try %d of run %s has failed:",
+      this.context.tryNumber,
+      this.context.run,
+      formatError(error),
+    );
   }
 
   #reportProgress(percent: number, text: string | undefined): void {
-    const [progress, last] = [Math.min(Math.max(Math.round(percent) || 0, 0), 100), this.#lastProgress];
-    if (last?.progress === progress && last.text === text && now() < last.at + SAME_PROGRESS_MS) return;
+    const [progress, last] = [
+      Math.min(Math.max(Math.round(percent) || 0, 0), 100),
+      this.#lastProgress,
+    ];
+    if (last?.progress === progress && last.text === text && now() < last.at + SAME_PROGRESS_MS)
+      return;
     this.#lastProgress = { progress, text, at: now() };
-    this.send({ kind: "progress", attempt: this.ending.attempt, progress, message: text === undefined ? text : shorten(String(text)) });
+    this.send({
+      kind: "progress",
+      attempt: this.ending.attempt,
+      progress,
+      message: text === undefined ? text : shorten(String(text)),
+    });
   }
 }
 
 /**
- * Formats an error, and omits the stack frames of this library and of Node.js. An alert quotes only a few lines of output, and these frames
- * would crowd out the useful lines.
+ * Formats an error, and omits the stack frames of this library and of Node.js. An alert quotes only
+ * a few lines of output, and these frames would crowd out the useful lines.
  */
 export function formatError(error: unknown): string {
   const isForeign = (line: string) =>
-    /^\s+at .*[^{]$/.test(line) && (line.includes(LIBRARY_FOLDER) || /[ (]node:|at (new|async) Promise\b/.test(line));
+    /^\s+at .*[^{]$/.test(line) &&
+    (line.includes(LIBRARY_FOLDER) || /[ (]node:|at (new|async) Promise\b/.test(line));
   const lines = inspect(error).split("\n");
   return lines.filter((line) => !isForeign(line)).join("\n");
 }
 
 function describeError(error: unknown): Omit<Ending, "attempt"> {
   if (error instanceof Interrupted) return { outcome: "stopped", reason: shorten(error.message) };
-  if (error instanceof Snooze) return { outcome: "snoozed", delay: `${error.delayMs}ms`, reason: shorten(error.message) };
+  if (error instanceof Snooze)
+    return { outcome: "snoozed", delay: `${error.delayMs}ms`, reason: shorten(error.message) };
   if (error instanceof UnfitArguments) return { outcome: "unfit", reason: shorten(String(error)) };
   const delay = error instanceof Retry ? `${error.delayMs}ms` : undefined;
   error = Retry.causeOf(error);
-  return { outcome: "failed", delay, reason: describeFailure(error, error instanceof Error ? findPlace(error) : "") };
+  return {
+    outcome: "failed",
+    delay,
+    reason: describeFailure(error, error instanceof Error ? findPlace(error) : ""),
+  };
 }
 
 /** Returns the innermost place of an error in the application's own code. */
 function findPlace(error: Error): string {
   for (const [, name = "<anonymous>", file = "", line] of String(error.stack).matchAll(FRAME)) {
-    if (!file.includes(LIBRARY_FOLDER) && !/^node:|\bnode_modules\b/.test(file)) return ` in ${name} (${basename(file)}:${line})`;
+    if (!file.includes(LIBRARY_FOLDER) && !/^node:|\bnode_modules\b/.test(file))
+      return ` in ${name} (${basename(file)}:${line})`;
   }
   return "";
 }

@@ -1,5 +1,6 @@
-// Attributes process-wide events, such as output and uncaught errors, to the handler that caused them. All handlers share one process, so
-// this module uses the async context, which follows a handler into its promises, timers and sockets.
+// Attributes process-wide events, such as output and uncaught errors, to the handler that caused
+// them. All handlers share one process, so this module uses the async context, which follows a
+// handler into its promises, timers and sockets.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { ChildProcess } from "node:child_process";
@@ -24,29 +25,34 @@ export let fatalError: unknown;
 let isWatching = false;
 
 /**
- * Installs hooks that route output, child processes, directory changes and uncaught errors to the attempt that caused them. Code outside of
- * handlers is not affected.
+ * Installs hooks that route output, child processes, directory changes and uncaught errors to the
+ * attempt that caused them. Code outside of handlers is not affected.
  */
 export function watchProcess(): void {
   if (isWatching) return;
   isWatching = true;
-  for (const stream of [process.stdout, process.stderr]) wrapStream(stream, () => scopes.getStore());
-  subscribe("child_process", (message) => scopes.getStore()?.adopt((message as { process: ChildProcess }).process));
+  for (const stream of [process.stdout, process.stderr])
+    wrapStream(stream, () => scopes.getStore());
+  subscribe("child_process", (message) =>
+    scopes.getStore()?.adopt((message as { process: ChildProcess }).process),
+  );
   const chdir = process.chdir;
   process.chdir = (folder) => {
     scopes.getStore()?.prepareFolderChange(folder);
     chdir(folder);
   };
   syncBuiltinESMExports();
-  // If a job's handler caused the uncaught error, catch that error with a one-time `uncaughtException` listener. A permanent listener would
-  // also swallow errors from the rest of the program.
+  // If a job's handler caused the uncaught error, catch that error with a one-time
+  // `uncaughtException` listener. A permanent listener would also swallow errors from the rest of
+  // the program.
   process.on("uncaughtExceptionMonitor", (error) => {
     const scope = scopes.getStore();
     if (scope) process.once("uncaughtException", () => scope.contain(error));
     else fatalError = error;
   });
-  // A rejection does not become an uncaught error if anything listens for it, as Sentry does. A listener of our own would have the same
-  // effect on the rest of the program, so watch the event without one.
+  // A rejection does not become an uncaught error if anything listens for it, as Sentry does. A
+  // listener of our own would have the same effect on the rest of the program, so watch the event
+  // without one.
   const emitter: NodeJS.EventEmitter = process;
   const emit = emitter.emit;
   emitter.emit = (event, ...args) => {

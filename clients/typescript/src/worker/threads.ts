@@ -1,8 +1,9 @@
 // The messages and the shared memory between the two threads of a worker.
 //
-// The application's thread runs the handlers (worker.ts). The session's thread talks to the cluster and watches all deadlines (session.ts),
-// so the worker keeps its lease even if a handler blocks the event loop. Such a handler can delay messages between the threads for a long
-// time. The threads therefore use shared memory to agree on whether a waiting attempt may still start.
+// The application's thread runs the handlers (worker.ts). The session's thread talks to the cluster
+// and watches all deadlines (session.ts), so the worker keeps its lease even if a handler blocks
+// the event loop. Such a handler can delay messages between the threads for a long time. The
+// threads therefore use shared memory to agree on whether a waiting attempt may still start.
 
 import type { Assignment, EndedReport, Problem, TaskDocument } from "../api.js";
 import type { TransportOptions } from "../cluster/transport.js";
@@ -10,20 +11,21 @@ import { now } from "../duration.js";
 import { BackgroundWriter } from "./log.js";
 
 /**
- * When a request gets a response, the worker considers itself in contact with the cluster for this long, counted from the time it sent the
- * request.
+ * When a request gets a response, the worker considers itself in contact with the cluster for this
+ * long, counted from the time it sent the request.
  */
 export const CONTACT_MS = 4000;
 /** Interval of the heartbeat by which the handlers' event loop shows that it is not blocked. */
 export const PULSE_MS = 100;
 /**
- * Timeout for sending the final reports when the process exits. If a run is not reported in time, the cluster waits for the run's lease to
- * expire, and assumes that the run may have caused the process to exit.
+ * Timeout for sending the final reports when the process exits. If a run is not reported in time,
+ * the cluster waits for the run's lease to expire, and assumes that the run may have caused the
+ * process to exit.
  */
 export const LAST_REPORT_MS = 2000;
 /**
- * Size of the ticket table. Each attempt that is waiting to start has one entry in this table, called its ticket. The size is about twice
- * the largest allowed value of `slots + prefetch`.
+ * Size of the ticket table. Each attempt that is waiting to start has one entry in this table,
+ * called its ticket. The size is about twice the largest allowed value of `slots + prefetch`.
  */
 const TICKETS_MAX = 4096;
 
@@ -48,7 +50,10 @@ export interface Offer {
   assignment: Assignment;
 }
 
-/** The outcome of a handler. `result` is JSON. `isDisturbed` is true if a stop request may have affected the handler's work. */
+/**
+ * The outcome of a handler. `result` is JSON. `isDisturbed` is true if a stop request may have
+ * affected the handler's work.
+ */
 export type Ending = Omit<EndedReport, "result"> & { result?: string; isDisturbed?: boolean };
 
 export type ToSession =
@@ -121,11 +126,15 @@ export class SharedState {
     Atomics.wait(this.#isClosed, 0, 0, timeoutMs);
   }
 
-  /** Returns a new ticket, which allows one attempt to start. Returns `undefined` if the ticket table is full. */
+  /**
+   * Returns a new ticket, which allows one attempt to start. Returns `undefined` if the ticket
+   * table is full.
+   */
   issueTicket(): number | undefined {
     for (let tries = 0; tries < TICKETS_MAX; tries++) {
       const ticket = (this.#lastTicket = (this.#lastTicket % 2 ** 30) + 1);
-      if (Atomics.compareExchange(this.#tickets, ticket % TICKETS_MAX, 0, ticket) === 0) return ticket;
+      if (Atomics.compareExchange(this.#tickets, ticket % TICKETS_MAX, 0, ticket) === 0)
+        return ticket;
     }
     return undefined;
   }
@@ -134,7 +143,10 @@ export class SharedState {
     return Atomics.load(this.#tickets, ticket % TICKETS_MAX) === ticket;
   }
 
-  /** Claims a ticket atomically, in order to start its attempt or to give the attempt back. Returns true only for the first caller. */
+  /**
+   * Claims a ticket atomically, in order to start its attempt or to give the attempt back. Returns
+   * true only for the first caller.
+   */
   take(ticket: number): boolean {
     return Atomics.compareExchange(this.#tickets, ticket % TICKETS_MAX, ticket, 0) === ticket;
   }
@@ -143,8 +155,8 @@ export class SharedState {
 const stderr = new BackgroundWriter(2);
 
 /**
- * Writes a line directly to stderr, without using `console`. In a worker thread, `console` depends on the application's event loop, which a
- * handler may be blocking.
+ * Writes a line directly to stderr, without using `console`. In a worker thread, `console` depends
+ * on the application's event loop, which a handler may be blocking.
  */
 export function warn(text: string): void {
   stderr.write(Buffer.from(`sched: ${text}\n`));

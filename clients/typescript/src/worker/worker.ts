@@ -1,4 +1,5 @@
-// The part of a worker that runs handlers. A worker uses two threads (see `threads.ts`), and this part runs in the application's thread.
+// The part of a worker that runs handlers. A worker uses two threads (see `threads.ts`), and this
+// part runs in the application's thread.
 
 import { createHook } from "node:async_hooks";
 import { createHash, randomBytes } from "node:crypto";
@@ -18,16 +19,24 @@ import { describeSchema } from "../values.js";
 import { formatError, RunningAttempt } from "./running.js";
 import { fatalError, scopes, watchProcess } from "./scope.js";
 import { stopOnSignals } from "./signals.js";
-import { type FromSession, LAST_REPORT_MS, type Offer, PULSE_MS, type SessionOptions, SharedState, type ToSession } from "./threads.js";
+import {
+  type FromSession,
+  LAST_REPORT_MS,
+  type Offer,
+  PULSE_MS,
+  type SessionOptions,
+  SharedState,
+  type ToSession,
+} from "./threads.js";
 
 /**
- * Exit code of a worker that needs to be restarted (`EX_TEMPFAIL` in `sysexits.h`). It is not 0, so that systemd's `Restart=on-failure`
- * starts a new worker.
+ * Exit code of a worker that needs to be restarted (`EX_TEMPFAIL` in `sysexits.h`). It is not 0, so
+ * that systemd's `Restart=on-failure` starts a new worker.
  */
 const REPLACE_EXIT_CODE = 75;
 /**
- * Minimum number of free file descriptors. Below this number, the process counts as out of descriptors. Starting a single child program
- * takes eight.
+ * Minimum number of free file descriptors. Below this number, the process counts as out of
+ * descriptors. Starting a single child program takes eight.
  */
 const FREE_FILES_MIN = 16;
 const LIMITS = ["maxJobs", "maxMemory"] as const;
@@ -35,26 +44,38 @@ const LIMITS = ["maxJobs", "maxMemory"] as const;
 export interface WorkerOptions {
   /** Maximum number of handlers that run at once; 10 by default. */
   slots?: number;
-  /** Number of runs that the worker fetches ahead, beyond its slots. By default it prefetches only while jobs end quickly. */
+  /**
+   * Number of runs that the worker fetches ahead, beyond its slots. By default it prefetches only
+   * while jobs end quickly.
+   */
   prefetch?: number;
   /** Queues to serve. By default the queues of all the application's jobs. */
   queues?: readonly string[];
-  /** Name of the worker, which must be unique in the cluster. The default is the host name with a random suffix. */
+  /**
+   * Name of the worker, which must be unique in the cluster. The default is the host name with a
+   * random suffix.
+   */
   name?: string;
   /** Labels by which the policies `require` and `prefer` select this worker. */
   labels?: Record<string, string>;
-  /** How long running handlers may continue after `stop` is called. After this time, their abort signals fire. The default is 20 s. */
+  /**
+   * How long running handlers may continue after `stop` is called. After this time, their abort
+   * signals fire. The default is 20 s.
+   */
   grace?: Duration;
-  /** After this many jobs, the worker lets the running ones end, and the process exits with 75, so that a service manager replaces it. */
+  /**
+   * After this many jobs, the worker lets the running ones end, and the process exits with 75, so
+   * that a service manager replaces it.
+   */
   maxJobs?: number;
   /** Like `maxJobs`, if the process has more resident memory than this after a job, in MiB. */
   maxMemory?: number;
   /** Whether SIGTERM, SIGHUP and SIGINT stop the worker; true by default. */
   handleSignals?: boolean;
   /**
-   * Selects what the worker does if a handler ignores its abort signal. With `"replace"`, the default, the process exits once the stuck
-   * handler holds up other work, so that a service manager restarts it. `"abandon"` never ends the process, and `"kill"` ends the process
-   * at once.
+   * Selects what the worker does if a handler ignores its abort signal. With `"replace"`, the
+   * default, the process exits once the stuck handler holds up other work, so that a service
+   * manager restarts it. `"abandon"` never ends the process, and `"kill"` ends the process at once.
    */
   onStuck?: SessionOptions["onStuck"];
 }
@@ -62,7 +83,10 @@ export interface WorkerOptions {
 /** Runs the jobs of an application. Use `app.work` to start a worker. */
 export class Worker {
   readonly name: string;
-  /** Resolves when the worker has stopped. Rejects if the cluster does not accept the worker's token or jobs. */
+  /**
+   * Resolves when the worker has stopped. Rejects if the cluster does not accept the worker's token
+   * or jobs.
+   */
   readonly done: Promise<void>;
   readonly #app: JobOwner;
   readonly #host: StepHost;
@@ -70,7 +94,9 @@ export class Worker {
   readonly #shared = new SharedState();
   readonly #running = new Map<string, RunningAttempt>();
   /** Notes before each callback which attempt it belongs to. */
-  readonly #turnHook = createHook({ before: () => (this.#shared.activeTicket = scopes.getStore()?.ticket ?? 0) });
+  readonly #turnHook = createHook({
+    before: () => (this.#shared.activeTicket = scopes.getStore()?.ticket ?? 0),
+  });
   /** The time at which each job last got a slot. */
   readonly #lastTurns = new Map<string | null | undefined, number>();
   #thread: Thread | undefined;
@@ -80,17 +106,27 @@ export class Worker {
 
   /** @internal */
   constructor(app: JobOwner, cluster: ClusterBackend, options: WorkerOptions) {
-    this.#options = { ...options, ...readOptions(app, options), transport: cluster.options, memory: this.#shared.memory };
+    this.#options = {
+      ...options,
+      ...readOptions(app, options),
+      transport: cluster.options,
+      memory: this.#shared.memory,
+    };
     this.name = this.#options.name;
     this.#app = app;
-    this.#host = { requestSteps: (run, body) => cluster.transport.call(body ? "POST" : "GET", `/runs/${run}/steps`, body) };
+    this.#host = {
+      requestSteps: (run, body) =>
+        cluster.transport.call(body ? "POST" : "GET", `/runs/${run}/steps`, body),
+    };
     this.#jobsLeft = options.maxJobs ?? Infinity;
     this.done = around(app.hooks.process, [], () => this.#run()).then(() => {
       if (this.#jobsLeft === 0 && !this.#host.isStopping) process.exit(REPLACE_EXIT_CODE);
     });
   }
 
-  /** Takes no more runs, waits for the running handlers, and delivers their results. Returns `done`. */
+  /**
+   * Takes no more runs, waits for the running handlers, and delivers their results. Returns `done`.
+   */
   stop(): Promise<void> {
     this.#host.isStopping = true;
     this.#send({ kind: "drain" });
@@ -101,9 +137,14 @@ export class Worker {
     if (this.#host.isStopping) return;
     this.#shared.responsiveAt = now();
     watchProcess();
-    // Pass an empty `execArgv`, because the session thread does not need the application's module loaders.
-    const thread = (this.#thread = new Thread(join(__dirname, "session.js"), { workerData: this.#options, execArgv: [] }));
-    const releaseSignals = (this.#options.handleSignals ?? true) ? stopOnSignals(() => void this.stop()) : undefined;
+    // Pass an empty `execArgv`, because the session thread does not need the application's module
+    // loaders.
+    const thread = (this.#thread = new Thread(join(__dirname, "session.js"), {
+      workerData: this.#options,
+      execArgv: [],
+    }));
+    const releaseSignals =
+      (this.#options.handleSignals ?? true) ? stopOnSignals(() => void this.stop()) : undefined;
     const reportExit = (code: number) => this.#reportExit(code);
     process.on("exit", reportExit);
     const pulse = setInterval(() => (this.#shared.responsiveAt = now()), PULSE_MS);
@@ -122,11 +163,15 @@ export class Worker {
 
   #receiveUntilClosed(thread: Thread): Promise<void> {
     return new Promise((resolve, reject) => {
-      thread.on("error", reject).on("exit", () => reject(new SchedError("the thread of the worker has ended")));
+      thread
+        .on("error", reject)
+        .on("exit", () => reject(new SchedError("the thread of the worker has ended")));
       thread.on("message", (message: FromSession) => {
         switch (message.kind) {
           case "offer":
-            this.#offers = this.#offers.filter(({ ticket }) => this.#shared.isOpen(ticket)).concat(message.offers);
+            this.#offers = this.#offers
+              .filter(({ ticket }) => this.#shared.isOpen(ticket))
+              .concat(message.offers);
             return this.#advance();
           case "abort":
             return this.#running.get(message.attempt)?.stop(message.reason);
@@ -142,8 +187,8 @@ export class Worker {
   readonly #send = (message: ToSession): void => this.#thread?.postMessage(message);
 
   /**
-   * Reports all attempts while the process exits. If a handler has called `process.exit`, only that handler's attempt is reported as
-   * failed.
+   * Reports all attempts while the process exits. If a handler has called `process.exit`, only that
+   * handler's attempt is reported as failed.
    */
   #reportExit(code: number): void {
     const reason = `its worker exited with code ${code}`;
@@ -151,9 +196,15 @@ export class Worker {
     this.#reportReturned();
     for (const running of this.#running.values()) {
       running.killProcesses();
-      if (!culprit && fatalError !== undefined) running.write(`sched: ${reason}: ${formatError(fatalError)}\n`);
+      if (!culprit && fatalError !== undefined)
+        running.write(`sched: ${reason}: ${formatError(fatalError)}\n`);
     }
-    if (culprit) this.#send({ kind: "failed", attempt: culprit.ending.attempt, reason: `it called process.exit(${code})` });
+    if (culprit)
+      this.#send({
+        kind: "failed",
+        attempt: culprit.ending.attempt,
+        reason: `it called process.exit(${code})`,
+      });
     this.#send({ kind: "exiting", outcome: culprit ? "stopped" : "crashed", reason });
     this.#shared.waitUntilClosed(LAST_REPORT_MS);
   }
@@ -161,58 +212,94 @@ export class Worker {
   #reportReturned(): void {
     const returned = this.#returned.splice(0);
     for (const running of returned) running.isReported = true;
-    if (returned.length > 0) this.#send({ kind: "ended", endings: returned.map(({ ending }) => ending) });
+    if (returned.length > 0)
+      this.#send({ kind: "ended", endings: returned.map(({ ending }) => ending) });
   }
 
-  /** Sends results to the session, and then fills the free slots. Results go first, because the next handler may block the thread. */
+  /**
+   * Sends results to the session, and then fills the free slots. Results go first, because the next
+   * handler may block the thread.
+   */
   #advance(): void {
     this.#reportReturned();
-    while (this.#running.size < this.#options.slots && this.#jobsLeft > 0 && this.#shared.hasContact) {
+    while (
+      this.#running.size < this.#options.slots &&
+      this.#jobsLeft > 0 &&
+      this.#shared.hasContact
+    ) {
       const offer = this.#takeNextOffer();
       if (!offer) return;
       if (this.#shared.take(offer.ticket)) void this.#runAttempt(offer);
     }
   }
 
-  /** Removes the first offer of the job that has waited longest for its turn, so that a prefetched backlog delays no other job. */
+  /**
+   * Removes the first offer of the job that has waited longest for its turn, so that a prefetched
+   * backlog delays no other job.
+   */
   #takeNextOffer(): Offer | undefined {
     const lastTurn = ({ assignment }: Offer) => this.#lastTurns.get(assignment.name) ?? 0;
     let next: Offer | undefined;
-    for (const offer of this.#offers) if ((!next || lastTurn(offer) < lastTurn(next)) && !this.#hasEarlierAttempt(offer)) next = offer;
+    for (const offer of this.#offers)
+      if ((!next || lastTurn(offer) < lastTurn(next)) && !this.#hasEarlierAttempt(offer))
+        next = offer;
     if (!next) return undefined;
     this.#lastTurns.set(next.assignment.name, performance.now());
     return this.#offers.splice(this.#offers.indexOf(next), 1)[0];
   }
 
   #hasEarlierAttempt({ assignment: { run, attempt_number } }: Offer): boolean {
-    return attempt_number > 1 && [...this.#running.values()].some(({ context }) => context.run === run);
+    return (
+      attempt_number > 1 && [...this.#running.values()].some(({ context }) => context.run === run)
+    );
   }
 
   async #runAttempt({ ticket, assignment }: Offer): Promise<void> {
-    const running = new RunningAttempt(ticket, this.#options.slots > 1, assignment, this.#send, this.#host);
+    const running = new RunningAttempt(
+      ticket,
+      this.#options.slots > 1,
+      assignment,
+      this.#send,
+      this.#host,
+    );
     this.#running.set(assignment.attempt, running);
     if (--this.#jobsLeft === 0) this.#retire("maxJobs");
-    // Enable the hook that tracks which handler blocks the event loop. The hook slows down promises, so enable it only if the attempt has a
-    // time limit or a progress timeout.
+    // Enable the hook that tracks which handler blocks the event loop. The hook slows down
+    // promises, so enable it only if the attempt has a time limit or a progress timeout.
     if (assignment.time_limit_ms || assignment.progress_timeout_ms) this.#turnHook.enable();
     this.#shared.activeTicket = ticket;
-    const job = assignment.name?.startsWith(`${this.#app.name}.`) ? this.#app.jobs.get(running.context.job) : undefined;
+    const job = assignment.name?.startsWith(`${this.#app.name}.`)
+      ? this.#app.jobs.get(running.context.job)
+      : undefined;
     await scopes.run(running, () => running.run(job, (context) => this.#execute(job, context)));
-    // Exit if the process has run out of file descriptors, because every further job would fail too. Any earlier job may have leaked the
-    // descriptors.
-    if (running.ending.outcome === "failed" && this.#options.onStuck !== "abandon" && isOutOfFiles()) {
-      console.error("sched: worker %s exits, because it cannot open more files; a service manager must start it again", this.name);
+    // Exit if the process has run out of file descriptors, because every further job would fail
+    // too. Any earlier job may have leaked the descriptors.
+    if (
+      running.ending.outcome === "failed" &&
+      this.#options.onStuck !== "abandon" &&
+      isOutOfFiles()
+    ) {
+      console.error(
+        "sched: worker %s exits, because it cannot open more files; a service manager must start it again",
+        this.name,
+      );
       process.exit(REPLACE_EXIT_CODE);
     }
     this.#running.delete(assignment.attempt);
     const { maxMemory } = this.#options;
-    if (maxMemory && this.#jobsLeft > 0 && process.memoryUsage.rss() > 2 ** 20 * maxMemory) this.#retire("maxMemory");
-    // Report in the next turn of the event loop, so that an unhandled rejection from this handler can still fail the attempt.
+    if (maxMemory && this.#jobsLeft > 0 && process.memoryUsage.rss() > 2 ** 20 * maxMemory)
+      this.#retire("maxMemory");
+    // Report in the next turn of the event loop, so that an unhandled rejection from this handler
+    // can still fail the attempt.
     if (this.#returned.push(running) === 1) setImmediate(() => this.#advance());
   }
 
   #retire(limit: string): void {
-    console.error("sched: worker %s has reached %s, and exits after its jobs; a service manager must start it again", this.name, limit);
+    console.error(
+      "sched: worker %s has reached %s, and exits after its jobs; a service manager must start it again",
+      this.name,
+      limit,
+    );
     this.#jobsLeft = 0;
     this.#send({ kind: "drain", graceMs: Infinity });
   }
@@ -220,16 +307,35 @@ export class Worker {
   #execute(job: AnyJob | undefined, context: AttemptContext): Promise<string | undefined> {
     if (!job) return this.#enqueueOccurrence(context);
     const { payload, payload_base64: encoded } = context.assignment;
-    // The node sends JSON as Base64 if some parsers would reject it, for example because of its depth.
-    return job.execute(encoded ? JSON.parse(Buffer.from(encoded, "base64").toString()) : payload, context);
+    // The node sends JSON as Base64 if some parsers would reject it, for example because of its
+    // depth.
+    return job.execute(
+      encoded ? JSON.parse(Buffer.from(encoded, "base64").toString()) : payload,
+      context,
+    );
   }
 
-  /** Enqueues the call of a schedule. The task's name selects the job, because a token can be limited to certain names. */
-  async #enqueueOccurrence({ assignment: { name, payload }, run }: AttemptContext): Promise<undefined> {
+  /**
+   * Enqueues the call of a schedule. The task's name selects the job, because a token can be
+   * limited to certain names.
+   */
+  async #enqueueOccurrence({
+    assignment: { name, payload },
+    run,
+  }: AttemptContext): Promise<undefined> {
     const [app, job, schedule] = name?.split("/") ?? [];
-    if (app !== this.#app.name || !schedule) throw new SchedError(`the task is neither a job nor a schedule of ${this.#app.name}`);
-    const call = { ...JSON.parse((payload as { call: string }).call), job: `${app}.${job}`, request_id: `outbox:run-${run}` };
-    console.log("%s has enqueued run", name, ...(await this.#app.backend.send([JSON.stringify(call)])));
+    if (app !== this.#app.name || !schedule)
+      throw new SchedError(`the task is neither a job nor a schedule of ${this.#app.name}`);
+    const call = {
+      ...JSON.parse((payload as { call: string }).call),
+      job: `${app}.${job}`,
+      request_id: `outbox:run-${run}`,
+    };
+    console.log(
+      "%s has enqueued run",
+      name,
+      ...(await this.#app.backend.send([JSON.stringify(call)])),
+    );
   }
 }
 
@@ -246,20 +352,41 @@ function isOutOfFiles(): boolean {
 }
 
 function readOptions(app: JobOwner, options: WorkerOptions) {
-  checkOptions("work", options, ["slots", "prefetch", "queues", "name", "labels", "grace", "handleSignals", "onStuck", ...LIMITS]);
+  checkOptions("work", options, [
+    "slots",
+    "prefetch",
+    "queues",
+    "name",
+    "labels",
+    "grace",
+    "handleSignals",
+    "onStuck",
+    ...LIMITS,
+  ]);
   for (const name of LIMITS) checkInteger(name, options[name] ?? 1, 1, Number.MAX_SAFE_INTEGER);
   const { slots = 10, prefetch, labels = {}, grace = "20s", onStuck = "replace" } = options;
-  if (!["replace", "abandon", "kill"].includes(onStuck)) throw new RangeError(`onStuck: ${onStuck}; expected replace, abandon or kill`);
-  if (app.jobs.size === 0) throw new RangeError(`${app.name} has no jobs; define them before the worker starts`);
-  // Sort the jobs, so that the application's version hash does not depend on the order of its imports.
+  if (!["replace", "abandon", "kill"].includes(onStuck))
+    throw new RangeError(`onStuck: ${onStuck}; expected replace, abandon or kill`);
+  if (app.jobs.size === 0)
+    throw new RangeError(`${app.name} has no jobs; define them before the worker starts`);
+  // Sort the jobs, so that the application's version hash does not depend on the order of its
+  // imports.
   const jobs = [...app.jobs.values()].sort((a, b) => (a.name < b.name ? -1 : 1));
-  const definitions = jobs.map((job) => [job.toTask(), String(job.handler), describeSchema(job.options.args)]);
+  const definitions = jobs.map((job) => [
+    job.toTask(),
+    String(job.handler),
+    describeSchema(job.options.args),
+  ]);
   return {
     app: app.name,
     version: createHash("sha256").update(JSON.stringify(definitions)).digest("hex").slice(0, 16),
     jobs: jobs.map((job) => job.toTask()),
     name: options.name ?? `${hostname()}-${randomBytes(4).toString("hex")}`,
-    queues: [...new Set(options.queues ?? jobs.filter((job) => job.name !== FAILURE_JOB).map((job) => job.queue))],
+    queues: [
+      ...new Set(
+        options.queues ?? jobs.filter((job) => job.name !== FAILURE_JOB).map((job) => job.queue),
+      ),
+    ],
     labels,
     slots: checkInteger("slots", slots, 1, 1000),
     prefetch: prefetch === undefined ? undefined : checkInteger("prefetch", prefetch, 0, 1000),
