@@ -136,62 +136,60 @@ fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
     })
 }
 
-impl ApplyContext<'_> {
-    /// Writes the audit lines for the current log entry. If the audit log then exceeds its size
-    /// limit, this deletes the oldest lines.
-    pub(crate) fn write_audit(&mut self) {
-        for (shared, line) in std::mem::take(&mut self.lines).0 {
-            let mut head = self.meta.audit[shared.log as usize];
-            let line = AuditLine {
-                previous: head.hash,
-                at: self.now(),
-                index: self.index(),
-                principal: shared.principal,
-                name: line.name,
-                address: shared.address,
-                call: shared.call,
-                outcome: if shared.is_refused {
-                    AuditOutcome::Refused(line.refused)
-                } else {
-                    AuditOutcome::Done
-                },
-                objects: line.objects,
-            };
-            self.put(&Key::Audit(shared.log, head.next), &line);
-            head.hash = line.hash();
-            head.next += 1;
-            if head.next - head.first > limits::AUDIT_LINES_MAX {
-                self.delete(&Key::Audit(shared.log, head.first));
-                head.first += 1;
-            }
-            self.meta.audit[shared.log as usize] = head;
+/// Writes the audit lines for the current log entry. If the audit log then exceeds its size
+/// limit, this deletes the oldest lines.
+pub(crate) fn write_audit(ctx: &mut ApplyContext<'_>) {
+    for (shared, line) in std::mem::take(&mut ctx.lines).0 {
+        let mut head = ctx.meta.audit[shared.log as usize];
+        let line = AuditLine {
+            previous: head.hash,
+            at: ctx.now(),
+            index: ctx.index(),
+            principal: shared.principal,
+            name: line.name,
+            address: shared.address,
+            call: shared.call,
+            outcome: if shared.is_refused {
+                AuditOutcome::Refused(line.refused)
+            } else {
+                AuditOutcome::Done
+            },
+            objects: line.objects,
+        };
+        ctx.put(&Key::Audit(shared.log, head.next), &line);
+        head.hash = line.hash();
+        head.next += 1;
+        if head.next - head.first > limits::AUDIT_LINES_MAX {
+            ctx.delete(&Key::Audit(shared.log, head.first));
+            head.first += 1;
         }
+        ctx.meta.audit[shared.log as usize] = head;
     }
+}
 
-    /// Deletes a limited batch of expired audit lines. Returns how many lines it deleted.
-    ///
-    /// A new cluster's earliest lines have no timestamp, because they were written before a
-    /// majority had confirmed the time. They are deleted together with the first line that has a
-    /// timestamp.
-    pub(crate) fn prune_audit_log(&mut self) -> Result<u64, StorageFault> {
-        let mut count = 0;
-        for log in AuditLogPart::ALL {
-            let AuditLogPosition { first, next, hash } = self.meta.audit[log as usize];
-            let mut kept = first;
-            for number in first..next.min(first + limits::ITEMS_PER_COMMAND_MAX as u64) {
-                let line: Option<AuditLine> = self.get(&Key::Audit(log, number))?;
-                match line.map(|line| line.at) {
-                    Some(Timestamp::EPOCH) => {}
-                    Some(at) if self.now().millis_since(at) < limits::AUDIT_AGE_MS_MAX => break,
-                    _ => kept = number + 1,
-                }
+/// Deletes a limited batch of expired audit lines. Returns how many lines it deleted.
+///
+/// A new cluster's earliest lines have no timestamp, because they were written before a
+/// majority had confirmed the time. They are deleted together with the first line that has a
+/// timestamp.
+pub(crate) fn prune_audit_log(ctx: &mut ApplyContext<'_>) -> Result<u64, StorageFault> {
+    let mut count = 0;
+    for log in AuditLogPart::ALL {
+        let AuditLogPosition { first, next, hash } = ctx.meta.audit[log as usize];
+        let mut kept = first;
+        for number in first..next.min(first + limits::ITEMS_PER_COMMAND_MAX as u64) {
+            let line: Option<AuditLine> = ctx.get(&Key::Audit(log, number))?;
+            match line.map(|line| line.at) {
+                Some(Timestamp::EPOCH) => {}
+                Some(at) if ctx.now().millis_since(at) < limits::AUDIT_AGE_MS_MAX => break,
+                _ => kept = number + 1,
             }
-            for number in first..kept {
-                self.delete(&Key::Audit(log, number));
-                count += 1;
-            }
-            self.meta.audit[log as usize] = AuditLogPosition { first: kept, next, hash };
         }
-        Ok(count)
+        for number in first..kept {
+            ctx.delete(&Key::Audit(log, number));
+            count += 1;
+        }
+        ctx.meta.audit[log as usize] = AuditLogPosition { first: kept, next, hash };
     }
+    Ok(count)
 }

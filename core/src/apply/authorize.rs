@@ -20,7 +20,7 @@ pub(crate) fn authorize(
     ctx: &mut ApplyContext<'_>,
     item: &CommandWithOrigin,
 ) -> Result<(), HandlerError> {
-    let mut access = ctx.load_access(item.principal)?;
+    let mut access = load_access(ctx, item.principal)?;
     if !access.rights.more.is_empty() {
         access = Rc::new(Access::clone(&access).for_call(call_to_authorize(item)));
     }
@@ -133,15 +133,16 @@ fn node_queue_error(problem: &str) -> Rejection {
     denied_error(format!("the queue {NODE_QUEUE:?} is for the cluster itself; {problem}"))
 }
 
-impl ApplyContext<'_> {
-    /// Returns a principal's rights. The result is cached until the log entry ends or an access
-    /// record changes.
-    pub(crate) fn load_access(&mut self, principal: Principal) -> Result<Rc<Access>, HandlerError> {
-        if let Some(known) = self.callers.get(&principal) {
-            return Ok(known.clone());
-        }
-        let access = Rc::new(Access::read_at(&self.staged, principal, || Ok(self.now()))??);
-        self.callers.insert(principal, access.clone());
-        Ok(access)
+/// Returns a principal's rights. The result is cached until the log entry ends or an access
+/// record changes.
+pub(crate) fn load_access(
+    ctx: &mut ApplyContext<'_>,
+    principal: Principal,
+) -> Result<Rc<Access>, HandlerError> {
+    if let Some(known) = ctx.callers.get(&principal) {
+        return Ok(known.clone());
     }
+    let access = Rc::new(Access::read_at(&ctx.staged, principal, || Ok(ctx.now()))??);
+    ctx.callers.insert(principal, access.clone());
+    Ok(access)
 }

@@ -2,6 +2,7 @@
 //! setting, the later command wins.
 
 use super::ctx::{ApplyContext, HandlerError};
+use crate::apply::access::channel::require_channel;
 use crate::command::Reply;
 use crate::config::Config;
 use crate::tables::Key;
@@ -12,7 +13,7 @@ pub(crate) fn configure(
     unset: &[String],
 ) -> Result<Reply, HandlerError> {
     for channel in set.default_channels() {
-        ctx.require_channel("config.notify", channel)?;
+        require_channel(ctx, "config.notify", channel)?;
     }
     let mut config = Config::read(&ctx.staged)?;
     for key in unset {

@@ -1,5 +1,9 @@
 //! The context in which command handlers run. Handlers use it to read and write records, update
-//! counters and emit effects. `index.rs` maintains the indexes of tasks and runs.
+//! counters and emit effects. `index.rs` adds the methods that write tasks and runs together with
+//! their index entries.
+//!
+//! The context has only what handlers of all subjects share. A rule of one subject is a function in
+//! that subject's module, and takes the context as its first argument.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -9,6 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::audit::PendingAuditLines;
 use crate::access::{Access, Principal};
+use crate::apply::audit::write_audit;
 use crate::command::LeaderHint;
 use crate::error::{Rejection, StorageFault};
 use crate::history::ledger::{LedgerLine, LedgerLineContent, MissedRange};
@@ -175,7 +180,7 @@ impl<'a> ApplyContext<'a> {
 
     /// Writes the audit log and the counters. This is called once per Raft log entry.
     pub(crate) fn finish(mut self) {
-        self.write_audit();
+        write_audit(&mut self);
         let written = self.staged.changes_hash();
         if self.meta != self.stored || written != 0 {
             self.meta.update_history_hash(self.at.index, written);

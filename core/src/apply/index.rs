@@ -2,6 +2,17 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::runs::due::due_at;
+use crate::apply::access::namespace::update_task_count;
+use crate::apply::alerts::problems::close_task_problems;
+use crate::apply::dependencies::after::release_dependents;
+use crate::apply::jobs::backlog::track_call;
+use crate::apply::jobs::delete_job_records;
+use crate::apply::jobs::failures::note_failure_of_job;
+use crate::apply::jobs::sweep::request_sweeping;
+use crate::apply::runs::children::update_child_counts;
+use crate::apply::runs::group::update_group;
+use crate::apply::runs::queue::{add_queue_counts, move_queue_count};
+use crate::apply::steps::track_steps;
 use crate::calendar::calendars_in_use;
 use crate::command::LeaderHint;
 use crate::error::StorageFault;
@@ -184,7 +195,7 @@ impl ApplyContext<'_> {
     ) -> Result<(), StorageFault> {
         let before = old.and_then(|status| task_index_key(id, status));
         let after = new.and_then(|status| task_index_key(id, status));
-        self.move_key(&before, &after);
+        move_key(self, &before, &after);
         // If the task is due, wake the ticker even though the task's index key has not changed. The
         // ticker may already have scanned past that key, for example if a pause ends exactly at a
         // run time.
@@ -195,43 +206,44 @@ impl ApplyContext<'_> {
             self.emit_effect(LeaderHint::Due { priority, at });
         }
         let expiry = |status: Option<&TaskStatus>| task_expiry_key(id, status?);
-        self.move_key(&expiry(old), &expiry(new));
+        move_key(self, &expiry(old), &expiry(new));
         let [failed_before, failed] = [old, new].map(|status| failed_in_queue_key(id, status?));
-        self.move_key(&failed_before, &failed);
+        move_key(self, &failed_before, &failed);
         let [local_before, local] = [old, new].map(|status| local_task_key(id, status?));
         if local_before != local {
-            self.move_key(&local_before, &local);
+            move_key(self, &local_before, &local);
             self.emit_effect(LeaderHint::LocalTaskChanged);
         }
-        self.move_queue_count(
+        move_queue_count(
+            self,
             old.and_then(TaskStatus::queue_counter),
             new.and_then(TaskStatus::queue_counter),
         );
         match new {
             Some(status) if status.has_final_outcome() && status.dependents > 0 => {
-                self.release_dependents(id, status)?;
+                release_dependents(self, id, status)?;
                 self.put(&Key::Status(id), &TaskStatus { dependents: 0, ..status.clone() });
             }
             Some(status) => self.put(&Key::Status(id), status),
             None => self.delete(&Key::Status(id)),
         }
-        self.update_job_indexes(id, old, new);
+        update_job_indexes(self, id, old, new);
         let [used_before, used] =
             [old, new].map(|status| status.map(|status| calendar_use_keys(id, status)));
-        self.move_keys(&used_before.unwrap_or_default(), &used.unwrap_or_default());
+        move_keys(self, &used_before.unwrap_or_default(), &used.unwrap_or_default());
         let [needed_before, needed] =
             [old, new].map(|status| status.map(|status| needed_by_keys(id, status)));
-        self.move_keys(&needed_before.unwrap_or_default(), &needed.unwrap_or_default());
+        move_keys(self, &needed_before.unwrap_or_default(), &needed.unwrap_or_default());
         let schedule = |status: &TaskStatus| (status.generation, status.next == NextRun::Never);
         if old.is_some_and(|old| old.is_needed) && old.map(schedule) != new.map(schedule) {
             let (task, at) = (Some(id), None);
             self.emit_effect(LeaderHint::WakeReleaser { task, at });
         }
-        self.update_task_list_indexes(id, old, new);
-        self.update_task_count(old, new)?;
+        update_task_list_indexes(self, id, old, new);
+        update_task_count(self, old, new)?;
         if let Some(old) = old.filter(|_| new.is_none_or(|new| new.state == TaskState::Terminated))
         {
-            self.close_task_problems(id, new.unwrap_or(old))?;
+            close_task_problems(self, id, new.unwrap_or(old))?;
         }
         for (key, change) in [(after, 1), (before, -1)] {
             let count = match key {
@@ -275,89 +287,6 @@ impl ApplyContext<'_> {
         Ok(self.update_status(id, &old, &status)?)
     }
 
-    pub(crate) fn move_key(&mut self, before: &Option<Key<'_>>, after: &Option<Key<'_>>) {
-        self.move_keys(before.as_slice(), after.as_slice());
-    }
-
-    fn move_keys(&mut self, before: &[Key<'_>], after: &[Key<'_>]) {
-        before.iter().filter(|key| !after.contains(key)).for_each(|key| self.delete(key));
-        after.iter().filter(|key| !before.contains(key)).for_each(|key| self.put_index_key(key));
-    }
-
-    /// Writes an index entry, and wakes the leader's background loop that reads this index.
-    fn put_index_key(&mut self, key: &Key<'_>) {
-        self.put_key(key);
-        match *key {
-            Key::Waiting(priority, at, _) => self.emit_effect(LeaderHint::Due { priority, at }),
-            Key::Ready(place) => self.emit_effect(LeaderHint::RunReady(place)),
-            Key::Need(task, at, _) if at == Timestamp::MIN => self.wake_releaser(task, at),
-            _ => {}
-        }
-    }
-
-    /// Wakes the leader's releaser, so that it rechecks the runs that wait for the occurrence of
-    /// `task` at the time `at`.
-    pub(crate) fn wake_releaser(&mut self, task: TaskId, at: Timestamp) {
-        let (task, at) = (Some(task), Some(at));
-        self.emit_effect(LeaderHint::WakeReleaser { task, at });
-    }
-
-    /// Updates a task's entries in the task lists (failing, paused and so on). Each list exists
-    /// once per namespace and once for the whole cluster.
-    fn update_task_list_indexes(
-        &mut self,
-        id: TaskId,
-        old: Option<&TaskStatus>,
-        new: Option<&TaskStatus>,
-    ) {
-        let times =
-            |status: Option<&TaskStatus>| status.map(task_list_sort_times).unwrap_or_default();
-        let (before, after) = (times(old), times(new));
-        let Some(status) = new.or(old).filter(|_| before != after) else {
-            return;
-        };
-        for (list, (before, after)) in TaskList::ALL.into_iter().zip(before.into_iter().zip(after))
-        {
-            for namespace in [None, Some(status.namespace.as_str())] {
-                let key = |at| Key::Listed(list, namespace, at, id);
-                self.move_key(&before.map(key), &after.map(key));
-            }
-            let count = match list {
-                TaskList::Failing => &mut self.meta.failing,
-                TaskList::Paused => &mut self.meta.paused,
-                TaskList::Missed | TaskList::Failed | TaskList::Terminated => continue,
-            };
-            *count = *count + u64::from(after.is_some()) - u64::from(before.is_some());
-        }
-    }
-
-    /// Updates the index of jobs and the counters of a job's queue. If the job has changed, asks
-    /// the leader to update its calls.
-    fn update_job_indexes(
-        &mut self,
-        id: TaskId,
-        old: Option<&TaskStatus>,
-        new: Option<&TaskStatus>,
-    ) {
-        let [before, after] = [old, new].map(|status| job_key(id, status?));
-        self.move_key(&before, &after);
-        let [before, after] = [old, new].map(|status| status?.queue_counts_of_calls());
-        if before != after {
-            self.add_queue_counts(after, 1);
-            self.add_queue_counts(before, -1);
-        }
-        let Some((old, job)) = old.and_then(|old| Some((old, old.job.as_ref()?))) else { return };
-        match new {
-            None => self.delete_job_records(id),
-            Some(new)
-                if new.generation != old.generation && job.count(&CallStage::UNFINISHED) > 0 =>
-            {
-                self.request_sweeping(id, Refresh::Calls(0));
-            }
-            Some(_) => {}
-        }
-    }
-
     /// Writes a run, or deletes it if `new` is `None`, and updates its index entries. If the change
     /// frees a place in a concurrency group, the next blocked run gets that place.
     pub(crate) fn set_run(
@@ -376,9 +305,10 @@ impl ApplyContext<'_> {
         for key in
             after.iter().flatten().filter(|key| !before.iter().flatten().any(|old| old == *key))
         {
-            self.put_index_key(key);
+            put_index_key(self, key);
         }
-        self.move_keys(
+        move_keys(
+            self,
             &old.map(need_keys).unwrap_or_default(),
             &new.map(need_keys).unwrap_or_default(),
         );
@@ -390,41 +320,124 @@ impl ApplyContext<'_> {
             Some(run) => self.put(&Key::Run(id), run),
             None => self.delete(&Key::Run(id)),
         }
-        if let Some(counter) = old.and_then(|run| self.run_counter_mut(run)) {
+        if let Some(counter) = old.and_then(|run| run_counter_mut(self, run)) {
             *counter -= 1;
         }
-        if let Some(counter) = new.and_then(|run| self.run_counter_mut(run)) {
+        if let Some(counter) = new.and_then(|run| run_counter_mut(self, run)) {
             *counter += 1;
         }
         if old.map(|run| run.state) != new.map(|run| run.state) {
             self.emit_effect(LeaderHint::RunChanged { run: id });
         }
-        self.move_queue_count(old.and_then(Run::queue_counter), new.and_then(Run::queue_counter));
-        self.update_child_counts(old, new)?;
-        self.note_failure_of_job(old, new);
-        self.track_steps(old, new)?;
-        self.track_call(old, new)?;
-        self.update_group(old, new)
+        move_queue_count(self, old.and_then(Run::queue_counter), new.and_then(Run::queue_counter));
+        update_child_counts(self, old, new)?;
+        note_failure_of_job(self, old, new);
+        track_steps(self, old, new)?;
+        track_call(self, old, new)?;
+        update_group(self, old, new)
     }
 
     /// Replaces a stored run.
     pub(crate) fn update_run(&mut self, old: &Run, new: &Run) -> Result<(), StorageFault> {
         self.set_run(old.id, Some(old), Some(new))
     }
+}
 
-    /// Returns the cluster-wide counter for the run's state, or `None` if the run is not counted. A
-    /// child run is counted until it ends. A parent run is counted only while it has no unfinished
-    /// children.
-    fn run_counter_mut(&mut self, run: &Run) -> Option<&mut u64> {
-        Some(match run.state {
-            RunState::Expanded => return None,
-            state if state.is_terminal() && run.child.is_some() => return None,
-            RunState::Pending(Ready) => &mut self.meta.ready,
-            RunState::Pending(_) => &mut self.meta.delayed,
-            RunState::Assigned { .. } | RunState::Running { .. } => &mut self.meta.running,
-            RunState::Lost { .. } => &mut self.meta.lost,
-            RunState::Finished => &mut self.meta.finished,
-            RunState::Failed | RunState::Terminated => &mut self.meta.failed,
-        })
+pub(crate) fn move_key(
+    ctx: &mut ApplyContext<'_>,
+    before: &Option<Key<'_>>,
+    after: &Option<Key<'_>>,
+) {
+    move_keys(ctx, before.as_slice(), after.as_slice());
+}
+
+fn move_keys(ctx: &mut ApplyContext<'_>, before: &[Key<'_>], after: &[Key<'_>]) {
+    before.iter().filter(|key| !after.contains(key)).for_each(|key| ctx.delete(key));
+    after.iter().filter(|key| !before.contains(key)).for_each(|key| put_index_key(ctx, key));
+}
+
+/// Writes an index entry, and wakes the leader's background loop that reads this index.
+fn put_index_key(ctx: &mut ApplyContext<'_>, key: &Key<'_>) {
+    ctx.put_key(key);
+    match *key {
+        Key::Waiting(priority, at, _) => ctx.emit_effect(LeaderHint::Due { priority, at }),
+        Key::Ready(place) => ctx.emit_effect(LeaderHint::RunReady(place)),
+        Key::Need(task, at, _) if at == Timestamp::MIN => wake_releaser(ctx, task, at),
+        _ => {}
     }
+}
+
+/// Wakes the leader's releaser, so that it rechecks the runs that wait for the occurrence of
+/// `task` at the time `at`.
+pub(crate) fn wake_releaser(ctx: &mut ApplyContext<'_>, task: TaskId, at: Timestamp) {
+    let (task, at) = (Some(task), Some(at));
+    ctx.emit_effect(LeaderHint::WakeReleaser { task, at });
+}
+
+/// Updates a task's entries in the task lists (failing, paused and so on). Each list exists
+/// once per namespace and once for the whole cluster.
+fn update_task_list_indexes(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    old: Option<&TaskStatus>,
+    new: Option<&TaskStatus>,
+) {
+    let times = |status: Option<&TaskStatus>| status.map(task_list_sort_times).unwrap_or_default();
+    let (before, after) = (times(old), times(new));
+    let Some(status) = new.or(old).filter(|_| before != after) else {
+        return;
+    };
+    for (list, (before, after)) in TaskList::ALL.into_iter().zip(before.into_iter().zip(after)) {
+        for namespace in [None, Some(status.namespace.as_str())] {
+            let key = |at| Key::Listed(list, namespace, at, id);
+            move_key(ctx, &before.map(key), &after.map(key));
+        }
+        let count = match list {
+            TaskList::Failing => &mut ctx.meta.failing,
+            TaskList::Paused => &mut ctx.meta.paused,
+            TaskList::Missed | TaskList::Failed | TaskList::Terminated => continue,
+        };
+        *count = *count + u64::from(after.is_some()) - u64::from(before.is_some());
+    }
+}
+
+/// Updates the index of jobs and the counters of a job's queue. If the job has changed, asks
+/// the leader to update its calls.
+fn update_job_indexes(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    old: Option<&TaskStatus>,
+    new: Option<&TaskStatus>,
+) {
+    let [before, after] = [old, new].map(|status| job_key(id, status?));
+    move_key(ctx, &before, &after);
+    let [before, after] = [old, new].map(|status| status?.queue_counts_of_calls());
+    if before != after {
+        add_queue_counts(ctx, after, 1);
+        add_queue_counts(ctx, before, -1);
+    }
+    let Some((old, job)) = old.and_then(|old| Some((old, old.job.as_ref()?))) else { return };
+    match new {
+        None => delete_job_records(ctx, id),
+        Some(new) if new.generation != old.generation && job.count(&CallStage::UNFINISHED) > 0 => {
+            request_sweeping(ctx, id, Refresh::Calls(0));
+        }
+        Some(_) => {}
+    }
+}
+
+/// Returns the cluster-wide counter for the run's state, or `None` if the run is not counted. A
+/// child run is counted until it ends. A parent run is counted only while it has no unfinished
+/// children.
+fn run_counter_mut<'c>(ctx: &'c mut ApplyContext<'_>, run: &Run) -> Option<&'c mut u64> {
+    Some(match run.state {
+        RunState::Expanded => return None,
+        state if state.is_terminal() && run.child.is_some() => return None,
+        RunState::Pending(Ready) => &mut ctx.meta.ready,
+        RunState::Pending(_) => &mut ctx.meta.delayed,
+        RunState::Assigned { .. } | RunState::Running { .. } => &mut ctx.meta.running,
+        RunState::Lost { .. } => &mut ctx.meta.lost,
+        RunState::Finished => &mut ctx.meta.finished,
+        RunState::Failed | RunState::Terminated => &mut ctx.meta.failed,
+    })
 }

@@ -36,6 +36,8 @@ use tasks::{calendar, dequeue, fire, move_task, pause, search, spool, submit, up
 pub use workers::session::decide_held_attempt_action;
 use workers::{session, worker};
 
+use crate::apply::jobs::backlog::settle_calls;
+use crate::apply::runs::queue::write_queue_counts;
 use crate::command::{Command, CommandWithOrigin, Entry, Outcome, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
@@ -69,12 +71,12 @@ pub fn apply_entry<V: View>(
                 .then_some(RunId::new(TaskId(ctx.meta.last_task), 1)),
         };
         if entry.items.get(position + 1).is_none_or(|next| needs_settled_calls(&next.command)) {
-            ctx.settle_calls()?;
+            settle_calls(&mut ctx)?;
             outcome.effects.append(&mut ctx.take_effects());
         }
         outcomes.push(outcome);
     }
-    ctx.write_queue_counts()?;
+    write_queue_counts(&mut ctx)?;
     ctx.finish();
     Ok(outcomes)
 }

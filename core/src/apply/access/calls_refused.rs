@@ -2,6 +2,7 @@
 //! totals once a minute.
 
 use crate::access::Refusal;
+use crate::apply::authorize::load_access;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::call::Call;
 use crate::command::Reply;
@@ -15,7 +16,7 @@ pub(super) fn record_refusals(
     // combines all other callers into one extra entry for each kind of call.
     let most = limits::REFUSAL_RECORDS_PER_MINUTE_MAX + Call::ALL.len();
     for refusal in refusals.iter().take(most) {
-        let name = match refusal.principal.map(|principal| ctx.load_access(principal)) {
+        let name = match refusal.principal.map(|principal| load_access(ctx, principal)) {
             Some(Ok(access)) => access.name.clone(),
             Some(Err(HandlerError::Fault(fault))) => return Err(fault.into()),
             // Leave the name empty, because the call was unauthenticated or its token has been

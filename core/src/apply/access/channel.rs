@@ -5,6 +5,7 @@ use crate::access::{AllowList, EncryptedValue, Namespace};
 use crate::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format, require_name};
 use crate::alerts::problem::{ProblemId, ProblemKind};
 use crate::alerts::report::Incident;
+use crate::apply::alerts::problems::close_problem;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::config::Config;
@@ -36,7 +37,7 @@ pub(super) fn set(
         changed_at: ctx.now(),
     };
     ctx.put(&Key::Channel(name), &channel);
-    ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), Incident::ChannelSet)?;
+    close_problem(ctx, &ProblemId::new(ProblemKind::Undelivered, "", name), Incident::ChannelSet)?;
     secret::store(ctx, ADDRESS_NAMESPACE, name, version, address, &AllowList::ANY)
 }
 
@@ -68,7 +69,8 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
         }
     }
     ctx.delete(&Key::Channel(name));
-    ctx.close_problem(
+    close_problem(
+        ctx,
         &ProblemId::new(ProblemKind::Undelivered, "", name),
         Incident::ChannelDeleted,
     )?;
@@ -76,39 +78,44 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
     Ok(Reply::Done)
 }
 
-impl ApplyContext<'_> {
-    /// Returns the channel called `name`. If it does not exist, this rejects the command and
-    /// reports `field` as invalid.
-    pub(crate) fn require_channel(&self, field: &str, name: &str) -> Result<Channel, HandlerError> {
-        if let Some(channel) = Channel::read(&self.staged, name)? {
-            return Ok(channel);
-        }
-        let all = Channel::read_all(&self.staged)?;
-        let names: Vec<&str> = all.iter().map(|channel| channel.name.as_str()).collect();
-        let advice = match closest_match(name, &names) {
-            Some(meant) => format!("did you mean {meant:?}?"),
-            None => "create it with `schedcli channel set`".to_owned(),
-        };
-        Err(Rejection::invalid(field, format!("channel {name:?} does not exist; {advice}")).into())
+/// Returns the channel called `name`. If it does not exist, this rejects the command and
+/// reports `field` as invalid.
+pub(crate) fn require_channel(
+    ctx: &ApplyContext<'_>,
+    field: &str,
+    name: &str,
+) -> Result<Channel, HandlerError> {
+    if let Some(channel) = Channel::read(&ctx.staged, name)? {
+        return Ok(channel);
     }
+    let all = Channel::read_all(&ctx.staged)?;
+    let names: Vec<&str> = all.iter().map(|channel| channel.name.as_str()).collect();
+    let advice = match closest_match(name, &names) {
+        Some(meant) => format!("did you mean {meant:?}?"),
+        None => "create it with `schedcli channel set`".to_owned(),
+    };
+    Err(Rejection::invalid(field, format!("channel {name:?} does not exist; {advice}")).into())
+}
 
-    /// Rejects a task if it names a channel that does not exist, or if it sends end-of-run
-    /// notifications to a channel that accepts only problems.
-    pub(crate) fn require_task_channels(&self, policy: &Policy) -> Result<(), HandlerError> {
-        for rule in &policy.notify {
-            let Some(name) = rule.target().and_then(NotifyTarget::channel) else {
-                continue;
-            };
-            let format = self.require_channel("policy.notify", name)?.format;
-            reject_if(
-                format.tracks_incidents() && matches!(rule, NotifyRule::End(_)),
-                "policy.notify",
-                format_args!(
-                    "channel {name:?} has the format {}, which takes only problems",
-                    format.as_str()
-                ),
-            )?;
-        }
-        Ok(())
+/// Rejects a task if it names a channel that does not exist, or if it sends end-of-run
+/// notifications to a channel that accepts only problems.
+pub(crate) fn require_task_channels(
+    ctx: &ApplyContext<'_>,
+    policy: &Policy,
+) -> Result<(), HandlerError> {
+    for rule in &policy.notify {
+        let Some(name) = rule.target().and_then(NotifyTarget::channel) else {
+            continue;
+        };
+        let format = require_channel(ctx, "policy.notify", name)?.format;
+        reject_if(
+            format.tracks_incidents() && matches!(rule, NotifyRule::End(_)),
+            "policy.notify",
+            format_args!(
+                "channel {name:?} has the format {}, which takes only problems",
+                format.as_str()
+            ),
+        )?;
     }
+    Ok(())
 }

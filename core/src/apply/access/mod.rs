@@ -2,9 +2,9 @@
 //! cluster keys.
 
 mod calls_refused;
-mod channel;
+pub(crate) mod channel;
 mod cluster_key;
-mod namespace;
+pub(crate) mod namespace;
 mod provider;
 mod secret;
 mod token;
@@ -24,14 +24,14 @@ pub(crate) fn apply_change(
     let reply = match change {
         AccessChange::CreateToken(token) => {
             token.check()?;
-            Ok(ctx.add_token(&token.issue(ctx.now(), &ctx.by))?)
+            Ok(add_token(ctx, &token.issue(ctx.now(), &ctx.by))?)
         }
         AccessChange::RevokeToken { id } => token::revoke(ctx, *id),
         AccessChange::Login { hash, lifetime_ms } => token::login(ctx, *hash, *lifetime_ms),
         // This command only redeems the join token. The joining node gets the cluster key from the
         // leader, and later uses that key to become a member. The cluster key is never written to
         // the log.
-        AccessChange::Enter { .. } => ctx.redeem_token().map(|_| Reply::Done),
+        AccessChange::Enter { .. } => redeem_token(ctx).map(|_| Reply::Done),
         AccessChange::SetNamespace { namespace, rules, generation } => {
             namespace::set(ctx, namespace, rules, *generation)
         }
@@ -83,82 +83,78 @@ pub(crate) fn apply_change(
     Ok(reply)
 }
 
-impl ApplyContext<'_> {
-    fn access_token(&self, id: u64) -> Result<Option<AccessToken>, StorageFault> {
-        self.get(&Key::AccessToken(id))
-    }
+fn access_token(ctx: &ApplyContext<'_>, id: u64) -> Result<Option<AccessToken>, StorageFault> {
+    ctx.get(&Key::AccessToken(id))
+}
 
-    /// Stores a new token and returns its id.
-    fn add_token(&mut self, token: &AccessToken) -> Result<Reply, Rejection> {
-        let most = limits::ACCESS_TOKENS_MAX;
-        if self.meta.access_tokens >= most {
-            return Err(Rejection::wrong_state(
-                "the cluster",
-                format!("using {most} tokens, which is the maximum"),
-                "revoke those that are no longer needed",
-            ));
-        }
-        let id = self.meta.last_access_token + 1;
-        self.meta.last_access_token = id;
-        self.store_token(id, token);
-        Ok(Reply::AccessToken { id })
+/// Stores a new token and returns its id.
+fn add_token(ctx: &mut ApplyContext<'_>, token: &AccessToken) -> Result<Reply, Rejection> {
+    let most = limits::ACCESS_TOKENS_MAX;
+    if ctx.meta.access_tokens >= most {
+        return Err(Rejection::wrong_state(
+            "the cluster",
+            format!("using {most} tokens, which is the maximum"),
+            "revoke those that are no longer needed",
+        ));
     }
+    let id = ctx.meta.last_access_token + 1;
+    ctx.meta.last_access_token = id;
+    store_token(ctx, id, token);
+    Ok(Reply::AccessToken { id })
+}
 
-    fn store_token(&mut self, id: u64, token: &AccessToken) {
-        self.meta.access_tokens += 1;
-        self.put(&Key::AccessToken(id), token);
-        token.index_keys(id).for_each(|key| self.put_key(&key));
-    }
+fn store_token(ctx: &mut ApplyContext<'_>, id: u64, token: &AccessToken) {
+    ctx.meta.access_tokens += 1;
+    ctx.put(&Key::AccessToken(id), token);
+    token.index_keys(id).for_each(|key| ctx.put_key(&key));
+}
 
-    fn remove_token(&mut self, id: u64, token: &AccessToken) {
-        self.delete(&Key::AccessToken(id));
-        token.index_keys(id).for_each(|key| self.delete(&key));
-        self.meta.access_tokens -= 1;
-    }
+fn remove_token(ctx: &mut ApplyContext<'_>, id: u64, token: &AccessToken) {
+    ctx.delete(&Key::AccessToken(id));
+    token.index_keys(id).for_each(|key| ctx.delete(&key));
+    ctx.meta.access_tokens -= 1;
+}
 
-    /// Consumes one use of the caller's one-time token. If several calls compete for the remaining
-    /// uses, the calls that come first in the log succeed.
-    fn redeem_token(&mut self) -> Result<(AccessToken, TokenExchangeTerms), HandlerError> {
-        let not_exchangeable = || {
-            Rejection::wrong_state("the token", "not a one-time token", "it can be used as it is")
+/// Consumes one use of the caller's one-time token. If several calls compete for the remaining
+/// uses, the calls that come first in the log succeed.
+fn redeem_token(
+    ctx: &mut ApplyContext<'_>,
+) -> Result<(AccessToken, TokenExchangeTerms), HandlerError> {
+    let not_exchangeable =
+        || Rejection::wrong_state("the token", "not a one-time token", "it can be used as it is");
+    let Principal::Token(id) = ctx.caller.principal else {
+        return Err(not_exchangeable().into());
+    };
+    let Some(token) = access_token(ctx, id)? else {
+        return Err(
+            StorageFault::Inconsistent(format!("token {id} of the caller has no record")).into()
+        );
+    };
+    let exchange = token.exchange.ok_or_else(not_exchangeable)?;
+    let Some(uses_left) = exchange.uses_left.checked_sub(1) else {
+        let problem =
+            format!("token {id} ({}) was already used; ask an admin for a new one", token.name);
+        return Err(unauthenticated_error(problem).into());
+    };
+    let exchange = TokenExchangeTerms { uses_left, ..exchange };
+    // Keep the record until the token expires, so that a retry of this call can still
+    // authenticate and get the original reply.
+    let used = AccessToken { exchange: Some(exchange), ..token };
+    ctx.put(&Key::AccessToken(id), &used);
+    Ok((used, exchange))
+}
+
+/// Deletes a limited batch of tokens that expired long ago. Returns how many tokens it deleted.
+pub(crate) fn prune_expired_tokens(ctx: &mut ApplyContext<'_>) -> Result<u64, StorageFault> {
+    let until = ctx.now().plus_millis(-limits::EXPIRED_TOKEN_RETENTION_MS);
+    let (from, to) = keys::TokenExpiry::until(until);
+    let expired = ctx.staged.scan(Table::Access, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
+    for (key, _) in &expired {
+        let (_, id) = keys::TokenExpiry::parts(key)?;
+        let Some(token) = access_token(ctx, id)? else {
+            return Err(StorageFault::Inconsistent(format!("expired token {id} has no record")));
         };
-        let Principal::Token(id) = self.caller.principal else {
-            return Err(not_exchangeable().into());
-        };
-        let Some(token) = self.access_token(id)? else {
-            return Err(StorageFault::Inconsistent(format!(
-                "token {id} of the caller has no record"
-            ))
-            .into());
-        };
-        let exchange = token.exchange.ok_or_else(not_exchangeable)?;
-        let Some(uses_left) = exchange.uses_left.checked_sub(1) else {
-            let problem =
-                format!("token {id} ({}) was already used; ask an admin for a new one", token.name);
-            return Err(unauthenticated_error(problem).into());
-        };
-        let exchange = TokenExchangeTerms { uses_left, ..exchange };
-        // Keep the record until the token expires, so that a retry of this call can still
-        // authenticate and get the original reply.
-        let used = AccessToken { exchange: Some(exchange), ..token };
-        self.put(&Key::AccessToken(id), &used);
-        Ok((used, exchange))
+        remove_token(ctx, id, &token);
     }
-
-    /// Deletes a limited batch of tokens that expired long ago. Returns how many tokens it deleted.
-    pub(crate) fn prune_expired_tokens(&mut self) -> Result<u64, StorageFault> {
-        let until = self.now().plus_millis(-limits::EXPIRED_TOKEN_RETENTION_MS);
-        let (from, to) = keys::TokenExpiry::until(until);
-        let expired = self.staged.scan(Table::Access, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
-        for (key, _) in &expired {
-            let (_, id) = keys::TokenExpiry::parts(key)?;
-            let Some(token) = self.access_token(id)? else {
-                return Err(StorageFault::Inconsistent(format!(
-                    "expired token {id} has no record"
-                )));
-            };
-            self.remove_token(id, &token);
-        }
-        Ok(expired.len() as u64)
-    }
+    Ok(expired.len() as u64)
 }

@@ -1,6 +1,7 @@
 //! Sets and deletes the rules of namespaces, and counts their tasks.
 
 use crate::access::{Namespace, NamespaceRules};
+use crate::apply::access::channel::require_channel;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault, reject_if};
@@ -17,7 +18,7 @@ pub(super) fn set(
     validate::validate_name("namespace", name)?;
     rules.validate()?;
     for channel in &rules.notify {
-        ctx.require_channel("notify", channel)?;
+        require_channel(ctx, "notify", channel)?;
     }
     let old: Option<Namespace> = ctx.get(&Key::Namespace(name))?;
     require_unchanged("namespace", name, generation, old.as_ref().map_or(0, |old| old.generation))?;
@@ -48,41 +49,42 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
     Ok(Reply::Done)
 }
 
-impl ApplyContext<'_> {
-    /// Rejects a new task if its namespace has the maximum number of tasks.
-    pub(crate) fn require_task_quota(&self, namespace: &str) -> Result<(), HandlerError> {
-        if self.meta.namespaces == 0 {
-            return Ok(());
-        }
-        let most = NamespaceRules::read(&self.staged, namespace)?.tasks_max;
-        match most {
-            Some(most) if self.get(&Key::TaskCount(namespace))?.unwrap_or(0u64) >= most => {
-                Err(Rejection::overloaded(
-                    format!(
-                        "namespace {namespace:?} has {most} tasks that have a name or have not \
-                         ended, which is its maximum; dequeue some, because a task with a name \
-                         stays after its end"
-                    ),
-                    5000,
-                )
-                .into())
-            }
-            _ => Ok(()),
-        }
+/// Rejects a new task if its namespace has the maximum number of tasks.
+pub(crate) fn require_task_quota(
+    ctx: &ApplyContext<'_>,
+    namespace: &str,
+) -> Result<(), HandlerError> {
+    if ctx.meta.namespaces == 0 {
+        return Ok(());
     }
+    let most = NamespaceRules::read(&ctx.staged, namespace)?.tasks_max;
+    match most {
+        Some(most) if ctx.get(&Key::TaskCount(namespace))?.unwrap_or(0u64) >= most => {
+            Err(Rejection::overloaded(
+                format!(
+                    "namespace {namespace:?} has {most} tasks that have a name or have not \
+                     ended, which is its maximum; dequeue some, because a task with a name \
+                     stays after its end"
+                ),
+                5000,
+            )
+            .into())
+        }
+        _ => Ok(()),
+    }
+}
 
-    /// Updates the number of tasks that count towards a namespace's quota, when a task's status
-    /// changes from `old` to `new`.
-    pub(crate) fn update_task_count(
-        &mut self,
-        old: Option<&TaskStatus>,
-        new: Option<&TaskStatus>,
-    ) -> Result<(), StorageFault> {
-        let counts = |status: Option<&TaskStatus>| status.is_some_and(TaskStatus::uses_task_quota);
-        let change = i64::from(counts(new)) - i64::from(counts(old));
-        if let Some(status) = new.or(old).filter(|_| change != 0) {
-            self.add_to_count(&Key::TaskCount(&status.namespace), change)?;
-        }
-        Ok(())
+/// Updates the number of tasks that count towards a namespace's quota, when a task's status
+/// changes from `old` to `new`.
+pub(crate) fn update_task_count(
+    ctx: &mut ApplyContext<'_>,
+    old: Option<&TaskStatus>,
+    new: Option<&TaskStatus>,
+) -> Result<(), StorageFault> {
+    let counts = |status: Option<&TaskStatus>| status.is_some_and(TaskStatus::uses_task_quota);
+    let change = i64::from(counts(new)) - i64::from(counts(old));
+    if let Some(status) = new.or(old).filter(|_| change != 0) {
+        ctx.add_to_count(&Key::TaskCount(&status.namespace), change)?;
     }
+    Ok(())
 }

@@ -5,6 +5,7 @@ use crate::access::{
     AccessToken, AllowList, EncryptedValue, NewToken, Person, Principal, Provider, Rights, Secret,
     TokenExchangeTerms, denied_error,
 };
+use crate::apply::access::{access_token, add_token, remove_token};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault, reject_if};
@@ -99,15 +100,15 @@ pub(super) fn sign_on(
     let token =
         AccessToken { person: Some(person.clone()), ..new.issue(ctx.now(), &person.provider) };
     make_room_for_token(ctx, person)?;
-    Ok(ctx.add_token(&token)?)
+    Ok(add_token(ctx, &token)?)
 }
 
 /// Revokes the oldest tokens of a person, so that there is room for one more.
 fn make_room_for_token(ctx: &mut ApplyContext<'_>, person: &Person) -> Result<(), StorageFault> {
     let ids = token_ids(ctx, &person.provider, Some(&person.subject))?;
     for id in ids.into_iter().rev().skip(limits::PERSON_TOKENS_MAX - 1) {
-        if let Some(token) = ctx.access_token(id)? {
-            ctx.remove_token(id, &token);
+        if let Some(token) = access_token(ctx, id)? {
+            remove_token(ctx, id, &token);
             ctx.emit_effect(LeaderHint::AccessChanged);
         }
     }
@@ -123,10 +124,10 @@ fn revoke_tokens(
     is_affected: impl Fn(&Person) -> bool,
 ) -> Result<(), StorageFault> {
     for id in token_ids(ctx, provider, None)? {
-        if let Some(token) = ctx.access_token(id)?
+        if let Some(token) = access_token(ctx, id)?
             && token.person.as_ref().is_some_and(&is_affected)
         {
-            ctx.remove_token(id, &token);
+            remove_token(ctx, id, &token);
         }
     }
     Ok(())

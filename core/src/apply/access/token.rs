@@ -1,6 +1,7 @@
 //! Exchanges and revokes access tokens, and records their use.
 
 use crate::access::{AccessToken, Principal};
+use crate::apply::access::{access_token, add_token, redeem_token, remove_token, store_token};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
@@ -16,22 +17,22 @@ pub(super) fn login(
     hash: [u8; 32],
     lifetime_ms: Option<u64>,
 ) -> Result<Reply, HandlerError> {
-    let (token, exchange) = ctx.redeem_token()?;
+    let (token, exchange) = redeem_token(ctx)?;
     // Use the requested lifetime or the lifetime that the one-time token allows, whichever is
     // shorter. `None` means no expiry.
     let lifetimes = [exchange.lifetime_ms, lifetime_ms];
     let lifetime_ms = lifetimes.into_iter().flatten().min();
     let personal = token.to_personal_token(lifetime_ms, hash, ctx.now());
-    Ok(ctx.add_token(&personal)?)
+    Ok(add_token(ctx, &personal)?)
 }
 
 /// Revokes a token by deleting its record. Later commands sent with this token are rejected, and
 /// workers that use it get no new runs.
 pub(super) fn revoke(ctx: &mut ApplyContext<'_>, id: u64) -> Result<Reply, HandlerError> {
-    let Some(token) = ctx.access_token(id)? else {
+    let Some(token) = access_token(ctx, id)? else {
         return Err(Rejection::not_found(format!("token {id}")).into());
     };
-    ctx.remove_token(id, &token);
+    remove_token(ctx, id, &token);
     Ok(Reply::Done)
 }
 
@@ -39,7 +40,7 @@ pub(super) fn revoke(ctx: &mut ApplyContext<'_>, id: u64) -> Result<Reply, Handl
 /// depend on the number of tokens.
 pub(super) fn revoke_all_others(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFault> {
     let own = match ctx.caller.principal {
-        Principal::Token(id) => ctx.access_token(id)?.map(|token| (id, token)),
+        Principal::Token(id) => access_token(ctx, id)?.map(|token| (id, token)),
         Principal::Leader | Principal::Key { .. } => None,
     };
     // Delete each of the three key ranges separately. That costs more than a single range deletion,
@@ -50,7 +51,7 @@ pub(super) fn revoke_all_others(ctx: &mut ApplyContext<'_>) -> Result<(), Storag
     }
     ctx.meta.access_tokens = 0;
     if let Some((id, token)) = own {
-        ctx.store_token(id, &token);
+        store_token(ctx, id, &token);
     }
     Ok(())
 }
@@ -63,7 +64,7 @@ pub(super) fn record_token_use(
     let now = ctx.now().as_millis();
     let today = Some(Timestamp::from_millis(now - now.rem_euclid(DAY_MS)));
     for id in ids.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
-        if let Some(token) = ctx.access_token(*id)?.filter(|token| token.last_used != today) {
+        if let Some(token) = access_token(ctx, *id)?.filter(|token| token.last_used != today) {
             let used = AccessToken { last_used: today, ..token };
             ctx.put(&Key::AccessToken(*id), &used);
         }

@@ -19,79 +19,70 @@ use crate::task::{FLAPPING_GAP_MS_MAX, NotifyRule, NotifyTarget, TaskStatus};
 /// not announced each time.
 const PRINTING_RUNS_MAX: usize = 60;
 
-impl ApplyContext<'_> {
-    /// Stores a notification that a run has ended, for each receiver that subscribes to the end of
-    /// every run. If the task has begun to print, the receivers of its problems get one too, except
-    /// for pagers: output is no incident.
-    pub(crate) fn notify_of_end(
-        &mut self,
-        status: &TaskStatus,
-        run: &Run,
-    ) -> Result<(), StorageFault> {
-        for rule in &status.policy.notify {
-            let NotifyRule::End(to) = rule else { continue };
-            self.notify_of_run(to.clone(), run, Incident::RunEnded)?;
-        }
-        if run.reason == RunReason::Printed && !self.has_printed_before(run.id)? {
-            for to in find_receivers(&self.staged, &status.namespace, &status.policy.notify)? {
-                let channel = to
-                    .channel()
-                    .map(|name| Channel::read(&self.staged, name))
-                    .transpose()?
-                    .flatten();
-                if channel.is_none_or(|channel| !channel.format.tracks_incidents()) {
-                    self.notify_of_run(to, run, Incident::Printed)?;
-                }
+/// Stores a notification that a run has ended, for each receiver that subscribes to the end of
+/// every run. If the task has begun to print, the receivers of its problems get one too, except
+/// for pagers: output is no incident.
+pub(crate) fn notify_of_end(
+    ctx: &mut ApplyContext<'_>,
+    status: &TaskStatus,
+    run: &Run,
+) -> Result<(), StorageFault> {
+    for rule in &status.policy.notify {
+        let NotifyRule::End(to) = rule else { continue };
+        notify_of_run(ctx, to.clone(), run, Incident::RunEnded)?;
+    }
+    if run.reason == RunReason::Printed && !has_printed_before(ctx, run.id)? {
+        for to in find_receivers(&ctx.staged, &status.namespace, &status.policy.notify)? {
+            let channel =
+                to.channel().map(|name| Channel::read(&ctx.staged, name)).transpose()?.flatten();
+            if channel.is_none_or(|channel| !channel.format.tracks_incidents()) {
+                notify_of_run(ctx, to, run, Incident::Printed)?;
             }
         }
-        Ok(())
     }
+    Ok(())
+}
 
-    /// Whether the successful run before `id` has printed output, or another recent one has.
-    fn has_printed_before(&self, id: RunId) -> Result<bool, StorageFault> {
-        let recent = Some(self.now().plus_millis(-FLAPPING_GAP_MS_MAX));
-        for number in (1..id.number).rev().take(PRINTING_RUNS_MAX) {
-            match self.find_run(RunId { number, ..id })? {
-                Some(run) if run.reason == RunReason::Printed => return Ok(true),
-                Some(run) if run.state == RunState::Finished && run.ended_at < recent => break,
-                _ => {}
-            }
+/// Whether the successful run before `id` has printed output, or another recent one has.
+fn has_printed_before(ctx: &ApplyContext<'_>, id: RunId) -> Result<bool, StorageFault> {
+    let recent = Some(ctx.now().plus_millis(-FLAPPING_GAP_MS_MAX));
+    for number in (1..id.number).rev().take(PRINTING_RUNS_MAX) {
+        match ctx.find_run(RunId { number, ..id })? {
+            Some(run) if run.reason == RunReason::Printed => return Ok(true),
+            Some(run) if run.state == RunState::Finished && run.ended_at < recent => break,
+            _ => {}
         }
-        Ok(false)
     }
+    Ok(false)
+}
 
-    fn notify_of_run(
-        &mut self,
-        to: NotifyTarget,
-        run: &Run,
-        incident: fn(RunSummary) -> Incident,
-    ) -> Result<(), StorageFault> {
-        let event = Event::End {
-            state: run.state,
-            reason: run.reason.clone(),
-            exit_code: run.exit_code,
-            attempts: run.attempts_count,
-            scheduled_at: run.scheduled_at,
-        };
-        let report =
-            Report::for_run(&self.staged, run, incident(RunSummary::new(run, self.now())))?;
-        self.notify(&Notification {
-            to,
-            namespace: run.namespace.clone(),
-            at: self.now(),
-            event,
-            report,
-        });
-        Ok(())
-    }
+fn notify_of_run(
+    ctx: &mut ApplyContext<'_>,
+    to: NotifyTarget,
+    run: &Run,
+    incident: fn(RunSummary) -> Incident,
+) -> Result<(), StorageFault> {
+    let event = Event::End {
+        state: run.state,
+        reason: run.reason.clone(),
+        exit_code: run.exit_code,
+        attempts: run.attempts_count,
+        scheduled_at: run.scheduled_at,
+    };
+    let report = Report::for_run(&ctx.staged, run, incident(RunSummary::new(run, ctx.now())))?;
+    notify(
+        ctx,
+        &Notification { to, namespace: run.namespace.clone(), at: ctx.now(), event, report },
+    );
+    Ok(())
+}
 
-    /// Queues a notification for sending. If a namespace has more than its share of the queued
-    /// notifications, the leader drops the excess.
-    pub(crate) fn notify(&mut self, notice: &Notification) {
-        self.put(&Key::Notice(self.meta.notice_tail), notice);
-        self.meta.notice_tail += 1;
-        self.emit_effect(LeaderHint::WakeNotifier);
-    }
+/// Queues a notification for sending. If a namespace has more than its share of the queued
+/// notifications, the leader drops the excess.
+pub(crate) fn notify(ctx: &mut ApplyContext<'_>, notice: &Notification) {
+    ctx.put(&Key::Notice(ctx.meta.notice_tail), notice);
+    ctx.meta.notice_tail += 1;
+    ctx.emit_effect(LeaderHint::WakeNotifier);
 }
 
 /// Deletes the given notifications, and advances the head of the notification queue past the

@@ -2,8 +2,9 @@
 //! to run ([`crate::dependencies::follow`]). If a method changes `status`, the caller must store
 //! the changed status.
 
+use crate::apply::alerts::problems::report_missed;
 use crate::apply::ctx::ApplyContext;
-use crate::apply::runs::NewRun;
+use crate::apply::runs::{NewRun, record_skipped};
 use crate::dependencies::follow::FollowedRun;
 use crate::error::StorageFault;
 use crate::history::ledger::{LedgerLineContent, MissedRange};
@@ -27,182 +28,179 @@ impl NewRun {
     }
 }
 
-impl ApplyContext<'_> {
-    /// Returns the name of a task, or its id if it has no name.
-    pub(crate) fn name_or_id(&self, id: TaskId) -> Result<String, StorageFault> {
-        let task: Option<Task> = self.get(&Key::Task(id))?;
-        Ok(task.and_then(|task| task.spec.name).unwrap_or_else(|| id.to_string()))
-    }
+/// Returns the name of a task, or its id if it has no name.
+pub(crate) fn name_or_id(ctx: &ApplyContext<'_>, id: TaskId) -> Result<String, StorageFault> {
+    let task: Option<Task> = ctx.get(&Key::Task(id))?;
+    Ok(task.and_then(|task| task.spec.name).unwrap_or_else(|| id.to_string()))
+}
 
-    /// Returns a task's name and the result of `run`, as an input for downstream tasks. The result
-    /// is empty unless the run has finished, because in other states `run.result` holds data for
-    /// the next attempt.
-    pub(crate) fn input_from(
-        &self,
-        task: TaskId,
-        run: Option<&Run>,
-    ) -> Result<(String, Vec<u8>), StorageFault> {
-        let result =
-            run.filter(|run| run.state == RunState::Finished).map(|run| run.result.clone());
-        Ok((self.name_or_id(task)?, result.unwrap_or_default()))
-    }
+/// Returns a task's name and the result of `run`, as an input for downstream tasks. The result
+/// is empty unless the run has finished, because in other states `run.result` holds data for
+/// the next attempt.
+pub(crate) fn input_from(
+    ctx: &ApplyContext<'_>,
+    task: TaskId,
+    run: Option<&Run>,
+) -> Result<(String, Vec<u8>), StorageFault> {
+    let result = run.filter(|run| run.state == RunState::Finished).map(|run| run.result.clone());
+    Ok((name_or_id(ctx, task)?, result.unwrap_or_default()))
+}
 
-    /// Appends an ended upstream run to a downstream task's backlog, and makes the downstream task
-    /// due.
-    pub(crate) fn add_run_to_follow(
-        &mut self,
-        id: TaskId,
-        status: &mut TaskStatus,
-        run: &Run,
-        input: &(String, Vec<u8>),
-    ) -> Result<(), StorageFault> {
-        let followed = FollowedRun {
-            origin: Some(RunOrigin::After {
-                run: run.id,
-                scheduled_at: run.occurrence_time(),
-                is_backfill: run.origin.is_backfill(),
-            }),
-            ended_at: self.now(),
-            params: run.params.clone(),
-            inputs: vec![input.clone()],
+/// Appends an ended upstream run to a downstream task's backlog, and makes the downstream task
+/// due.
+pub(crate) fn add_run_to_follow(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+    run: &Run,
+    input: &(String, Vec<u8>),
+) -> Result<(), StorageFault> {
+    let followed = FollowedRun {
+        origin: Some(RunOrigin::After {
+            run: run.id,
+            scheduled_at: run.occurrence_time(),
+            is_backfill: run.origin.is_backfill(),
+        }),
+        ended_at: ctx.now(),
+        params: run.params.clone(),
+        inputs: vec![input.clone()],
+    };
+    let at = followed.downstream_scheduled_at();
+    if status.pause.is_some() && !followed.origin.as_ref().is_some_and(RunOrigin::waits_for_resume)
+    {
+        record_skipped(ctx, id, status, at, NoRunReason::Paused(String::new()));
+    } else if status.to_follow.end - status.to_follow.start >= limits::RUNS_TO_FOLLOW_MAX {
+        let reason = NoRunReason::UpstreamBacklog(run.id);
+        record_not_followed(ctx, id, status, MissedRange::single(at, reason))?;
+    } else {
+        push_run_to_follow(ctx, id, status, &followed);
+        if status.next == NextRun::Never {
+            status.next = NextRun::At(followed.ended_at);
+        }
+    }
+    Ok(())
+}
+
+/// Stores an upstream task's result as an input for the downstream task `id`, which has the
+/// schedule `after`. The downstream task fails if its inputs become too large.
+pub(crate) fn add_input(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+    input: &(String, Vec<u8>),
+) -> Result<(), StorageFault> {
+    let mut inputs = take_run_to_follow(ctx, id, status)?.map_or_else(Vec::new, |kept| kept.inputs);
+    inputs.push(input.clone());
+    let bytes: usize = inputs.iter().map(|(_, result)| result.len()).sum();
+    if bytes > limits::INPUTS_BYTES_MAX {
+        status.fail_reason.get_or_insert(NoRunReason::InputsTooLarge(bytes as u64));
+        return Ok(());
+    }
+    let collected = FollowedRun { origin: None, ended_at: ctx.now(), params: Vec::new(), inputs };
+    push_run_to_follow(ctx, id, status, &collected);
+    Ok(())
+}
+
+fn push_run_to_follow(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+    followed: &FollowedRun,
+) {
+    ctx.put(&Key::Followed(id, status.to_follow.end), followed);
+    status.to_follow.end += 1;
+}
+
+fn oldest_run_to_follow(
+    ctx: &ApplyContext<'_>,
+    id: TaskId,
+    status: &TaskStatus,
+) -> Result<Option<FollowedRun>, StorageFault> {
+    if status.to_follow.is_empty() {
+        return Ok(None);
+    }
+    let found = ctx.get(&Key::Followed(id, status.to_follow.start))?;
+    let missing =
+        || StorageFault::Inconsistent(format!("a run that task {id} has to follow has no record"));
+    found.map(Some).ok_or_else(missing)
+}
+
+/// Removes and returns the oldest upstream run in a task's backlog.
+pub(crate) fn take_run_to_follow(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+) -> Result<Option<FollowedRun>, StorageFault> {
+    let oldest = oldest_run_to_follow(ctx, id, status)?;
+    if oldest.is_some() {
+        ctx.delete(&Key::Followed(id, status.to_follow.start));
+        status.to_follow.start += 1;
+    }
+    Ok(oldest)
+}
+
+/// If upstream runs are waiting in the task's backlog, makes the task due. The due time is the
+/// end time of the oldest of these runs.
+pub(crate) fn make_due_for_run_to_follow(
+    ctx: &ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+) -> Result<(), StorageFault> {
+    if let Some(oldest) = oldest_run_to_follow(ctx, id, status)? {
+        // Cap the due time at now, because the clock may have been set back since the upstream
+        // run ended.
+        status.next = NextRun::At(oldest.ended_at.min(ctx.now()));
+    }
+    Ok(())
+}
+
+/// Discards a task's backlog of upstream runs after its schedule has changed. The backlog is
+/// kept if both the old and the new schedule are `after_each`.
+pub(crate) fn drop_runs_to_follow_of_old_schedule(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+) -> Result<(), StorageFault> {
+    let oldest = oldest_run_to_follow(ctx, id, status)?;
+    if status.kind == ScheduleKind::Chained && oldest.is_some_and(|oldest| oldest.origin.is_some())
+    {
+        return Ok(());
+    }
+    drop_runs_to_follow(ctx, id, status, NoRunReason::Rescheduled)
+}
+
+/// Discards a task's backlog of upstream runs, and records them as missed in a single ledger
+/// line.
+pub(crate) fn drop_runs_to_follow(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+    reason: NoRunReason,
+) -> Result<(), StorageFault> {
+    let mut times = Vec::new();
+    while let Some(followed) = take_run_to_follow(ctx, id, status)? {
+        times.extend(followed.origin.is_some().then(|| followed.downstream_scheduled_at()));
+    }
+    if let Some((first, last)) = times.iter().min().zip(times.iter().max()) {
+        let range = MissedRange {
+            last: *last,
+            count: times.len() as u64,
+            ..MissedRange::single(*first, reason)
         };
-        let at = followed.downstream_scheduled_at();
-        if status.pause.is_some()
-            && !followed.origin.as_ref().is_some_and(RunOrigin::waits_for_resume)
-        {
-            self.record_skipped(id, status, at, NoRunReason::Paused(String::new()));
-        } else if status.to_follow.end - status.to_follow.start >= limits::RUNS_TO_FOLLOW_MAX {
-            let reason = NoRunReason::UpstreamBacklog(run.id);
-            self.record_not_followed(id, status, MissedRange::single(at, reason))?;
-        } else {
-            self.push_run_to_follow(id, status, &followed);
-            if status.next == NextRun::Never {
-                status.next = NextRun::At(followed.ended_at);
-            }
-        }
-        Ok(())
+        record_not_followed(ctx, id, status, range)?;
     }
+    Ok(())
+}
 
-    /// Stores an upstream task's result as an input for the downstream task `id`, which has the
-    /// schedule `after`. The downstream task fails if its inputs become too large.
-    pub(crate) fn add_input(
-        &mut self,
-        id: TaskId,
-        status: &mut TaskStatus,
-        input: &(String, Vec<u8>),
-    ) -> Result<(), StorageFault> {
-        let mut inputs =
-            self.take_run_to_follow(id, status)?.map_or_else(Vec::new, |kept| kept.inputs);
-        inputs.push(input.clone());
-        let bytes: usize = inputs.iter().map(|(_, result)| result.len()).sum();
-        if bytes > limits::INPUTS_BYTES_MAX {
-            status.fail_reason.get_or_insert(NoRunReason::InputsTooLarge(bytes as u64));
-            return Ok(());
-        }
-        let collected =
-            FollowedRun { origin: None, ended_at: self.now(), params: Vec::new(), inputs };
-        self.push_run_to_follow(id, status, &collected);
-        Ok(())
-    }
-
-    fn push_run_to_follow(&mut self, id: TaskId, status: &mut TaskStatus, followed: &FollowedRun) {
-        self.put(&Key::Followed(id, status.to_follow.end), followed);
-        status.to_follow.end += 1;
-    }
-
-    fn oldest_run_to_follow(
-        &self,
-        id: TaskId,
-        status: &TaskStatus,
-    ) -> Result<Option<FollowedRun>, StorageFault> {
-        if status.to_follow.is_empty() {
-            return Ok(None);
-        }
-        let found = self.get(&Key::Followed(id, status.to_follow.start))?;
-        let missing = || {
-            StorageFault::Inconsistent(format!("a run that task {id} has to follow has no record"))
-        };
-        found.map(Some).ok_or_else(missing)
-    }
-
-    /// Removes and returns the oldest upstream run in a task's backlog.
-    pub(crate) fn take_run_to_follow(
-        &mut self,
-        id: TaskId,
-        status: &mut TaskStatus,
-    ) -> Result<Option<FollowedRun>, StorageFault> {
-        let oldest = self.oldest_run_to_follow(id, status)?;
-        if oldest.is_some() {
-            self.delete(&Key::Followed(id, status.to_follow.start));
-            status.to_follow.start += 1;
-        }
-        Ok(oldest)
-    }
-
-    /// If upstream runs are waiting in the task's backlog, makes the task due. The due time is the
-    /// end time of the oldest of these runs.
-    pub(crate) fn make_due_for_run_to_follow(
-        &self,
-        id: TaskId,
-        status: &mut TaskStatus,
-    ) -> Result<(), StorageFault> {
-        if let Some(oldest) = self.oldest_run_to_follow(id, status)? {
-            // Cap the due time at now, because the clock may have been set back since the upstream
-            // run ended.
-            status.next = NextRun::At(oldest.ended_at.min(self.now()));
-        }
-        Ok(())
-    }
-
-    /// Discards a task's backlog of upstream runs after its schedule has changed. The backlog is
-    /// kept if both the old and the new schedule are `after_each`.
-    pub(crate) fn drop_runs_to_follow_of_old_schedule(
-        &mut self,
-        id: TaskId,
-        status: &mut TaskStatus,
-    ) -> Result<(), StorageFault> {
-        let oldest = self.oldest_run_to_follow(id, status)?;
-        if status.kind == ScheduleKind::Chained
-            && oldest.is_some_and(|oldest| oldest.origin.is_some())
-        {
-            return Ok(());
-        }
-        self.drop_runs_to_follow(id, status, NoRunReason::Rescheduled)
-    }
-
-    /// Discards a task's backlog of upstream runs, and records them as missed in a single ledger
-    /// line.
-    pub(crate) fn drop_runs_to_follow(
-        &mut self,
-        id: TaskId,
-        status: &mut TaskStatus,
-        reason: NoRunReason,
-    ) -> Result<(), StorageFault> {
-        let mut times = Vec::new();
-        while let Some(followed) = self.take_run_to_follow(id, status)? {
-            times.extend(followed.origin.is_some().then(|| followed.downstream_scheduled_at()));
-        }
-        if let Some((first, last)) = times.iter().min().zip(times.iter().max()) {
-            let range = MissedRange {
-                last: *last,
-                count: times.len() as u64,
-                ..MissedRange::single(*first, reason)
-            };
-            self.record_not_followed(id, status, range)?;
-        }
-        Ok(())
-    }
-
-    /// Records that a downstream task has missed runs, and opens a problem for the task.
-    pub(crate) fn record_not_followed(
-        &mut self,
-        id: TaskId,
-        status: &mut TaskStatus,
-        range: MissedRange,
-    ) -> Result<(), StorageFault> {
-        status.recent.missed_at = Some(self.now());
-        self.report_missed(id, status, &range)?;
-        self.append_ledger_line(id, status, LedgerLineContent::Missed(range));
-        Ok(())
-    }
+/// Records that a downstream task has missed runs, and opens a problem for the task.
+pub(crate) fn record_not_followed(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+    range: MissedRange,
+) -> Result<(), StorageFault> {
+    status.recent.missed_at = Some(ctx.now());
+    report_missed(ctx, id, status, &range)?;
+    ctx.append_ledger_line(id, status, LedgerLineContent::Missed(range));
+    Ok(())
 }

@@ -6,6 +6,9 @@ pub(crate) mod retain;
 pub(crate) mod revisions;
 
 use super::ctx::{ApplyContext, HandlerError};
+use crate::apply::history::revisions::delete_revisions;
+use crate::apply::index::wake_releaser;
+use crate::apply::runs::delete_run;
 use crate::command::Reply;
 use crate::history::ledger::LedgerLine;
 use crate::ids::{RunId, TaskRef};
@@ -29,13 +32,13 @@ pub(crate) fn delete(
         // until its subtasks are cancelled.
         let run = run.filter(|run| run.abandoned_gather().is_none());
         if let Some(run) = run.filter(|run| run.state.is_terminal() && run.child.is_none()) {
-            ctx.delete_run(&mut status, &run)?;
+            delete_run(ctx, &mut status, &run)?;
             runs += 1;
             if status.is_needed {
                 // Downstream runs may depend on the deleted run, so have the leader recheck them.
                 // If there is an earlier run for the same occurrence, they now depend on that run
                 // instead.
-                ctx.wake_releaser(id, run.scheduled_at);
+                wake_releaser(ctx, id, run.scheduled_at);
             }
         }
     }
@@ -43,7 +46,7 @@ pub(crate) fn delete(
     if let Some(before) = lines_before {
         // Also delete the task's earlier definitions, because they can contain a secret that was
         // entered by mistake.
-        ctx.delete_revisions(id, &ctx.task(id)?, before)?;
+        delete_revisions(ctx, id, &ctx.task(id)?, before)?;
         for (key, line) in keys::Ledger::with(id)
             .records::<LedgerLine>(&ctx.staged, limits::LEDGER_LINES_MAX as usize)?
         {

@@ -4,7 +4,14 @@
 //! ended tasks that have a name. The expiry index does not list these runs and tasks as due, so the
 //! janitor (the leader's cleanup loop) does not keep revisiting them.
 
+use crate::apply::access::prune_expired_tokens;
+use crate::apply::audit::prune_audit_log;
 use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::dependencies::needs::is_awaited;
+use crate::apply::jobs::expire_calls;
+use crate::apply::runs::rate::prune_start_logs;
+use crate::apply::runs::{delete_run, ended_run_numbers, stop_run};
+use crate::apply::tasks::spool::delete_task;
 use crate::command::Reply;
 use crate::config::Config;
 use crate::error::StorageFault;
@@ -42,7 +49,7 @@ pub(crate) fn apply_retention(
         count += u64::from(prune_task(ctx, *id, too_many, &mut has_expired_calls)?);
     }
     let is_cut = has_expired_calls || ctx.is_command_change_limit_reached();
-    count += ctx.prune_expired_tokens()? + ctx.prune_audit_log()? + ctx.prune_start_logs()?;
+    count += prune_expired_tokens(ctx)? + prune_audit_log(ctx)? + prune_start_logs(ctx)?;
     let (dropped, more) = prune_stored_replies(ctx, requests_until.min(ctx.now()))?;
     Ok(Reply::Count { count: count + dropped, more: more || is_cut })
 }
@@ -66,7 +73,7 @@ fn prune_task(
     for outcome in OUTCOMES {
         expire_runs(ctx, id, &mut status, outcome)?;
     }
-    *has_expired_calls |= ctx.expire_calls(id, &mut status)?;
+    *has_expired_calls |= expire_calls(ctx, id, &mut status)?;
     if status == old {
         return Ok(false);
     }
@@ -95,7 +102,7 @@ fn expire_runs(
     };
     let (mut left, mut next, mut has_deleted) = (None, oldest.number, false);
     for _ in 0..limits::LIVE_RUNS_MAX / RUNS_PER_PAGE {
-        let numbers = ctx.ended_run_numbers(id, outcome, next, RUNS_PER_PAGE)?;
+        let numbers = ended_run_numbers(ctx, id, outcome, next, RUNS_PER_PAGE)?;
         let mut is_done = numbers.len() < RUNS_PER_PAGE;
         for number in numbers {
             let run = ctx.listed_run(RunId::new(id, number))?;
@@ -104,7 +111,7 @@ fn expire_runs(
             // runs will depend on it.
             let is_newest = status.is_needed && status.last_scheduled == Some(run.scheduled_at);
             let ended_at = match run.ended_at.unwrap_or(until) {
-                at if at <= until && (is_newest || ctx.is_awaited(status, &run)?) => {
+                at if at <= until && (is_newest || is_awaited(ctx, status, &run)?) => {
                     ctx.now().plus_millis(NEEDED_RUN_RECHECK_MS)
                 }
                 at => at,
@@ -122,7 +129,7 @@ fn expire_runs(
                     let ended_at = Timestamp::MAX;
                     left = Some(RetentionCursor { number, ended_at }.merge(left));
                 } else {
-                    ctx.delete_run(status, &run)?;
+                    delete_run(ctx, status, &run)?;
                     has_deleted = true;
                 }
                 continue;
@@ -165,7 +172,7 @@ fn delete_ended_task(
         // Fail the lost run, because its worker did not report a result within the retention
         // period.
         if let Some(run) = ctx.find_run(RunId::new(id, *number))? {
-            ctx.stop_run(&mut status, &run, StopReason::NeverReported)?;
+            stop_run(ctx, &mut status, &run, StopReason::NeverReported)?;
         }
     }
     if status.is_kept_for_name() {
@@ -187,12 +194,12 @@ fn delete_ended_task(
             continue;
         };
         for number in
-            ctx.ended_run_numbers(id, outcome, oldest.number, limits::ITEMS_PER_COMMAND_MAX)?
+            ended_run_numbers(ctx, id, outcome, oldest.number, limits::ITEMS_PER_COMMAND_MAX)?
         {
             if ctx.is_command_change_limit_reached() {
                 break;
             }
-            ctx.delete_run(&mut status, &ctx.listed_run(RunId::new(id, number))?)?;
+            delete_run(ctx, &mut status, &ctx.listed_run(RunId::new(id, number))?)?;
         }
     }
     if status.finished_kept > 0
@@ -208,7 +215,7 @@ fn delete_ended_task(
         ctx.delete(&Key::Ledger(id, line));
     }
     ctx.update_status(id, old, &status)?;
-    ctx.delete_task(id)
+    delete_task(ctx, id)
 }
 
 /// Deletes the expired replies that were stored for retried requests. It counts them first, and

@@ -9,59 +9,57 @@ use crate::tables::Key;
 use crate::task::{DefinitionChange, Task, TaskSpec};
 use crate::time::Timestamp;
 
-impl ApplyContext<'_> {
-    /// Replaces a task's definition, and keeps the old definition as a revision. Returns the new
-    /// task record.
-    pub(crate) fn replace_definition(
-        &mut self,
-        id: TaskId,
-        old: Task,
-        spec: TaskSpec,
-    ) -> Result<Task, StorageFault> {
-        if spec == old.spec {
-            return Ok(old);
-        }
-        let (last, now) = (old.last_change(), self.now());
-        self.put(&Key::Revision(id, last.revision), &old);
-        if last.revision > REVISIONS_MAX {
-            self.delete(&Key::Revision(id, last.revision - REVISIONS_MAX));
-        }
-        let is_rescheduled = spec.schedule != old.spec.schedule;
-        let change = Some(DefinitionChange {
-            revision: last.revision + 1,
-            at: now,
-            by: self.by.clone(),
-            schedule_set_at: if is_rescheduled { now } else { last.schedule_set_at },
-        });
-        let task = Task { spec, change, ..old };
-        self.put(&Key::Task(id), &task);
-        let mut bytes = 0;
-        for (earlier, size) in read_revisions(&self.staged, id, &task)? {
-            let number = earlier.last_change().revision;
-            bytes += size;
-            if bytes > REVISIONS_BYTES_MAX && number != last.revision {
-                self.delete(&Key::Revision(id, number));
-            }
-        }
-        Ok(task)
+/// Replaces a task's definition, and keeps the old definition as a revision. Returns the new
+/// task record.
+pub(crate) fn replace_definition(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    old: Task,
+    spec: TaskSpec,
+) -> Result<Task, StorageFault> {
+    if spec == old.spec {
+        return Ok(old);
     }
+    let (last, now) = (old.last_change(), ctx.now());
+    ctx.put(&Key::Revision(id, last.revision), &old);
+    if last.revision > REVISIONS_MAX {
+        ctx.delete(&Key::Revision(id, last.revision - REVISIONS_MAX));
+    }
+    let is_rescheduled = spec.schedule != old.spec.schedule;
+    let change = Some(DefinitionChange {
+        revision: last.revision + 1,
+        at: now,
+        by: ctx.by.clone(),
+        schedule_set_at: if is_rescheduled { now } else { last.schedule_set_at },
+    });
+    let task = Task { spec, change, ..old };
+    ctx.put(&Key::Task(id), &task);
+    let mut bytes = 0;
+    for (earlier, size) in read_revisions(&ctx.staged, id, &task)? {
+        let number = earlier.last_change().revision;
+        bytes += size;
+        if bytes > REVISIONS_BYTES_MAX && number != last.revision {
+            ctx.delete(&Key::Revision(id, number));
+        }
+    }
+    Ok(task)
+}
 
-    /// Deletes the task's definitions that were replaced earlier than `before`. Whenever a
-    /// definition is deleted, all older definitions are deleted too.
-    pub(crate) fn delete_revisions(
-        &mut self,
-        id: TaskId,
-        task: &Task,
-        before: Timestamp,
-    ) -> Result<(), StorageFault> {
-        let mut replaced_at = task.change.as_ref().map_or(Timestamp::MAX, |change| change.at);
-        for (earlier, _) in read_revisions(&self.staged, id, task)? {
-            let change = earlier.last_change();
-            if replaced_at < before {
-                self.delete(&Key::Revision(id, change.revision));
-            }
-            replaced_at = replaced_at.min(change.at);
+/// Deletes the task's definitions that were replaced earlier than `before`. Whenever a
+/// definition is deleted, all older definitions are deleted too.
+pub(crate) fn delete_revisions(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    task: &Task,
+    before: Timestamp,
+) -> Result<(), StorageFault> {
+    let mut replaced_at = task.change.as_ref().map_or(Timestamp::MAX, |change| change.at);
+    for (earlier, _) in read_revisions(&ctx.staged, id, task)? {
+        let change = earlier.last_change();
+        if replaced_at < before {
+            ctx.delete(&Key::Revision(id, change.revision));
         }
-        Ok(())
+        replaced_at = replaced_at.min(change.at);
     }
+    Ok(())
 }

@@ -7,6 +7,9 @@ use serde_bytes::Bytes;
 
 use crate::access::NamespaceRules;
 use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state};
+use crate::apply::jobs::backlog::end_call_if_unwanted;
+use crate::apply::runs::stop_run;
+use crate::apply::steps::delete_steps;
 use crate::apply::tasks::submit::submit;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
@@ -45,7 +48,7 @@ pub(crate) fn enqueue(
         }
         let mut status = old.clone();
         for call in of_job {
-            runs.push(ctx.add_call(task, &mut status, call)?);
+            runs.push(add_call(ctx, task, &mut status, call)?);
         }
         ctx.update_status(task, &old, &status)?;
     }
@@ -91,176 +94,178 @@ fn is_unfinished(run: &Run) -> bool {
     run.call_stage().is_some_and(|stage| !stage.is_ended())
 }
 
-impl ApplyContext<'_> {
-    /// Creates a call, or merges it into a waiting call with the same key. The caller must store
-    /// `status`.
-    pub(super) fn add_call(
-        &mut self,
-        task: TaskId,
-        status: &mut TaskStatus,
-        call: &NewCall,
-    ) -> Result<RunId, StorageFault> {
-        let old = self.find_call_to_merge_into(task, status, call)?;
-        let now = self.now();
-        let mut new = match &old {
-            Some(old) if !call.options.replaces => return Ok(old.id),
-            Some(old) if old.steps.is_none() => old.clone(),
-            // Early answers were meant for the old arguments.
-            Some(old) => self.delete_steps(old.id).map(|()| Run { steps: None, ..old.clone() })?,
-            None => {
-                status.runs_created += 1;
-                status.newest_run = status.runs_created;
-                Run::new(RunId::new(task, status.runs_created), status, RunOrigin::Call, now)
-            }
-        };
-        let created_at = new.call.as_ref().and_then(|call| call.created_at).unwrap_or(now);
-        let latest = call
-            .wait_ms_max
-            .filter(|_| old.is_some())
-            .map(|ms| created_at.plus_millis(ms.cast_signed()));
-        let until = call.due.map(|due| due.min(latest.unwrap_or(due))).filter(|due| *due > now);
-        let details = CallDetails {
-            options: call.options.clone(),
-            arguments: match call.arguments.len() {
-                ..=INLINE_ARGUMENT_BYTES_MAX => call.arguments.clone(),
-                _ => call.arguments[..ARGUMENT_PREVIEW_BYTES].to_vec(),
-            },
-            argument_bytes: call.arguments.len() as u64,
-            created_at: call.options.key.is_some().then_some(created_at),
-            ..CallDetails::default()
-        };
-        if details.has_large_arguments() {
-            self.put(&Key::Arguments(new.id), &Bytes::new(&call.arguments));
+/// Creates a call, or merges it into a waiting call with the same key. The caller must store
+/// `status`.
+pub(super) fn add_call(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    status: &mut TaskStatus,
+    call: &NewCall,
+) -> Result<RunId, StorageFault> {
+    let old = find_call_to_merge_into(ctx, task, status, call)?;
+    let now = ctx.now();
+    let mut new = match &old {
+        Some(old) if !call.options.replaces => return Ok(old.id),
+        Some(old) if old.steps.is_none() => old.clone(),
+        // Early answers were meant for the old arguments.
+        Some(old) => delete_steps(ctx, old.id).map(|()| Run { steps: None, ..old.clone() })?,
+        None => {
+            status.runs_created += 1;
+            status.newest_run = status.runs_created;
+            Run::new(RunId::new(task, status.runs_created), status, RunOrigin::Call, now)
         }
-        new = Run {
-            call: Some(Box::new(details)),
-            // A replaced call that is due keeps its place in the backlog, so that frequent
-            // replacements cannot postpone it for ever.
-            scheduled_at: until.unwrap_or(new.scheduled_at.min(now)),
-            by: self.by.clone(),
-            trace: call
-                .options
-                .headers
-                .get("traceparent")
-                .and_then(|text| text.parse().ok())
-                .or(self.trace),
-            // The replaced call may have been cancelled and retried, which must not exempt the new
-            // call from its expiry.
-            tries_before: None,
-            // The call gets these three from its job when it is admitted.
-            policy: RunPolicy::default(),
-            queue: None,
-            releases: None,
-            ..new
-        };
-        new.state = match until {
-            Some(until) => RunState::Pending(Delayed { until }),
-            None => self.state_for_due_call(&new)?,
-        };
-        self.set_run(new.id, old.as_ref(), Some(&new))?;
-        Ok(new.id)
+    };
+    let created_at = new.call.as_ref().and_then(|call| call.created_at).unwrap_or(now);
+    let latest = call
+        .wait_ms_max
+        .filter(|_| old.is_some())
+        .map(|ms| created_at.plus_millis(ms.cast_signed()));
+    let until = call.due.map(|due| due.min(latest.unwrap_or(due))).filter(|due| *due > now);
+    let details = CallDetails {
+        options: call.options.clone(),
+        arguments: match call.arguments.len() {
+            ..=INLINE_ARGUMENT_BYTES_MAX => call.arguments.clone(),
+            _ => call.arguments[..ARGUMENT_PREVIEW_BYTES].to_vec(),
+        },
+        argument_bytes: call.arguments.len() as u64,
+        created_at: call.options.key.is_some().then_some(created_at),
+        ..CallDetails::default()
+    };
+    if details.has_large_arguments() {
+        ctx.put(&Key::Arguments(new.id), &Bytes::new(&call.arguments));
     }
+    new = Run {
+        call: Some(Box::new(details)),
+        // A replaced call that is due keeps its place in the backlog, so that frequent
+        // replacements cannot postpone it for ever.
+        scheduled_at: until.unwrap_or(new.scheduled_at.min(now)),
+        by: ctx.by.clone(),
+        trace: call
+            .options
+            .headers
+            .get("traceparent")
+            .and_then(|text| text.parse().ok())
+            .or(ctx.trace),
+        // The replaced call may have been cancelled and retried, which must not exempt the new
+        // call from its expiry.
+        tries_before: None,
+        // The call gets these three from its job when it is admitted.
+        policy: RunPolicy::default(),
+        queue: None,
+        releases: None,
+        ..new
+    };
+    new.state = match until {
+        Some(until) => RunState::Pending(Delayed { until }),
+        None => state_for_due_call(ctx, &new)?,
+    };
+    ctx.set_run(new.id, old.as_ref(), Some(&new))?;
+    Ok(new.id)
+}
 
-    /// Returns the call that has the key of `call` and has not started, or any that `call` joins.
-    /// Before that, ends the calls with this key that must not run. A call that has begun its steps
-    /// is never replaced, because its work would stay half done.
-    fn find_call_to_merge_into(
-        &mut self,
-        task: TaskId,
-        status: &mut TaskStatus,
-        call: &NewCall,
-    ) -> Result<Option<Run>, StorageFault> {
-        let Some(key) = &call.options.key else { return Ok(None) };
-        // Begin with the successor, because the end of the call before it changes its record.
-        for run in
-            self.unfinished_calls(task, key)?.iter().rev().filter(|run| run.state.is_pending())
-        {
-            if call.options.replaces && run.has_started() && run.steps.is_none() {
-                self.stop_run(status, run, StopReason::Replaced)?;
-            } else {
-                self.end_call_if_unwanted(status, run)?;
-            }
-        }
-        Ok(self
-            .unfinished_calls(task, key)?
-            .pop()
-            .filter(|last| !last.has_started() || call.joins && last.stopping.is_none()))
-    }
-
-    fn unfinished_calls(&self, task: TaskId, key: &str) -> Result<Vec<Run>, StorageFault> {
-        Ok(calls_with_key(&self.staged, task, key)?.into_iter().filter(is_unfinished).collect())
-    }
-
-    /// Returns the unfinished calls that have the key of `run`, oldest first. They may include
-    /// `run` itself.
-    fn calls_sharing_key(&self, run: &Run) -> Result<Vec<Run>, StorageFault> {
-        run.call_key().map_or(Ok(Vec::new()), |key| self.unfinished_calls(run.id.task, key))
-    }
-
-    /// Returns the state of a call whose time has come.
-    pub(crate) fn state_for_due_call(&self, run: &Run) -> Result<RunState, StorageFault> {
-        let has_predecessor =
-            self.calls_sharing_key(run)?.first().is_some_and(|first| first.id != run.id);
-        Ok(RunState::Pending(if has_predecessor { Successor } else { Backlog }))
-    }
-
-    /// Whether a later call has replaced this call while it was on a worker, so that it must get no
-    /// further attempt. A LOST call has released its key, so any other unfinished call with the key
-    /// replaces it.
-    pub(crate) fn is_replaced(&self, run: &Run) -> Result<bool, StorageFault> {
-        let replaces = |other: &Run| {
-            run.state.is_lost()
-                || run.steps.is_none() && other.call.as_ref().is_some_and(|it| it.options.replaces)
-        };
-        Ok(self.calls_sharing_key(run)?.iter().any(|other| other.id != run.id && replaces(other)))
-    }
-
-    /// Rejects the retry of an ended or LOST call while another call with its key is unfinished.
-    pub(crate) fn require_free_key(&self, run: &Run) -> Result<(), HandlerError> {
-        match self.calls_sharing_key(run)?.first().filter(|first| first.id != run.id) {
-            Some(other) => Err(wrong_run_state(
-                run,
-                &format!("run {} has the same key, and has not ended", other.id),
-            ))?,
-            None => Ok(()),
+/// Returns the call that has the key of `call` and has not started, or any that `call` joins.
+/// Before that, ends the calls with this key that must not run. A call that has begun its steps
+/// is never replaced, because its work would stay half done.
+fn find_call_to_merge_into(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    status: &mut TaskStatus,
+    call: &NewCall,
+) -> Result<Option<Run>, StorageFault> {
+    let Some(key) = &call.options.key else { return Ok(None) };
+    // Begin with the successor, because the end of the call before it changes its record.
+    for run in unfinished_calls(ctx, task, key)?.iter().rev().filter(|run| run.state.is_pending()) {
+        if call.options.replaces && run.has_started() && run.steps.is_none() {
+            stop_run(ctx, status, run, StopReason::Replaced)?;
+        } else {
+            end_call_if_unwanted(ctx, status, run)?;
         }
     }
+    Ok(unfinished_calls(ctx, task, key)?
+        .pop()
+        .filter(|last| !last.has_started() || call.joins && last.stopping.is_none()))
+}
 
-    /// Updates the list of the calls with a key after one of them was written, and lets a successor
-    /// proceed.
-    pub(crate) fn update_key(
-        &mut self,
-        old: Option<&Run>,
-        new: Option<&Run>,
-    ) -> Result<(), StorageFault> {
-        let Some((id, key)) = new.or(old).and_then(|run| Some((run.id, run.call_key()?))) else {
-            return Ok(());
-        };
-        let record = Key::CallKey(id.task, key);
-        match (old.is_some_and(is_unfinished), new.map(is_unfinished)) {
-            (false, Some(true)) => {
-                let others =
-                    self.unfinished_calls(id.task, key)?.into_iter().filter(|other| other.id != id);
-                self.put(
-                    &record,
-                    &Vec::from_iter(others.map(|other| other.id.number).chain([id.number])),
-                );
-            }
-            (true, Some(false)) => {
-                // The key stays with the other call if there is one. Otherwise it stays with this
-                // call, as the last one to use it.
-                let Some(other) = self.unfinished_calls(id.task, key)?.pop() else { return Ok(()) };
-                self.put(&record, &vec![other.id.number]);
-                if other.state == RunState::Pending(Successor) {
-                    self.update_run(
-                        &other,
-                        &Run { state: RunState::Pending(Backlog), ..other.clone() },
-                    )?;
-                }
-            }
-            (_, None) if self.get(&record)? == Some(vec![id.number]) => self.delete(&record),
-            _ => {}
-        }
-        Ok(())
+fn unfinished_calls(
+    ctx: &ApplyContext<'_>,
+    task: TaskId,
+    key: &str,
+) -> Result<Vec<Run>, StorageFault> {
+    Ok(calls_with_key(&ctx.staged, task, key)?.into_iter().filter(is_unfinished).collect())
+}
+
+/// Returns the unfinished calls that have the key of `run`, oldest first. They may include
+/// `run` itself.
+fn calls_sharing_key(ctx: &ApplyContext<'_>, run: &Run) -> Result<Vec<Run>, StorageFault> {
+    run.call_key().map_or(Ok(Vec::new()), |key| unfinished_calls(ctx, run.id.task, key))
+}
+
+/// Returns the state of a call whose time has come.
+pub(crate) fn state_for_due_call(
+    ctx: &ApplyContext<'_>,
+    run: &Run,
+) -> Result<RunState, StorageFault> {
+    let has_predecessor =
+        calls_sharing_key(ctx, run)?.first().is_some_and(|first| first.id != run.id);
+    Ok(RunState::Pending(if has_predecessor { Successor } else { Backlog }))
+}
+
+/// Whether a later call has replaced this call while it was on a worker, so that it must get no
+/// further attempt. A LOST call has released its key, so any other unfinished call with the key
+/// replaces it.
+pub(crate) fn is_replaced(ctx: &ApplyContext<'_>, run: &Run) -> Result<bool, StorageFault> {
+    let replaces = |other: &Run| {
+        run.state.is_lost()
+            || run.steps.is_none() && other.call.as_ref().is_some_and(|it| it.options.replaces)
+    };
+    Ok(calls_sharing_key(ctx, run)?.iter().any(|other| other.id != run.id && replaces(other)))
+}
+
+/// Rejects the retry of an ended or LOST call while another call with its key is unfinished.
+pub(crate) fn require_free_key(ctx: &ApplyContext<'_>, run: &Run) -> Result<(), HandlerError> {
+    match calls_sharing_key(ctx, run)?.first().filter(|first| first.id != run.id) {
+        Some(other) => Err(wrong_run_state(
+            run,
+            &format!("run {} has the same key, and has not ended", other.id),
+        ))?,
+        None => Ok(()),
     }
+}
+
+/// Updates the list of the calls with a key after one of them was written, and lets a successor
+/// proceed.
+pub(crate) fn update_key(
+    ctx: &mut ApplyContext<'_>,
+    old: Option<&Run>,
+    new: Option<&Run>,
+) -> Result<(), StorageFault> {
+    let Some((id, key)) = new.or(old).and_then(|run| Some((run.id, run.call_key()?))) else {
+        return Ok(());
+    };
+    let record = Key::CallKey(id.task, key);
+    match (old.is_some_and(is_unfinished), new.map(is_unfinished)) {
+        (false, Some(true)) => {
+            let others =
+                unfinished_calls(ctx, id.task, key)?.into_iter().filter(|other| other.id != id);
+            ctx.put(
+                &record,
+                &Vec::from_iter(others.map(|other| other.id.number).chain([id.number])),
+            );
+        }
+        (true, Some(false)) => {
+            // The key stays with the other call if there is one. Otherwise it stays with this
+            // call, as the last one to use it.
+            let Some(other) = unfinished_calls(ctx, id.task, key)?.pop() else { return Ok(()) };
+            ctx.put(&record, &vec![other.id.number]);
+            if other.state == RunState::Pending(Successor) {
+                ctx.update_run(
+                    &other,
+                    &Run { state: RunState::Pending(Backlog), ..other.clone() },
+                )?;
+            }
+        }
+        (_, None) if ctx.get(&record)? == Some(vec![id.number]) => ctx.delete(&record),
+        _ => {}
+    }
+    Ok(())
 }

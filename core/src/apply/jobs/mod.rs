@@ -3,13 +3,16 @@
 
 pub(crate) mod backlog;
 pub(crate) mod enqueue;
-mod failures;
+pub(crate) mod failures;
 pub(crate) mod sweep;
 
 use super::ctx::{ApplyContext, HandlerError, reject_if_dequeued};
 use super::runs::retry::begin_new_round;
 use super::tasks::dequeue::dequeue_now;
 use super::tasks::update::requeue_waiting_runs;
+use crate::apply::alerts::notice::notify_of_end;
+use crate::apply::jobs::failures::{classify_failure, report_failure};
+use crate::apply::steps::subtasks::is_half_done;
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
@@ -80,110 +83,104 @@ pub(crate) fn delete_oldest_calls(
         Order::OldestFirst,
         limit + spared,
     )?;
-    let count = ctx.delete_calls(task, &oldest, limit, spared)?;
+    let count = delete_calls(ctx, task, &oldest, limit, spared)?;
     Ok(Reply::Count { count: count as u64, more: count == limit })
 }
 
-impl ApplyContext<'_> {
-    /// Stores a call that has ended or is LOST. The task's status stays as it is, because its
-    /// history and health describe its schedule.
-    pub(crate) fn end_call(
-        &mut self,
-        status: &TaskStatus,
-        old: &Run,
-        mut new: Run,
-    ) -> Result<(), StorageFault> {
-        new.releases = None;
-        // A retry of the failed parent needs the steps of this subtask, and retention deletes
-        // cancelled calls much sooner than failed ones.
-        if new.reason == RunReason::Stopped(StopReason::ParentEnded)
-            && let (RunState::Terminated, Some(link), Some(_)) =
-                (new.state, &new.subtask, &new.steps)
-            && self.find_run(link.parent)?.is_some_and(|parent| parent.state == RunState::Failed)
-        {
-            new.state = RunState::Failed;
-        }
-        self.classify_failure(&mut new)?;
-        self.update_run(old, &new)?;
-        if new.state.is_terminal() {
-            self.meta.minute.count_run_end(new.state);
-            self.notify_of_end(status, &new)?;
-            self.emit_effect(LeaderHint::RunClosed { run: new.id, state: new.state });
-        }
-        self.report_failure(status, &new)
+/// Stores a call that has ended or is LOST. The task's status stays as it is, because its
+/// history and health describe its schedule.
+pub(crate) fn end_call(
+    ctx: &mut ApplyContext<'_>,
+    status: &TaskStatus,
+    old: &Run,
+    mut new: Run,
+) -> Result<(), StorageFault> {
+    new.releases = None;
+    // A retry of the failed parent needs the steps of this subtask, and retention deletes
+    // cancelled calls much sooner than failed ones.
+    if new.reason == RunReason::Stopped(StopReason::ParentEnded)
+        && let (RunState::Terminated, Some(link), Some(_)) = (new.state, &new.subtask, &new.steps)
+        && ctx.find_run(link.parent)?.is_some_and(|parent| parent.state == RunState::Failed)
+    {
+        new.state = RunState::Failed;
     }
+    classify_failure(ctx, &mut new)?;
+    ctx.update_run(old, &new)?;
+    if new.state.is_terminal() {
+        ctx.meta.minute.count_run_end(new.state);
+        notify_of_end(ctx, status, &new)?;
+        ctx.emit_effect(LeaderHint::RunClosed { run: new.id, state: new.state });
+    }
+    report_failure(ctx, status, &new)
+}
 
-    /// Puts a failed or cancelled call back into the backlog. No other call with its key may be
-    /// unfinished.
-    pub(crate) fn retry_call(&mut self, old: &Run) -> Result<(), StorageFault> {
-        let mut new = Run { state: RunState::Pending(WaitReason::Backlog), ..old.clone() };
-        begin_new_round(&mut new);
-        if let Some(call) = &mut new.call {
-            call.unfit.clear();
-        }
-        self.update_run(old, &new)
+/// Puts a failed or cancelled call back into the backlog. No other call with its key may be
+/// unfinished.
+pub(crate) fn retry_call(ctx: &mut ApplyContext<'_>, old: &Run) -> Result<(), StorageFault> {
+    let mut new = Run { state: RunState::Pending(WaitReason::Backlog), ..old.clone() };
+    begin_new_round(&mut new);
+    if let Some(call) = &mut new.call {
+        call.unfit.clear();
     }
+    ctx.update_run(old, &new)
+}
 
-    /// Deletes up to `limit` calls, and returns their number. It stops before a call whose subtasks
-    /// are still to be cancelled, and skips up to `spared` half-done subtasks.
-    fn delete_calls(
-        &mut self,
-        task: TaskId,
-        calls: &[CallPosition],
-        limit: usize,
-        spared: usize,
-    ) -> Result<usize, StorageFault> {
-        let mut deleted = 0;
-        for (seen, (_, number)) in calls.iter().enumerate() {
-            let call = self.listed_run(RunId::new(task, *number))?;
-            if deleted == limit || call.abandoned_gather().is_some() {
-                break;
-            }
-            if seen - deleted == spared || !self.is_half_done(&call)? {
-                self.set_run(call.id, Some(&call), None)?;
-                deleted += 1;
-            }
+/// Deletes up to `limit` calls, and returns their number. It stops before a call whose subtasks
+/// are still to be cancelled, and skips up to `spared` half-done subtasks.
+fn delete_calls(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    calls: &[CallPosition],
+    limit: usize,
+    spared: usize,
+) -> Result<usize, StorageFault> {
+    let mut deleted = 0;
+    for (seen, (_, number)) in calls.iter().enumerate() {
+        let call = ctx.listed_run(RunId::new(task, *number))?;
+        if deleted == limit || call.abandoned_gather().is_some() {
+            break;
         }
-        Ok(deleted)
-    }
-
-    /// Deletes a batch of the ended calls that are older than the job's retention allows. Returns
-    /// whether more such calls are left. The caller must store `status`.
-    pub(crate) fn expire_calls(
-        &mut self,
-        task: TaskId,
-        status: &mut TaskStatus,
-    ) -> Result<bool, StorageFault> {
-        let Some(job) = &mut status.job else { return Ok(false) };
-        let mut more = false;
-        for (stage, oldest) in CallStage::ENDED.into_iter().zip(&mut job.oldest) {
-            let until = self
-                .now()
-                .plus_millis(-status.policy.retention.age_ms_max(stage != CallStage::Failed));
-            let Some(since) = oldest.filter(|since| *since <= until) else { continue };
-            let range = (since, 0)..ALL_POSITIONS.end;
-            let page = scan_calls(
-                &self.staged,
-                task,
-                &[stage],
-                range,
-                Order::OldestFirst,
-                ITEMS_PER_COMMAND_MAX + 1,
-            )?;
-            let expired =
-                page.partition_point(|(ended, _)| *ended <= until).min(ITEMS_PER_COMMAND_MAX);
-            *oldest =
-                page.get(self.delete_calls(task, &page, expired, 0)?).map(|(ended, _)| *ended);
-            more |= oldest.is_some_and(|ended| ended <= until);
+        if seen - deleted == spared || !is_half_done(ctx, &call)? {
+            ctx.set_run(call.id, Some(&call), None)?;
+            deleted += 1;
         }
-        Ok(more)
     }
+    Ok(deleted)
+}
 
-    /// Deletes the records that a job still has after all its calls were deleted.
-    pub(crate) fn delete_job_records(&mut self, task: TaskId) {
-        let (from, to) = keys::JobMinute::with(task).all();
-        self.staged.delete_range(Table::Jobs, from, to);
-        self.delete(&Key::Published(task));
-        self.delete(&Key::Sweeping(task));
+/// Deletes a batch of the ended calls that are older than the job's retention allows. Returns
+/// whether more such calls are left. The caller must store `status`.
+pub(crate) fn expire_calls(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    status: &mut TaskStatus,
+) -> Result<bool, StorageFault> {
+    let Some(job) = &mut status.job else { return Ok(false) };
+    let mut more = false;
+    for (stage, oldest) in CallStage::ENDED.into_iter().zip(&mut job.oldest) {
+        let until =
+            ctx.now().plus_millis(-status.policy.retention.age_ms_max(stage != CallStage::Failed));
+        let Some(since) = oldest.filter(|since| *since <= until) else { continue };
+        let range = (since, 0)..ALL_POSITIONS.end;
+        let page = scan_calls(
+            &ctx.staged,
+            task,
+            &[stage],
+            range,
+            Order::OldestFirst,
+            ITEMS_PER_COMMAND_MAX + 1,
+        )?;
+        let expired = page.partition_point(|(ended, _)| *ended <= until).min(ITEMS_PER_COMMAND_MAX);
+        *oldest = page.get(delete_calls(ctx, task, &page, expired, 0)?).map(|(ended, _)| *ended);
+        more |= oldest.is_some_and(|ended| ended <= until);
     }
+    Ok(more)
+}
+
+/// Deletes the records that a job still has after all its calls were deleted.
+pub(crate) fn delete_job_records(ctx: &mut ApplyContext<'_>, task: TaskId) {
+    let (from, to) = keys::JobMinute::with(task).all();
+    ctx.staged.delete_range(Table::Jobs, from, to);
+    ctx.delete(&Key::Published(task));
+    ctx.delete(&Key::Sweeping(task));
 }

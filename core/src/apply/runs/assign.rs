@@ -5,7 +5,15 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use super::begin_attempt;
+use crate::apply::authorize::load_access;
 use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::jobs::backlog::{
+    call_fail_reason, end_call_if_unwanted, return_call_if_outdated,
+};
+use crate::apply::runs::group::state_in_group;
+use crate::apply::runs::rate::{count_start, exceeds_rate};
+use crate::apply::runs::{fail_run, record_first_start};
+use crate::apply::tasks::spool::reject_if_shut_down;
 use crate::apply::workers::worker::{is_drained, update_reporting_session};
 use crate::command::{AssignItem, LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
@@ -27,7 +35,7 @@ pub(crate) fn assign(
     ctx: &mut ApplyContext<'_>,
     items: &[AssignItem],
 ) -> Result<Reply, HandlerError> {
-    ctx.reject_if_shut_down()?;
+    reject_if_shut_down(ctx)?;
     let mut sessions: BTreeMap<SessionId, Option<Session>> = BTreeMap::new();
     let mut tokens = Vec::with_capacity(items.len());
     for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
@@ -72,7 +80,7 @@ fn may_get_runs(ctx: &mut ApplyContext<'_>, session: &Session) -> Result<bool, S
     if is_drained(ctx, &session.worker)? {
         return Ok(false);
     }
-    match ctx.load_access(session.principal) {
+    match load_access(ctx, session.principal) {
         Ok(_) => Ok(true),
         Err(HandlerError::Reject(_)) => Ok(false),
         Err(HandlerError::Fault(fault)) => Err(fault),
@@ -93,15 +101,15 @@ fn assign_one(
     }
     let status = ctx.shared_status(item.run.task)?;
     if old.call.is_some()
-        && (status.is_cancelling_calls() || ctx.call_fail_reason(&status, &old).is_some())
+        && (status.is_cancelling_calls() || call_fail_reason(ctx, &status, &old).is_some())
     {
         let mut changed = (*status).clone();
-        if ctx.end_call_if_unwanted(&mut changed, &old)? {
+        if end_call_if_unwanted(ctx, &mut changed, &old)? {
             ctx.update_status(item.run.task, &status, &changed)?;
             return Ok(None);
         }
     }
-    if old.call.is_some() && ctx.return_call_if_outdated(&status, &old)? {
+    if old.call.is_some() && return_call_if_outdated(ctx, &status, &old)? {
         return Ok(None);
     }
     if item.prefetch && !old.may_be_prefetched(&status) {
@@ -113,20 +121,20 @@ fn assign_one(
         && old.tries_before.is_none()
     {
         ctx.change_status(item.run.task, |ctx, status| {
-            ctx.fail_run(status, &old, RunReason::Expired(expires))
+            fail_run(ctx, status, &old, RunReason::Expired(expires))
         })?;
         return Ok(None);
     }
     let mut new = old.clone();
     new.has_left_group = false;
-    if old.has_left_group && ctx.state_in_group(&old)? == RunState::Pending(Blocked)
-        || ctx.exceeds_rate(&old, 0)?
+    if old.has_left_group && state_in_group(ctx, &old)? == RunState::Pending(Blocked)
+        || exceeds_rate(ctx, &old, 0)?
     {
         new.state = RunState::Pending(Blocked);
         ctx.update_run(&old, &new)?;
         return Ok(None);
     }
-    ctx.count_start(&old)?;
+    count_start(ctx, &old)?;
     let (token, holder) = (ctx.new_attempt_token(), item.session);
     let lease_ms = match old.isolation() {
         Some(Isolation::Alone) => status.lease_ms().max(lease::LONE_RUN_LEASE_MS_MIN),
@@ -153,7 +161,7 @@ fn assign_one(
         namespace: hash::identity_hash(old.namespace.as_bytes()),
     });
     if is_first_start {
-        ctx.record_first_start(&status, &old);
+        record_first_start(ctx, &status, &old);
     }
     Ok(Some(token))
 }

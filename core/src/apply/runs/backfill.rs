@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 
 use super::{InitialRunState, NewRun};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
+use crate::apply::runs::{create_run, update_task_state};
+use crate::apply::tasks::spool::reject_if_shut_down;
 use crate::command::{CommandWithOrigin, Reply};
 use crate::error::Rejection;
 use crate::history::outcomes::outcome_at;
@@ -24,7 +26,7 @@ pub(crate) fn backfill(
     at_once: bool,
     repeat: bool,
 ) -> Result<Reply, HandlerError> {
-    ctx.reject_if_shut_down()?;
+    reject_if_shut_down(ctx)?;
     let (id, old) = ctx.find_task(task)?;
     if matches!(old.state, TaskState::Terminated | TaskState::Spooled)
         || old.kind != ScheduleKind::Periodic
@@ -57,12 +59,12 @@ pub(crate) fn backfill(
             scheduled_at: *at,
             ..NewRun::default()
         };
-        created.push((ctx.create_run(id, &mut status, new, place)?, *at));
+        created.push((create_run(ctx, id, &mut status, new, place)?, *at));
     }
     if at_once {
         status.turn = old.turn;
     }
-    ctx.update_task_state(&mut status, None);
+    update_task_state(ctx, &mut status, None);
     ctx.update_status(id, &old, &status)?;
     Ok(Reply::Backfilled { runs: created, left_out: (asked - times.len()) as u64 })
 }

@@ -2,6 +2,9 @@
 //! call.
 
 use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state};
+use crate::apply::jobs::failures::dismiss_call;
+use crate::apply::jobs::sweep::start_sweep;
+use crate::apply::runs::stop_run;
 use crate::command::Reply;
 use crate::ids::{RunId, TaskRef};
 use crate::jobs::{CallFilter, CallStage, SweepAction};
@@ -11,10 +14,10 @@ pub(crate) fn cancel(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Han
     let run = ctx.run(id)?;
     if !run.state.is_terminal() {
         ctx.change_status(id.task, |ctx, status| {
-            ctx.stop_run(status, &run, StopReason::Cancelled)
+            stop_run(ctx, status, &run, StopReason::Cancelled)
         })?;
     } else if run.failure_cause().is_some() {
-        ctx.dismiss_call(&run)?;
+        dismiss_call(ctx, &run)?;
     } else {
         return Err(wrong_run_state(&run, "it has already ended").into());
     }
@@ -38,12 +41,12 @@ pub(crate) fn cancel_all(
         }
         runs.push(run.id);
         if !run.state.is_terminal() {
-            ctx.stop_run(&mut status, &run, StopReason::Cancelled)?;
+            stop_run(ctx, &mut status, &run, StopReason::Cancelled)?;
         }
     }
     if !only_backfills {
         let filter = CallFilter { stages: CallStage::UNFINISHED.to_vec(), ..CallFilter::default() };
-        ctx.start_sweep(id, &mut status, SweepAction::Cancel, filter)?;
+        start_sweep(ctx, id, &mut status, SweepAction::Cancel, filter)?;
     }
     ctx.update_status(id, &old, &status)?;
     runs.sort_unstable();

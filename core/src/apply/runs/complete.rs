@@ -3,7 +3,15 @@
 
 use super::children::end_of_grace;
 use super::{InitialRunState, end_attempt};
+use crate::apply::alerts::problems::{record_health, withdraw_loss};
 use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::jobs::end_call;
+use crate::apply::jobs::enqueue::is_replaced;
+use crate::apply::runs::children::{release_deferred_child, settle_parent_of, state_for_new_child};
+use crate::apply::runs::group::{lacks_worker, state_for_due_run};
+use crate::apply::runs::overlap::{defer_if_overlapping, place_run, release_next_deferred_run};
+use crate::apply::runs::rate::hold_group;
+use crate::apply::runs::{end_run, stop_run, update_task_state};
 use crate::apply::workers::worker::update_reporting_session;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
@@ -293,7 +301,7 @@ impl EndingAttempt<'_, '_> {
             }
             (Verdict::Terminated { reason }, _) => {
                 self.end(AttemptEnd::Cancelled);
-                self.ctx.withdraw_loss(self.status, self.old)?;
+                withdraw_loss(self.ctx, self.status, self.old)?;
                 self.new.child.iter_mut().for_each(|child| child.is_skipped = true);
                 self.end_run(
                     RunState::Terminated,
@@ -310,7 +318,7 @@ impl EndingAttempt<'_, '_> {
                 if matches!(result.exit_code, Some(429 | 503))
                     && *delay_ms <= self.status.policy.tries.snooze_ms_max
                 {
-                    self.ctx.hold_group(self.old, *delay_ms)?;
+                    hold_group(self.ctx, self.old, *delay_ms)?;
                 }
                 self.snooze(*delay_ms, truncate_reason(reason).to_owned())
             }
@@ -393,7 +401,7 @@ impl EndingAttempt<'_, '_> {
     }
 
     fn end_run(self, state: RunState, reason: RunReason) -> Result<(), StorageFault> {
-        self.ctx.end_run(self.status, self.old, self.new, state, reason)
+        end_run(self.ctx, self.status, self.old, self.new, state, reason)
     }
 
     fn stop_run(self, stop: StopReason) -> Result<(), StorageFault> {
@@ -507,7 +515,7 @@ impl EndingAttempt<'_, '_> {
             // Terminate the run, because a dequeued task must not start new attempts.
             return self.end_run(RunState::Terminated, RunReason::Dequeued(reason));
         }
-        if self.ctx.is_replaced(self.old)? {
+        if is_replaced(self.ctx, self.old)? {
             return self.stop_run(StopReason::Replaced);
         }
         let Self { ctx, status, old, mut new, .. } = self;
@@ -527,40 +535,38 @@ impl EndingAttempt<'_, '_> {
         let is_deferred = if was_lost {
             // Apply the overlap policy again, because other runs may have started while this run
             // was LOST.
-            ctx.place_run(task, status, &new.origin)? == InitialRunState::Deferred
+            place_run(ctx, task, status, &new.origin)? == InitialRunState::Deferred
         } else {
-            delay_ms == 0 && ctx.defer_if_overlapping(status, &mut new)?
+            delay_ms == 0 && defer_if_overlapping(ctx, status, &mut new)?
         };
         new.has_lost_turn = was_lost && delay_ms > 0 && new.child.is_none() && new.origin.yields();
         new.state = match (delay_ms, old.state) {
             (0, RunState::Lost { .. }) if new.child.is_some() => {
-                ctx.state_for_new_child(status, &new)?
+                state_for_new_child(ctx, status, &new)?
             }
             // Compute the state again, because a child run is bound to one worker, which may be
             // gone by now.
-            (0, _) if new.child.is_some() => ctx.state_for_due_run(status, &new)?,
+            (0, _) if new.child.is_some() => state_for_due_run(ctx, status, &new)?,
             (0, _) if is_deferred => RunState::Pending(Deferred),
             // The run can be ready at once, because it still holds its place in the concurrency
             // group.
             (0, state)
-                if state.uses_capacity()
-                    && status.pause.is_none()
-                    && !ctx.lacks_worker(&new)? =>
+                if state.uses_capacity() && status.pause.is_none() && !lacks_worker(ctx, &new)? =>
             {
                 RunState::Pending(Ready)
             }
-            (0, _) => ctx.state_for_due_run(status, &new)?,
+            (0, _) => state_for_due_run(ctx, status, &new)?,
             _ => RunState::Pending(Delayed { until }),
         };
         new.reason = RunReason::Requeued(reason);
         ctx.update_run(old, &new)?;
         if was_lost {
             restore_lost_run(status, &new);
-            ctx.update_task_state(status, None);
+            update_task_state(ctx, status, None);
         }
         // If this run belongs to a backfill and is delayed now, a deferred regular run may overtake
         // it.
-        ctx.release_next_deferred_run(status, task)
+        release_next_deferred_run(ctx, status, task)
     }
 
     /// Marks the run as lost: an at-most-once attempt has started, and its outcome is unknown. A
@@ -570,30 +576,30 @@ impl EndingAttempt<'_, '_> {
         new.state = RunState::Lost { token };
         new.reason = RunReason::Lost(cause);
         if new.call.is_some() {
-            return ctx.end_call(status, old, new);
+            return end_call(ctx, status, old, new);
         }
         if let Some(child) = &mut new.child {
             // A LOST child fails after the grace period, so that its parent can end.
             child.lost_until = Some(end_of_grace(status, ctx.now()));
             ctx.update_run(old, &new)?;
-            ctx.release_deferred_child(status, &new)?;
-            return ctx.settle_parent_of(status, &new);
+            release_deferred_child(ctx, status, &new)?;
+            return settle_parent_of(ctx, status, &new);
         }
         ctx.update_run(old, &new)?;
         super::retry::insert_sorted(&mut status.lost, new.id.number);
         if status.shows_health(old) {
             status.recent.failing_since.get_or_insert(ctx.now());
-            ctx.record_health(status, &new)?;
+            record_health(ctx, status, &new)?;
         }
         status.remove_live_run(new.id.number);
-        ctx.release_next_deferred_run(status, new.id.task)?;
+        release_next_deferred_run(ctx, status, new.id.task)?;
         if status.lost.len() > limits::LOST_RUNS_MAX {
             let oldest = RunId { number: status.lost[0], ..new.id };
             if let Some(run) = ctx.find_run(oldest)? {
-                ctx.stop_run(status, &run, StopReason::NeverReported)?;
+                stop_run(ctx, status, &run, StopReason::NeverReported)?;
             }
         }
-        ctx.update_task_state(status, Some(new.state));
+        update_task_state(ctx, status, Some(new.state));
         Ok(())
     }
 }

@@ -3,6 +3,14 @@
 //! waited too long for their worker.
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::dependencies::needs::{end_wait_for_needs, is_wait_for_needs_over};
+use crate::apply::jobs::backlog::end_call_if_unwanted;
+use crate::apply::runs::children::end_wait_for_worker;
+use crate::apply::runs::group::end_rate_timer;
+use crate::apply::runs::overlap::end_delay;
+use crate::apply::runs::stop_run;
+use crate::apply::steps::close_due_steps;
+use crate::apply::steps::subtasks::cancel_subtasks;
 use crate::command::Reply;
 use crate::error::StorageFault;
 use crate::ids::RunId;
@@ -58,43 +66,43 @@ fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, Handle
     let (task, now) = (run.id.task, ctx.now());
     let is_due = due_at(run).is_some_and(|at| at <= now);
     if let Some(name) = run.abandoned_gather() {
-        return ctx.cancel_subtasks(run, name).map(|()| true);
+        return cancel_subtasks(ctx, run, name).map(|()| true);
     }
     match run.state {
         _ if run.call_expiry().is_some_and(|expires| expires <= now) => {
-            ctx.change_status(task, |ctx, status| ctx.end_call_if_unwanted(status, run).map(drop))?;
+            ctx.change_status(task, |ctx, status| {
+                end_call_if_unwanted(ctx, status, run).map(drop)
+            })?;
         }
-        _ if ctx.is_wait_for_needs_over(run) => {
-            ctx.change_status(task, |ctx, status| ctx.end_wait_for_needs(status, run))?
+        _ if is_wait_for_needs_over(ctx, run) => {
+            ctx.change_status(task, |ctx, status| end_wait_for_needs(ctx, status, run))?
         }
         _ if deadline(run).is_some_and(|deadline| deadline <= now) => {
             let reason = StopReason::Deadline(run.policy.finish_within_ms.unwrap_or(0));
-            ctx.change_status(task, |ctx, status| ctx.stop_run(status, run, reason))?;
+            ctx.change_status(task, |ctx, status| stop_run(ctx, status, run, reason))?;
         }
         RunState::Lost { .. } if is_due => ctx.change_status(task, |ctx, status| {
-            ctx.stop_run(status, run, StopReason::NeverReported)
+            stop_run(ctx, status, run, StopReason::NeverReported)
         })?,
         RunState::Pending(Absent { .. }) if is_due => {
-            ctx.change_status(task, |ctx, status| ctx.end_wait_for_worker(status, run))?
+            ctx.change_status(task, |ctx, status| end_wait_for_worker(ctx, status, run))?
         }
-        RunState::Pending(Blocked) if run.rate_timer.is_some() => ctx.end_rate_timer(run)?,
+        RunState::Pending(Blocked) if run.rate_timer.is_some() => end_rate_timer(ctx, run)?,
         RunState::Pending(Delayed { .. }) if is_due || run.is_delayed_before_clock_reset(now) => {
-            let run = ctx.close_due_steps(run)?;
-            ctx.wake_run(&run)?;
+            let run = close_due_steps(ctx, run)?;
+            wake_run(ctx, &run)?;
         }
         _ => return Ok(false),
     }
     Ok(true)
 }
 
-impl ApplyContext<'_> {
-    /// Ends the delay of a run.
-    pub(crate) fn wake_run(&mut self, run: &Run) -> Result<(), StorageFault> {
-        let Some(old) = self.find_status(run.id.task)? else { return Ok(()) };
-        let mut status = old.clone();
-        self.end_delay(&mut status, run)?;
-        // The task's status usually stays the same, so save a write by storing the status only if
-        // it has changed.
-        if status == old { Ok(()) } else { self.update_status(run.id.task, &old, &status) }
-    }
+/// Ends the delay of a run.
+pub(crate) fn wake_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<(), StorageFault> {
+    let Some(old) = ctx.find_status(run.id.task)? else { return Ok(()) };
+    let mut status = old.clone();
+    end_delay(ctx, &mut status, run)?;
+    // The task's status usually stays the same, so save a write by storing the status only if
+    // it has changed.
+    if status == old { Ok(()) } else { ctx.update_status(run.id.task, &old, &status) }
 }

@@ -8,6 +8,10 @@
 use std::collections::BTreeSet;
 
 use crate::apply::ctx::ApplyContext;
+use crate::apply::dependencies::needs::end_of_wait_for_needs;
+use crate::apply::jobs::enqueue::state_for_due_call;
+use crate::apply::runs::children::{end_of_wait_for_worker, scan_run_ids};
+use crate::apply::runs::rate::{exceeds_rate, next_start};
 use crate::apply::workers::worker::is_drained;
 use crate::error::StorageFault;
 use crate::limits;
@@ -19,214 +23,216 @@ use crate::task::TaskStatus;
 use crate::time::Timestamp;
 use crate::workers::session::Session;
 
-impl ApplyContext<'_> {
-    /// Returns the next state for a due run, assuming that the task's other runs do not block it.
-    /// The run may have to wait for these things, which are checked in order: the upstream runs
-    /// that it needs, the end of a pause, its required worker, and capacity in its concurrency
-    /// group. The group comes last, so that a run that cannot start takes no capacity from other
-    /// runs.
-    pub(crate) fn state_for_due_run(
-        &self,
-        status: &TaskStatus,
-        run: &Run,
-    ) -> Result<RunState, StorageFault> {
-        if run.call.is_some() {
-            return self.state_for_due_call(run);
-        }
-        if run.has_unmet_needs() {
-            let until = self.end_of_wait_for_needs(status, run);
-            return Ok(RunState::Pending(Needing { until }));
-        }
-        if status.pause.is_some() {
-            return Ok(RunState::Pending(Paused));
-        }
-        if let Some(until) = self.end_of_wait_for_worker(status, run)? {
-            return Ok(RunState::Pending(Absent { until }));
-        }
-        self.state_in_group(run)
+/// Returns the next state for a due run, assuming that the task's other runs do not block it.
+/// The run may have to wait for these things, which are checked in order: the upstream runs
+/// that it needs, the end of a pause, its required worker, and capacity in its concurrency
+/// group. The group comes last, so that a run that cannot start takes no capacity from other
+/// runs.
+pub(crate) fn state_for_due_run(
+    ctx: &ApplyContext<'_>,
+    status: &TaskStatus,
+    run: &Run,
+) -> Result<RunState, StorageFault> {
+    if run.call.is_some() {
+        return state_for_due_call(ctx, run);
     }
-
-    /// Returns the state of a due run that nothing but its group can hold up.
-    pub(crate) fn state_in_group(&self, run: &Run) -> Result<RunState, StorageFault> {
-        let Some(group) = &run.policy.group else {
-            return Ok(RunState::Pending(Ready));
-        };
-        let capacity = self.group_capacity(&run.namespace, &group.name)?;
-        // Treat the group as full if any run is blocked, so that this run does not overtake blocked
-        // runs. Also block this run if no worker can take it. In that case, `unblock_runs` later
-        // makes the run ready without counting it against the group's capacity.
-        let is_full = capacity.blocked > 0 || capacity.taken >= u64::from(group.limit);
-        if is_full || self.exceeds_rate(run, capacity.reserved)? || self.lacks_worker(run)? {
-            return Ok(RunState::Pending(Blocked));
-        }
-        Ok(RunState::Pending(Ready))
+    if run.has_unmet_needs() {
+        let until = end_of_wait_for_needs(ctx, status, run);
+        return Ok(RunState::Pending(Needing { until }));
     }
-
-    /// Writes a due run with the state that [`Self::state_for_due_run`] gives it.
-    pub(crate) fn advance_due_run(
-        &mut self,
-        status: &TaskStatus,
-        run: &Run,
-    ) -> Result<(), StorageFault> {
-        let state = self.state_for_due_run(status, run)?;
-        self.update_run(run, &Run { state, ..run.clone() })
+    if status.pause.is_some() {
+        return Ok(RunState::Pending(Paused));
     }
+    if let Some(until) = end_of_wait_for_worker(ctx, status, run)? {
+        return Ok(RunState::Pending(Absent { until }));
+    }
+    state_in_group(ctx, run)
+}
 
-    /// Whether the run is in a concurrency group and requires labels or a queue that no available
-    /// worker offers.
-    pub(crate) fn lacks_worker(&self, run: &Run) -> Result<bool, StorageFault> {
-        if !run.is_selective_in_group() {
+/// Returns the state of a due run that nothing but its group can hold up.
+pub(crate) fn state_in_group(ctx: &ApplyContext<'_>, run: &Run) -> Result<RunState, StorageFault> {
+    let Some(group) = &run.policy.group else {
+        return Ok(RunState::Pending(Ready));
+    };
+    let capacity = group_capacity(ctx, &run.namespace, &group.name)?;
+    // Treat the group as full if any run is blocked, so that this run does not overtake blocked
+    // runs. Also block this run if no worker can take it. In that case, `unblock_runs` later
+    // makes the run ready without counting it against the group's capacity.
+    let is_full = capacity.blocked > 0 || capacity.taken >= u64::from(group.limit);
+    if is_full || exceeds_rate(ctx, run, capacity.reserved)? || lacks_worker(ctx, run)? {
+        return Ok(RunState::Pending(Blocked));
+    }
+    Ok(RunState::Pending(Ready))
+}
+
+/// Writes a due run with the state that [`state_for_due_run`] gives it.
+pub(crate) fn advance_due_run(
+    ctx: &mut ApplyContext<'_>,
+    status: &TaskStatus,
+    run: &Run,
+) -> Result<(), StorageFault> {
+    let state = state_for_due_run(ctx, status, run)?;
+    ctx.update_run(run, &Run { state, ..run.clone() })
+}
+
+/// Whether the run is in a concurrency group and requires labels or a queue that no available
+/// worker offers.
+pub(crate) fn lacks_worker(ctx: &ApplyContext<'_>, run: &Run) -> Result<bool, StorageFault> {
+    if !run.is_selective_in_group() {
+        return Ok(false);
+    }
+    let demands = WorkerRequirements::from_run(run);
+    let sessions = keys::Session::prefix().scan(&ctx.staged, limits::GROUP_WORKER_SEARCH_MAX)?;
+    for (key, value) in &sessions {
+        let session: Session = decode_record(Table::Sessions, key, value)?;
+        if !session.closing
+            && demands.allows_session(&session)
+            && !is_drained(ctx, &session.worker)?
+        {
             return Ok(false);
         }
-        let demands = WorkerRequirements::from_run(run);
-        let sessions =
-            keys::Session::prefix().scan(&self.staged, limits::GROUP_WORKER_SEARCH_MAX)?;
-        for (key, value) in &sessions {
-            let session: Session = decode_record(Table::Sessions, key, value)?;
-            if !session.closing
-                && demands.allows_session(&session)
-                && !is_drained(self, &session.worker)?
-            {
-                return Ok(false);
-            }
-        }
-        Ok(sessions.len() < limits::GROUP_WORKER_SEARCH_MAX)
     }
+    Ok(sessions.len() < limits::GROUP_WORKER_SEARCH_MAX)
+}
 
-    /// Frees capacity in concurrency groups after a worker has left or been drained. A ready run
-    /// gives up its place in its group if no remaining worker can execute the run.
-    pub(crate) fn free_capacity_of_worker(
-        &mut self,
-        session: &Session,
-    ) -> Result<(), StorageFault> {
-        // `served` remembers the requirements for which a suitable worker was found. Later runs
-        // with the same requirements can then skip the search for a worker.
-        let mut served = BTreeSet::new();
-        for id in self.scan_run_ids(keys::Selective::all())? {
-            let old = self.listed_run(id)?;
-            let class = old.worker_requirements_key();
-            if served.contains(&class)
-                || !WorkerRequirements::from_run(&old).allows_session(session)
-            {
-                continue;
-            }
-            let mut new = old.clone();
-            new.has_left_group = self.lacks_worker(&old)?;
-            if new.has_left_group {
-                self.update_run(&old, &new)?;
-            } else {
-                served.insert(class);
-            }
+/// Frees capacity in concurrency groups after a worker has left or been drained. A ready run
+/// gives up its place in its group if no remaining worker can execute the run.
+pub(crate) fn free_capacity_of_worker(
+    ctx: &mut ApplyContext<'_>,
+    session: &Session,
+) -> Result<(), StorageFault> {
+    // `served` remembers the requirements for which a suitable worker was found. Later runs
+    // with the same requirements can then skip the search for a worker.
+    let mut served = BTreeSet::new();
+    for id in scan_run_ids(ctx, keys::Selective::all())? {
+        let old = ctx.listed_run(id)?;
+        let class = old.worker_requirements_key();
+        if served.contains(&class) || !WorkerRequirements::from_run(&old).allows_session(session) {
+            continue;
         }
-        Ok(())
-    }
-
-    fn group_capacity(&self, namespace: &str, group: &str) -> Result<GroupCapacity, StorageFault> {
-        Ok(self.get(&Key::Group(namespace, group))?.unwrap_or_default())
-    }
-
-    /// Updates the group's counters after a change of a run, and gives freed capacity to blocked
-    /// runs.
-    pub(crate) fn update_group(
-        &mut self,
-        old: Option<&Run>,
-        new: Option<&Run>,
-    ) -> Result<(), StorageFault> {
-        // Treat a change of group as leaving the old group and joining the new group. This can
-        // happen when a child run is retried, because it then gets the task's current `parallel`
-        // policy.
-        if let (Some(old), Some(new)) = (old, new)
-            && old.policy.group != new.policy.group
-        {
-            self.update_group(Some(old), None)?;
-            return self.update_group(None, Some(new));
+        let mut new = old.clone();
+        new.has_left_group = lacks_worker(ctx, &old)?;
+        if new.has_left_group {
+            ctx.update_run(&old, &new)?;
+        } else {
+            served.insert(class);
         }
-        let Some((run, group)) =
-            new.or(old).and_then(|run| Some((run, run.policy.group.as_ref()?)))
-        else {
-            return Ok(());
+    }
+    Ok(())
+}
+
+fn group_capacity(
+    ctx: &ApplyContext<'_>,
+    namespace: &str,
+    group: &str,
+) -> Result<GroupCapacity, StorageFault> {
+    Ok(ctx.get(&Key::Group(namespace, group))?.unwrap_or_default())
+}
+
+/// Updates the group's counters after a change of a run, and gives freed capacity to blocked
+/// runs.
+pub(crate) fn update_group(
+    ctx: &mut ApplyContext<'_>,
+    old: Option<&Run>,
+    new: Option<&Run>,
+) -> Result<(), StorageFault> {
+    // Treat a change of group as leaving the old group and joining the new group. This can
+    // happen when a child run is retried, because it then gets the task's current `parallel`
+    // policy.
+    if let (Some(old), Some(new)) = (old, new)
+        && old.policy.group != new.policy.group
+    {
+        update_group(ctx, Some(old), None)?;
+        return update_group(ctx, None, Some(new));
+    }
+    let Some((run, group)) = new.or(old).and_then(|run| Some((run, run.policy.group.as_ref()?)))
+    else {
+        return Ok(());
+    };
+    let takes = |run: Option<&Run>| u64::from(run.is_some_and(Run::uses_capacity));
+    let waits = |run: Option<&Run>| {
+        u64::from(run.is_some_and(|run| run.state == RunState::Pending(Blocked)))
+    };
+    let reserves = |run: Option<&Run>| u64::from(run.is_some_and(Run::reserves_start));
+    let after = (takes(new), waits(new), reserves(new));
+    let previous = (takes(old), waits(old), reserves(old));
+    if after == previous {
+        return Ok(());
+    }
+    let before = group_capacity(ctx, &run.namespace, &group.name)?;
+    let capacity = GroupCapacity {
+        taken: before.taken + after.0 - previous.0,
+        blocked: before.blocked + after.1 - previous.1,
+        reserved: before.reserved + after.2 - previous.2,
+    };
+    ctx.put_or_delete(&Key::Group(&run.namespace, &group.name), &capacity);
+    // Recheck the group if a run was removed from the group's list of blocked runs. The next
+    // run in the list may have a higher concurrency limit, and so be able to start.
+    let has_shrunk =
+        capacity.blocked < before.blocked && new.is_none_or(|run| !run.state.is_ready());
+    // Also recheck the group if a run has just been blocked, for two reasons. The run may be
+    // first in line and have a higher concurrency limit than the other blocked runs. It may
+    // also be the group's first blocked run, which needs a rate limit timer.
+    let may_fit = capacity.blocked > before.blocked
+        && capacity.taken < u64::from(group.limit)
+        && (before.blocked == 0 || !exceeds_rate(ctx, run, capacity.reserved)?);
+    let has_freed = capacity.taken < before.taken || capacity.reserved < before.reserved;
+    if capacity.blocked > 0 && (has_shrunk || may_fit || has_freed) {
+        unblock_runs(ctx, &run.namespace, &group.name)?;
+    }
+    Ok(())
+}
+
+/// Clears a blocked run's rate limit timer, and unblocks the runs in its group that may start
+/// now.
+pub(crate) fn end_rate_timer(ctx: &mut ApplyContext<'_>, old: &Run) -> Result<(), StorageFault> {
+    set_rate_timer(ctx, old, None)?;
+    let group = old.policy.group.as_ref();
+    group.map_or(Ok(()), |group| unblock_runs(ctx, &old.namespace, &group.name))
+}
+
+fn set_rate_timer(
+    ctx: &mut ApplyContext<'_>,
+    old: &Run,
+    rate_timer: Option<Timestamp>,
+) -> Result<(), StorageFault> {
+    if old.rate_timer == rate_timer {
+        return Ok(());
+    }
+    ctx.update_run(old, &Run { rate_timer, ..old.clone() })
+}
+
+/// Makes blocked runs ready, in order, while the capacity and the rate of the group allow it.
+fn unblock_runs(
+    ctx: &mut ApplyContext<'_>,
+    namespace: &str,
+    group: &str,
+) -> Result<(), StorageFault> {
+    let (mut from, to) = keys::Blocked::with(namespace).with(group).all();
+    for left in (0..limits::UNBLOCKED_RUNS_MAX).rev() {
+        let Some((key, _)) = ctx.staged.scan(Table::Groups, &from, &to, 1)?.pop() else {
+            break;
         };
-        let takes = |run: Option<&Run>| u64::from(run.is_some_and(Run::uses_capacity));
-        let waits = |run: Option<&Run>| {
-            u64::from(run.is_some_and(|run| run.state == RunState::Pending(Blocked)))
-        };
-        let reserves = |run: Option<&Run>| u64::from(run.is_some_and(Run::reserves_start));
-        let after = (takes(new), waits(new), reserves(new));
-        let previous = (takes(old), waits(old), reserves(old));
-        if after == previous {
-            return Ok(());
+        let id = decode_run(&key).ok_or_else(|| Table::Groups.invalid_key())?;
+        let old = ctx.listed_run(id)?;
+        let limit = old.policy.group.as_ref().map_or(0, |group| u64::from(group.limit));
+        let capacity = group_capacity(ctx, namespace, group)?;
+        if capacity.taken >= limit {
+            break;
         }
-        let before = self.group_capacity(&run.namespace, &group.name)?;
-        let capacity = GroupCapacity {
-            taken: before.taken + after.0 - previous.0,
-            blocked: before.blocked + after.1 - previous.1,
-            reserved: before.reserved + after.2 - previous.2,
-        };
-        self.put_or_delete(&Key::Group(&run.namespace, &group.name), &capacity);
-        // Recheck the group if a run was removed from the group's list of blocked runs. The next
-        // run in the list may have a higher concurrency limit, and so be able to start.
-        let has_shrunk =
-            capacity.blocked < before.blocked && new.is_none_or(|run| !run.state.is_ready());
-        // Also recheck the group if a run has just been blocked, for two reasons. The run may be
-        // first in line and have a higher concurrency limit than the other blocked runs. It may
-        // also be the group's first blocked run, which needs a rate limit timer.
-        let may_fit = capacity.blocked > before.blocked
-            && capacity.taken < u64::from(group.limit)
-            && (before.blocked == 0 || !self.exceeds_rate(run, capacity.reserved)?);
-        let has_freed = capacity.taken < before.taken || capacity.reserved < before.reserved;
-        if capacity.blocked > 0 && (has_shrunk || may_fit || has_freed) {
-            self.unblock_runs(&run.namespace, &group.name)?;
+        let next_start = next_start(ctx, &old, capacity.reserved)?;
+        if next_start.is_none_or(|at| at > ctx.now()) {
+            return set_rate_timer(ctx, &old, next_start);
         }
-        Ok(())
+        from = key;
+        let mut new = old.clone();
+        new.rate_timer = None;
+        // A run without a suitable worker normally takes none of its group's capacity. The last
+        // run of this batch (`left == 0`) takes capacity anyway. When that run ends, the freed
+        // capacity unblocks the runs that this batch did not reach.
+        new.state = RunState::Pending(Ready);
+        new.has_left_group = left > 0 && lacks_worker(ctx, &old)?;
+        ctx.update_run(&old, &new)?;
     }
-
-    /// Clears a blocked run's rate limit timer, and unblocks the runs in its group that may start
-    /// now.
-    pub(crate) fn end_rate_timer(&mut self, old: &Run) -> Result<(), StorageFault> {
-        self.set_rate_timer(old, None)?;
-        let group = old.policy.group.as_ref();
-        group.map_or(Ok(()), |group| self.unblock_runs(&old.namespace, &group.name))
-    }
-
-    fn set_rate_timer(
-        &mut self,
-        old: &Run,
-        rate_timer: Option<Timestamp>,
-    ) -> Result<(), StorageFault> {
-        if old.rate_timer == rate_timer {
-            return Ok(());
-        }
-        self.update_run(old, &Run { rate_timer, ..old.clone() })
-    }
-
-    /// Makes blocked runs ready, in order, while the capacity and the rate of the group allow it.
-    fn unblock_runs(&mut self, namespace: &str, group: &str) -> Result<(), StorageFault> {
-        let (mut from, to) = keys::Blocked::with(namespace).with(group).all();
-        for left in (0..limits::UNBLOCKED_RUNS_MAX).rev() {
-            let Some((key, _)) = self.staged.scan(Table::Groups, &from, &to, 1)?.pop() else {
-                break;
-            };
-            let id = decode_run(&key).ok_or_else(|| Table::Groups.invalid_key())?;
-            let old = self.listed_run(id)?;
-            let limit = old.policy.group.as_ref().map_or(0, |group| u64::from(group.limit));
-            let capacity = self.group_capacity(namespace, group)?;
-            if capacity.taken >= limit {
-                break;
-            }
-            let next_start = self.next_start(&old, capacity.reserved)?;
-            if next_start.is_none_or(|at| at > self.now()) {
-                return self.set_rate_timer(&old, next_start);
-            }
-            from = key;
-            let mut new = old.clone();
-            new.rate_timer = None;
-            // A run without a suitable worker normally takes none of its group's capacity. The last
-            // run of this batch (`left == 0`) takes capacity anyway. When that run ends, the freed
-            // capacity unblocks the runs that this batch did not reach.
-            new.state = RunState::Pending(Ready);
-            new.has_left_group = left > 0 && self.lacks_worker(&old)?;
-            self.update_run(&old, &new)?;
-        }
-        Ok(())
-    }
+    Ok(())
 }

@@ -17,6 +17,17 @@ pub(crate) mod trigger;
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::index::run_outcome;
+use crate::apply::alerts::notice::notify_of_end;
+use crate::apply::alerts::problems::{close_gap, record_health, shrink_gap};
+use crate::apply::dependencies::after::update_dependents_after_run;
+use crate::apply::dependencies::needs::{are_all_live_runs_needing, is_awaited, new_needs};
+use crate::apply::history::outcomes::{record_outcome_without_run, record_run_outcome};
+use crate::apply::index::wake_releaser;
+use crate::apply::jobs::end_call;
+use crate::apply::runs::children::{delete_children, end_child, settle_parent_of, stop_parent};
+use crate::apply::runs::group::state_for_due_run;
+use crate::apply::runs::overlap::{place_run, release_next_deferred_run};
+use crate::apply::steps::subtasks::{is_half_done, place_subtask};
 use crate::command::LeaderHint;
 use crate::error::{Rejection, StorageFault};
 use crate::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
@@ -49,416 +60,412 @@ pub(crate) enum InitialRunState {
     Deferred,
 }
 
-impl ApplyContext<'_> {
-    /// Creates the next run of a task. The caller must store `status`.
-    pub(crate) fn create_run(
-        &mut self,
-        task: TaskId,
-        status: &mut TaskStatus,
-        new: NewRun,
-        place: InitialRunState,
-    ) -> Result<RunId, StorageFault> {
-        status.runs_created += 1;
-        status.newest_run = status.runs_created;
-        let id = RunId::new(task, status.runs_created);
-        if new.origin.yields() {
-            status.yielding.push(id.number);
-        } else if !status.has_regular_live_run() {
-            status.held_up_at = (place == InitialRunState::Deferred).then(|| self.now());
+/// Creates the next run of a task. The caller must store `status`.
+pub(crate) fn create_run(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    status: &mut TaskStatus,
+    new: NewRun,
+    place: InitialRunState,
+) -> Result<RunId, StorageFault> {
+    status.runs_created += 1;
+    status.newest_run = status.runs_created;
+    let id = RunId::new(task, status.runs_created);
+    if new.origin.yields() {
+        status.yielding.push(id.number);
+    } else if !status.has_regular_live_run() {
+        status.held_up_at = (place == InitialRunState::Deferred).then(|| ctx.now());
+    }
+    let mut params = new.params;
+    if status.has_params
+        && let Some(stored) = ctx.get::<Task>(&Key::Task(task))?
+    {
+        params = with_param_defaults(&stored.spec.params, &params);
+    }
+    let mut run = Run {
+        params,
+        inputs: new.inputs,
+        state: RunState::Pending(Deferred),
+        by: ctx.by.clone(),
+        trace: ctx.trace,
+        needs: new_needs(ctx, status, &new.origin)?,
+        ..Run::new(id, status, new.origin, new.scheduled_at)
+    };
+    match place {
+        InitialRunState::Ready => release_run(ctx, status, &mut run)?,
+        InitialRunState::Deferred => status.deferred.push(id.number),
+    }
+    ctx.set_run(id, None, Some(&run))?;
+    shrink_gap(ctx, status, &run)?;
+    Ok(id)
+}
+
+/// Lets a run proceed once no other run of its task holds it up. The run becomes ready or
+/// blocked. A catch-up run may be delayed instead, to keep the minimum interval between
+/// catch-up runs. The caller must store `status` and `run`.
+pub(crate) fn release_run(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    run: &mut Run,
+) -> Result<(), StorageFault> {
+    status.add_live_run(run);
+    if run.origin == RunOrigin::CatchUp {
+        let every = status.policy.catch_up_every_ms;
+        let now = ctx.now();
+        let until = status.caught_up_at.map_or(now, |last| last.later_by(every).max(now));
+        status.caught_up_at = Some(until);
+        if until > now {
+            run.state = RunState::Pending(Delayed { until });
+            run.reason = RunReason::CatchUpInterval(every);
+            return Ok(());
         }
-        let mut params = new.params;
-        if status.has_params
-            && let Some(stored) = self.get::<Task>(&Key::Task(task))?
+    }
+    run.state = state_for_due_run(ctx, status, run)?;
+    Ok(())
+}
+
+/// Applies the overlap policy to a run that an operator starts or retries. Runs that are
+/// waiting for upstream tasks do not block the operator's run. A subtask, which has a `parent`,
+/// follows its own rule. The run must not be a call.
+pub(crate) fn manual_run_state(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &TaskStatus,
+    origin: &RunOrigin,
+    parent: Option<RunId>,
+) -> Result<InitialRunState, HandlerError> {
+    if let Some(parent) = parent {
+        return place_subtask(ctx, parent, id, status);
+    }
+    if status.count_unfinished_runs(origin) >= limits::LIVE_RUNS_MAX {
+        let what = format!(
+            "task {id} has {} unfinished runs, which is the maximum",
+            limits::LIVE_RUNS_MAX
+        );
+        return Err(Rejection::overloaded(what, 1000).into());
+    }
+    if !origin.yields() && are_all_live_runs_needing(ctx, id, status)? {
+        return Ok(InitialRunState::Ready);
+    }
+    let busy = |expected: &str| Rejection::wrong_state(format!("task {id}"), "RUNNING", expected);
+    match status.policy.task_overlap() {
+        OverlapPolicy::Skip if !origin.yields() && status.count_unfinished_runs(origin) > 0 => {
+            Err(busy("its overlap policy is skip: wait for the run to end, or cancel it").into())
+        }
+        OverlapPolicy::QueueOne
+            if !origin.yields() && status.regular_runs(&status.deferred).next().is_some() =>
         {
-            params = with_param_defaults(&stored.spec.params, &params);
+            Err(busy("its overlap policy is queue-one, and one run is already waiting").into())
         }
-        let mut run = Run {
-            params,
-            inputs: new.inputs,
-            state: RunState::Pending(Deferred),
-            by: self.by.clone(),
-            trace: self.trace,
-            needs: self.new_needs(status, &new.origin)?,
-            ..Run::new(id, status, new.origin, new.scheduled_at)
+        _ => Ok(place_run(ctx, id, status, origin)?),
+    }
+}
+
+/// Counts the first start of a run, and pings the task's monitoring URL.
+pub(crate) fn record_first_start(ctx: &mut ApplyContext<'_>, status: &TaskStatus, run: &Run) {
+    ctx.meta.minute.started = ctx.meta.minute.started.saturating_add(1);
+    if status.policy.heartbeat_url.is_some() && status.shows_health(run) {
+        ctx.emit_effect(LeaderHint::Heartbeat { run: run.id, ended: false });
+    }
+}
+
+/// Ends a run and updates its task: counters, retention, and the next deferred run. The caller
+/// must store `status`.
+pub(crate) fn end_run(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    old: &Run,
+    mut new: Run,
+    state: RunState,
+    reason: RunReason,
+) -> Result<(), StorageFault> {
+    debug_assert!(state.is_terminal());
+    if state != RunState::Terminated {
+        for line in old.queue_line().into_iter().chain(old.group_line()) {
+            ctx.emit_effect(LeaderHint::LineAdvanced(line));
+        }
+    }
+    if old.child.is_some() {
+        end_child(ctx, status, Some(old), new, state, reason)?;
+        return settle_parent_of(ctx, status, old);
+    }
+    new.state = state;
+    new.stopping = None;
+    new.reason = reason;
+    new.ended_at = Some(ctx.now());
+    if new.call.is_some() {
+        return end_call(ctx, status, old, new);
+    }
+    ctx.update_run(old, &new)?;
+    let now = ctx.now();
+    let shows_health = status.shows_health(old);
+    if shows_health {
+        status.recent.record_run_end(state, new.ran_ms, now);
+        shrink_gap(ctx, status, &new)?;
+        close_gap(ctx, status, &new, new.scheduled_at)?;
+    }
+    if shows_health && state != RunState::Terminated {
+        record_health(ctx, status, &new)?;
+    }
+    ctx.meta.minute.count_run_end(state);
+    notify_of_end(ctx, status, &new)?;
+    if status.policy.heartbeat_url.is_some() && shows_health {
+        ctx.emit_effect(LeaderHint::Heartbeat { run: new.id, ended: true });
+    }
+    ctx.emit_effect(LeaderHint::RunClosed { run: new.id, state });
+    if status.is_needed && state == RunState::Finished {
+        wake_releaser(ctx, new.id.task, new.scheduled_at);
+    }
+    status.remove_live_run(new.id.number);
+    status.deferred.retain(|number| *number != new.id.number);
+    status.yielding.retain(|number| *number != new.id.number);
+    status.lost.retain(|number| *number != new.id.number);
+    record_run_outcome(ctx, status, &new)?;
+    status.update_current_runs(&new, now);
+    let (number, oldest) = (new.id.number, status.retention_cursor_mut(run_outcome(state)));
+    *oldest = Some(RetentionCursor { number, ended_at: now }.merge(*oldest));
+    match run_outcome(state) {
+        RunOutcome::Finished => {
+            status.finished += 1;
+            status.finished_kept += 1;
+        }
+        RunOutcome::Failed => {
+            status.failed += 1;
+            status.failed_kept += 1;
+        }
+    }
+    release_next_deferred_run(ctx, status, new.id.task)?;
+    update_task_state(ctx, status, Some(state));
+    // A backfill run that was cancelled before it started does not change its occurrence's
+    // outcome, so it triggers no downstream run.
+    let is_withdrawn =
+        state == RunState::Terminated && new.origin.is_backfill() && !new.has_started();
+    if status.dependents > 0 && status.state != TaskState::Terminated && !is_withdrawn {
+        status.dependents = update_dependents_after_run(ctx, status.kind, &new)?;
+    }
+    prune_ended_runs(ctx, status, new.id)
+}
+
+/// Updates a task's state from its runs and schedule. `ended` is the final state of a run that
+/// has just ended.
+pub(crate) fn update_task_state(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    ended: Option<RunState>,
+) {
+    if matches!(status.state, TaskState::Terminated | TaskState::Spooled) {
+        return;
+    }
+    status.state = match (status.is_busy(), status.next, status.kind) {
+        (true, ..) => TaskState::Running,
+        // A job takes calls even after its schedule is over.
+        _ if status.job.is_some() => TaskState::Queued,
+        (false, NextRun::At(_) | NextRun::GaveUp { .. }, _) => TaskState::Queued,
+        (false, NextRun::Never, ScheduleKind::Manual) => TaskState::Queued,
+        (false, NextRun::Never, ScheduleKind::Chained) if !status.waits_for.is_empty() => {
+            TaskState::Queued
+        }
+        (false, NextRun::Never, ScheduleKind::Periodic | ScheduleKind::Chained) => {
+            TaskState::Finished
+        }
+        (false, NextRun::Never, ScheduleKind::OneShot) if !status.waits_for.is_empty() => {
+            TaskState::Queued
+        }
+        (false, NextRun::Never, ScheduleKind::OneShot) => match ended {
+            Some(RunState::Finished) => TaskState::Finished,
+            None if status.state == TaskState::Finished => TaskState::Finished,
+            Some(_) | None => TaskState::Failed,
+        },
+    };
+    status.ended_at =
+        if status.state.is_ended() { Some(status.ended_at.unwrap_or(ctx.meta.now)) } else { None };
+}
+
+/// Deletes the oldest ended runs that exceed the task's retention limits. Normally, one old run
+/// is deleted each time a run ends. If the limits were lowered, each call deletes only a part
+/// of the excess. Some runs are kept regardless of the limits: the run that has just ended, the
+/// task's newest ended runs (`TaskStatus::current`), recently retried runs, and half-done
+/// subtasks.
+fn prune_ended_runs(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    ended: RunId,
+) -> Result<(), StorageFault> {
+    let retention = status.policy.retention;
+    let retried_since = ctx.now().plus_millis(-limits::RETRIED_RUN_KEPT_MS);
+    for (outcome, kept, max) in [
+        (RunOutcome::Finished, status.finished_kept, retention.finished_max),
+        (RunOutcome::Failed, status.failed_kept, retention.failed_max),
+    ] {
+        // Keep at least one run, because `get` and `wait` read the newest run.
+        let excess = kept.saturating_sub(max.max(1)).min(limits::PRUNED_RUNS_MAX) as usize;
+        let Some(oldest) = status.retention_cursor_mut(outcome).filter(|_| excess > 0) else {
+            continue;
         };
-        match place {
-            InitialRunState::Ready => self.release_run(status, &mut run)?,
-            InitialRunState::Deferred => status.deferred.push(id.number),
-        }
-        self.set_run(id, None, Some(&run))?;
-        self.shrink_gap(status, &run)?;
-        Ok(id)
-    }
-
-    /// Lets a run proceed once no other run of its task holds it up. The run becomes ready or
-    /// blocked. A catch-up run may be delayed instead, to keep the minimum interval between
-    /// catch-up runs. The caller must store `status` and `run`.
-    pub(crate) fn release_run(
-        &mut self,
-        status: &mut TaskStatus,
-        run: &mut Run,
-    ) -> Result<(), StorageFault> {
-        status.add_live_run(run);
-        if run.origin == RunOrigin::CatchUp {
-            let every = status.policy.catch_up_every_ms;
-            let now = self.now();
-            let until = status.caught_up_at.map_or(now, |last| last.later_by(every).max(now));
-            status.caught_up_at = Some(until);
-            if until > now {
-                run.state = RunState::Pending(Delayed { until });
-                run.reason = RunReason::CatchUpInterval(every);
-                return Ok(());
+        // Avoid an index scan in the common case, where only one run must be deleted and the
+        // retention cursor points at that run.
+        let is_listed = |run: &Run| {
+            run.child.is_none()
+                && run.call.is_none()
+                && run.state.is_terminal()
+                && run_outcome(run.state) == outcome
+        };
+        let runs: Vec<Run> = match ctx.find_run(RunId::new(ended.task, oldest.number))? {
+            Some(run) if excess == 1 && is_listed(&run) => vec![run],
+            _ => {
+                let numbers = ended_run_numbers(ctx, ended.task, outcome, oldest.number, excess)?;
+                let read = |number| ctx.listed_run(RunId::new(ended.task, number));
+                numbers.into_iter().map(read).collect::<Result<_, _>>()?
             }
-        }
-        run.state = self.state_for_due_run(status, run)?;
-        Ok(())
-    }
-
-    /// Applies the overlap policy to a run that an operator starts or retries. Runs that are
-    /// waiting for upstream tasks do not block the operator's run. A subtask, which has a `parent`,
-    /// follows its own rule. The run must not be a call.
-    pub(crate) fn manual_run_state(
-        &mut self,
-        id: TaskId,
-        status: &TaskStatus,
-        origin: &RunOrigin,
-        parent: Option<RunId>,
-    ) -> Result<InitialRunState, HandlerError> {
-        if let Some(parent) = parent {
-            return self.place_subtask(parent, id, status);
-        }
-        if status.count_unfinished_runs(origin) >= limits::LIVE_RUNS_MAX {
-            let what = format!(
-                "task {id} has {} unfinished runs, which is the maximum",
-                limits::LIVE_RUNS_MAX
-            );
-            return Err(Rejection::overloaded(what, 1000).into());
-        }
-        if !origin.yields() && self.are_all_live_runs_needing(id, status)? {
-            return Ok(InitialRunState::Ready);
-        }
-        let busy =
-            |expected: &str| Rejection::wrong_state(format!("task {id}"), "RUNNING", expected);
-        match status.policy.task_overlap() {
-            OverlapPolicy::Skip if !origin.yields() && status.count_unfinished_runs(origin) > 0 => {
-                Err(busy("its overlap policy is skip: wait for the run to end, or cancel it")
-                    .into())
-            }
-            OverlapPolicy::QueueOne
-                if !origin.yields() && status.regular_runs(&status.deferred).next().is_some() =>
+        };
+        let mut number = runs.last().map_or(oldest.number, |run| run.id.number + 1);
+        for run in &runs {
+            let is_current =
+                status.current.iter().flatten().any(|current| current.number == run.id.number);
+            let is_retried = run.tries_before.is_some() && run.ended_at > Some(retried_since);
+            if run.id == ended
+                || is_current
+                || is_retried
+                || is_awaited(ctx, status, run)?
+                || is_half_done(ctx, run)?
             {
-                Err(busy("its overlap policy is queue-one, and one run is already waiting").into())
-            }
-            _ => Ok(self.place_run(id, status, origin)?),
-        }
-    }
-
-    /// Counts the first start of a run, and pings the task's monitoring URL.
-    pub(crate) fn record_first_start(&mut self, status: &TaskStatus, run: &Run) {
-        self.meta.minute.started = self.meta.minute.started.saturating_add(1);
-        if status.policy.heartbeat_url.is_some() && status.shows_health(run) {
-            self.emit_effect(LeaderHint::Heartbeat { run: run.id, ended: false });
-        }
-    }
-
-    /// Ends a run and updates its task: counters, retention, and the next deferred run. The caller
-    /// must store `status`.
-    pub(crate) fn end_run(
-        &mut self,
-        status: &mut TaskStatus,
-        old: &Run,
-        mut new: Run,
-        state: RunState,
-        reason: RunReason,
-    ) -> Result<(), StorageFault> {
-        debug_assert!(state.is_terminal());
-        if state != RunState::Terminated {
-            for line in old.queue_line().into_iter().chain(old.group_line()) {
-                self.emit_effect(LeaderHint::LineAdvanced(line));
+                number = number.min(run.id.number);
+            } else {
+                delete_run(ctx, status, run)?;
             }
         }
-        if old.child.is_some() {
-            self.end_child(status, Some(old), new, state, reason)?;
-            return self.settle_parent_of(status, old);
-        }
-        new.state = state;
-        new.stopping = None;
-        new.reason = reason;
-        new.ended_at = Some(self.now());
-        if new.call.is_some() {
-            return self.end_call(status, old, new);
-        }
-        self.update_run(old, &new)?;
-        let now = self.now();
-        let shows_health = status.shows_health(old);
-        if shows_health {
-            status.recent.record_run_end(state, new.ran_ms, now);
-            self.shrink_gap(status, &new)?;
-            self.close_gap(status, &new, new.scheduled_at)?;
-        }
-        if shows_health && state != RunState::Terminated {
-            self.record_health(status, &new)?;
-        }
-        self.meta.minute.count_run_end(state);
-        self.notify_of_end(status, &new)?;
-        if status.policy.heartbeat_url.is_some() && shows_health {
-            self.emit_effect(LeaderHint::Heartbeat { run: new.id, ended: true });
-        }
-        self.emit_effect(LeaderHint::RunClosed { run: new.id, state });
-        if status.is_needed && state == RunState::Finished {
-            self.wake_releaser(new.id.task, new.scheduled_at);
-        }
-        status.remove_live_run(new.id.number);
-        status.deferred.retain(|number| *number != new.id.number);
-        status.yielding.retain(|number| *number != new.id.number);
-        status.lost.retain(|number| *number != new.id.number);
-        self.record_run_outcome(status, &new)?;
-        status.update_current_runs(&new, now);
-        let (number, oldest) = (new.id.number, status.retention_cursor_mut(run_outcome(state)));
-        *oldest = Some(RetentionCursor { number, ended_at: now }.merge(*oldest));
-        match run_outcome(state) {
-            RunOutcome::Finished => {
-                status.finished += 1;
-                status.finished_kept += 1;
-            }
-            RunOutcome::Failed => {
-                status.failed += 1;
-                status.failed_kept += 1;
-            }
-        }
-        self.release_next_deferred_run(status, new.id.task)?;
-        self.update_task_state(status, Some(state));
-        // A backfill run that was cancelled before it started does not change its occurrence's
-        // outcome, so it triggers no downstream run.
-        let is_withdrawn =
-            state == RunState::Terminated && new.origin.is_backfill() && !new.has_started();
-        if status.dependents > 0 && status.state != TaskState::Terminated && !is_withdrawn {
-            status.dependents = self.update_dependents_after_run(status.kind, &new)?;
-        }
-        self.prune_ended_runs(status, new.id)
+        *status.retention_cursor_mut(outcome) = Some(RetentionCursor { number, ..oldest });
     }
+    Ok(())
+}
 
-    /// Updates a task's state from its runs and schedule. `ended` is the final state of a run that
-    /// has just ended.
-    pub(crate) fn update_task_state(&mut self, status: &mut TaskStatus, ended: Option<RunState>) {
-        if matches!(status.state, TaskState::Terminated | TaskState::Spooled) {
-            return;
-        }
-        status.state = match (status.is_busy(), status.next, status.kind) {
-            (true, ..) => TaskState::Running,
-            // A job takes calls even after its schedule is over.
-            _ if status.job.is_some() => TaskState::Queued,
-            (false, NextRun::At(_) | NextRun::GaveUp { .. }, _) => TaskState::Queued,
-            (false, NextRun::Never, ScheduleKind::Manual) => TaskState::Queued,
-            (false, NextRun::Never, ScheduleKind::Chained) if !status.waits_for.is_empty() => {
-                TaskState::Queued
-            }
-            (false, NextRun::Never, ScheduleKind::Periodic | ScheduleKind::Chained) => {
-                TaskState::Finished
-            }
-            (false, NextRun::Never, ScheduleKind::OneShot) if !status.waits_for.is_empty() => {
-                TaskState::Queued
-            }
-            (false, NextRun::Never, ScheduleKind::OneShot) => match ended {
-                Some(RunState::Finished) => TaskState::Finished,
-                None if status.state == TaskState::Finished => TaskState::Finished,
-                Some(_) | None => TaskState::Failed,
-            },
-        };
-        status.ended_at = if status.state.is_ended() {
-            Some(status.ended_at.unwrap_or(self.meta.now))
-        } else {
-            None
-        };
-    }
+/// Returns up to `limit` run numbers, starting at `first`, for the task's runs that ended with
+/// `outcome`.
+pub(crate) fn ended_run_numbers(
+    ctx: &ApplyContext<'_>,
+    task: TaskId,
+    outcome: RunOutcome,
+    first: u64,
+    limit: usize,
+) -> Result<Vec<u64>, StorageFault> {
+    let (from, to) = keys::EndedOfTask::with(task).with(outcome).starting_at(first);
+    let keys = ctx.staged.scan(Table::Ended, &from, &to, limit)?;
+    keys.iter().map(|(key, _)| keys::EndedOfTask::parts(key).map(|(.., number)| number)).collect()
+}
 
-    /// Deletes the oldest ended runs that exceed the task's retention limits. Normally, one old run
-    /// is deleted each time a run ends. If the limits were lowered, each call deletes only a part
-    /// of the excess. Some runs are kept regardless of the limits: the run that has just ended, the
-    /// task's newest ended runs (`TaskStatus::current`), recently retried runs, and half-done
-    /// subtasks.
-    fn prune_ended_runs(
-        &mut self,
-        status: &mut TaskStatus,
-        ended: RunId,
-    ) -> Result<(), StorageFault> {
-        let retention = status.policy.retention;
-        let retried_since = self.now().plus_millis(-limits::RETRIED_RUN_KEPT_MS);
-        for (outcome, kept, max) in [
-            (RunOutcome::Finished, status.finished_kept, retention.finished_max),
-            (RunOutcome::Failed, status.failed_kept, retention.failed_max),
-        ] {
-            // Keep at least one run, because `get` and `wait` read the newest run.
-            let excess = kept.saturating_sub(max.max(1)).min(limits::PRUNED_RUNS_MAX) as usize;
-            let Some(oldest) = status.retention_cursor_mut(outcome).filter(|_| excess > 0) else {
-                continue;
-            };
-            // Avoid an index scan in the common case, where only one run must be deleted and the
-            // retention cursor points at that run.
-            let is_listed = |run: &Run| {
-                run.child.is_none()
-                    && run.call.is_none()
-                    && run.state.is_terminal()
-                    && run_outcome(run.state) == outcome
-            };
-            let runs: Vec<Run> = match self.find_run(RunId::new(ended.task, oldest.number))? {
-                Some(run) if excess == 1 && is_listed(&run) => vec![run],
-                _ => {
-                    let numbers =
-                        self.ended_run_numbers(ended.task, outcome, oldest.number, excess)?;
-                    let read = |number| self.listed_run(RunId::new(ended.task, number));
-                    numbers.into_iter().map(read).collect::<Result<_, _>>()?
-                }
-            };
-            let mut number = runs.last().map_or(oldest.number, |run| run.id.number + 1);
-            for run in &runs {
-                let is_current =
-                    status.current.iter().flatten().any(|current| current.number == run.id.number);
-                let is_retried = run.tries_before.is_some() && run.ended_at > Some(retried_since);
-                if run.id == ended
-                    || is_current
-                    || is_retried
-                    || self.is_awaited(status, run)?
-                    || self.is_half_done(run)?
-                {
-                    number = number.min(run.id.number);
-                } else {
-                    self.delete_run(status, run)?;
-                }
-            }
-            *status.retention_cursor_mut(outcome) = Some(RetentionCursor { number, ..oldest });
-        }
-        Ok(())
+/// Deletes the record of an ended run, with its children. The caller must store `status`.
+pub(crate) fn delete_run(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    run: &Run,
+) -> Result<(), StorageFault> {
+    ctx.set_run(run.id, Some(run), None)?;
+    delete_children(ctx, run)?;
+    match run_outcome(run.state) {
+        _ if run.call.is_some() => {}
+        RunOutcome::Finished => status.finished_kept = status.finished_kept.saturating_sub(1),
+        RunOutcome::Failed => status.failed_kept = status.failed_kept.saturating_sub(1),
     }
+    Ok(())
+}
 
-    /// Returns up to `limit` run numbers, starting at `first`, for the task's runs that ended with
-    /// `outcome`.
-    pub(crate) fn ended_run_numbers(
-        &self,
-        task: TaskId,
-        outcome: RunOutcome,
-        first: u64,
-        limit: usize,
-    ) -> Result<Vec<u64>, StorageFault> {
-        let (from, to) = keys::EndedOfTask::with(task).with(outcome).starting_at(first);
-        let keys = self.staged.scan(Table::Ended, &from, &to, limit)?;
-        keys.iter()
-            .map(|(key, _)| keys::EndedOfTask::parts(key).map(|(.., number)| number))
-            .collect()
-    }
+/// Fails a run that is not assigned to a worker. The caller must store `status`.
+pub(crate) fn fail_run(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    run: &Run,
+    reason: RunReason,
+) -> Result<(), StorageFault> {
+    end_run(ctx, status, run, run.clone(), RunState::Failed, reason)
+}
 
-    /// Deletes the record of an ended run, with its children. The caller must store `status`.
-    pub(crate) fn delete_run(
-        &mut self,
-        status: &mut TaskStatus,
-        run: &Run,
-    ) -> Result<(), StorageFault> {
-        self.set_run(run.id, Some(run), None)?;
-        self.delete_children(run)?;
-        match run_outcome(run.state) {
-            _ if run.call.is_some() => {}
-            RunOutcome::Finished => status.finished_kept = status.finished_kept.saturating_sub(1),
-            RunOutcome::Failed => status.failed_kept = status.failed_kept.saturating_sub(1),
-        }
-        Ok(())
+/// Stops a run. A pending or lost run ends at once. If the run is assigned, its worker is told
+/// to kill it. If it is a parent run, its children are stopped. The caller must store `status`.
+pub(crate) fn stop_run(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    old: &Run,
+    stop: StopReason,
+) -> Result<(), StorageFault> {
+    let reason = RunReason::Stopped(stop);
+    let attempt = old.state.current_attempt_and_session();
+    if attempt.is_none() && old.state != RunState::Expanded {
+        return end_run(ctx, status, old, old.clone(), stop.end_state(), reason);
     }
+    if old.stopping.is_none() {
+        ctx.update_run(old, &Run { stopping: Some(stop), reason, ..old.clone() })?;
+    }
+    let Some((token, session)) = attempt else {
+        return stop_parent(ctx, status, old, stop);
+    };
+    ctx.emit_effect(LeaderHint::Kill { run: old.id, token, session });
+    Ok(())
+}
 
-    /// Fails a run that is not assigned to a worker. The caller must store `status`.
-    pub(crate) fn fail_run(
-        &mut self,
-        status: &mut TaskStatus,
-        run: &Run,
-        reason: RunReason,
-    ) -> Result<(), StorageFault> {
-        self.end_run(status, run, run.clone(), RunState::Failed, reason)
-    }
+/// Records occurrences that were missed for the same reason. The caller must store `status`.
+pub(crate) fn record_missed_occurrences(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    status: &mut TaskStatus,
+    range: &MissedRange,
+) -> Result<(), StorageFault> {
+    status.last_scheduled = status.last_scheduled.max(Some(range.last));
+    status.occurrences += range.count;
+    status.recent.missed_at = Some(ctx.now());
+    ctx.append_ledger_line(task, status, LedgerLineContent::Missed(range.clone()));
+    record_outcome_without_run(
+        ctx,
+        task,
+        status,
+        (range.first, range.last, range.count),
+        OccurrenceOutcome::Missed,
+    )
+}
 
-    /// Stops a run. A pending or lost run ends at once. If the run is assigned, its worker is told
-    /// to kill it. If it is a parent run, its children are stopped. The caller must store `status`.
-    pub(crate) fn stop_run(
-        &mut self,
-        status: &mut TaskStatus,
-        old: &Run,
-        stop: StopReason,
-    ) -> Result<(), StorageFault> {
-        let reason = RunReason::Stopped(stop);
-        let attempt = old.state.current_attempt_and_session();
-        if attempt.is_none() && old.state != RunState::Expanded {
-            return self.end_run(status, old, old.clone(), stop.end_state(), reason);
-        }
-        if old.stopping.is_none() {
-            self.update_run(old, &Run { stopping: Some(stop), reason, ..old.clone() })?;
-        }
-        let Some((token, session)) = attempt else {
-            return self.stop_parent(status, old, stop);
-        };
-        self.emit_effect(LeaderHint::Kill { run: old.id, token, session });
-        Ok(())
+/// Records occurrences that were skipped because a calendar excludes them. The newest ledger
+/// line may already cover the occurrences just before these. If it names the same calendar,
+/// this function extends that line instead of adding a new one. The caller must store `status`.
+pub(crate) fn record_calendar_skipped_occurrences(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    status: &mut TaskStatus,
+    range: &CalendarSkippedRange,
+) -> Result<(), StorageFault> {
+    let newest = match status.ledger_lines.checked_sub(1) {
+        Some(number) => ctx.get::<LedgerLine>(&Key::Ledger(task, number))?,
+        None => None,
+    };
+    let mut merged = range.clone();
+    if let Some(LedgerLineContent::Closed(earlier)) = newest.map(|line| line.fact)
+        && status.last_scheduled == Some(earlier.last)
+        && earlier.calendar == range.calendar
+    {
+        merged.first = earlier.first;
+        merged.count = earlier.count.saturating_add(range.count);
+        status.ledger_lines -= 1;
     }
+    status.last_scheduled = status.last_scheduled.max(Some(range.last));
+    status.occurrences = status.occurrences.saturating_add(range.count);
+    ctx.count_skipped(status, range.count);
+    ctx.append_ledger_line(task, status, LedgerLineContent::Closed(merged));
+    record_outcome_without_run(
+        ctx,
+        task,
+        status,
+        (range.first, range.last, range.count),
+        OccurrenceOutcome::Skipped,
+    )
+}
 
-    /// Records occurrences that were missed for the same reason. The caller must store `status`.
-    pub(crate) fn record_missed_occurrences(
-        &mut self,
-        task: TaskId,
-        status: &mut TaskStatus,
-        range: &MissedRange,
-    ) -> Result<(), StorageFault> {
-        status.last_scheduled = status.last_scheduled.max(Some(range.last));
-        status.occurrences += range.count;
-        status.recent.missed_at = Some(self.now());
-        self.append_ledger_line(task, status, LedgerLineContent::Missed(range.clone()));
-        self.record_outcome_without_run(
-            task,
-            status,
-            (range.first, range.last, range.count),
-            OccurrenceOutcome::Missed,
-        )
-    }
-
-    /// Records occurrences that were skipped because a calendar excludes them. The newest ledger
-    /// line may already cover the occurrences just before these. If it names the same calendar,
-    /// this function extends that line instead of adding a new one. The caller must store `status`.
-    pub(crate) fn record_calendar_skipped_occurrences(
-        &mut self,
-        task: TaskId,
-        status: &mut TaskStatus,
-        range: &CalendarSkippedRange,
-    ) -> Result<(), StorageFault> {
-        let newest = match status.ledger_lines.checked_sub(1) {
-            Some(number) => self.get::<LedgerLine>(&Key::Ledger(task, number))?,
-            None => None,
-        };
-        let mut merged = range.clone();
-        if let Some(LedgerLineContent::Closed(earlier)) = newest.map(|line| line.fact)
-            && status.last_scheduled == Some(earlier.last)
-            && earlier.calendar == range.calendar
-        {
-            merged.first = earlier.first;
-            merged.count = earlier.count.saturating_add(range.count);
-            status.ledger_lines -= 1;
-        }
-        status.last_scheduled = status.last_scheduled.max(Some(range.last));
-        status.occurrences = status.occurrences.saturating_add(range.count);
-        self.count_skipped(status, range.count);
-        self.append_ledger_line(task, status, LedgerLineContent::Closed(merged));
-        self.record_outcome_without_run(
-            task,
-            status,
-            (range.first, range.last, range.count),
-            OccurrenceOutcome::Skipped,
-        )
-    }
-
-    /// Records a skipped occurrence. The caller must store `status`.
-    pub(crate) fn record_skipped(
-        &mut self,
-        task: TaskId,
-        status: &mut TaskStatus,
-        scheduled_at: Timestamp,
-        reason: NoRunReason,
-    ) {
-        self.append_ledger_line(task, status, LedgerLineContent::Skipped { scheduled_at, reason });
-    }
+/// Records a skipped occurrence. The caller must store `status`.
+pub(crate) fn record_skipped(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    status: &mut TaskStatus,
+    scheduled_at: Timestamp,
+    reason: NoRunReason,
+) {
+    ctx.append_ledger_line(task, status, LedgerLineContent::Skipped { scheduled_at, reason });
 }
 
 /// Adds an attempt to a run, and clears the previous attempt's times, exit code and output. If the

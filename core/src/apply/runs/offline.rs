@@ -9,6 +9,8 @@
 use super::complete::{self, AttemptReport, restore_lost_run};
 use super::{InitialRunState, NewRun, begin_attempt};
 use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state, wrong_task_state};
+use crate::apply::runs::children::{create_only_child, unfinished_children_of_task};
+use crate::apply::runs::{create_run, update_task_state};
 use crate::apply::workers::worker::update_reporting_session;
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
@@ -49,12 +51,13 @@ pub(crate) fn adopt(
         found => {
             check_report(ctx, &old, report, &session)?;
             let mut status = old.clone();
-            let run = found.map_or_else(|| create_run(ctx, task, &mut status, at, &session), Ok)?;
+            let run =
+                found.map_or_else(|| create_late_run(ctx, task, &mut status, at, &session), Ok)?;
             // Only the newest occurrence gets its remaining tries, so that a long outage does not
             // end in a burst of them.
             let may_repeat = result.is_some() && status.last_scheduled <= Some(at);
             attach_attempt(ctx, &mut status, &run, report, &session, may_repeat)?;
-            ctx.update_task_state(&mut status, None);
+            update_task_state(ctx, &mut status, None);
             ctx.update_status(task, &old, &status)?;
             run.id
         }
@@ -73,8 +76,9 @@ fn find_run(
     session: &Session,
 ) -> Result<Option<Run>, HandlerError> {
     let listed = status.live.iter().chain(&status.deferred).chain(&status.lost);
-    for id in
-        listed.map(|number| RunId::new(task, *number)).chain(ctx.unfinished_children_of_task(task)?)
+    for id in listed
+        .map(|number| RunId::new(task, *number))
+        .chain(unfinished_children_of_task(ctx, task)?)
     {
         let run = ctx.listed_run(id)?;
         let is_free = run.state.is_pending()
@@ -119,7 +123,7 @@ fn check_report(
 
 /// Creates the run of an occurrence that was recorded as missed or skipped, and takes that record
 /// back. The run of a task for each worker is the only child of a new parent.
-fn create_run(
+fn create_late_run(
     ctx: &mut ApplyContext<'_>,
     task: TaskId,
     status: &mut TaskStatus,
@@ -144,9 +148,9 @@ fn create_run(
         }
     }
     let new = NewRun { origin: RunOrigin::Scheduled, scheduled_at: at, ..NewRun::default() };
-    let id = ctx.create_run(task, status, new, InitialRunState::Ready)?;
+    let id = create_run(ctx, task, status, new, InitialRunState::Ready)?;
     let run = ctx.listed_run(id)?;
-    if run.is_parent() { ctx.create_only_child(status, &run, &session.worker) } else { Ok(run) }
+    if run.is_parent() { create_only_child(ctx, status, &run, &session.worker) } else { Ok(run) }
 }
 
 /// Makes the offline attempt the current attempt of `old`.

@@ -11,6 +11,8 @@
 use super::InitialRunState;
 use super::retry::insert_sorted;
 use crate::apply::ctx::ApplyContext;
+use crate::apply::runs::group::state_for_due_run;
+use crate::apply::runs::{release_run, stop_run};
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready};
@@ -24,188 +26,185 @@ fn lets_others_pass(run: &Run) -> bool {
     matches!(run.state, RunState::Pending(Delayed { .. } | Needing { .. })) && !run.is_suspended()
 }
 
-impl ApplyContext<'_> {
-    /// Decides whether a run may start now, or must wait for other runs of its task.
-    pub(crate) fn place_run(
-        &self,
-        task: TaskId,
-        status: &TaskStatus,
-        origin: &RunOrigin,
-    ) -> Result<InitialRunState, StorageFault> {
-        let waits = if *origin == RunOrigin::Call {
-            false
-        } else if origin.yields() {
-            !status.can_start_sequential_run()
-        } else if status.policy.task_overlap() == OverlapPolicy::Allow {
-            origin.is_sequential() && self.has_obstacle_to_catch_up(task, status)?
-        } else {
-            // A scheduled run waits for all of the task's live regular (non-backfill) runs,
-            // including those that are themselves waiting for upstream tasks. This keeps
-            // occurrences in order.
-            origin.is_scheduled() && status.has_regular_live_run()
-                || self.has_obstacle(task, status, None)?
-        };
-        Ok(if waits { InitialRunState::Deferred } else { InitialRunState::Ready })
-    }
+/// Decides whether a run may start now, or must wait for other runs of its task.
+pub(crate) fn place_run(
+    ctx: &ApplyContext<'_>,
+    task: TaskId,
+    status: &TaskStatus,
+    origin: &RunOrigin,
+) -> Result<InitialRunState, StorageFault> {
+    let waits = if *origin == RunOrigin::Call {
+        false
+    } else if origin.yields() {
+        !status.can_start_sequential_run()
+    } else if status.policy.task_overlap() == OverlapPolicy::Allow {
+        origin.is_sequential() && has_obstacle_to_catch_up(ctx, task, status)?
+    } else {
+        // A scheduled run waits for all of the task's live regular (non-backfill) runs,
+        // including those that are themselves waiting for upstream tasks. This keeps
+        // occurrences in order.
+        origin.is_scheduled() && status.has_regular_live_run()
+            || has_obstacle(ctx, task, status, None)?
+    };
+    Ok(if waits { InitialRunState::Deferred } else { InitialRunState::Ready })
+}
 
-    /// Whether any live run other than `except` prevents further runs from starting. A run that
-    /// waits for upstream tasks does not count, and neither does a delayed backfill run.
-    fn has_obstacle(
-        &self,
-        task: TaskId,
-        status: &TaskStatus,
-        except: Option<u64>,
-    ) -> Result<bool, StorageFault> {
-        let state = |number| self.listed_run(RunId::new(task, number)).map(|run| run.state);
-        for number in status.regular_runs(&status.live).filter(|number| Some(*number) != except) {
-            if status.policy.needs.is_empty()
-                || !matches!(state(number)?, RunState::Pending(Needing { .. }))
-            {
-                return Ok(true);
-            }
+/// Whether any live run other than `except` prevents further runs from starting. A run that
+/// waits for upstream tasks does not count, and neither does a delayed backfill run.
+fn has_obstacle(
+    ctx: &ApplyContext<'_>,
+    task: TaskId,
+    status: &TaskStatus,
+    except: Option<u64>,
+) -> Result<bool, StorageFault> {
+    let state = |number| ctx.listed_run(RunId::new(task, number)).map(|run| run.state);
+    for number in status.regular_runs(&status.live).filter(|number| Some(*number) != except) {
+        if status.policy.needs.is_empty()
+            || !matches!(state(number)?, RunState::Pending(Needing { .. }))
+        {
+            return Ok(true);
         }
-        let Some(turn) = status.turn.filter(|turn| Some(*turn) != except) else {
-            return Ok(false);
-        };
-        Ok(!lets_others_pass(&self.listed_run(RunId::new(task, turn))?))
     }
+    let Some(turn) = status.turn.filter(|turn| Some(*turn) != except) else {
+        return Ok(false);
+    };
+    Ok(!lets_others_pass(&ctx.listed_run(RunId::new(task, turn))?))
+}
 
-    /// Whether a catch-up run must wait even though the task allows overlapping runs. Returns
-    /// `true` if the task has another live catch-up run or an active backfill run.
-    fn has_obstacle_to_catch_up(
-        &self,
-        task: TaskId,
-        status: &TaskStatus,
-    ) -> Result<bool, StorageFault> {
-        for number in status.turn.into_iter().chain(status.regular_runs(&status.live)) {
-            let run = self.listed_run(RunId::new(task, number))?;
-            if run.origin.is_sequential() && !(run.origin.yields() && lets_others_pass(&run)) {
-                return Ok(true);
-            }
+/// Whether a catch-up run must wait even though the task allows overlapping runs. Returns
+/// `true` if the task has another live catch-up run or an active backfill run.
+fn has_obstacle_to_catch_up(
+    ctx: &ApplyContext<'_>,
+    task: TaskId,
+    status: &TaskStatus,
+) -> Result<bool, StorageFault> {
+    for number in status.turn.into_iter().chain(status.regular_runs(&status.live)) {
+        let run = ctx.listed_run(RunId::new(task, number))?;
+        if run.origin.is_sequential() && !(run.origin.yields() && lets_others_pass(&run)) {
+            return Ok(true);
         }
-        Ok(false)
     }
+    Ok(false)
+}
 
-    /// Defers a live run if the overlap policy forbids it to start alongside another run. Returns
-    /// whether the run was deferred. The caller must store `run`.
-    pub(crate) fn defer_if_overlapping(
-        &self,
-        status: &mut TaskStatus,
-        run: &mut Run,
-    ) -> Result<bool, StorageFault> {
-        let number = run.id.number;
-        let is_exempt = run.child.is_some()
-            || run.call.is_some()
-            || status.policy.task_overlap() == OverlapPolicy::Allow
-            || (run.origin.yields() && status.turn != Some(number));
-        if is_exempt || !self.has_obstacle(run.id.task, status, Some(number))? {
-            return Ok(false);
+/// Defers a live run if the overlap policy forbids it to start alongside another run. Returns
+/// whether the run was deferred. The caller must store `run`.
+pub(crate) fn defer_if_overlapping(
+    ctx: &ApplyContext<'_>,
+    status: &mut TaskStatus,
+    run: &mut Run,
+) -> Result<bool, StorageFault> {
+    let number = run.id.number;
+    let is_exempt = run.child.is_some()
+        || run.call.is_some()
+        || status.policy.task_overlap() == OverlapPolicy::Allow
+        || (run.origin.yields() && status.turn != Some(number));
+    if is_exempt || !has_obstacle(ctx, run.id.task, status, Some(number))? {
+        return Ok(false);
+    }
+    status.remove_live_run(number);
+    insert_sorted(&mut status.deferred, number);
+    run.state = RunState::Pending(Deferred);
+    Ok(true)
+}
+
+/// Ends the delay of a run.
+pub(crate) fn end_delay(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    old: &Run,
+) -> Result<(), StorageFault> {
+    let mut new = old.clone();
+    if old.is_suspended() {
+        new.reason = RunReason::Requeued(RequeueReason::Woken(ctx.now()));
+    }
+    if std::mem::take(&mut new.has_lost_turn) && status.turn != Some(old.id.number) {
+        status.remove_live_run(old.id.number);
+        insert_sorted(&mut status.deferred, old.id.number);
+        new.state = RunState::Pending(Deferred);
+        ctx.update_run(old, &new)?;
+        return release_next_deferred_run(ctx, status, old.id.task);
+    }
+    if !defer_if_overlapping(ctx, status, &mut new)? {
+        new.state = state_for_due_run(ctx, status, old)?;
+    }
+    ctx.update_run(old, &new)
+}
+
+/// Lets the next deferred run proceed, unless another run blocks it. Regular runs go before
+/// backfill runs, and older runs before newer runs.
+pub(crate) fn release_next_deferred_run(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    task: TaskId,
+) -> Result<(), StorageFault> {
+    let regular = status.regular_runs(&status.deferred).next();
+    let is_free = match regular {
+        Some(_) if status.policy.task_overlap() != OverlapPolicy::Allow => {
+            !has_obstacle(ctx, task, status, None)?
         }
-        status.remove_live_run(number);
-        insert_sorted(&mut status.deferred, number);
-        run.state = RunState::Pending(Deferred);
-        Ok(true)
+        Some(_) => !has_obstacle_to_catch_up(ctx, task, status)?,
+        None => status.can_start_sequential_run(),
+    };
+    match regular.or(status.deferred.first().copied()) {
+        Some(number) if is_free => {
+            release_deferred_run(ctx, status, &ctx.listed_run(RunId::new(task, number))?)
+        }
+        _ => Ok(()),
     }
+}
 
-    /// Ends the delay of a run.
-    pub(crate) fn end_delay(
-        &mut self,
-        status: &mut TaskStatus,
-        old: &Run,
-    ) -> Result<(), StorageFault> {
+fn release_deferred_run(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    old: &Run,
+) -> Result<(), StorageFault> {
+    let mut new = old.clone();
+    status.deferred.retain(|number| *number != old.id.number);
+    status.held_up_at = status.held_up_at.map(|_| ctx.now());
+    release_run(ctx, status, &mut new)?;
+    ctx.update_run(old, &new)
+}
+
+/// Applies a changed overlap policy to the runs that wait.
+pub(crate) fn apply_changed_overlap(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    task: TaskId,
+) -> Result<(), StorageFault> {
+    // Defer the newest runs first, so that the oldest run stays live.
+    for number in status.live.clone().into_iter().rev() {
+        let old = ctx.listed_run(RunId::new(task, number))?;
         let mut new = old.clone();
-        if old.is_suspended() {
-            new.reason = RunReason::Requeued(RequeueReason::Woken(self.now()));
+        let is_due = matches!(old.state, RunState::Pending(Ready | Blocked | Paused));
+        if is_due && defer_if_overlapping(ctx, status, &mut new)? {
+            ctx.update_run(&old, &new)?;
         }
-        if std::mem::take(&mut new.has_lost_turn) && status.turn != Some(old.id.number) {
-            status.remove_live_run(old.id.number);
-            insert_sorted(&mut status.deferred, old.id.number);
-            new.state = RunState::Pending(Deferred);
-            self.update_run(old, &new)?;
-            return self.release_next_deferred_run(status, old.id.task);
-        }
-        if !self.defer_if_overlapping(status, &mut new)? {
-            new.state = self.state_for_due_run(status, old)?;
-        }
-        self.update_run(old, &new)
     }
+    for number in status.deferred.clone() {
+        let old = ctx.listed_run(RunId::new(task, number))?;
+        if place_run(ctx, task, status, &old.origin)? == InitialRunState::Ready {
+            release_deferred_run(ctx, status, &old)?;
+        }
+    }
+    Ok(())
+}
 
-    /// Lets the next deferred run proceed, unless another run blocks it. Regular runs go before
-    /// backfill runs, and older runs before newer runs.
-    pub(crate) fn release_next_deferred_run(
-        &mut self,
-        status: &mut TaskStatus,
-        task: TaskId,
-    ) -> Result<(), StorageFault> {
-        let regular = status.regular_runs(&status.deferred).next();
-        let is_free = match regular {
-            Some(_) if status.policy.task_overlap() != OverlapPolicy::Allow => {
-                !self.has_obstacle(task, status, None)?
-            }
-            Some(_) => !self.has_obstacle_to_catch_up(task, status)?,
-            None => status.can_start_sequential_run(),
-        };
-        match regular.or(status.deferred.first().copied()) {
-            Some(number) if is_free => {
-                self.release_deferred_run(status, &self.listed_run(RunId::new(task, number))?)
-            }
-            _ => Ok(()),
-        }
+/// If the overlap policy is `replace`, cancels the task's regular (non-backfill) runs other
+/// than `new`. Deferred runs are cancelled first, because ending a live run would start them.
+pub(crate) fn replace_runs(
+    ctx: &mut ApplyContext<'_>,
+    status: &mut TaskStatus,
+    new: RunId,
+    reason: StopReason,
+) -> Result<(), StorageFault> {
+    if status.policy.task_overlap() != OverlapPolicy::Replace {
+        return Ok(());
     }
-
-    fn release_deferred_run(
-        &mut self,
-        status: &mut TaskStatus,
-        old: &Run,
-    ) -> Result<(), StorageFault> {
-        let mut new = old.clone();
-        status.deferred.retain(|number| *number != old.id.number);
-        status.held_up_at = status.held_up_at.map(|_| self.now());
-        self.release_run(status, &mut new)?;
-        self.update_run(old, &new)
+    let regular = status.regular_runs(&status.deferred).chain(status.regular_runs(&status.live));
+    for number in regular.filter(|number| *number != new.number).collect::<Vec<_>>() {
+        let run = ctx.listed_run(RunId::new(new.task, number))?;
+        stop_run(ctx, status, &run, reason)?;
     }
-
-    /// Applies a changed overlap policy to the runs that wait.
-    pub(crate) fn apply_changed_overlap(
-        &mut self,
-        status: &mut TaskStatus,
-        task: TaskId,
-    ) -> Result<(), StorageFault> {
-        // Defer the newest runs first, so that the oldest run stays live.
-        for number in status.live.clone().into_iter().rev() {
-            let old = self.listed_run(RunId::new(task, number))?;
-            let mut new = old.clone();
-            let is_due = matches!(old.state, RunState::Pending(Ready | Blocked | Paused));
-            if is_due && self.defer_if_overlapping(status, &mut new)? {
-                self.update_run(&old, &new)?;
-            }
-        }
-        for number in status.deferred.clone() {
-            let old = self.listed_run(RunId::new(task, number))?;
-            if self.place_run(task, status, &old.origin)? == InitialRunState::Ready {
-                self.release_deferred_run(status, &old)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// If the overlap policy is `replace`, cancels the task's regular (non-backfill) runs other
-    /// than `new`. Deferred runs are cancelled first, because ending a live run would start them.
-    pub(crate) fn replace_runs(
-        &mut self,
-        status: &mut TaskStatus,
-        new: RunId,
-        reason: StopReason,
-    ) -> Result<(), StorageFault> {
-        if status.policy.task_overlap() != OverlapPolicy::Replace {
-            return Ok(());
-        }
-        let regular =
-            status.regular_runs(&status.deferred).chain(status.regular_runs(&status.live));
-        for number in regular.filter(|number| *number != new.number).collect::<Vec<_>>() {
-            let run = self.listed_run(RunId::new(new.task, number))?;
-            self.stop_run(status, &run, reason)?;
-        }
-        Ok(())
-    }
+    Ok(())
 }

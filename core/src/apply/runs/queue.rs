@@ -5,6 +5,7 @@ use super::retry::retry;
 use super::trigger::trigger_now;
 use crate::alerts::problem::Problem;
 use crate::alerts::report::Incident;
+use crate::apply::alerts::problems::{close_problem, close_task_problems};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::StorageFault;
@@ -38,7 +39,8 @@ pub(crate) fn settle(
     let is_in_vain = retries && failed.is_empty();
     if !more && !is_in_vain && ctx.staged.scan(Table::Ended, &end, &to, 1)?.is_empty() {
         for problem in Problem::of_queue(&ctx.staged, namespace, queue)? {
-            ctx.close_problem(
+            close_problem(
+                ctx,
                 &problem.id,
                 Incident::QueueSettled { by: ctx.by.clone(), is_retried: retries },
             )?;
@@ -67,56 +69,58 @@ fn settle_task(
     }
     let mut status = old.clone();
     status.recent.failing_since = None;
-    ctx.close_task_problems(id, &status)?;
+    close_task_problems(ctx, id, &status)?;
     ctx.update_status(id, &old, &status)?;
     Ok(false)
 }
 
-impl ApplyContext<'_> {
-    /// Decrements the queue counter `old` and increments the counter `new`, after a task or run has
-    /// changed state.
-    pub(crate) fn move_queue_count(
-        &mut self,
-        old: Option<QueueCounter<'_>>,
-        new: Option<QueueCounter<'_>>,
-    ) {
-        if old != new {
-            for (counter, change) in [(old, -1), (new, 1)] {
-                self.queue_changes
-                    .extend(counter.map(|(key, column)| (key.encode(), column as usize, change)));
-            }
+/// Decrements the queue counter `old` and increments the counter `new`, after a task or run has
+/// changed state.
+pub(crate) fn move_queue_count(
+    ctx: &mut ApplyContext<'_>,
+    old: Option<QueueCounter<'_>>,
+    new: Option<QueueCounter<'_>>,
+) {
+    if old != new {
+        for (counter, change) in [(old, -1), (new, 1)] {
+            ctx.queue_changes
+                .extend(counter.map(|(key, column)| (key.encode(), column as usize, change)));
         }
     }
+}
 
-    /// Adds the counts of a job's calls to the counters of its queue, or subtracts them if `sign`
-    /// is -1.
-    pub(crate) fn add_queue_counts(&mut self, counts: Option<(Key<'_>, QueueCounts)>, sign: i64) {
-        let Some((key, counts)) = counts else { return };
-        for (column, count) in counts.into_iter().enumerate().filter(|(_, count)| *count > 0) {
-            self.queue_changes.push((key.encode(), column, sign * count.cast_signed()));
-        }
+/// Adds the counts of a job's calls to the counters of its queue, or subtracts them if `sign`
+/// is -1.
+pub(crate) fn add_queue_counts(
+    ctx: &mut ApplyContext<'_>,
+    counts: Option<(Key<'_>, QueueCounts)>,
+    sign: i64,
+) {
+    let Some((key, counts)) = counts else { return };
+    for (column, count) in counts.into_iter().enumerate().filter(|(_, count)| *count > 0) {
+        ctx.queue_changes.push((key.encode(), column, sign * count.cast_signed()));
     }
+}
 
-    /// Writes the changed queue counters. The changes in a log entry are batched, so that each
-    /// queue costs one read and one write.
-    pub(crate) fn write_queue_counts(&mut self) -> Result<(), StorageFault> {
-        let mut changes = std::mem::take(&mut self.queue_changes);
-        changes.sort_by(|a, b| a.0.cmp(&b.0));
-        for of_queue in changes.chunk_by(|a, b| a.0 == b.0) {
-            let key = of_queue[0].0.clone();
-            let mut counts = match self.staged.get(Table::Groups, &key)? {
-                Some(value) => decode_record(Table::Groups, &key, &value)?,
-                None => QueueCounts::default(),
-            };
-            for (_, column, change) in of_queue {
-                counts[*column] = counts[*column].saturating_add_signed(*change);
-            }
-            if counts == QueueCounts::default() {
-                self.staged.delete(Table::Groups, key);
-            } else {
-                self.staged.put(Table::Groups, key, encode(Kind::QueueCounts, &counts));
-            }
+/// Writes the changed queue counters. The changes in a log entry are batched, so that each
+/// queue costs one read and one write.
+pub(crate) fn write_queue_counts(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFault> {
+    let mut changes = std::mem::take(&mut ctx.queue_changes);
+    changes.sort_by(|a, b| a.0.cmp(&b.0));
+    for of_queue in changes.chunk_by(|a, b| a.0 == b.0) {
+        let key = of_queue[0].0.clone();
+        let mut counts = match ctx.staged.get(Table::Groups, &key)? {
+            Some(value) => decode_record(Table::Groups, &key, &value)?,
+            None => QueueCounts::default(),
+        };
+        for (_, column, change) in of_queue {
+            counts[*column] = counts[*column].saturating_add_signed(*change);
         }
-        Ok(())
+        if counts == QueueCounts::default() {
+            ctx.staged.delete(Table::Groups, key);
+        } else {
+            ctx.staged.put(Table::Groups, key, encode(Kind::QueueCounts, &counts));
+        }
     }
+    Ok(())
 }

@@ -6,6 +6,7 @@
 //! timer, so a backlog costs nothing while it waits.
 
 use crate::apply::ctx::ApplyContext;
+use crate::apply::index::move_key;
 use crate::error::StorageFault;
 use crate::limits::ITEMS_PER_COMMAND_MAX;
 use crate::run::Run;
@@ -13,77 +14,82 @@ use crate::run::rate::StartLog;
 use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
 
-impl ApplyContext<'_> {
-    /// Returns the earliest start time that the run's rate limit allows; see
-    /// [`StartLog::next_start`]. If the run has no rate limit, this is the current time.
-    pub(crate) fn next_start(
-        &self,
-        run: &Run,
-        reserved: u64,
-    ) -> Result<Option<Timestamp>, StorageFault> {
-        let Some((group, rate)) = run.rate() else {
-            return Ok(Some(self.now()));
-        };
-        if self.time_unconfirmed {
-            // Postpone the run while the leader's clock is unconfirmed. If the run started now, its
-            // start would be logged with an outdated time, and would stop counting against the rate
-            // limit too early.
-            return Ok(Some(self.now().plus_millis(1)));
+/// Returns the earliest start time that the run's rate limit allows; see
+/// [`StartLog::next_start`]. If the run has no rate limit, this is the current time.
+pub(crate) fn next_start(
+    ctx: &ApplyContext<'_>,
+    run: &Run,
+    reserved: u64,
+) -> Result<Option<Timestamp>, StorageFault> {
+    let Some((group, rate)) = run.rate() else {
+        return Ok(Some(ctx.now()));
+    };
+    if ctx.time_unconfirmed {
+        // Postpone the run while the leader's clock is unconfirmed. If the run started now, its
+        // start would be logged with an outdated time, and would stop counting against the rate
+        // limit too early.
+        return Ok(Some(ctx.now().plus_millis(1)));
+    }
+    let mut log: StartLog = ctx.get(&Key::StartLog(&run.namespace, group))?.unwrap_or_default();
+    log.advance_to(ctx.now());
+    Ok(log.next_start(rate, reserved))
+}
+
+/// Whether starting the run now would exceed its rate limit, given that `reserved` other runs
+/// start first.
+pub(crate) fn exceeds_rate(
+    ctx: &ApplyContext<'_>,
+    run: &Run,
+    reserved: u64,
+) -> Result<bool, StorageFault> {
+    Ok(next_start(ctx, run, reserved)?.is_none_or(|at| at > ctx.now()))
+}
+
+/// Counts a run's start against its group's rate limit. Does nothing if the run has no rate
+/// limit.
+pub(crate) fn count_start(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<(), StorageFault> {
+    let Some((group, rate)) = run.rate() else { return Ok(()) };
+    change_start_log(ctx, &run.namespace, group, |log, now| log.add(rate, now))
+}
+
+/// Blocks the group of `run` for `delay_ms`, so that none of the group's runs can start. Does
+/// nothing if the run has no rate limit.
+pub(crate) fn hold_group(
+    ctx: &mut ApplyContext<'_>,
+    run: &Run,
+    delay_ms: u64,
+) -> Result<(), StorageFault> {
+    let Some((group, _)) = run.rate() else { return Ok(()) };
+    change_start_log(ctx, &run.namespace, group, |log, now| log.hold(now, delay_ms))
+}
+
+fn change_start_log(
+    ctx: &mut ApplyContext<'_>,
+    namespace: &str,
+    group: &str,
+    change: impl FnOnce(&mut StartLog, Timestamp),
+) -> Result<(), StorageFault> {
+    let key = Key::StartLog(namespace, group);
+    let expiry = |log: &StartLog| Key::StartLogExpiry(log.expires_at(), namespace, group);
+    let old: Option<StartLog> = ctx.get(&key)?;
+    let (old_expiry, mut log) = (old.as_ref().map(expiry), old.unwrap_or_default());
+    log.advance_to(ctx.now());
+    change(&mut log, ctx.now());
+    ctx.put(&key, &log);
+    move_key(ctx, &old_expiry, &Some(expiry(&log)));
+    Ok(())
+}
+
+/// Deletes the expired start logs of rate-limited groups, and returns how many it deleted. The
+/// logs could otherwise pile up, because an application may create a group for each customer.
+pub(crate) fn prune_start_logs(ctx: &mut ApplyContext<'_>) -> Result<u64, StorageFault> {
+    let (from, to) = keys::StartLogExpiry::until(ctx.now());
+    let expired = ctx.staged.scan(Table::Groups, &from, &to, ITEMS_PER_COMMAND_MAX)?;
+    for (expiry, _) in &expired {
+        if let Some((_, namespace, group)) = keys::StartLogExpiry::decode(expiry) {
+            ctx.delete(&Key::StartLog(namespace, group));
         }
-        let mut log: StartLog =
-            self.get(&Key::StartLog(&run.namespace, group))?.unwrap_or_default();
-        log.advance_to(self.now());
-        Ok(log.next_start(rate, reserved))
+        ctx.staged.delete(Table::Groups, expiry.clone());
     }
-
-    /// Whether starting the run now would exceed its rate limit, given that `reserved` other runs
-    /// start first.
-    pub(crate) fn exceeds_rate(&self, run: &Run, reserved: u64) -> Result<bool, StorageFault> {
-        Ok(self.next_start(run, reserved)?.is_none_or(|at| at > self.now()))
-    }
-
-    /// Counts a run's start against its group's rate limit. Does nothing if the run has no rate
-    /// limit.
-    pub(crate) fn count_start(&mut self, run: &Run) -> Result<(), StorageFault> {
-        let Some((group, rate)) = run.rate() else { return Ok(()) };
-        self.change_start_log(&run.namespace, group, |log, now| log.add(rate, now))
-    }
-
-    /// Blocks the group of `run` for `delay_ms`, so that none of the group's runs can start. Does
-    /// nothing if the run has no rate limit.
-    pub(crate) fn hold_group(&mut self, run: &Run, delay_ms: u64) -> Result<(), StorageFault> {
-        let Some((group, _)) = run.rate() else { return Ok(()) };
-        self.change_start_log(&run.namespace, group, |log, now| log.hold(now, delay_ms))
-    }
-
-    fn change_start_log(
-        &mut self,
-        namespace: &str,
-        group: &str,
-        change: impl FnOnce(&mut StartLog, Timestamp),
-    ) -> Result<(), StorageFault> {
-        let key = Key::StartLog(namespace, group);
-        let expiry = |log: &StartLog| Key::StartLogExpiry(log.expires_at(), namespace, group);
-        let old: Option<StartLog> = self.get(&key)?;
-        let (old_expiry, mut log) = (old.as_ref().map(expiry), old.unwrap_or_default());
-        log.advance_to(self.now());
-        change(&mut log, self.now());
-        self.put(&key, &log);
-        self.move_key(&old_expiry, &Some(expiry(&log)));
-        Ok(())
-    }
-
-    /// Deletes the expired start logs of rate-limited groups, and returns how many it deleted. The
-    /// logs could otherwise pile up, because an application may create a group for each customer.
-    pub(crate) fn prune_start_logs(&mut self) -> Result<u64, StorageFault> {
-        let (from, to) = keys::StartLogExpiry::until(self.now());
-        let expired = self.staged.scan(Table::Groups, &from, &to, ITEMS_PER_COMMAND_MAX)?;
-        for (expiry, _) in &expired {
-            if let Some((_, namespace, group)) = keys::StartLogExpiry::decode(expiry) {
-                self.delete(&Key::StartLog(namespace, group));
-            }
-            self.staged.delete(Table::Groups, expiry.clone());
-        }
-        Ok(expired.len() as u64)
-    }
+    Ok(expired.len() as u64)
 }

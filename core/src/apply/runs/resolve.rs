@@ -4,6 +4,11 @@
 use super::complete::restore_lost_run;
 use super::{InitialRunState, end_attempt};
 use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued, wrong_run_state};
+use crate::apply::jobs::enqueue::require_free_key;
+use crate::apply::runs::children::state_for_new_child;
+use crate::apply::runs::group::state_for_due_run;
+use crate::apply::runs::overlap::{defer_if_overlapping, release_next_deferred_run};
+use crate::apply::runs::{end_run, manual_run_state, update_task_state};
 use crate::apply::workers::session::is_lease_expired;
 use crate::command::Reply;
 use crate::history::ledger::LedgerLineContent;
@@ -37,16 +42,16 @@ pub(crate) fn resolve_lost_run(
     let fact = LedgerLineContent::Resolved { run: id, resolution, principal: ctx.by.clone() };
     ctx.append_ledger_line(id.task, &mut status, fact);
     match resolution {
-        LostRunOutcome::Failed => ctx.end_run(&mut status, &old, new, RunState::Failed, reason)?,
+        LostRunOutcome::Failed => end_run(ctx, &mut status, &old, new, RunState::Failed, reason)?,
         LostRunOutcome::Finished => {
             // An earlier attempt left this result for the next attempt. Downstream tasks must not
             // get it.
             new.result.clear();
-            ctx.end_run(&mut status, &old, new, RunState::Finished, reason)?;
+            end_run(ctx, &mut status, &old, new, RunState::Finished, reason)?;
         }
         LostRunOutcome::Retry => {
             reject_if_dequeued(id.task, &status, "runs of a dequeued task cannot be retried")?;
-            ctx.require_free_key(&old)?;
+            require_free_key(ctx, &old)?;
             new.reason = reason;
             new.stopping = None;
             new.tries_before = Some(new.tries);
@@ -54,9 +59,9 @@ pub(crate) fn resolve_lost_run(
                 new.adopt_policy(&status);
             }
             new.state = if new.call.is_some() || new.child.is_some() && old.state.uses_capacity() {
-                ctx.state_for_due_run(&status, &new)?
+                state_for_due_run(ctx, &status, &new)?
             } else if new.child.is_some() {
-                ctx.state_for_new_child(&status, &new)?
+                state_for_new_child(ctx, &status, &new)?
             } else if old.state.uses_capacity() && new.policy.group != old.policy.group {
                 // The run's concurrency group has changed. Mark the run as delayed until now,
                 // because entering the delayed state frees its place in the old group.
@@ -68,23 +73,24 @@ pub(crate) fn resolve_lost_run(
                     .as_ref()
                     .map_or(RunState::Pending(Ready), |_| RunState::Pending(Paused))
             } else {
-                match ctx.manual_run_state(
+                match manual_run_state(
+                    ctx,
                     id.task,
                     &status,
                     &old.origin,
                     old.subtask.as_ref().map(|link| link.parent),
                 )? {
-                    InitialRunState::Ready => ctx.state_for_due_run(&status, &new)?,
+                    InitialRunState::Ready => state_for_due_run(ctx, &status, &new)?,
                     InitialRunState::Deferred => RunState::Pending(Deferred),
                 }
             };
             if old.state.uses_capacity() {
-                ctx.defer_if_overlapping(&mut status, &mut new)?;
+                defer_if_overlapping(ctx, &mut status, &mut new)?;
             }
             restore_lost_run(&mut status, &new);
             ctx.update_run(&old, &new)?;
-            ctx.release_next_deferred_run(&mut status, id.task)?;
-            ctx.update_task_state(&mut status, None);
+            release_next_deferred_run(ctx, &mut status, id.task)?;
+            update_task_state(ctx, &mut status, None);
         }
     }
     ctx.update_status(id.task, &old_status, &status)?;

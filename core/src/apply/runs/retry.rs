@@ -2,7 +2,15 @@
 //! run.
 
 use super::InitialRunState;
+use crate::apply::access::namespace::require_task_quota;
 use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued, wrong_run_state};
+use crate::apply::dependencies::needs::new_needs;
+use crate::apply::jobs::enqueue::require_free_key;
+use crate::apply::jobs::retry_call;
+use crate::apply::runs::children::unfinished_children_of_task;
+use crate::apply::runs::due::wake_run;
+use crate::apply::runs::group::state_for_due_run;
+use crate::apply::runs::{fail_run, manual_run_state, update_task_state};
 use crate::command::Reply;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
@@ -17,7 +25,7 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
     let mut status = old.clone();
     let reply = Reply::Run { run: Some(id), task: id.task };
     if matches!(old_run.state, RunState::Pending(Delayed { .. })) {
-        ctx.wake_run(&old_run)?;
+        wake_run(ctx, &old_run)?;
         return Ok(reply);
     }
     if let Some(parent) = old_run.parent() {
@@ -41,14 +49,15 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
             )
             .into());
         }
-        ctx.require_free_key(&old_run)?;
-        ctx.retry_call(&old_run)?;
+        require_free_key(ctx, &old_run)?;
+        retry_call(ctx, &old_run)?;
         return Ok(reply);
     }
     if !old.uses_task_quota() {
-        ctx.require_task_quota(&old.namespace)?;
+        require_task_quota(ctx, &old.namespace)?;
     }
-    let place = ctx.manual_run_state(
+    let place = manual_run_state(
+        ctx,
         id.task,
         &old,
         &old_run.origin,
@@ -61,12 +70,12 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
         insert_sorted(&mut status.yielding, id.number);
     }
     if run.has_unmet_needs() {
-        run.needs = ctx.new_needs(&status, &run.origin)?;
+        run.needs = new_needs(ctx, &status, &run.origin)?;
     }
     run.state = match place {
         InitialRunState::Ready => {
             status.add_live_run(&run);
-            ctx.state_for_due_run(&status, &run)?
+            state_for_due_run(ctx, &status, &run)?
         }
         InitialRunState::Deferred => {
             insert_sorted(&mut status.deferred, id.number);
@@ -76,7 +85,7 @@ pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
     ctx.update_run(&old_run, &run)?;
     status.failed = status.failed.saturating_sub(1);
     status.failed_kept = status.failed_kept.saturating_sub(1);
-    ctx.update_task_state(&mut status, None);
+    update_task_state(ctx, &mut status, None);
     ctx.update_status(id.task, &old, &status)?;
     Ok(reply)
 }
@@ -91,7 +100,7 @@ pub(crate) fn apply_changed_tries(
 ) -> Result<(), StorageFault> {
     let (tries, listed) = (status.policy.tries, status.deferred.iter().chain(&status.live));
     let mut ids: Vec<RunId> = listed.map(|number| RunId::new(task, *number)).collect();
-    ids.extend(ctx.unfinished_children_of_task(task)?);
+    ids.extend(unfinished_children_of_task(ctx, task)?);
     for id in ids {
         // The run may be gone by now. Failing a child earlier in this loop can end other runs,
         // which retention may then delete.
@@ -117,7 +126,7 @@ pub(crate) fn apply_changed_tries(
             }
         }
         if done >= tries.max {
-            ctx.fail_run(status, &old, new.reason)?;
+            fail_run(ctx, status, &old, new.reason)?;
             continue;
         }
         ctx.update_run(&old, &new)?;

@@ -2,6 +2,9 @@
 
 use super::NewRun;
 use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued};
+use crate::apply::runs::overlap::replace_runs;
+use crate::apply::runs::{create_run, manual_run_state, update_task_state};
+use crate::apply::tasks::submit::spool;
 use crate::command::{CommandWithOrigin, Reply, SpoolAction};
 use crate::ids::{RequestKey, RunId, TaskId, TaskRef};
 use crate::run::RunOrigin;
@@ -23,7 +26,7 @@ pub(crate) fn trigger(
             params: params.to_vec(),
             request: item.request.clone(),
         };
-        ctx.spool(action);
+        spool(ctx, action);
         return Ok(Reply::Run { run: None, task: id });
     }
     Ok(Reply::Run {
@@ -43,15 +46,15 @@ pub(crate) fn trigger_now(
     let old = ctx.status(id)?;
     reject_if_dequeued(id, &old, DEQUEUED_ADVICE)?;
     let origin = RunOrigin::Manual(request);
-    let place = ctx.manual_run_state(id, &old, &origin, parent)?;
+    let place = manual_run_state(ctx, id, &old, &origin, parent)?;
     let mut status = old.clone();
     let new =
         NewRun { origin, scheduled_at: ctx.now(), params: params.to_vec(), inputs: Vec::new() };
-    let run = ctx.create_run(id, &mut status, new, place)?;
+    let run = create_run(ctx, id, &mut status, new, place)?;
     if parent.is_none() {
-        ctx.replace_runs(&mut status, run, StopReason::ReplacedManually)?;
+        replace_runs(ctx, &mut status, run, StopReason::ReplacedManually)?;
     }
-    ctx.update_task_state(&mut status, None);
+    update_task_state(ctx, &mut status, None);
     ctx.update_status(id, &old, &status)?;
     Ok(run)
 }

@@ -1,11 +1,14 @@
 //! Handles `Step` and `Answer`, and keeps the [steps](crate::run::steps) of a run in line with the
 //! run.
 
-mod subtasks;
+pub(crate) mod subtasks;
 
 use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::alerts::problem::{Problem, ProblemId};
 use crate::alerts::report::{Incident, Report};
+use crate::apply::alerts::problems::{close_problem, has_room_for_problem, open_problem};
+use crate::apply::runs::due::wake_run;
+use crate::apply::steps::subtasks::start_subtasks;
 use crate::call::Call;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
@@ -29,7 +32,7 @@ pub(crate) fn write(
     name: &str,
     action: &StepAction,
 ) -> Result<Reply, HandlerError> {
-    let old = ctx.run_of_attempt(id, token)?;
+    let old = run_of_attempt(ctx, id, token)?;
     let kind = match action {
         StepAction::Start | StepAction::Finish { .. } | StepAction::Fail { .. } => StepKind::Run,
         StepAction::Sleep(_) => StepKind::Sleep,
@@ -100,9 +103,7 @@ pub(crate) fn write(
                 ..opened(step, after(*timeout_ms))
             };
         }
-        StepAction::Gather(gather) => {
-            step = ctx.start_subtasks(&old, opened(step, None), gather)?
-        }
+        StepAction::Gather(gather) => step = start_subtasks(ctx, &old, opened(step, None), gather)?,
     }
     step.close_if_over(now);
     let steps = run.steps.get_or_insert_default();
@@ -113,12 +114,12 @@ pub(crate) fn write(
     }
     if step.suspends() {
         steps.awaited.insert(name.to_owned());
-        ctx.ask_for_approval(&old, &step)?;
+        ask_for_approval(ctx, &old, &step)?;
     } else {
         steps.awaited.remove(name);
     }
     if stored.as_ref() != Some(&step) {
-        ctx.put_step_within_limits(&mut run, stored.as_ref(), &step)?;
+        put_step_within_limits(ctx, &mut run, stored.as_ref(), &step)?;
         if step.state.is_closed() || step.suspends() {
             // The run has made progress, so its next step gets all tries. This attempt is the first
             // of them.
@@ -183,8 +184,8 @@ pub(crate) fn answer(
         old.clone(),
         Step { value: value.to_owned(), by: ctx.by.clone(), ended_at: Some(now), ..step },
     );
-    ctx.put_step_within_limits(&mut run, stored.as_ref(), &step)?;
-    ctx.update_and_wake_run(&old, &run)?;
+    put_step_within_limits(ctx, &mut run, stored.as_ref(), &step)?;
+    update_and_wake_run(ctx, &old, &run)?;
     reply
 }
 
@@ -217,162 +218,169 @@ pub(crate) fn forget_from(
     Ok(ctx.update_run(&old, &run)?)
 }
 
-impl ApplyContext<'_> {
-    /// Returns a run if `token` is its running attempt, and the caller may speak for that attempt.
-    /// Attempt tokens are not secret.
-    fn run_of_attempt(&self, id: RunId, token: AttemptToken) -> Result<Run, HandlerError> {
-        let run = self.run(id)?;
-        let session = match run.state {
-            RunState::Running { token: current, session }
-                if current == token && run.stopping.is_none() =>
-            {
-                session
-            }
-            _ => Err(Rejection::StaleAttempt { run: id, token })?,
-        };
-        let session = self.last_session.read(&self.staged, Key::Session(session))?;
-        if session.is_none_or(|session| session.principal != self.caller.principal)
-            && !self.acts_for_application(&run)
+/// Returns a run if `token` is its running attempt, and the caller may speak for that attempt.
+/// Attempt tokens are not secret.
+fn run_of_attempt(
+    ctx: &ApplyContext<'_>,
+    id: RunId,
+    token: AttemptToken,
+) -> Result<Run, HandlerError> {
+    let run = ctx.run(id)?;
+    let session = match run.state {
+        RunState::Running { token: current, session }
+            if current == token && run.stopping.is_none() =>
         {
-            Err(Rejection::NotYours { run: id, token, worker: self.by.clone() })?;
+            session
         }
-        Ok(run)
+        _ => Err(Rejection::StaleAttempt { run: id, token })?,
+    };
+    let session = ctx.last_session.read(&ctx.staged, Key::Session(session))?;
+    if session.is_none_or(|session| session.principal != ctx.caller.principal)
+        && !acts_for_application(ctx, &run)
+    {
+        Err(Rejection::NotYours { run: id, token, worker: ctx.by.clone() })?;
     }
+    Ok(run)
+}
 
-    fn acts_for_application(&self, run: &Run) -> bool {
-        run.application_queue().is_some()
-            && self.caller.check_call(Call::Enqueue, Some(&run.namespace)).is_ok()
+fn acts_for_application(ctx: &ApplyContext<'_>, run: &Run) -> bool {
+    run.application_queue().is_some()
+        && ctx.caller.check_call(Call::Enqueue, Some(&run.namespace)).is_ok()
+}
+
+/// Writes a step, and updates the summary in `run`. The caller must store `run`.
+fn put_step(ctx: &mut ApplyContext<'_>, run: &mut Run, old: Option<&Step>, new: &Step) {
+    let steps = run.steps.get_or_insert_default();
+    steps.count += u32::from(old.is_none());
+    steps.bytes = steps.bytes + new.bytes() - old.map_or(0, Step::bytes);
+    steps.open.remove(&new.name);
+    steps.unhandled.remove(&new.name);
+    if new.suspends() {
+        steps.open.insert(new.name.clone(), new.until);
+    } else if matches!(new.state, Failed | TimedOut) && steps.unhandled.len() < OPEN_STEPS_MAX {
+        steps.unhandled.insert(new.name.clone(), ctx.now());
     }
+    ctx.put(&Key::Step(run.id, &new.name), new);
+}
 
-    /// Writes a step, and updates the summary in `run`. The caller must store `run`.
-    fn put_step(&mut self, run: &mut Run, old: Option<&Step>, new: &Step) {
-        let steps = run.steps.get_or_insert_default();
-        steps.count += u32::from(old.is_none());
-        steps.bytes = steps.bytes + new.bytes() - old.map_or(0, Step::bytes);
-        steps.open.remove(&new.name);
-        steps.unhandled.remove(&new.name);
-        if new.suspends() {
-            steps.open.insert(new.name.clone(), new.until);
-        } else if matches!(new.state, Failed | TimedOut) && steps.unhandled.len() < OPEN_STEPS_MAX {
-            steps.unhandled.insert(new.name.clone(), self.now());
+fn put_step_within_limits(
+    ctx: &mut ApplyContext<'_>,
+    run: &mut Run,
+    old: Option<&Step>,
+    new: &Step,
+) -> Result<(), Rejection> {
+    put_step(ctx, run, old, new);
+    let steps = run.steps.get_or_insert_default();
+    let limit = if steps.count > STEPS_MAX {
+        format!("{STEPS_MAX} steps")
+    } else if steps.bytes > STEPS_BYTES_MAX {
+        format!("{STEPS_BYTES_MAX} bytes in its steps")
+    } else if steps.open.len().max(steps.awaited.len()) > OPEN_STEPS_MAX {
+        format!("{OPEN_STEPS_MAX} open steps")
+    } else {
+        return Ok(());
+    };
+    Err(invalid_step(
+        &new.name,
+        format!("a run has at most {limit}; move a part of the work into subtasks"),
+    ))
+}
+
+fn listed_step(ctx: &ApplyContext<'_>, run: RunId, name: &str) -> Result<Step, StorageFault> {
+    let missing =
+        || StorageFault::Inconsistent(format!("step {name:?} of run {run} has no record"));
+    ctx.get(&Key::Step(run, name))?.ok_or_else(missing)
+}
+
+/// Stores a run, and ends its suspension if a step that it awaits has closed.
+fn update_and_wake_run(
+    ctx: &mut ApplyContext<'_>,
+    old: &Run,
+    run: &Run,
+) -> Result<(), StorageFault> {
+    ctx.update_run(old, run)?;
+    if run.is_suspended() && run.awaited_step().is_some_and(|(at, _)| at == Timestamp::MIN) {
+        wake_run(ctx, run)?;
+    }
+    Ok(())
+}
+
+/// Closes the sleeps and waits of a run whose time is over. Returns the run as it is stored.
+pub(crate) fn close_due_steps(ctx: &mut ApplyContext<'_>, old: &Run) -> Result<Run, StorageFault> {
+    let (mut run, now) = (old.clone(), ctx.now());
+    let Some(steps) = &old.steps else { return Ok(run) };
+    for (name, _) in steps.open.iter().filter(|(_, until)| until.is_some_and(|until| until <= now))
+    {
+        let stored = listed_step(ctx, old.id, name)?;
+        let mut step = stored.clone();
+        step.close_if_over(now);
+        put_step(ctx, &mut run, Some(&stored), &step);
+    }
+    ctx.update_run(old, &run).map(|()| run)
+}
+
+/// Opens a problem for a wait that has a prompt.
+fn ask_for_approval(
+    ctx: &mut ApplyContext<'_>,
+    run: &Run,
+    step: &Step,
+) -> Result<(), StorageFault> {
+    let Some(until) = step.until.filter(|_| !step.prompt.is_empty()) else { return Ok(()) };
+    let id = ProblemId::for_approval(run, &step.name);
+    if Problem::read(&ctx.staged, &id)?.is_some() || !has_room_for_problem(ctx, &id)? {
+        return Ok(());
+    }
+    let key = run.call_key().map(str::to_owned);
+    let incident =
+        Incident::Asks { step: step.name.clone(), prompt: step.prompt.clone(), key, until };
+    let report = Report::for_run(&ctx.staged, run, incident)?;
+    open_problem(ctx, id, |_| report)
+}
+
+/// Updates the records that depend on a run's steps or on its outcome as a subtask, after the
+/// run was written or deleted.
+pub(crate) fn track_steps(
+    ctx: &mut ApplyContext<'_>,
+    old: Option<&Run>,
+    new: Option<&Run>,
+) -> Result<(), StorageFault> {
+    let Some(old) = old else { return Ok(()) };
+    let live = new.filter(|new| !new.state.is_terminal());
+    if let Some(link) = old.subtask.as_deref().filter(|_| old.state.is_terminal() != live.is_none())
+    {
+        // The subtask has ended, or runs again. It is counted after the command, when no
+        // handler holds a changed status any more.
+        ctx.subtask_changes
+            .push((link.clone(), Subtask { run: old.id, outcome: SubtaskOutcome::of(new) }));
+    }
+    let Some(steps) = &old.steps else { return Ok(()) };
+    let live = live.and_then(|new| new.steps.as_ref());
+    for name in
+        steps.open.keys().filter(|name| live.is_none_or(|live| !live.open.contains_key(*name)))
+    {
+        let Step { by, value, .. } = ctx.get(&Key::Step(old.id, name))?.unwrap_or_default();
+        let ending = Incident::Answered { run: old.id, by, is_no: value == "false" };
+        close_problem(ctx, &ProblemId::for_approval(old, name), ending)?;
+    }
+    if let Some(retried) = live.filter(|_| old.state.is_terminal()) {
+        for name in retried.unhandled.keys() {
+            ctx.put(
+                &Key::Step(old.id, name),
+                &Step { state: Retrying, ..listed_step(ctx, old.id, name)? },
+            );
         }
-        self.put(&Key::Step(run.id, &new.name), new);
     }
+    if new.is_none() { delete_steps(ctx, old.id) } else { Ok(()) }
+}
 
-    fn put_step_within_limits(
-        &mut self,
-        run: &mut Run,
-        old: Option<&Step>,
-        new: &Step,
-    ) -> Result<(), Rejection> {
-        self.put_step(run, old, new);
-        let steps = run.steps.get_or_insert_default();
-        let limit = if steps.count > STEPS_MAX {
-            format!("{STEPS_MAX} steps")
-        } else if steps.bytes > STEPS_BYTES_MAX {
-            format!("{STEPS_BYTES_MAX} bytes in its steps")
-        } else if steps.open.len().max(steps.awaited.len()) > OPEN_STEPS_MAX {
-            format!("{OPEN_STEPS_MAX} open steps")
+pub(crate) fn delete_steps(ctx: &mut ApplyContext<'_>, run: RunId) -> Result<(), StorageFault> {
+    for (from, to) in [keys::Step::with(run).all(), keys::Subtask::with(run).all()] {
+        let records = ctx.staged.scan(Table::Steps, &from, &to, RECORDS_DELETED_SINGLY_MAX + 1)?;
+        if records.len() > RECORDS_DELETED_SINGLY_MAX {
+            ctx.staged.delete_range(Table::Steps, from, to);
         } else {
-            return Ok(());
-        };
-        Err(invalid_step(
-            &new.name,
-            format!("a run has at most {limit}; move a part of the work into subtasks"),
-        ))
-    }
-
-    fn listed_step(&self, run: RunId, name: &str) -> Result<Step, StorageFault> {
-        let missing =
-            || StorageFault::Inconsistent(format!("step {name:?} of run {run} has no record"));
-        self.get(&Key::Step(run, name))?.ok_or_else(missing)
-    }
-
-    /// Stores a run, and ends its suspension if a step that it awaits has closed.
-    fn update_and_wake_run(&mut self, old: &Run, run: &Run) -> Result<(), StorageFault> {
-        self.update_run(old, run)?;
-        if run.is_suspended() && run.awaited_step().is_some_and(|(at, _)| at == Timestamp::MIN) {
-            self.wake_run(run)?;
+            records.into_iter().for_each(|(key, _)| ctx.staged.delete(Table::Steps, key));
         }
-        Ok(())
     }
-
-    /// Closes the sleeps and waits of a run whose time is over. Returns the run as it is stored.
-    pub(crate) fn close_due_steps(&mut self, old: &Run) -> Result<Run, StorageFault> {
-        let (mut run, now) = (old.clone(), self.now());
-        let Some(steps) = &old.steps else { return Ok(run) };
-        for (name, _) in
-            steps.open.iter().filter(|(_, until)| until.is_some_and(|until| until <= now))
-        {
-            let stored = self.listed_step(old.id, name)?;
-            let mut step = stored.clone();
-            step.close_if_over(now);
-            self.put_step(&mut run, Some(&stored), &step);
-        }
-        self.update_run(old, &run).map(|()| run)
-    }
-
-    /// Opens a problem for a wait that has a prompt.
-    fn ask_for_approval(&mut self, run: &Run, step: &Step) -> Result<(), StorageFault> {
-        let Some(until) = step.until.filter(|_| !step.prompt.is_empty()) else { return Ok(()) };
-        let id = ProblemId::for_approval(run, &step.name);
-        if Problem::read(&self.staged, &id)?.is_some() || !self.has_room_for_problem(&id)? {
-            return Ok(());
-        }
-        let key = run.call_key().map(str::to_owned);
-        let incident =
-            Incident::Asks { step: step.name.clone(), prompt: step.prompt.clone(), key, until };
-        let report = Report::for_run(&self.staged, run, incident)?;
-        self.open_problem(id, |_| report)
-    }
-
-    /// Updates the records that depend on a run's steps or on its outcome as a subtask, after the
-    /// run was written or deleted.
-    pub(crate) fn track_steps(
-        &mut self,
-        old: Option<&Run>,
-        new: Option<&Run>,
-    ) -> Result<(), StorageFault> {
-        let Some(old) = old else { return Ok(()) };
-        let live = new.filter(|new| !new.state.is_terminal());
-        if let Some(link) =
-            old.subtask.as_deref().filter(|_| old.state.is_terminal() != live.is_none())
-        {
-            // The subtask has ended, or runs again. It is counted after the command, when no
-            // handler holds a changed status any more.
-            self.subtask_changes
-                .push((link.clone(), Subtask { run: old.id, outcome: SubtaskOutcome::of(new) }));
-        }
-        let Some(steps) = &old.steps else { return Ok(()) };
-        let live = live.and_then(|new| new.steps.as_ref());
-        for name in
-            steps.open.keys().filter(|name| live.is_none_or(|live| !live.open.contains_key(*name)))
-        {
-            let Step { by, value, .. } = self.get(&Key::Step(old.id, name))?.unwrap_or_default();
-            let ending = Incident::Answered { run: old.id, by, is_no: value == "false" };
-            self.close_problem(&ProblemId::for_approval(old, name), ending)?;
-        }
-        if let Some(retried) = live.filter(|_| old.state.is_terminal()) {
-            for name in retried.unhandled.keys() {
-                self.put(
-                    &Key::Step(old.id, name),
-                    &Step { state: Retrying, ..self.listed_step(old.id, name)? },
-                );
-            }
-        }
-        if new.is_none() { self.delete_steps(old.id) } else { Ok(()) }
-    }
-
-    pub(crate) fn delete_steps(&mut self, run: RunId) -> Result<(), StorageFault> {
-        for (from, to) in [keys::Step::with(run).all(), keys::Subtask::with(run).all()] {
-            let records =
-                self.staged.scan(Table::Steps, &from, &to, RECORDS_DELETED_SINGLY_MAX + 1)?;
-            if records.len() > RECORDS_DELETED_SINGLY_MAX {
-                self.staged.delete_range(Table::Steps, from, to);
-            } else {
-                records.into_iter().for_each(|(key, _)| self.staged.delete(Table::Steps, key));
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }

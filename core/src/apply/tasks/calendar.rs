@@ -16,7 +16,7 @@ pub(crate) fn set(
     spec: &CalendarSpec,
     generation: Option<u64>,
 ) -> Result<Reply, HandlerError> {
-    let old = ctx.calendar(namespace, name)?;
+    let old = calendar(ctx, namespace, name)?;
     require_calendar_generation(name, old.as_ref(), generation)?;
     if old.is_none() {
         update_calendar_count(ctx, namespace, 1)?;
@@ -45,7 +45,7 @@ pub(crate) fn delete(
     name: &str,
     generation: Option<u64>,
 ) -> Result<Reply, HandlerError> {
-    let Some(old) = ctx.calendar(namespace, name)? else {
+    let Some(old) = calendar(ctx, namespace, name)? else {
         return Err(
             Rejection::not_found(format!("calendar {name:?} in namespace {namespace:?}")).into()
         );
@@ -70,7 +70,7 @@ pub(crate) fn record_source_fetch_attempt(
     generation: u64,
     problem: Option<&str>,
 ) -> Result<Reply, HandlerError> {
-    require_calendar_generation(name, ctx.calendar(namespace, name)?.as_ref(), Some(generation))?;
+    require_calendar_generation(name, calendar(ctx, namespace, name)?.as_ref(), Some(generation))?;
     let key = Key::SourceStatus(namespace, name);
     let Some(status) = ctx.get::<SourceStatus>(&key)? else {
         return Err(Rejection::not_found(format!(
@@ -138,26 +138,28 @@ fn update_calendar_count(
     Ok(())
 }
 
-impl ApplyContext<'_> {
-    fn calendar(&self, namespace: &str, name: &str) -> Result<Option<Calendar>, StorageFault> {
-        self.get(&Key::Calendar(namespace, name))
-    }
+fn calendar(
+    ctx: &ApplyContext<'_>,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<Calendar>, StorageFault> {
+    ctx.get(&Key::Calendar(namespace, name))
+}
 
-    /// Rejects a task that names a missing calendar.
-    pub(crate) fn require_calendars(
-        &self,
-        namespace: &str,
-        bounds: &Bounds,
-    ) -> Result<(), HandlerError> {
-        for name in &bounds.calendars {
-            if self.calendar(namespace, name)?.is_none() {
-                let problem = format!(
-                    "there is no calendar {name:?} in namespace {namespace:?}; create it first, \
-                     for example: schedcli calendar set {name} --day 2027-01-01"
-                );
-                return Err(Rejection::invalid("schedule.calendars", problem).into());
-            }
+/// Rejects a task that names a missing calendar.
+pub(crate) fn require_calendars(
+    ctx: &ApplyContext<'_>,
+    namespace: &str,
+    bounds: &Bounds,
+) -> Result<(), HandlerError> {
+    for name in &bounds.calendars {
+        if calendar(ctx, namespace, name)?.is_none() {
+            let problem = format!(
+                "there is no calendar {name:?} in namespace {namespace:?}; create it first, \
+                 for example: schedcli calendar set {name} --day 2027-01-01"
+            );
+            return Err(Rejection::invalid("schedule.calendars", problem).into());
         }
-        Ok(())
     }
+    Ok(())
 }

@@ -3,6 +3,13 @@
 
 use super::submit::{task_reply, with_dependents};
 use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued};
+use crate::apply::dependencies::after::{dependent_names, stop_waiting};
+use crate::apply::dependencies::follow::drop_runs_to_follow;
+use crate::apply::jobs::sweep::discard_calls;
+use crate::apply::runs::children::cancel_waiting_children;
+use crate::apply::runs::stop_run;
+use crate::apply::tasks::spool::free_name;
+use crate::apply::tasks::submit::spool;
 use crate::command::{Reply, SpoolAction};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::run::RunState;
@@ -21,10 +28,10 @@ pub(crate) fn dequeue(
     // A job is dequeued at once. Its calls bypass the spool, so a spooled dequeue would cancel
     // calls that were made after it.
     if ctx.is_spooling() && status.job.is_none() {
-        ctx.spool(SpoolAction::Dequeue { task: id, kill });
+        spool(ctx, SpoolAction::Dequeue { task: id, kill });
         return Ok(with_dependents(
             task_reply(id, ctx.task(id)?.spec.name, &status),
-            ctx.dependent_names(id)?,
+            dependent_names(ctx, id)?,
         ));
     }
     dequeue_now(ctx, id, kill)
@@ -38,7 +45,7 @@ pub(crate) fn dequeue_now(
     let old = ctx.status(id)?;
     reject_if_dequeued(id, &old, DEQUEUED_ADVICE)?;
     let task = ctx.task(id)?;
-    ctx.free_name(id, &task.spec)?;
+    free_name(ctx, id, &task.spec)?;
     let mut status = old.clone();
     status.state = TaskState::Terminated;
     status.generation += 1;
@@ -48,7 +55,7 @@ pub(crate) fn dequeue_now(
     if old.state == TaskState::Spooled {
         status.waits_for.clear();
     } else {
-        ctx.stop_waiting(id, &mut status)?;
+        stop_waiting(ctx, id, &mut status)?;
     }
     // Cancel the runs that have not started. Runs that have started may finish, unless `kill` is
     // set. With `kill`, also stop the LOST runs, because they may still be running. If the worker
@@ -56,16 +63,16 @@ pub(crate) fn dequeue_now(
     for &number in old.deferred.iter().chain(&old.live).chain(old.lost.iter().filter(|_| kill)) {
         let run = ctx.run(RunId::new(id, number))?;
         if run.state == RunState::Expanded && !kill {
-            ctx.cancel_waiting_children(&mut status, &run, StopReason::Dequeued)?;
+            cancel_waiting_children(ctx, &mut status, &run, StopReason::Dequeued)?;
         } else if kill || run.state.current_attempt_and_session().is_none() {
-            ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;
+            stop_run(ctx, &mut status, &run, StopReason::Dequeued)?;
         }
     }
     if status.job.is_some() {
-        ctx.discard_calls(id, &mut status, kill)?;
+        discard_calls(ctx, id, &mut status, kill)?;
     }
-    ctx.drop_runs_to_follow(id, &mut status, NoRunReason::Dequeued)?;
-    let dependents = ctx.dependent_names(id)?;
+    drop_runs_to_follow(ctx, id, &mut status, NoRunReason::Dequeued)?;
+    let dependents = dependent_names(ctx, id)?;
     ctx.update_status(id, &old, &status)?;
     Ok(with_dependents(task_reply(id, task.spec.name, &status), dependents))
 }

@@ -1,8 +1,17 @@
 //! Handles `Fire`. In one atomic step, it creates runs for due occurrences, records missed or
 //! skipped occurrences in the ledger, and advances the task's next run time (its cursor).
 
+use crate::apply::alerts::problems::{close_gap, report_missed};
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::apply::runs::NewRun;
+use crate::apply::dependencies::follow::{make_due_for_run_to_follow, take_run_to_follow};
+use crate::apply::dependencies::needs::end_waits_before_firing;
+use crate::apply::history::outcomes::record_outcome_without_run;
+use crate::apply::runs::overlap::{place_run, replace_runs};
+use crate::apply::runs::{
+    NewRun, create_run, record_calendar_skipped_occurrences, record_missed_occurrences,
+    record_skipped, update_task_state,
+};
+use crate::apply::tasks::spool::reject_if_shut_down;
 use crate::command::{FireItem, Reply};
 use crate::history::ledger::MissedRange;
 use crate::ids::{RunId, TaskId};
@@ -21,7 +30,7 @@ pub(crate) fn fire_due_tasks(
     leader_since: Timestamp,
     items: &[FireItem],
 ) -> Result<Reply, HandlerError> {
-    ctx.reject_if_shut_down()?;
+    reject_if_shut_down(ctx)?;
     let (mut runs, mut refused, mut closed) = (Vec::new(), 0, 0u64);
     let missed_before = ctx.meta.missed;
     for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
@@ -105,7 +114,7 @@ fn fire_task(
     let id = item.task;
     let mut status = old.clone();
     status.next = item.next;
-    let mut followed = ctx.take_run_to_follow(id, &mut status)?;
+    let mut followed = take_run_to_follow(ctx, id, &mut status)?;
     // If the upstream run is a backfill, create a run even if the leader planned to record the
     // occurrence as missed. A backfill is never too late, but the leader made its plan without
     // knowing that the upstream run is a backfill.
@@ -118,8 +127,8 @@ fn fire_task(
     let is_end =
         status.kind == ScheduleKind::Chained && status.fail_reason.is_some() && followed.is_none();
     if let Some(missed) = item.missed.as_ref().filter(|_| !is_end) {
-        ctx.record_missed_occurrences(id, &mut status, missed)?;
-        ctx.report_missed(id, &status, missed)?;
+        record_missed_occurrences(ctx, id, &mut status, missed)?;
+        report_missed(ctx, id, &status, missed)?;
         // Count a missed task as a failure in its queue, so that it can be retried. Do not count a
         // task that has a `fail_reason`, because a retry would start it without its upstream
         // inputs.
@@ -128,13 +137,13 @@ fn fire_task(
         }
     }
     if let Some(closed) = &item.closed {
-        ctx.record_calendar_skipped_occurrences(id, &mut status, closed)?;
+        record_calendar_skipped_occurrences(ctx, id, &mut status, closed)?;
     }
     status.occurrences += item.runs.len() as u64;
     if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
         status.next = NextRun::Never;
     }
-    ctx.end_waits_before_firing(id, &mut status, &item.runs)?;
+    end_waits_before_firing(ctx, id, &mut status, &item.runs)?;
     let busy_before = status.has_regular_live_run();
     let unserved = find_unserved_run(ctx, id, &status)?;
     for at in &item.runs {
@@ -163,8 +172,8 @@ fn fire_task(
                 let missed = MissedRange::single(*at, NoRunReason::Unserved(run));
                 // The next call counts the occurrence again.
                 status.occurrences -= 1;
-                ctx.record_missed_occurrences(id, &mut status, &missed)?;
-                ctx.report_missed(id, &status, &missed)?;
+                record_missed_occurrences(ctx, id, &mut status, &missed)?;
+                report_missed(ctx, id, &status, &missed)?;
                 continue;
             }
             // A task whose run never ends gets no new run that could close the problem of an
@@ -174,10 +183,11 @@ fn fire_task(
             if let NoRunReason::Overlap(number) = reason
                 && alive_at >= leader_since
             {
-                ctx.close_gap(&status, &ctx.listed_run(RunId::new(id, number))?, alive_at)?;
+                close_gap(ctx, &status, &ctx.listed_run(RunId::new(id, number))?, alive_at)?;
             }
-            ctx.record_skipped(id, &mut status, new.scheduled_at, reason);
-            ctx.record_outcome_without_run(
+            record_skipped(ctx, id, &mut status, new.scheduled_at, reason);
+            record_outcome_without_run(
+                ctx,
                 id,
                 &mut status,
                 (*at, *at, 1),
@@ -185,15 +195,15 @@ fn fire_task(
             )?;
             continue;
         }
-        let place = ctx.place_run(id, &status, &new.origin)?;
-        let run = ctx.create_run(id, &mut status, new, place)?;
+        let place = place_run(ctx, id, &status, &new.origin)?;
+        let run = create_run(ctx, id, &mut status, new, place)?;
         if !is_spared {
-            ctx.replace_runs(&mut status, run, StopReason::Replaced)?;
+            replace_runs(ctx, &mut status, run, StopReason::Replaced)?;
         }
         created.push(run);
     }
-    ctx.make_due_for_run_to_follow(id, &mut status)?;
-    ctx.update_task_state(&mut status, None);
+    make_due_for_run_to_follow(ctx, id, &mut status)?;
+    update_task_state(ctx, &mut status, None);
     ctx.update_status(id, old, &status)?;
     Ok(())
 }

@@ -3,7 +3,12 @@
 
 use super::submit::{queue_task, task_reply};
 use crate::alerts::report::Incident;
+use crate::apply::alerts::problems::report_job_schedule;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
+use crate::apply::dependencies::after::stop_waiting;
+use crate::apply::history::revisions::replace_definition;
+use crate::apply::runs::{record_missed_occurrences, update_task_state};
+use crate::apply::tasks::calendar::require_calendars;
 use crate::command::{DueOccurrences, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::history::ledger::MissedRange;
@@ -24,11 +29,11 @@ pub(crate) fn move_task(
     require_generation(id, &old, generation)?;
     // Check that the task's calendars still exist. One can be missing if the task ended, the
     // calendar was then deleted, and a manual run made the task active again.
-    ctx.require_calendars(&old.namespace, &old.bounds)?;
+    require_calendars(ctx, &old.namespace, &old.bounds)?;
     let stored = ctx.task(id)?;
     let mut spec = stored.spec.clone();
     spec.schedule = schedule.clone();
-    let task = ctx.replace_definition(id, stored, spec)?;
+    let task = replace_definition(ctx, id, stored, spec)?;
     let mut status = old.clone();
     status.generation += 1;
     record_due_occurrences(ctx, id, &mut status, due)?;
@@ -56,7 +61,7 @@ pub(crate) fn record_due_occurrences(
     let count = range.count.saturating_sub(status.occurrences.saturating_sub(*handled));
     if count > 0 && first <= range.last {
         let left = MissedRange { first, count, ..range.clone() };
-        ctx.record_missed_occurrences(id, status, &left)?;
+        record_missed_occurrences(ctx, id, status, &left)?;
     }
     Ok(())
 }
@@ -75,9 +80,9 @@ pub(crate) fn reschedule(
         // Reset the counter, so that runs from before the task became recurring do not use up the
         // schedule's `count` limit.
         status.occurrences = 0;
-        ctx.report_job_schedule(id, status, Incident::RunsAgain)?;
+        report_job_schedule(ctx, id, status, Incident::RunsAgain)?;
     } else if status.kind == ScheduleKind::Periodic && *schedule == Schedule::Manual {
-        ctx.report_job_schedule(id, status, Incident::Unscheduled)?;
+        report_job_schedule(ctx, id, status, Incident::Unscheduled)?;
     }
     status.kind = ScheduleKind::from_schedule(schedule);
     status.fail_reason = None;
@@ -86,7 +91,7 @@ pub(crate) fn reschedule(
     status.last_scheduled = status.last_scheduled.filter(|at| *at <= ctx.now());
     let is_spooled = status.state == TaskState::Spooled;
     if !is_spooled {
-        ctx.stop_waiting(id, status)?;
+        stop_waiting(ctx, id, status)?;
     }
     (status.waits_for, status.waits_on) = waits_for;
     if is_spooled {
@@ -94,7 +99,7 @@ pub(crate) fn reschedule(
         return Ok(());
     }
     queue_task(ctx, id, status, schedule, next)?;
-    ctx.update_task_state(status, None);
+    update_task_state(ctx, status, None);
     Ok(())
 }
 

@@ -3,6 +3,9 @@
 
 use super::submit::{queue_task, task_reply};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
+use crate::apply::runs::children::unfinished_children_of_task;
+use crate::apply::runs::group::advance_due_run;
+use crate::apply::runs::{record_missed_occurrences, update_task_state};
 use crate::command::Reply;
 use crate::error::Rejection;
 use crate::history::ledger::MissedRange;
@@ -57,7 +60,7 @@ pub(crate) fn resume(
     status.generation += 1;
     if status.state != TaskState::Spooled {
         if let Some(range) = paused {
-            ctx.record_missed_occurrences(id, &mut status, range)?;
+            record_missed_occurrences(ctx, id, &mut status, range)?;
         }
         if matches!(task.spec.schedule, Schedule::After { .. }) {
             // Nothing needs to be rescheduled, because the task kept waiting for its upstream tasks
@@ -67,7 +70,7 @@ pub(crate) fn resume(
             // before it could run.
             queue_task(ctx, id, &mut status, &task.spec.schedule, next)?;
         }
-        ctx.update_task_state(&mut status, None);
+        update_task_state(ctx, &mut status, None);
     }
     pause_or_resume_runs(ctx, id, &status)?;
     ctx.update_status(id, &old, &status)?;
@@ -83,7 +86,7 @@ fn pause_or_resume_runs(
     status: &TaskStatus,
 ) -> Result<(), HandlerError> {
     let live = status.live.iter().map(|number| RunId::new(task, *number));
-    for id in live.chain(ctx.unfinished_children_of_task(task)?) {
+    for id in live.chain(unfinished_children_of_task(ctx, task)?) {
         let old = ctx.run(id)?;
         let changes = match old.state {
             RunState::Pending(Ready | Blocked) => status.pause.is_some(),
@@ -91,7 +94,7 @@ fn pause_or_resume_runs(
             _ => false,
         };
         if changes {
-            ctx.advance_due_run(status, &old)?;
+            advance_due_run(ctx, status, &old)?;
         }
     }
     Ok(())

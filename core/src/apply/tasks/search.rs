@@ -4,6 +4,8 @@
 
 use super::submit::task_reply;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
+use crate::apply::runs::update_task_state;
+use crate::apply::tasks::spool::reject_if_shut_down;
 use crate::command::Reply;
 use crate::ids::TaskId;
 use crate::task::NextRun;
@@ -14,7 +16,7 @@ pub(crate) fn store_search_result(
     generation: u64,
     next: NextRun,
 ) -> Result<Reply, HandlerError> {
-    ctx.reject_if_shut_down()?;
+    reject_if_shut_down(ctx)?;
     let old = ctx.status(id)?;
     require_generation(id, &old, generation)?;
     let searching = matches!(old.next, NextRun::GaveUp { retry_at, .. } if retry_at <= ctx.now());
@@ -23,7 +25,7 @@ pub(crate) fn store_search_result(
     }
     let mut status = old.clone();
     status.next = next;
-    ctx.update_task_state(&mut status, None);
+    update_task_state(ctx, &mut status, None);
     ctx.update_status(id, &old, &status)?;
     Ok(task_reply(id, None, &status))
 }

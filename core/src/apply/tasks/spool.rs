@@ -3,7 +3,9 @@
 
 use super::{dequeue, submit};
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::apply::runs::trigger;
+use crate::apply::dependencies::after::{refresh_upstream_names, release_dependents, stop_waiting};
+use crate::apply::history::revisions::delete_revisions;
+use crate::apply::runs::{trigger, update_task_state};
 use crate::command::{LeaderHint, Reply, SpoolAction, SpoolOp, SpoolReleaseItem};
 use crate::error::{Rejection, StorageFault};
 use crate::history::ledger::{LedgerLineContent, SpoolFailure};
@@ -19,7 +21,7 @@ pub(crate) fn apply_spooled_operations(
     ctx: &mut ApplyContext<'_>,
     items: &[SpoolReleaseItem],
 ) -> Result<Reply, HandlerError> {
-    ctx.reject_if_shut_down()?;
+    reject_if_shut_down(ctx)?;
     let mut count = 0;
     for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         // Skip an operation that was already applied. This happens if the command is a duplicate or
@@ -109,10 +111,10 @@ fn reason_against_manual_run(status: &TaskStatus, rejection: &Rejection) -> NoRu
 fn enqueue(ctx: &mut ApplyContext<'_>, id: TaskId, next: NextRun) -> Result<(), HandlerError> {
     let task = ctx.task(id)?;
     ctx.change_status(id, |ctx, status| {
-        ctx.refresh_upstream_names(id, &status.waits_for)?;
+        refresh_upstream_names(ctx, id, &status.waits_for)?;
         submit::queue_task(ctx, id, status, &task.spec.schedule, next)?;
         if status.pause.is_none() {
-            ctx.update_task_state(status, None);
+            update_task_state(ctx, status, None);
         }
         Ok(())
     })
@@ -130,7 +132,7 @@ pub(crate) fn clear(ctx: &mut ApplyContext<'_>, upto: u64) -> Result<Reply, Hand
         if let Some(op) = ctx.get::<SpoolOp>(&key)? {
             ctx.delete(&key);
             if let SpoolAction::Enqueue(id) = op.action {
-                ctx.delete_task(id)?;
+                delete_task(ctx, id)?;
             }
         }
         ctx.meta.spool_head += 1;
@@ -139,46 +141,48 @@ pub(crate) fn clear(ctx: &mut ApplyContext<'_>, upto: u64) -> Result<Reply, Hand
     Ok(Reply::Count { count, more: ctx.meta.spool_head < upto.min(ctx.meta.spool_tail) })
 }
 
-impl ApplyContext<'_> {
-    pub(crate) fn reject_if_shut_down(&self) -> Result<(), Rejection> {
-        if self.meta.shutdown.is_some() {
-            return Err(Rejection::wrong_state("the scheduler", "shut down", "start it first"));
-        }
-        Ok(())
+pub(crate) fn reject_if_shut_down(ctx: &ApplyContext<'_>) -> Result<(), Rejection> {
+    if ctx.meta.shutdown.is_some() {
+        return Err(Rejection::wrong_state("the scheduler", "shut down", "start it first"));
     }
+    Ok(())
+}
 
-    /// Frees the name of a task, unless a later task has taken it.
-    pub(crate) fn free_name(&mut self, id: TaskId, spec: &TaskSpec) -> Result<(), StorageFault> {
-        if let Some(key) = spec.name.as_ref().map(|name| Key::Name(&spec.namespace, name))
-            && self.get(&key)? == Some(id)
-        {
-            self.delete(&key);
-        }
-        Ok(())
+/// Frees the name of a task, unless a later task has taken it.
+pub(crate) fn free_name(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    spec: &TaskSpec,
+) -> Result<(), StorageFault> {
+    if let Some(key) = spec.name.as_ref().map(|name| Key::Name(&spec.namespace, name))
+        && ctx.get(&key)? == Some(id)
+    {
+        ctx.delete(&key);
     }
+    Ok(())
+}
 
-    /// Deletes a task, its name, its labels and its earlier definitions. The caller deletes its
-    /// runs and ledger lines.
-    pub(crate) fn delete_task(&mut self, id: TaskId) -> Result<(), HandlerError> {
-        let task = self.task(id)?;
-        let status = self.status(id)?;
-        self.free_name(id, &task.spec)?;
-        for (label, value) in &task.spec.labels {
-            self.delete(&Key::Label(&task.spec.namespace, label, value, id));
-        }
-        let mut waiting = status.clone();
-        if status.state != TaskState::Spooled {
-            self.stop_waiting(id, &mut waiting)?;
-        }
-        if status.dependents > 0 {
-            // Release the downstream tasks as if this task had been dequeued. Even a spooled task
-            // can have downstream tasks, because an update can make an existing task wait for it.
-            waiting.state = TaskState::Terminated;
-            self.release_dependents(id, &waiting)?;
-        }
-        self.delete_revisions(id, &task, Timestamp::MAX)?;
-        self.set_status(id, Some(&status), None)?;
-        self.delete(&Key::Task(id));
-        Ok(())
+/// Deletes a task, its name, its labels and its earlier definitions. The caller deletes its
+/// runs and ledger lines.
+pub(crate) fn delete_task(ctx: &mut ApplyContext<'_>, id: TaskId) -> Result<(), HandlerError> {
+    let task = ctx.task(id)?;
+    let status = ctx.status(id)?;
+    free_name(ctx, id, &task.spec)?;
+    for (label, value) in &task.spec.labels {
+        ctx.delete(&Key::Label(&task.spec.namespace, label, value, id));
     }
+    let mut waiting = status.clone();
+    if status.state != TaskState::Spooled {
+        stop_waiting(ctx, id, &mut waiting)?;
+    }
+    if status.dependents > 0 {
+        // Release the downstream tasks as if this task had been dequeued. Even a spooled task
+        // can have downstream tasks, because an update can make an existing task wait for it.
+        waiting.state = TaskState::Terminated;
+        release_dependents(ctx, id, &waiting)?;
+    }
+    delete_revisions(ctx, id, &task, Timestamp::MAX)?;
+    ctx.set_status(id, Some(&status), None)?;
+    ctx.delete(&Key::Task(id));
+    Ok(())
 }

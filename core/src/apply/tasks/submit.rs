@@ -3,8 +3,15 @@
 
 use serde::Serialize;
 
+use crate::apply::access::channel::require_task_channels;
+use crate::apply::access::namespace::require_task_quota;
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::apply::runs::NewRun;
+use crate::apply::dependencies::after::{find_upstreams, wait_for_upstreams};
+use crate::apply::dependencies::follow::drop_runs_to_follow_of_old_schedule;
+use crate::apply::dependencies::needs::check_needs;
+use crate::apply::runs::overlap::{place_run, replace_runs};
+use crate::apply::runs::{NewRun, create_run};
+use crate::apply::tasks::calendar::require_calendars;
 use crate::command::{LeaderHint, Reply, SpoolAction};
 use crate::config::Config;
 use crate::error::{Rejection, StorageFault, reject_if};
@@ -36,9 +43,9 @@ pub(crate) fn submit(
     policy: &Policy,
     first: NextRun,
 ) -> Result<Reply, HandlerError> {
-    ctx.require_task_channels(policy)?;
+    require_task_channels(ctx, policy)?;
     let id = TaskId(ctx.meta.last_task + 1);
-    ctx.check_needs(id, spec, policy, None)?;
+    check_needs(ctx, id, spec, policy, None)?;
     if let Some(name) = &spec.name {
         let key = Key::Name(&spec.namespace, name);
         if let Some(by) = ctx.get(&key)? {
@@ -47,7 +54,7 @@ pub(crate) fn submit(
         ctx.put(&key, &id);
     }
     // Check the quota after the name, so that the caller learns that its task exists already.
-    ctx.require_task_quota(&spec.namespace)?;
+    require_task_quota(ctx, &spec.namespace)?;
     if spec.name.is_some() && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
         let (kept, most) =
             (ctx.meta.named_ended_tasks, Config::read(&ctx.staged)?.ended_tasks_max());
@@ -68,15 +75,15 @@ pub(crate) fn submit(
         ctx.put_key(&Key::Label(&spec.namespace, label, value, id));
     }
     let mut status = TaskStatus::new(spec, policy, first);
-    ctx.require_calendars(&spec.namespace, &spec.bounds)?;
+    require_calendars(ctx, &spec.namespace, &spec.bounds)?;
     if let Schedule::After { parents, on, each: _ } = &spec.schedule {
-        ctx.find_upstreams(&mut status, parents, *on)?;
+        find_upstreams(ctx, &mut status, parents, *on)?;
     }
     // A job bypasses the spool as its calls do. Otherwise, clearing the spool would delete a job
     // that has calls.
     if ctx.is_spooling() && !spec.action.is_job {
         ctx.set_status(id, None, Some(&status))?;
-        ctx.spool(SpoolAction::Enqueue(id));
+        spool(ctx, SpoolAction::Enqueue(id));
     } else {
         queue_task(ctx, id, &mut status, &spec.schedule, first)?;
         ctx.set_status(id, None, Some(&status))?;
@@ -96,9 +103,9 @@ pub(crate) fn queue_task(
     status.state = TaskState::Queued;
     status.next = next;
     status.is_orphan = false;
-    ctx.drop_runs_to_follow_of_old_schedule(id, status)?;
+    drop_runs_to_follow_of_old_schedule(ctx, id, status)?;
     if matches!(schedule, Schedule::After { .. }) {
-        return ctx.wait_for_upstreams(id, status);
+        return wait_for_upstreams(ctx, id, status);
     }
     if let (NextRun::At(at), Some(last)) = (next, status.last_scheduled)
         && schedule.is_periodic()
@@ -123,9 +130,9 @@ pub(crate) fn queue_task(
         let new = NewRun { origin: RunOrigin::Scheduled, scheduled_at: now, ..NewRun::default() };
         // If earlier runs are still active, defer this run instead of skipping it, because it is
         // the task's only occurrence.
-        let place = ctx.place_run(id, status, &new.origin)?;
-        let run = ctx.create_run(id, status, new, place)?;
-        ctx.replace_runs(status, run, StopReason::Replaced)?;
+        let place = place_run(ctx, id, status, &new.origin)?;
+        let run = create_run(ctx, id, status, new, place)?;
+        replace_runs(ctx, status, run, StopReason::Replaced)?;
         status.state = TaskState::Running;
     }
     Ok(())
@@ -152,19 +159,17 @@ pub(crate) fn with_dependents(mut reply: Reply, names: Vec<String>) -> Reply {
     reply
 }
 
-impl ApplyContext<'_> {
-    /// Appends an operation to the spool.
-    pub(crate) fn spool(&mut self, action: SpoolAction) {
-        let op = crate::command::SpoolOp {
-            accepted_at: self.now(),
-            principal: self.by.clone(),
-            trace: self.trace,
-            action,
-        };
-        self.put(&Key::Spool(self.meta.spool_tail), &op);
-        self.meta.spool_tail += 1;
-        if self.meta.shutdown.is_none() {
-            self.emit_effect(LeaderHint::WakeDrain);
-        }
+/// Appends an operation to the spool.
+pub(crate) fn spool(ctx: &mut ApplyContext<'_>, action: SpoolAction) {
+    let op = crate::command::SpoolOp {
+        accepted_at: ctx.now(),
+        principal: ctx.by.clone(),
+        trace: ctx.trace,
+        action,
+    };
+    ctx.put(&Key::Spool(ctx.meta.spool_tail), &op);
+    ctx.meta.spool_tail += 1;
+    if ctx.meta.shutdown.is_none() {
+        ctx.emit_effect(LeaderHint::WakeDrain);
     }
 }

@@ -8,7 +8,17 @@ use std::collections::BTreeSet;
 
 use super::move_task::{record_due_occurrences, reschedule};
 use super::submit::{task_reply, with_dependents};
+use crate::apply::access::channel::require_task_channels;
 use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
+use crate::apply::dependencies::after::{
+    dependent_names, find_chained_downstream, find_upstreams, rename_upstream,
+};
+use crate::apply::dependencies::needs::{check_needs, rename_in_needs, update_needs_of_runs};
+use crate::apply::history::revisions::replace_definition;
+use crate::apply::runs::children::requeue_waiting_children;
+use crate::apply::runs::group::state_for_due_run;
+use crate::apply::runs::overlap::apply_changed_overlap;
+use crate::apply::tasks::calendar::require_calendars;
 use crate::command::{DueOccurrences, Reply};
 use crate::error::{Rejection, StorageFault, reject_if};
 use crate::ids::{RunId, TaskId, TaskRef};
@@ -28,7 +38,7 @@ pub(crate) fn update(
     next: Option<NextRun>,
     due: Option<&DueOccurrences>,
 ) -> Result<Reply, HandlerError> {
-    ctx.require_task_channels(policy)?;
+    require_task_channels(ctx, policy)?;
     let (id, old) = ctx.find_task(task)?;
     let stored = ctx.task(id)?;
     if !old.state.is_ended() {
@@ -49,14 +59,14 @@ pub(crate) fn update(
         });
     }
     check_update(ctx, id, &old, &stored, spec, next.is_some())?;
-    ctx.check_needs(id, spec, policy, Some((&stored.spec, &old.policy)))?;
-    ctx.rename_in_needs(&stored.spec, spec)?;
+    check_needs(ctx, id, spec, policy, Some((&stored.spec, &old.policy)))?;
+    rename_in_needs(ctx, &stored.spec, spec)?;
     let waits_for = resolve_new_upstreams(ctx, id, &old, spec, next.is_some())?;
     let mut status = old.clone();
     update_name_and_label_indexes(ctx, id, &stored.spec, spec);
-    ctx.rename_upstream(id, &stored.spec, spec)?;
+    rename_upstream(ctx, id, &stored.spec, spec)?;
     let is_renamed = stored.spec.name != spec.name;
-    let task = ctx.replace_definition(id, stored, spec.clone())?;
+    let task = replace_definition(ctx, id, stored, spec.clone())?;
     status.generation += 1;
     status.policy = policy.clone();
     status.is_named = spec.name.is_some();
@@ -65,10 +75,10 @@ pub(crate) fn update(
     status.queue = spec.action.queue.clone();
     if (&old.policy.run, &old.queue) != (&status.policy.run, &status.queue) {
         requeue_waiting_runs(ctx, id, &status)?;
-        ctx.requeue_waiting_children(id, &status)?;
+        requeue_waiting_children(ctx, id, &status)?;
     }
     if old.policy.task_overlap() != policy.task_overlap() {
-        ctx.apply_changed_overlap(&mut status, id)?;
+        apply_changed_overlap(ctx, &mut status, id)?;
     }
     if old.policy.tries != policy.tries {
         crate::apply::runs::retry::apply_changed_tries(ctx, id, &mut status, old.policy.tries)?;
@@ -78,11 +88,11 @@ pub(crate) fn update(
         reschedule(ctx, id, &mut status, &spec.schedule, waits_for, next)?;
     }
     if !old.policy.needs.is_empty() {
-        ctx.update_needs_of_runs(id, &mut status)?;
+        update_needs_of_runs(ctx, id, &mut status)?;
     }
     ctx.update_status(id, &old, &status)?;
     let reply = task_reply(id, task.spec.name, &status);
-    Ok(if is_renamed { with_dependents(reply, ctx.dependent_names(id)?) } else { reply })
+    Ok(if is_renamed { with_dependents(reply, dependent_names(ctx, id)?) } else { reply })
 }
 
 fn check_update(
@@ -107,7 +117,7 @@ fn check_update(
     }
     if reschedule
         && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot
-        && let Some(by) = ctx.find_chained_downstream(id)?
+        && let Some(by) = find_chained_downstream(ctx, id)?
     {
         let problem = format!(
             "task {by} follows each run of this task, so it cannot run only once; change that \
@@ -137,7 +147,7 @@ fn check_update(
     {
         return Err(Rejection::NameTaken { name: name.clone(), by }.into());
     }
-    ctx.require_calendars(&spec.namespace, &spec.bounds)
+    require_calendars(ctx, &spec.namespace, &spec.bounds)
 }
 
 /// If the update sets a new schedule, returns the upstream tasks that this schedule waits for, and
@@ -153,7 +163,7 @@ fn resolve_new_upstreams(
         Schedule::After { parents, on, each: _ } if reschedule => {
             let mut wanted = status.clone();
             wanted.kind = ScheduleKind::from_schedule(&spec.schedule);
-            ctx.find_upstreams(&mut wanted, parents, *on)?;
+            find_upstreams(ctx, &mut wanted, parents, *on)?;
             reject_dependency_cycle(ctx, id, &wanted)?;
             Ok((wanted.waits_for, wanted.waits_on))
         }
@@ -206,7 +216,7 @@ pub(crate) fn requeue_waiting_runs(
         let mut new = old;
         new.adopt_policy(status);
         if matches!(new.state, RunState::Pending(Ready | Blocked)) {
-            new.state = ctx.state_for_due_run(status, &new)?;
+            new.state = state_for_due_run(ctx, status, &new)?;
         }
         ctx.update_run(&paused, &new)?;
     }

@@ -6,7 +6,9 @@ use super::worker::{
     check_journal_growth, delete_absent, find_absent, load_session, remember_absent,
 };
 use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::runs::children::update_children_of_worker;
 use crate::apply::runs::complete::{is_result_recorded, reclaim_run};
+use crate::apply::runs::group::{free_capacity_of_worker, state_in_group};
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
@@ -54,7 +56,7 @@ pub(crate) fn open(
             claim_name(ctx, &mut session)?;
             if live.worker != session.worker {
                 delete_worker_name(ctx, id, &live.worker)?;
-                ctx.update_children_of_worker(&live.worker)?;
+                update_children_of_worker(ctx, &live.worker)?;
             }
             session.opened_at = live.opened_at;
             ctx.meta.slots = ctx.meta.slots + session.user_slots() - live.user_slots();
@@ -76,7 +78,7 @@ pub(crate) fn open(
     // with another journal may have taken the name in the meantime.
     ctx.put(&Key::Worker(worker), &id);
     delete_absent(ctx, worker)?;
-    ctx.update_children_of_worker(worker)?;
+    update_children_of_worker(ctx, worker)?;
     let mut dispositions = Vec::with_capacity(held.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX));
     for (run, token) in held.iter().take(limits::SESSION_ATTEMPT_TOKENS_MAX) {
         let mut found = ctx.find_run(*run)?;
@@ -113,7 +115,7 @@ fn resume_lost_attempt(
     }
     let has_capacity = match run.state {
         RunState::Pending(Ready) if run.has_left_group => {
-            ctx.state_in_group(run)? == RunState::Pending(Ready)
+            state_in_group(ctx, run)? == RunState::Pending(Ready)
         }
         RunState::Pending(Ready) => true,
         // A blocked run may resume unless it has a concurrency limit. A rate limit does not matter
@@ -367,8 +369,8 @@ fn close_or_remove(
     } else {
         remove(ctx, id, &session)?;
     }
-    ctx.update_children_of_worker(&session.worker)?;
-    ctx.free_capacity_of_worker(&session)?;
+    update_children_of_worker(ctx, &session.worker)?;
+    free_capacity_of_worker(ctx, &session)?;
     Ok(stays)
 }
 

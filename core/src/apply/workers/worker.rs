@@ -5,6 +5,8 @@ use std::rc::Rc;
 
 use crate::access::Principal;
 use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::runs::children::update_children_of_worker;
+use crate::apply::runs::group::free_capacity_of_worker;
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault, reject_if};
 use crate::ids::SessionId;
@@ -43,9 +45,9 @@ pub(crate) fn drain(
     if let Some(id) = ctx.get(&Key::Worker(worker))?
         && let Some(session) = ctx.get(&Key::Session(id))?
     {
-        ctx.free_capacity_of_worker(&session)?;
+        free_capacity_of_worker(ctx, &session)?;
     }
-    ctx.update_children_of_worker(worker)?;
+    update_children_of_worker(ctx, worker)?;
     ctx.emit_effect(LeaderHint::WorkerDrained { worker: worker.to_owned(), drained: true });
     Ok(Reply::Done)
 }
@@ -58,7 +60,7 @@ pub(crate) fn undrain(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply,
         return Ok(Reply::Done);
     }
     ctx.delete(&Key::Drained(worker));
-    ctx.update_children_of_worker(worker)?;
+    update_children_of_worker(ctx, worker)?;
     ctx.emit_effect(LeaderHint::WorkerDrained { worker: worker.to_owned(), drained: false });
     Ok(Reply::Done)
 }
@@ -74,7 +76,7 @@ pub(crate) fn forget(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply, 
         );
     }
     delete_absent(ctx, worker)?;
-    ctx.update_children_of_worker(worker)?;
+    update_children_of_worker(ctx, worker)?;
     Ok(Reply::Done)
 }
 
@@ -104,7 +106,7 @@ pub(crate) fn remember_absent(
     {
         let (_, _, oldest) = keys::AbsentOfToken::parts(key)?;
         delete_absent(ctx, oldest)?;
-        ctx.update_children_of_worker(oldest)?;
+        update_children_of_worker(ctx, oldest)?;
     }
     Ok(())
 }
