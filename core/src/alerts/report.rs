@@ -132,7 +132,7 @@ impl RunSummary {
             reason: run.reason.clone(),
             at,
             worker,
-            ran_ms: run.ran_ms,
+            ran_ms: run.times.ran_ms,
             exit_code: run.exit_code,
         }
     }

@@ -131,7 +131,7 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 5] {
         RunState::Finished | RunState::Failed | RunState::Terminated => {
             let outcome = run_outcome(run.state);
             return [
-                run.ended_at.map(|ended| Key::Ended(outcome, at, run.id, ended)),
+                run.times.ended_at.map(|ended| Key::Ended(outcome, at, run.id, ended)),
                 call.or(Some(Key::EndedOfTask(run.id.task, outcome, number))),
                 timer,
                 None,

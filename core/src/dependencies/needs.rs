@@ -46,7 +46,7 @@ impl Run {
     /// is due.
     pub(crate) fn waits_until_next_occurrence(&self) -> bool {
         self.origin.is_scheduled()
-            && (self.policy.finish_within_ms.is_none() || self.tries_before.is_some())
+            && (self.policy.finish_within_ms.is_none() || self.tries.before_retry.is_some())
     }
 }
 
@@ -328,7 +328,7 @@ impl NeedState<'_> {
             (_, Some(run), _) => NeedProgress::Run {
                 number: run.id.number,
                 state: run.state,
-                ended_at: run.ended_at,
+                ended_at: run.times.ended_at,
             },
             (_, None, Some(at)) if self.is_forgotten => NeedProgress::Finished(at),
             (_, None, Some(at)) => NeedProgress::NoRun(at),

@@ -569,8 +569,8 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     if let Some((parent, worker)) = run.parent().zip(run.required_worker()) {
         lines.push(format!("It is the child of run {parent} for worker {worker}."));
     }
-    if run.losses > 0 {
-        lines.push(match run.losses {
+    if run.tries.losses > 0 {
+        lines.push(match run.tries.losses {
             1 => "1 worker was lost during this run.".to_owned(),
             losses => format!("{losses} workers were lost during this run."),
         });

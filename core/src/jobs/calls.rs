@@ -181,7 +181,7 @@ impl Run {
     /// its last assignment is used.
     pub fn call_position(&self) -> CallPosition {
         let lost_at = self.last_assigned_at().filter(|_| self.state.is_lost());
-        (self.ended_at.or(lost_at).unwrap_or(Timestamp::MIN), self.id.number)
+        (self.times.ended_at.or(lost_at).unwrap_or(Timestamp::MIN), self.id.number)
     }
 
     /// Returns the key of a call.
@@ -205,7 +205,7 @@ impl Run {
     pub(crate) fn call_expiry(&self) -> Option<Timestamp> {
         let expires = self.call.as_ref()?.options.expires;
         expires.filter(|_| {
-            self.state.is_pending() && !self.has_started() && self.tries_before.is_none()
+            self.state.is_pending() && !self.has_started() && self.tries.before_retry.is_none()
         })
     }
 

@@ -316,8 +316,11 @@ pub struct Need {
 }
 
 /// The record of a run.
+///
+/// The order of the fields is part of the disk format. A nested struct is stored as its fields.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Run {
+    // Identity.
     /// Run id.
     pub id: RunId,
     /// Generation that the task had when the run was created. For a call, it is the generation
@@ -327,6 +330,8 @@ pub struct Run {
     pub origin: RunOrigin,
     /// Due time.
     pub scheduled_at: Timestamp,
+
+    // Input.
     /// Policies, copied from the task.
     pub policy: RunPolicy,
     /// Namespace of the task. The run's group, if any, is looked up in this namespace.
@@ -336,6 +341,8 @@ pub struct Run {
     pub params: Vec<(String, String)>,
     /// Results of the upstream runs that this run follows or needs, keyed by task name.
     pub inputs: Vec<(String, Vec<u8>)>,
+
+    // State.
     /// Current state.
     pub state: RunState,
     /// Reason why the cluster has asked the worker to stop the run. The field is cleared once the
@@ -344,30 +351,18 @@ pub struct Run {
     /// Whether this ready run has given up its slot in its concurrency group, because no worker
     /// could take the run. The group must have a free slot again before the run can be assigned.
     pub has_left_group: bool,
-    /// Number of tries.
-    pub tries: u32,
-    /// Number of tries that the run had used when an operator last retried it. `None` if no
-    /// operator has retried the run.
-    pub tries_before: Option<u32>,
-    /// Set if an attempt of an at-most-once run may already have started the action. The value says
-    /// which try that attempt belongs to. Later attempts of the same try only reattach to the
-    /// action, and never start it again.
-    pub reattach_try: Option<u32>,
-    /// Number of workers lost during the run.
-    pub losses: u32,
+
+    // Attempts.
+    /// Tries that the run has used.
+    pub tries: Tries,
     /// Number of attempts, including those no longer in `attempts`.
     pub attempts_count: u32,
     /// The most recent attempts, in chronological order.
     pub attempts: Vec<Attempt>,
-    /// Time of the first assignment, according to the leader's clock.
-    pub assigned_at: Option<Timestamp>,
-    /// Start time of the newest attempt, according to the worker's clock. Absent until the worker
-    /// reports the time.
-    pub started_at: Option<Timestamp>,
-    /// How long the newest attempt ran, by its worker's clock; absent until it is reported.
-    pub ran_ms: Option<u64>,
-    /// Time at which the run ended, according to the leader's clock.
-    pub ended_at: Option<Timestamp>,
+    /// When the run was assigned, started and ended.
+    pub times: RunTimes,
+
+    // Outcome.
     /// Exit code of the newest attempt; absent until it is reported.
     pub exit_code: Option<i32>,
     /// Why the run is in its state.
@@ -378,19 +373,19 @@ pub struct Run {
     /// Number of reports that came with an outdated attempt token. Such a report means that two
     /// attempts may have overlapped.
     pub stale_reports: u32,
-    /// Number of snoozes since the run was created or last retried by an operator.
-    pub snoozes: u32,
-    /// Time of the first snooze since the run was created or last retried by an operator.
-    pub snoozed_since: Option<Timestamp>,
+
+    // Carried from one attempt to the next.
+    /// Snoozes since the run was created or last retried by an operator.
+    pub snoozes: Snoozes,
     /// The run's queue, copied from the task. Only workers that serve this queue may take the run.
     pub queue: Option<String>,
     /// The latest result data that an attempt has reported. It is passed to the next attempt.
     #[serde(with = "serde_bytes")]
     pub result: Vec<u8>,
-    /// Name of the caller that created the run. Empty if the schedule created the run.
-    pub by: String,
-    /// Trace context of the call that created the run.
-    pub trace: Option<TraceContext>,
+    /// Who has created the run.
+    pub creator: Creator,
+
+    // Related runs.
     /// If this is a child run: its parent and its worker.
     pub child: Option<Child>,
     /// Counts of the child runs. Set only for a parent run whose children have been created.
@@ -401,12 +396,16 @@ pub struct Run {
     /// be recomputed after the schedule has changed. The field is set when the leader first works
     /// out which upstream occurrences the run needs.
     pub time_before_jitter: Option<Timestamp>,
+
+    // Waiting for a turn.
     /// Whether this backfill run must queue behind the task's other runs again when its delay ends.
     /// Backfill runs take turns, and a run loses its turn if it was LOST before the delay.
     pub has_lost_turn: bool,
     /// Time at which the group's rate limit allows the next start. It is set on the group's first
     /// blocked run, and is ignored once the run is no longer blocked.
     pub rate_timer: Option<Timestamp>,
+
+    // Jobs and steps.
     /// For a run of a job: the releases whose workers may take it, copied from the task.
     pub releases: Option<Vec<ReleaseId>>,
     /// Arguments and options, if the run is a call.
@@ -415,6 +414,54 @@ pub struct Run {
     pub steps: Option<Box<RunSteps>>,
     /// Set if the run is a subtask.
     pub subtask: Option<Box<SubtaskLink>>,
+}
+
+/// The tries that a run has used.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Tries {
+    /// Number of tries.
+    pub count: u32,
+    /// Number of tries that the run had used when an operator last retried it. `None` if no
+    /// operator has retried the run.
+    pub before_retry: Option<u32>,
+    /// Set if an attempt of an at-most-once run may already have started the action. The value says
+    /// which try that attempt belongs to. Later attempts of the same try only reattach to the
+    /// action, and never start it again.
+    pub to_reattach: Option<u32>,
+    /// Number of workers lost during the run.
+    pub losses: u32,
+}
+
+/// The times in the life of a run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RunTimes {
+    /// Time of the first assignment, according to the leader's clock.
+    pub assigned_at: Option<Timestamp>,
+    /// Start time of the newest attempt, according to the worker's clock. Absent until the worker
+    /// reports the time.
+    pub started_at: Option<Timestamp>,
+    /// How long the newest attempt ran, by its worker's clock; absent until it is reported.
+    pub ran_ms: Option<u64>,
+    /// Time at which the run ended, according to the leader's clock.
+    pub ended_at: Option<Timestamp>,
+}
+
+/// The snoozes of a run since it was created or last retried by an operator.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Snoozes {
+    /// Number of snoozes.
+    pub count: u32,
+    /// Time of the first snooze.
+    pub since: Option<Timestamp>,
+}
+
+/// The caller that has created a run.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Creator {
+    /// Name of the caller. Empty if the schedule created the run.
+    pub name: String,
+    /// Trace context of the request that created the run.
+    pub trace: Option<TraceContext>,
 }
 
 impl Run {
@@ -460,7 +507,7 @@ impl Run {
 
     /// Returns the number of tries since the run was created or last retried by an operator.
     pub(crate) fn tries_in_round(&self) -> u32 {
-        self.tries.saturating_sub(self.tries_before.unwrap_or(0))
+        self.tries.count.saturating_sub(self.tries.before_retry.unwrap_or(0))
     }
 
     /// Decrements `losses` if the attempt `token` has expired and was counted as a loss. This is
@@ -469,7 +516,8 @@ impl Run {
         let was_counted = |attempt: &Attempt| {
             attempt.token == token && attempt.has_expired() && !attempt.is_prefetched
         };
-        self.losses = self.losses.saturating_sub(self.attempts.iter().any(was_counted).into());
+        self.tries.losses =
+            self.tries.losses.saturating_sub(self.attempts.iter().any(was_counted).into());
     }
 
     /// Copies the task's current policies and queue into this waiting run.
@@ -518,7 +566,7 @@ impl Run {
     /// no such delay, because its assignment only records when the worker's report arrived.
     pub fn late_ms(&self) -> Option<i64> {
         let is_offline = self.attempts.iter().any(|attempt| attempt.token.is_offline());
-        self.assigned_at.filter(|_| !is_offline).map(|at| at.millis_since(self.scheduled_at))
+        self.times.assigned_at.filter(|_| !is_offline).map(|at| at.millis_since(self.scheduled_at))
     }
 
     /// Returns the upstream run.
@@ -575,7 +623,7 @@ impl Run {
             use AttemptEnd::{Cancelled, Failure, Refused, Snoozed, Suspended};
             matches!(attempt.ended, Some(Failure | Refused | Snoozed | Suspended | Cancelled))
         };
-        self.losses == 0
+        self.tries.losses == 0
             && self.attempts.iter().all(was_harmless)
             && is_plain
             && !is_at_most_once

@@ -88,9 +88,9 @@ impl Run {
     /// Returns how the run is isolated from other runs, or `None` if the run is not suspected of
     /// crashing its workers.
     pub fn isolation(&self) -> Option<Isolation> {
-        if self.losses < SUSPECT_LOSSES_MIN || self.application_queue().is_none() {
+        if self.tries.losses < SUSPECT_LOSSES_MIN || self.application_queue().is_none() {
             None
-        } else if self.losses + 1 < WORKER_LOSSES_MAX {
+        } else if self.tries.losses + 1 < WORKER_LOSSES_MAX {
             Some(Isolation::Apart)
         } else {
             Some(Isolation::Alone)

@@ -213,7 +213,7 @@ impl TaskStatus {
     /// Whether the outcome of this run reflects the task's current health. If the run is LOST or an
     /// operator has retried it, it counts only until a newer run of the task has an outcome.
     pub fn shows_health(&self, run: &Run) -> bool {
-        let has_had_outcome = run.tries_before.is_some() || run.state.is_lost();
+        let has_had_outcome = run.tries.before_retry.is_some() || run.state.is_lost();
         run.origin.is_current() && !(has_had_outcome && run.id.number < self.recent.health_run)
     }
 

@@ -40,7 +40,7 @@ pub fn find_worker_absence(
             // skipping would hide them.
             skips_child: is_intended
                 && run.steps.is_none()
-                && run.tries + run.losses == run.tries_before.unwrap_or(0),
+                && run.tries.count + run.tries.losses == run.tries.before_retry.unwrap_or(0),
         }))
     };
     let absent_since = |since: Timestamp| absence(AbsenceKind::Disconnected(since));

@@ -40,8 +40,8 @@ use sched_core::history::minute::MinuteTotals;
 use sched_core::ids::TaskRef;
 use sched_core::run::children::{Child, Children};
 use sched_core::run::{
-    Attempt, AttemptEnd, LostRunOutcome, Need, ResourceUsage, Run, RunOrigin, RunResult, RunState,
-    Verdict,
+    Attempt, AttemptEnd, Creator, LostRunOutcome, Need, ResourceUsage, Run, RunOrigin, RunResult,
+    RunState, RunTimes, Snoozes, Tries, Verdict,
 };
 use sched_core::schedule::{
     Bounds, ClosedTimePolicy, DstPolicy, Jitter, RequiredOutcome, Schedule,
@@ -228,10 +228,7 @@ fn run() -> Run {
         time_before_jitter: Some(t(950)),
         has_lost_turn: true,
         rate_timer: Some(t(4)),
-        tries: 2,
-        tries_before: Some(1),
-        reattach_try: Some(2),
-        losses: 1,
+        tries: Tries { count: 2, before_retry: Some(1), to_reattach: Some(2), losses: 1 },
         attempts_count: 4,
         attempts: vec![Attempt {
             token: TOKEN,
@@ -248,10 +245,12 @@ fn run() -> Run {
             is_reported: true,
             usage: Some(ResourceUsage { cpu_ms: 7, memory_peak_bytes: 4096 }),
         }],
-        assigned_at: Some(t(1001)),
-        started_at: Some(t(1002)),
-        ran_ms: Some(3),
-        ended_at: None,
+        times: RunTimes {
+            assigned_at: Some(t(1001)),
+            started_at: Some(t(1002)),
+            ran_ms: Some(3),
+            ended_at: None,
+        },
         exit_code: Some(-1),
         reason: RunReason::Requeued(RequeueReason::TryFailed {
             done: 1,
@@ -261,12 +260,10 @@ fn run() -> Run {
         }),
         output_tail: b"out".to_vec(),
         stale_reports: 1,
-        snoozes: 2,
-        snoozed_since: Some(t(6)),
+        snoozes: Snoozes { count: 2, since: Some(t(6)) },
         queue: Some("images".into()),
         result: b"done".to_vec(),
-        by: "alice".into(),
-        trace: Some(TRACE),
+        creator: Creator { name: "alice".into(), trace: Some(TRACE) },
         child: Some(Child {
             parent: 1,
             worker: "w".into(),

@@ -608,7 +608,7 @@ impl World {
             (&policy, &options.queue.clone().or(status.queue), status.policy.time_limit_ms),
             "{id} starts with outdated options"
         );
-        let is_first = run.attempts_count == 1 && run.tries_before.is_none();
+        let is_first = run.attempts_count == 1 && run.tries.before_retry.is_none();
         assert!(
             !is_first || options.expires.is_none_or(|at| self.now < at),
             "{id} starts after its expiry"

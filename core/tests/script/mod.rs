@@ -627,8 +627,8 @@ impl ScriptRunner {
                 run.required_worker().map(|worker| format!(" for {worker}")).unwrap_or_default(),
                 show_state(run.state),
                 run.scheduled_at.as_millis(),
-                run.tries,
-                run.losses,
+                run.tries.count,
+                run.tries.losses,
                 run.stale_reports,
                 if run.result.is_empty() {
                     String::new()

@@ -13,7 +13,8 @@ use sched_core::task::trace::TraceContext;
 use sched_core::task::{ScheduleKind, Task};
 use sched_core::{LeaderHint, StorageFault};
 use sched_worker::traces::{KeyValue, Span, SpanKind};
-use tokio::sync::broadcast::{Receiver, error::RecvError};
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
 
 use super::LeaderTerm;
 use crate::shared::{SharedNodeState, StopOnFault};
@@ -35,13 +36,13 @@ struct SpanContexts {
 fn caller_trace(run: &Run, task: &Task) -> Option<TraceContext> {
     let is_only_run = ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot
         && run.origin.is_scheduled();
-    run.trace.or(task.trace.filter(|_| is_only_run))
+    run.creator.trace.or(task.trace.filter(|_| is_only_run))
 }
 
 fn span_contexts(cluster: &str, run: &Run, task: &Task) -> SpanContexts {
-    // Include `tries_before` in the seed, so that a run gets a new span when an operator retries
+    // Include `tries.before_retry` in the seed, so that a run gets a new span when an operator retries
     // it.
-    let seed = format!("{cluster} {} {}", run.id, run.tries_before.unwrap_or(0));
+    let seed = format!("{cluster} {} {}", run.id, run.tries.before_retry.unwrap_or(0));
     match caller_trace(run, task) {
         Some(parent) => {
             SpanContexts { own: parent.child(seed.as_bytes()), parent: Some(parent), cause: None }
@@ -111,7 +112,7 @@ fn record_spans(shared: &SharedNodeState, batch: &[LeaderHint]) -> Result<(), St
 /// it waited for a worker.
 fn build_spans(cluster: &str, run: &Run, task: &Task) -> Vec<Span> {
     let SpanContexts { own, parent, cause } = span_contexts(cluster, run, task);
-    let ended_at = run.ended_at.unwrap_or(run.scheduled_at);
+    let ended_at = run.times.ended_at.unwrap_or(run.scheduled_at);
     let whole = Span {
         context: own,
         parent,
@@ -134,7 +135,7 @@ fn build_spans(cluster: &str, run: &Run, task: &Task) -> Vec<Span> {
         parent: Some(own),
         cause: None,
         name: "wait",
-        ended_at: run.assigned_at.unwrap_or(ended_at),
+        ended_at: run.times.assigned_at.unwrap_or(ended_at),
         attributes: span_attributes(run.id, task),
         error: None,
         ..whole.clone()

@@ -49,7 +49,7 @@ fn has_printed_before(ctx: &ApplyContext<'_>, id: RunId) -> Result<bool, Storage
     for number in (1..id.number).rev().take(PRINTING_RUNS_MAX) {
         match ctx.find_run(RunId { number, ..id })? {
             Some(run) if run.reason == RunReason::Printed => return Ok(true),
-            Some(run) if run.state == RunState::Finished && run.ended_at < recent => break,
+            Some(run) if run.state == RunState::Finished && run.times.ended_at < recent => break,
             _ => {}
         }
     }

@@ -96,7 +96,7 @@ pub(crate) fn record_health(
             let id = ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task);
             // An operator who starts or retries a run has usually mended the cause.
             let is_by_hand =
-                matches!(run.origin, RunOrigin::Manual(_)) || run.tries_before.is_some();
+                matches!(run.origin, RunOrigin::Manual(_)) || run.tries.before_retry.is_some();
             let stays = !is_by_hand && recent.is_likely_to_fail_again(ctx.now());
             recent.failing_since =
                 Problem::read(&ctx.staged, &id)?.filter(|_| stays).map(|problem| problem.since);
@@ -231,7 +231,7 @@ fn count_made_up(
     gap: &MissedRange,
 ) -> Result<u64, StorageFault> {
     let (task, at) = (run.id.task, run.scheduled_at);
-    if let (Some(start), Some(ran_ms)) = (run.started_at, run.ran_ms) {
+    if let (Some(start), Some(ran_ms)) = (run.times.started_at, run.times.ran_ms) {
         let (from, to) = (start.plus_millis(1).max(gap.first), start.later_by(ran_ms));
         let mut missed = 0;
         // One record of each kind nearly always covers a run. If not, the count is too low, and
@@ -252,7 +252,7 @@ fn count_made_up(
             _ => 0,
         });
     }
-    let is_first = run.ended_at.is_none()
+    let is_first = run.times.ended_at.is_none()
         && (gap.first..=gap.last).contains(&at)
         && outcome_at(&ctx.staged, task, at)?.is_none_or(|earlier| earlier == Missed)
         // An occurrence has no new outcome yet while another worker still runs it.

@@ -110,7 +110,7 @@ fn expire_runs(
             // the run for the newest occurrence always counts as needed, because future downstream
             // runs will depend on it.
             let is_newest = status.is_needed && status.last_scheduled == Some(run.scheduled_at);
-            let ended_at = match run.ended_at.unwrap_or(until) {
+            let ended_at = match run.times.ended_at.unwrap_or(until) {
                 at if at <= until && (is_newest || is_awaited(ctx, status, &run)?) => {
                     ctx.now().plus_millis(NEEDED_RUN_RECHECK_MS)
                 }

@@ -43,7 +43,7 @@ pub(crate) fn track_call(
     // A LOST call that fails after the clock was set back stays in its stage, but retention
     // must learn of the earlier time.
     if from != to || old.is_some_and(|old| ended_at < old.call_position().0) {
-        let ran_ms = run.ran_ms.unwrap_or(0);
+        let ran_ms = run.times.ran_ms.unwrap_or(0);
         ctx.call_changes.push(CallChange { run: run.id, from, to, ended_at, ran_ms });
     }
     let [before, after] = [old, new].map(|run| run.map_or(0, Run::backlog_bytes).cast_signed());

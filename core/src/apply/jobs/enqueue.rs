@@ -18,7 +18,7 @@ use crate::jobs::{CallDetails, NewCall, not_a_job};
 use crate::limits::{ARGUMENT_PREVIEW_BYTES, INLINE_ARGUMENT_BYTES_MAX};
 use crate::run::WaitReason::{Backlog, Delayed, Successor};
 use crate::run::reason::StopReason;
-use crate::run::{Run, RunOrigin, RunState};
+use crate::run::{Creator, Run, RunOrigin, RunState, Tries};
 use crate::tables::Key;
 use crate::task::{NextRun, Policy, RunPolicy, TaskSpec, TaskStatus};
 
@@ -134,21 +134,17 @@ pub(super) fn add_call(
     if details.has_large_arguments() {
         ctx.put(&Key::Arguments(new.id), &Bytes::new(&call.arguments));
     }
+    let trace_header = call.options.headers.get("traceparent");
+    let trace = trace_header.and_then(|text| text.parse().ok()).or(ctx.trace);
     new = Run {
         call: Some(Box::new(details)),
         // A replaced call that is due keeps its place in the backlog, so that frequent
         // replacements cannot postpone it for ever.
         scheduled_at: until.unwrap_or(new.scheduled_at.min(now)),
-        by: ctx.by.clone(),
-        trace: call
-            .options
-            .headers
-            .get("traceparent")
-            .and_then(|text| text.parse().ok())
-            .or(ctx.trace),
+        creator: Creator { name: ctx.by.clone(), trace },
         // The replaced call may have been cancelled and retried, which must not exempt the new
         // call from its expiry.
-        tries_before: None,
+        tries: Tries { before_retry: None, ..new.tries },
         // The call gets these three from its job when it is admitted.
         policy: RunPolicy::default(),
         queue: None,

@@ -125,7 +125,7 @@ pub(super) fn call_failure_job(
         ..NewCall::default()
     };
     // `by` and `trace` need no restoring, because each command sets them.
-    (ctx.by, ctx.trace) = (failed.by, failed.trace);
+    (ctx.by, ctx.trace) = (failed.creator.name, failed.creator.trace);
     let mut status = old.clone();
     add_call(ctx, task, &mut status, &call)?;
     ctx.update_status(task, &old, &status)

@@ -118,7 +118,7 @@ fn assign_one(
     if let Some(expires) = status.bounds.expires.filter(|at| *at < ctx.now())
         && old.origin.is_scheduled()
         && !old.has_started()
-        && old.tries_before.is_none()
+        && old.tries.before_retry.is_none()
     {
         ctx.change_status(item.run.task, |ctx, status| {
             fail_run(ctx, status, &old, RunReason::Expired(expires))

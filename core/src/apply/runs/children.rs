@@ -90,8 +90,8 @@ fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Ru
     run.policy.placement.require.clone_from(&parent.policy.placement.require);
     run.policy.placement.prefer.clear();
     run.queue.clone_from(&parent.queue);
-    run.by.clone_from(&parent.by);
-    run.trace = parent.trace;
+    run.creator.name.clone_from(&parent.creator.name);
+    run.creator.trace = parent.creator.trace;
     run.child = Some(Child {
         parent: parent.id.number,
         worker: worker.to_owned(),
@@ -120,8 +120,8 @@ fn start_children(
     parent.state = RunState::Expanded;
     parent.children = Some(children);
     parent.reason = RunReason::None;
-    parent.started_at = Some(now);
-    parent.assigned_at.get_or_insert(now);
+    parent.times.started_at = Some(now);
+    parent.times.assigned_at.get_or_insert(now);
     ctx.update_run(old, &parent)?;
     if old.children.is_some() {
         for number in children.numbers() {
@@ -360,7 +360,7 @@ pub(crate) fn end_child(
     new.state = state;
     new.stopping = None;
     new.reason = reason;
-    new.ended_at = Some(ctx.now());
+    new.times.ended_at = Some(ctx.now());
     let excess = new.output_tail.len().saturating_sub(new.output_tail_bytes_max());
     new.output_tail.drain(..excess);
     ctx.set_run(new.id, old, Some(&new))?;
@@ -459,7 +459,8 @@ fn settle_parent(
     };
     let mut new = old.clone();
     if children.have_ended() {
-        new.ran_ms = old.started_at.and_then(|at| u64::try_from(ctx.now().millis_since(at)).ok());
+        new.times.ran_ms =
+            old.times.started_at.and_then(|at| u64::try_from(ctx.now().millis_since(at)).ok());
         let stop = old.stopping.filter(|_| children.outcome() != RunState::Finished);
         let state = stop.map_or(children.outcome(), StopReason::end_state);
         return end_run(ctx, status, &old, new, state, RunReason::ChildrenEnded(children, stop));

@@ -82,8 +82,8 @@ fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
         // the attempt's times and output are unknown too, so do not record them.
         return;
     }
-    run.started_at = Some(result.started_at);
-    run.ran_ms = u64::try_from(result.ended_at.millis_since(result.started_at)).ok();
+    run.times.started_at = Some(result.started_at);
+    run.times.ran_ms = u64::try_from(result.ended_at.millis_since(result.started_at)).ok();
     run.exit_code = result.exit_code;
     // After a suspension, the record still has the earlier output.
     run.output_tail.extend_from_slice(&result.output_tail);
@@ -386,7 +386,7 @@ impl EndingAttempt<'_, '_> {
     /// Ends the attempt without counting it against the run's maximum number of tries.
     fn end_without_try(&mut self, end: AttemptEnd) {
         self.end(end);
-        self.new.tries = self.new.tries.saturating_sub(1);
+        self.new.tries.count = self.new.tries.count.saturating_sub(1);
     }
 
     /// Ends an attempt without counting it against the run's tries, so that the next attempt
@@ -395,7 +395,7 @@ impl EndingAttempt<'_, '_> {
     /// action again.
     fn interrupt(&mut self, end: AttemptEnd) {
         if self.can_reattach() && self.is_at_most_once() {
-            self.new.reattach_try = Some(self.new.tries);
+            self.new.tries.to_reattach = Some(self.new.tries.count);
         }
         self.end_without_try(end);
     }
@@ -436,11 +436,11 @@ impl EndingAttempt<'_, '_> {
     /// and their total time are limited.
     fn snooze(mut self, delay_ms: u64, message: String) -> Result<(), StorageFault> {
         self.interrupt(AttemptEnd::Snoozed);
-        let count = self.new.snoozes.saturating_add(1);
-        self.new.snoozes = count;
+        let count = self.new.snoozes.count.saturating_add(1);
+        self.new.snoozes.count = count;
         let delay_ms = delay_ms.clamp(limits::SNOOZE_MS_MIN, limits::DURATION_MS_MAX);
         let now = self.ctx.now();
-        let since = *self.new.snoozed_since.get_or_insert(now);
+        let since = *self.new.snoozes.since.get_or_insert(now);
         let limit_ms = self.status.policy.tries.snooze_ms_max;
         let total_ms = u64::try_from(now.millis_since(since)).unwrap_or(0).saturating_add(delay_ms);
         if total_ms > limit_ms || count > limits::SNOOZES_MAX {
@@ -499,8 +499,8 @@ impl EndingAttempt<'_, '_> {
         if find_attempt(self.old, self.token).is_some_and(|attempt| attempt.is_prefetched) {
             return self.requeue(0, RequeueReason::PrefetchLost(cause));
         }
-        self.new.losses += 1;
-        match self.new.losses {
+        self.new.tries.losses += 1;
+        match self.new.tries.losses {
             limits::WORKER_LOSSES_MAX.. => self.fail_run(RunReason::WorkerLost),
             losses => self.requeue(0, RequeueReason::AttemptLost(losses, cause)),
         }

@@ -27,7 +27,7 @@ pub(crate) fn due_at(run: &Run) -> Option<Timestamp> {
         RunState::Pending(Delayed { until } | Absent { until } | Needing { until }) => Some(until),
         RunState::Pending(Blocked) => run.rate_timer,
         RunState::Lost { .. } => run.child.as_ref().and_then(|child| child.lost_until),
-        _ => run.abandoned_gather().and(run.ended_at),
+        _ => run.abandoned_gather().and(run.times.ended_at),
     };
     of_state.into_iter().chain(deadline(run)).chain(run.call_expiry()).min()
 }
@@ -37,7 +37,7 @@ pub(crate) fn due_at(run: &Run) -> Option<Timestamp> {
 pub(crate) fn deadline(run: &Run) -> Option<Timestamp> {
     let cannot_be_stopped =
         run.stopping.is_some() || run.state.is_terminal() || run.state.is_lost();
-    if cannot_be_stopped || run.tries_before.is_some() || run.origin.is_backfill() {
+    if cannot_be_stopped || run.tries.before_retry.is_some() || run.origin.is_backfill() {
         return None;
     }
     Some(run.scheduled_at.later_by(run.policy.finish_within_ms?))

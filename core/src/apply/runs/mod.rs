@@ -35,7 +35,7 @@ use crate::ids::{AttemptToken, RunId, TaskId};
 use crate::limits;
 use crate::run::WaitReason::{Deferred, Delayed};
 use crate::run::reason::{NoRunReason, RunReason, StopReason};
-use crate::run::{Attempt, AttemptEnd, Run, RunOrigin, RunOutcome, RunState};
+use crate::run::{Attempt, AttemptEnd, Creator, Run, RunOrigin, RunOutcome, RunState};
 use crate::tables::{Key, Table, View, keys};
 use crate::task::{
     DeliveryGuarantee, ExecutionLocation, NextRun, OccurrenceOutcome, OverlapPolicy, Policy,
@@ -86,8 +86,7 @@ pub(crate) fn create_run(
         params,
         inputs: new.inputs,
         state: RunState::Pending(Deferred),
-        by: ctx.by.clone(),
-        trace: ctx.trace,
+        creator: Creator { name: ctx.by.clone(), trace: ctx.trace },
         needs: new_needs(ctx, status, &new.origin)?,
         ..Run::new(id, status, new.origin, new.scheduled_at)
     };
@@ -192,7 +191,7 @@ pub(crate) fn end_run(
     new.state = state;
     new.stopping = None;
     new.reason = reason;
-    new.ended_at = Some(ctx.now());
+    new.times.ended_at = Some(ctx.now());
     if new.call.is_some() {
         return end_call(ctx, status, old, new);
     }
@@ -200,7 +199,7 @@ pub(crate) fn end_run(
     let now = ctx.now();
     let shows_health = status.shows_health(old);
     if shows_health {
-        status.recent.record_run_end(state, new.ran_ms, now);
+        status.recent.record_run_end(state, new.times.ran_ms, now);
         shrink_gap(ctx, status, &new)?;
         close_gap(ctx, status, &new, new.scheduled_at)?;
     }
@@ -322,7 +321,8 @@ fn prune_ended_runs(
         for run in &runs {
             let is_current =
                 status.current.iter().flatten().any(|current| current.number == run.id.number);
-            let is_retried = run.tries_before.is_some() && run.ended_at > Some(retried_since);
+            let is_retried =
+                run.tries.before_retry.is_some() && run.times.ended_at > Some(retried_since);
             if run.id == ended
                 || is_current
                 || is_retried
@@ -480,10 +480,10 @@ pub(crate) fn begin_attempt(
     now: Timestamp,
 ) {
     run.attempts_count += 1;
-    run.tries += 1;
-    run.assigned_at.get_or_insert(now);
-    run.started_at = None;
-    run.ran_ms = None;
+    run.tries.count += 1;
+    run.times.assigned_at.get_or_insert(now);
+    run.times.started_at = None;
+    run.times.ran_ms = None;
     run.exit_code = None;
     // The attempts of a run with steps do different parts of its work, so its record keeps the
     // output of all of them.

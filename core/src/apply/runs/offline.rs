@@ -174,7 +174,7 @@ fn attach_attempt(
     // have started the occurrence offline.
     if let Some(assigned) = new.attempts.last_mut().filter(|_| !old.state.is_pending()) {
         assigned.ended = Some(AttemptEnd::Refused);
-        new.tries = new.tries.saturating_sub(1);
+        new.tries.count = new.tries.count.saturating_sub(1);
     }
     begin_attempt(&mut new, token, session, &status.policy, status.lease_ms(), false, ctx.now());
     if let Some(attempt) = new.attempts.last_mut() {

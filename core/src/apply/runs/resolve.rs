@@ -54,7 +54,7 @@ pub(crate) fn resolve_lost_run(
             require_free_key(ctx, &old)?;
             new.reason = reason;
             new.stopping = None;
-            new.tries_before = Some(new.tries);
+            new.tries.before_retry = Some(new.tries.count);
             if new.child.is_none() {
                 new.adopt_policy(&status);
             }

@@ -136,11 +136,11 @@ pub(crate) fn apply_changed_tries(
 
 /// Resets an ended run's counters, so that it gets the full number of tries again.
 pub(crate) fn begin_new_round(run: &mut Run) {
-    run.tries_before = Some(run.tries);
-    run.losses = 0;
-    run.snoozes = 0;
-    run.snoozed_since = None;
-    run.ended_at = None;
+    run.tries.before_retry = Some(run.tries.count);
+    run.tries.losses = 0;
+    run.snoozes.count = 0;
+    run.snoozes.since = None;
+    run.times.ended_at = None;
     run.reason = RunReason::Retried;
 }
 

@@ -16,7 +16,7 @@ use crate::ids::{AttemptToken, RunId};
 use crate::limits::{OPEN_STEPS_MAX, STEPS_BYTES_MAX, STEPS_MAX};
 use crate::run::steps::StepState::{Answered, Failed, Finished, Open, Retrying, TimedOut};
 use crate::run::steps::{Step, StepAction, StepKind, Subtask, SubtaskOutcome, invalid_step};
-use crate::run::{Run, RunState};
+use crate::run::{Run, RunState, Snoozes};
 use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
 
@@ -123,13 +123,9 @@ pub(crate) fn write(
         if step.state.is_closed() || step.suspends() {
             // The run has made progress, so its next step gets all tries. This attempt is the first
             // of them.
-            run = Run {
-                tries: run.tries_before.unwrap_or(0) + 1,
-                losses: 0,
-                snoozes: 0,
-                snoozed_since: None,
-                ..run
-            };
+            run.tries.count = run.tries.before_retry.unwrap_or(0) + 1;
+            run.tries.losses = 0;
+            run.snoozes = Snoozes::default();
         }
     }
     ctx.update_run(&old, &run)?;

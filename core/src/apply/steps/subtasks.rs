@@ -211,7 +211,7 @@ pub(crate) fn cancel_subtasks(
     // already passed.
     ctx.emit_effect(LeaderHint::Due {
         priority: old.policy.priority,
-        at: old.ended_at.unwrap_or_default(),
+        at: old.times.ended_at.unwrap_or_default(),
     });
     let step = listed_step(ctx, old.id, name)?;
     // Go backwards. Otherwise each cancelled subtask would hand its place to the subtask that
@@ -239,7 +239,7 @@ pub(crate) fn cancel_subtasks(
         ctx,
         &mut run,
         Some(&step),
-        &Step { state: StepState::Retrying, ended_at: old.ended_at, ..step.clone() },
+        &Step { state: StepState::Retrying, ended_at: old.times.ended_at, ..step.clone() },
     );
     Ok(ctx.update_run(old, &run)?)
 }

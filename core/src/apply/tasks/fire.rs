@@ -233,7 +233,7 @@ fn find_unserved_run(
         let run = ctx.find_run(RunId::new(id, number))?;
         // Check `tries` instead of the number of attempts, so that a run that was only assigned to
         // a dead worker still counts as waiting.
-        let Some(run) = run.filter(|run| run.state.is_ready() && run.tries == 0) else {
+        let Some(run) = run.filter(|run| run.state.is_ready() && run.tries.count == 0) else {
             break;
         };
         if now.millis_since(run.due_since()) >= limits::MISSED_THRESHOLD_MS {

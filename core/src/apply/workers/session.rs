@@ -129,7 +129,7 @@ fn resume_lost_attempt(
     let old = run.clone();
     run.take_back_loss(token);
     run.state = RunState::Running { token, session: id };
-    run.tries += 1;
+    run.tries.count += 1;
     run.has_left_group = false;
     run.reason = RunReason::None;
     if let Some(last) = run.attempts.last_mut() {

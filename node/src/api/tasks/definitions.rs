@@ -265,7 +265,7 @@ impl HistoryScan {
         for (key, _) in &page {
             let (.., number) = keys::EndedOfTask::parts(key)?;
             let run = state::read_run(view, RunId::new(self.task, number))?;
-            if run.is_some_and(|run| run.ended_at.is_some_and(|at| at < self.before)) {
+            if run.is_some_and(|run| run.times.ended_at.is_some_and(|at| at < self.before)) {
                 numbers.push(number);
             }
         }

@@ -157,11 +157,11 @@ impl AssignedAttempt {
             may_overlap,
             is_local: run.origin.is_scheduled() && status.is_some_and(|status| status.is_local()),
             can_reattach: attempt.can_reattach,
-            reattach_only: run.reattach_try == Some(run.tries),
+            reattach_only: run.tries.to_reattach == Some(run.tries.count),
             last_result: run.result.into(),
             rules: Some(rules_to_wire(&rules)),
             secrets,
-            try_number: run.tries,
+            try_number: run.tries.count,
             traceparent: traceparent(trace),
             headers: run.call.into_iter().flat_map(|call| call.options.headers).collect(),
         }))

@@ -397,9 +397,9 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         RunState::Assigned { .. } | RunState::Running { .. } | RunState::Lost { .. } => {
             (attempt_began, None, None)
         }
-        RunState::Expanded => (run.started_at, None, None),
+        RunState::Expanded => (run.times.started_at, None, None),
         RunState::Finished | RunState::Failed | RunState::Terminated => {
-            (run.started_at.or(attempt_began), run.ran_ms, run.exit_code)
+            (run.times.started_at.or(attempt_began), run.times.ran_ms, run.exit_code)
         }
     };
     let usage = run.attempts.last().and_then(|attempt| attempt.usage);
@@ -424,10 +424,10 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         origin: origin.into(),
         follows,
         scheduled_at_unix_ms: run.scheduled_at.as_millis(),
-        assigned_at_unix_ms: run.assigned_at.map(Timestamp::as_millis),
+        assigned_at_unix_ms: run.times.assigned_at.map(Timestamp::as_millis),
         started_at_unix_ms: started_at.map(Timestamp::as_millis),
         ran_ms,
-        ended_at_unix_ms: run.ended_at.map(Timestamp::as_millis),
+        ended_at_unix_ms: run.times.ended_at.map(Timestamp::as_millis),
         late_ms: run.late_ms(),
         worker: run.worker().unwrap_or_default().to_owned(),
         attempts_count: run.attempts_count,
@@ -439,10 +439,10 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         priority: priority.into(),
         params: trigger_params(&run.params),
         cancelling: run.stopping.is_some(),
-        losses: run.losses,
+        losses: run.tries.losses,
         stale_reports: run.stale_reports,
         generation: run.generation,
-        snoozes: run.snoozes,
+        snoozes: run.snoozes.count,
         // Progress is not stored; the leader fills it in.
         progress: None,
         queue: queue.cloned(),

@@ -148,7 +148,9 @@ impl JobHistory {
             let is_victim =
                 run.attempts.last().is_some_and(|last| inner.victims.contains(&last.token));
             let is_right = match run.state {
-                RunState::Finished => inner.starts.get(id) >= Some(asked_ms) && run.tries == 1,
+                RunState::Finished => {
+                    inner.starts.get(id) >= Some(asked_ms) && run.tries.count == 1
+                }
                 // A later call has taken over the work, and that call is checked too.
                 _ if run.reason == RunReason::Stopped(StopReason::Replaced) => {
                     let next = RunId::new(id.task, id.number + 1);

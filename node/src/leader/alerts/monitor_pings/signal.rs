@@ -84,7 +84,7 @@ pub(super) fn ping_for_run(
         event,
         text: describe_run(&run),
         subject: id.to_string(),
-        run_id: Some(run_uuid((id, run.tries_before.unwrap_or(0)), run.scheduled_at)),
+        run_id: Some(run_uuid((id, run.tries.before_retry.unwrap_or(0)), run.scheduled_at)),
         rules: NamespaceRules::read(view, &status.namespace)?,
         namespace: status.namespace,
     }))
