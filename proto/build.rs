@@ -87,7 +87,7 @@ fn rpc_impls(pool: &DescriptorPool) -> String {
             code += &format!(
                 "impl Rpc for v1::{request} {{
                     type Reply = v1::{reply};
-                    const CALL: Call = Call::{call};
+                    const METHOD: ApiMethod = ApiMethod::{call};
                     const PATH: &'static str = \"/sched.v1.{service}/{call}\";
                     const FIELD_COMMENTS: &'static [(&'static str, &'static str)] = &{comments:?};
                     fn key_mut(&mut self) -> Option<&mut Option<v1::RequestKey>> {{ {key} }}

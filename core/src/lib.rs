@@ -11,9 +11,9 @@
 
 pub mod access;
 pub mod alerts;
+pub mod api_method;
 pub mod apply;
 pub mod calendar;
-pub mod call;
 pub mod check;
 pub mod command;
 pub mod config;

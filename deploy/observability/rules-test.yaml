@@ -22,7 +22,7 @@ tests:
       - { series: 'sched_elections_won_total{job="sched", instance="a"}', values: "0 1 1x58" }
       - { series: 'sched_scheduler_shut_down{job="sched", instance="a"}', values: "0x60" }
       - { series: 'sched_voter_clock_ahead_seconds{job="sched", instance="a", node="2"}', values: "-0.02x60" }
-      - { series: 'sched_calls_overloaded_total{job="sched", instance="a"}', values: "5x60" }
+      - { series: 'sched_requests_overloaded_total{job="sched", instance="a"}', values: "5x60" }
       - { series: 'sched_proposals_overloaded_total{job="sched", instance="a"}', values: "0x60" }
       # A daily backup that succeeded ten minutes after the start, and one that has never run yet.
     alert_rule_test:
@@ -242,7 +242,7 @@ tests:
   - name: refused calls and strangers, failed notifications and searches
     interval: 1m
     input_series:
-      - { series: 'sched_calls_overloaded_total{job="sched", instance="a"}', values: "0+10x40" }
+      - { series: 'sched_requests_overloaded_total{job="sched", instance="a"}', values: "0+10x40" }
       - { series: 'sched_proposals_overloaded_total{job="sched", instance="a"}', values: "0x40" }
       - { series: 'sched_peer_messages_refused_total{job="sched", instance="a"}', values: "0+5x40" }
       - { series: 'sched_workers_refused_total{job="sched", instance="a"}', values: "0x40" }

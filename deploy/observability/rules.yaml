@@ -156,7 +156,7 @@ groups:
           runbook: docs/guides/runbook.md#schedleaderunstable
 
       - alert: SchedOverloaded
-        expr: sum by (job) (rate(sched_calls_overloaded_total[5m]) + rate(sched_proposals_overloaded_total[5m])) > 0
+        expr: sum by (job) (rate(sched_requests_overloaded_total[5m]) + rate(sched_proposals_overloaded_total[5m])) > 0
         for: 10m
         labels:
           severity: warning

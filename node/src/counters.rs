@@ -132,9 +132,9 @@ counters! {
     notices_sent: "notifications_sent", "Notifications sent by this node as leader";
     notices_failed: "notifications_failed", "Notifications that this node as leader gave up";
     notices_dropped: "notifications_dropped", "Notifications dropped by this node as leader because the queue was full";
-    calls: "calls", "Client calls received";
-    forwarded: "calls_forwarded", "Client calls forwarded to the leader";
-    overloaded: "calls_overloaded", "Client calls rejected because too many were in progress";
+    requests: "requests", "Client calls received";
+    forwarded: "requests_forwarded", "Client calls forwarded to the leader";
+    overloaded: "requests_overloaded", "Client calls rejected because too many were in progress";
     connections: "connections", "Connections accepted on the client port";
     connections_timed_out: "connections_timed_out", "Connections closed because the first bytes did not arrive in time";
     heartbeats_sent: "heartbeats_sent", "Heartbeats that monitoring services accepted";

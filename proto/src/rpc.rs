@@ -5,7 +5,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use http::uri::PathAndQuery;
 use prost::Message;
 use sched_core::Rejection;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::text::truncate_for_message;
 use tonic::body::Body;
 use tonic::client::{Grpc, GrpcService};
@@ -22,7 +22,7 @@ pub trait Rpc: Message + Default + Clone + 'static {
     /// The reply type. For a streaming call, this is the type of each item in the stream.
     type Reply: Message + Default + Clone + 'static;
     /// The call that this request belongs to.
-    const CALL: Call;
+    const METHOD: ApiMethod;
     /// The gRPC path of the call.
     const PATH: &'static str;
     /// Pairs of a field name and that field's comment in the `.proto` file. Nested fields are
@@ -49,7 +49,7 @@ include!(concat!(env!("OUT_DIR"), "/rpc.rs"));
 
 impl Rpc for worker::PollRequest {
     type Reply = worker::PollReply;
-    const CALL: Call = Call::Poll;
+    const METHOD: ApiMethod = ApiMethod::Poll;
     const PATH: &'static str = "/sched.worker.v1.WorkerGateway/Poll";
 
     fn key_mut(&mut self) -> Option<&mut Option<v1::RequestKey>> {

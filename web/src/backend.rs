@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use sched_core::Timestamp;
 use sched_core::access::{Access, Principal};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::schedule::Zones;
 use sched_proto::metadata::TRACEPARENT;
 use sched_proto::rpc::{Rpc, Stub, UnaryRpc};
@@ -39,12 +39,16 @@ pub trait Backend: Send + Sync {
 
     /// Whether a request for this call may have its message in an [`Unencoded`] extension instead
     /// of its body. The reply then has one too.
-    fn takes_unencoded(&self, call: Call) -> bool;
+    fn takes_unencoded(&self, method: ApiMethod) -> bool;
 
     /// Authenticates the caller of a request before its body is read. If the request changes state,
-    /// the caller needs permission for all `calls`, and the request counts against the token's rate
-    /// limit.
-    async fn authenticate(&self, request: &Parts, calls: &[Call]) -> Result<Access, Status>;
+    /// the caller needs permission for all `api_methods`, and the request counts against the
+    /// token's rate limit.
+    async fn authenticate(
+        &self,
+        request: &Parts,
+        api_methods: &[ApiMethod],
+    ) -> Result<Access, Status>;
 
     /// Waits until a caller's token has expired or was revoked.
     async fn wait_for_token_end(&self, caller: Principal);
@@ -174,7 +178,7 @@ impl InProcessTransport {
 
     /// Makes a call, and returns its reply.
     pub(crate) async fn unary<R: UnaryRpc>(self, message: R) -> Result<R::Reply, Problem> {
-        if !self.node.takes_unencoded(R::CALL) {
+        if !self.node.takes_unencoded(R::METHOD) {
             return Ok(Stub::new(self).unary(tonic::Request::new(message)).await?.into_inner());
         }
         let mut request = Request::new(Body::empty());

@@ -83,7 +83,7 @@ pub(crate) struct CreateToken {
     /// workers never; for nodes 1h]
     #[arg(long, value_name = "D|never")]
     pub(crate) expires: Option<String>,
-    /// Maximum number of calls per second [default: no limit]
+    /// Maximum number of requests per second [default: no limit]
     #[arg(long, value_name = "N", value_parser = parse_integer::<NonZeroU32>)]
     pub(crate) rate: Option<NonZeroU32>,
     /// Print a token that a program can use without logging in, for example in SCHED_TOKEN

@@ -67,7 +67,7 @@ pub(crate) fn format_token_table(tokens: &[v1::AccessToken]) -> String {
                 .map(|(what, names)| format!("{what} {}", format_allow_list(names.as_ref())))
                 .collect();
             limits.extend(token.more_roles.iter().map(|role| format!("also {role}")));
-            limits.extend(token.calls_per_second_max.map(|calls| format!("{calls} calls/s")));
+            limits.extend(token.requests_per_second_max.map(|rate| format!("{rate} requests/s")));
             [
                 token.id.to_string(),
                 token.name.clone(),
@@ -193,7 +193,7 @@ pub(crate) fn format_cluster_keys(trust: &v1::TrustReply) -> String {
 
 /// Lists lines of the audit log.
 pub(crate) fn format_audit_table(lines: &[v1::AuditLine]) -> String {
-    Table::format(["AT", "WHO", "FROM", "CALL", "WHAT"], lines, |line| {
+    Table::format(["AT", "WHO", "FROM", "METHOD", "WHAT"], lines, |line| {
         let who = match (line.name.as_str(), line.principal.as_str()) {
             ("", "") => "-".to_owned(),
             (name, principal) => format!("{name} ({principal})"),
@@ -207,7 +207,7 @@ pub(crate) fn format_audit_table(lines: &[v1::AuditLine]) -> String {
             Instant::from(line.at_unix_ms).to_string(),
             who,
             or_dash(Some(&line.address)),
-            format!("{}{refused}", line.call),
+            format!("{}{refused}", line.method),
             line.objects.join(", "),
         ]
     })

@@ -1,7 +1,7 @@
 //! Logins, tokens, rules of namespaces, secrets, cluster keys and the audit log.
 
 use sched_client::v1;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_fake::{Fault, admin_token, cluster_key};
 use sched_proto::convert::failure;
 use sched_trust::{ClusterKey, paths};
@@ -240,12 +240,15 @@ async fn namespace_set_keeps_omitted_rules() {
 #[tokio::test]
 async fn namespace_set_reads_again_after_a_conflict() {
     let cluster = Fixture::start();
-    cluster.inject_call_fault(
-        Call::SetNamespace,
+    cluster.inject_method_fault(
+        ApiMethod::SetNamespace,
         Fault::Refuse(failure(v1::FailureKind::Conflict, "it was changed")),
     );
     run_ok(&cluster, "namespace set shop --tasks-max 100").await;
-    assert_eq!(cluster.received_calls(), [Call::ListNamespaces, Call::SetNamespace].repeat(2));
+    assert_eq!(
+        cluster.received_methods(),
+        [ApiMethod::ListNamespaces, ApiMethod::SetNamespace].repeat(2)
+    );
 }
 
 #[tokio::test]
@@ -294,7 +297,7 @@ async fn the_audit_log_is_read_in_order() {
     let since = "audit --since 2027-01-01T00:00:00Z";
     let json = run_json(&cluster, &format!("{since} -o json")).await;
     let calls: Vec<&Value> =
-        json.as_array().expect("a list").iter().map(|line| &line["call"]).collect();
+        json.as_array().expect("a list").iter().map(|line| &line["method"]).collect();
     assert_eq!(calls, ["CreateToken", "Submit", "Shutdown"]);
     let first = run(&cluster, &format!("{since} --limit 1")).await;
     first.assert_stderr_contains("more: --since 2027-01-15T08:00:00.005Z");

@@ -188,7 +188,7 @@ async fn two_tasks_of_a_file_with_one_name_are_refused() {
     let text = "- {name: a, action: {sample: ok}}\n".repeat(2);
     let ran = run_with_input(&cluster, "enqueue -f -", text.as_bytes()).await;
     ran.expect_failure(2, &["tasks 1 and 2", "\"a\""]);
-    assert!(cluster.received_calls().is_empty());
+    assert!(cluster.received_methods().is_empty());
 }
 
 #[tokio::test]

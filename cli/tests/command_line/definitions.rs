@@ -1,7 +1,7 @@
 //! Changing definitions, history and settings.
 
 use sched_client::v1;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::schedule::Schedule;
 use sched_core::task::TaskSpec;
 use sched_fake::Fault;
@@ -98,7 +98,7 @@ async fn update_conflict_is_retried() {
     let cluster = cluster_with_task("--manual --sample ok").await;
     let conflict = Fault::Refuse(failure(v1::FailureKind::Conflict, "task 1 is at generation 3"));
     // It changes between the read and the write, once.
-    cluster.inject_call_fault(Call::Update, conflict);
+    cluster.inject_method_fault(ApiMethod::Update, conflict);
     run_ok(&cluster, "update x --tries 4").await;
     assert_eq!(cluster.stored_spec(1).policy.get("tries"), Some("4"));
 }
@@ -118,7 +118,7 @@ async fn invalid_update_is_refused_before_sending() {
     ] {
         assert_fails(&cluster, &format!("update x {flags}"), 2, parts).await;
     }
-    assert!(!cluster.received_calls().contains(&Call::Update));
+    assert!(!cluster.received_methods().contains(&ApiMethod::Update));
 }
 
 #[tokio::test]

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use sched_client::v1::{self, task_ref::By, wait_request::Subject};
+use sched_client::v1::task_ref::By;
+use sched_client::v1::wait_request::Subject;
+use sched_client::v1::{self};
 use sched_core::Timestamp;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::task::{Policy, TaskSpec, validate};
 use sched_fake::FakeCluster;
 use sched_proto::convert::{from_wire, to_wire};
@@ -135,9 +137,9 @@ impl Fixture {
         }
     }
 
-    /// Waits until it has received `call` at least `count` times.
-    pub(crate) async fn wait_for_calls(&self, call: Call, count: usize) {
-        while self.received_calls().iter().filter(|seen| **seen == call).count() < count {
+    /// Waits until it has received `method` at least `count` times.
+    pub(crate) async fn wait_for_requests(&self, method: ApiMethod, count: usize) {
+        while self.received_methods().iter().filter(|seen| **seen == method).count() < count {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     }
@@ -406,7 +408,7 @@ fn full_token() -> v1::AccessToken {
         created_at_unix_ms: BASE_TIME_MS,
         by: "ann".into(),
         last_used_unix_ms: Some(BASE_TIME_MS),
-        calls_per_second_max: Some(100),
+        requests_per_second_max: Some(100),
     }
 }
 
@@ -445,7 +447,7 @@ pub(crate) fn audit_lines() -> Vec<v1::AuditLine> {
         principal: "token 7".into(),
         name: "ann".into(),
         address: "10.0.0.7".into(),
-        call: call.into(),
+        method: call.into(),
         previous_sha256: vec![0xab; 32].into(),
         ..v1::AuditLine::default()
     };

@@ -1,7 +1,7 @@
 //! What is said when something is wrong, and with which exit code.
 
 use sched_client::v1;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_fake::Fault;
 use sched_proto::convert::failure;
 
@@ -21,7 +21,7 @@ async fn promote_reports_unknown_node_while_waiting_for_it_to_join() {
     let promoting = run(&cluster, "cluster promote n2");
     let joining = async {
         // At 300 ms each, these take longer than the deadline of other verbs.
-        cluster.wait_for_calls(Call::Status, 20).await;
+        cluster.wait_for_requests(ApiMethod::Status, 20).await;
         set_nodes(vec![node(1, "n1"), node(2, "n2")]);
         std::future::pending().await
     };
@@ -133,7 +133,7 @@ async fn usage_error_exits_with_2_and_sends_nothing() {
     ] {
         assert_fails(&cluster, arguments, 2, parts).await;
     }
-    assert!(cluster.received_calls().is_empty());
+    assert!(cluster.received_methods().is_empty());
 }
 
 /// Returns the command line: verb, what is beside, flag and value, and a command, which comes last.
@@ -169,7 +169,7 @@ async fn invalid_value_error_names_flag_value_and_valid_example() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(cluster.received_calls().is_empty());
+    assert!(cluster.received_methods().is_empty());
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use sched_client::v1;
 use sched_core::Timestamp;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::schedule::{ClosedTimePolicy, Schedule};
 use sched_core::task::TaskSpec;
 use sched_proto::action::{
@@ -227,7 +227,7 @@ async fn file_with_invalid_task_sends_nothing() {
     let text = b"- {action: {sample: ok}}\n- {name: late, schedule: {cron: nonsense}, action: {sample: ok}}\n";
     let ran = run_with_input(&cluster, "enqueue -f -", text).await;
     ran.expect_failure(2, &["standard input, task 2 (late): schedule.cron"]);
-    assert!(cluster.received_calls().is_empty());
+    assert!(cluster.received_methods().is_empty());
 }
 
 #[tokio::test]
@@ -240,7 +240,7 @@ async fn large_file_is_submitted_in_batches() {
     assert_eq!(ran.stderr, "");
     let json: serde_json::Value = serde_json::from_str(&ran.stdout).expect("JSON");
     assert_eq!(json.as_array().expect("a list").len(), 2_500);
-    assert!(cluster.received_calls().len() <= 4, "{:?}", cluster.received_calls().len());
+    assert!(cluster.received_methods().len() <= 4, "{:?}", cluster.received_methods().len());
 }
 
 #[tokio::test]
@@ -296,7 +296,7 @@ async fn the_scheduler_is_stopped_cleared_and_started() {
     assert_eq!(run_ok(&cluster, "clear-spool --yes").await, "1 operations removed\n");
     assert_eq!(run_ok(&cluster, "start").await, "RUNNING\n");
     assert_eq!(cluster.executed_requests::<v1::ShutdownRequest>()[0].message, "moving");
-    assert!(cluster.received_calls().contains(&Call::Start));
+    assert!(cluster.received_methods().contains(&ApiMethod::Start));
     cluster.set_finding(v1::Severity::Error);
     assert_eq!(run(&cluster, "check").await.code, 1, "an error is told by the exit code");
 }

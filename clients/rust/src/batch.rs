@@ -6,7 +6,7 @@
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use prost::Message as _;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::convert::{self, is_retryable};
 use sched_proto::limits::{BATCH_BYTES_TARGET, SUBMIT_MANY_ITEMS_MAX};
 use sched_proto::v1;
@@ -81,7 +81,7 @@ impl Client {
                 }
             }
         };
-        let reply = match self.caller.call(self.limits(Call::SubmitMany), send).await {
+        let reply = match self.caller.call(self.limits(ApiMethod::SubmitMany), send).await {
             Ok(reply) => reply,
             Err(error) => {
                 let last = last.into_inner();

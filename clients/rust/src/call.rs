@@ -84,7 +84,7 @@ struct AttemptHistory {
 
 impl RetryingCaller {
     /// Makes a call. `send` is called once for each attempt, each time with the same request.
-    pub(crate) async fn call<T, F, S>(&self, call: CallLimits, send: S) -> Result<T, ClientError>
+    pub(crate) async fn call<T, F, S>(&self, call: RequestLimits, send: S) -> Result<T, ClientError>
     where
         S: Fn(&Connection) -> F,
         F: Future<Output = Result<Response<T>, Status>>,
@@ -275,7 +275,7 @@ impl RetryingCaller {
 
 /// The limits of one call.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CallLimits {
+pub(crate) struct RequestLimits {
     pub(crate) deadline: Duration,
     pub(crate) attempt_timeout: Duration,
     /// How long a node may delay its reply in a long poll. This time is added to the deadline and
@@ -285,11 +285,11 @@ pub(crate) struct CallLimits {
     pub(crate) changes: bool,
 }
 
-impl CallLimits {
+impl RequestLimits {
     /// Returns the limits for a call that can take long on one node. Normally an attempt times out
     /// early, to leave time for trying the next node. With these limits, a single attempt may use
     /// the whole deadline.
-    pub(crate) fn for_long_call(self) -> Self {
+    pub(crate) fn for_long_request(self) -> Self {
         Self { attempt_timeout: self.deadline, ..self }
     }
 }
@@ -307,7 +307,7 @@ impl AttemptHistory {
     /// If the last rejection was `Overloaded` or `WorkerUnreachable`, the cluster is reachable, so
     /// that rejection is returned instead. However, a call that may have made a change always gets
     /// `Unreachable`.
-    fn into_error(self, call: CallLimits) -> ClientError {
+    fn into_error(self, call: RequestLimits) -> ClientError {
         match self.last_rejection {
             Some(failure)
                 if matches!(

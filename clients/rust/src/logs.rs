@@ -4,7 +4,7 @@
 //! position after reconnecting. So no output is repeated when the leader changes.
 
 use futures::stream::{BoxStream, StreamExt as _};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::convert::{failure_from_status, is_retryable};
 use sched_proto::v1;
 use tonic::Streaming;
@@ -45,7 +45,7 @@ impl Reader {
             let send = move |node: &Connection| node.stub().stream(tonic::Request::new(request));
             let mut stream = match self.open.take() {
                 Some(stream) => stream,
-                None => caller.call(self.client.limits(Call::Logs), send).await?,
+                None => caller.call(self.client.limits(ApiMethod::Logs), send).await?,
             };
             let message = stream.message().await;
             let what = match message {

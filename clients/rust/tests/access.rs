@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use sched_client::{Client, ClientError, Credentials, Options, v1};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_fake::{FakeCluster, Fault, admin_token, credentials};
 use sched_proto::convert::failure;
 use sched_trust::{Fingerprint, Secret, SecretHash, Token};
@@ -17,7 +17,7 @@ fn client(cluster: &FakeCluster, credentials: impl Into<Credentials>) -> Client 
 #[tokio::test]
 async fn a_call_whose_answer_was_lost_creates_one_token() {
     let cluster = FakeCluster::start(1);
-    cluster.inject_call_fault(Call::CreateToken, Fault::AnswerBroken);
+    cluster.inject_method_fault(ApiMethod::CreateToken, Fault::AnswerBroken);
     let admin = client(&cluster, credentials());
     cluster.set_fixed_reply::<v1::CreateTokenRequest>(v1::CreateTokenReply { id: 1 });
     let request = v1::CreateTokenRequest { name: "ann".to_owned(), ..Default::default() };
@@ -40,7 +40,7 @@ async fn a_server_of_another_cluster_gets_no_call() {
     for part in [admin_token().cluster.to_string().as_str(), "SCHED_TRUST", "127.0.0.1:"] {
         assert!(text.contains(part), "{text}");
     }
-    assert!(cluster.received_calls().is_empty());
+    assert!(cluster.received_methods().is_empty());
 }
 
 #[tokio::test]

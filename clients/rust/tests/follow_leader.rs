@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use sched_client::{Client, ClientError, Options, Submission, task, v1};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::schedule::Schedule;
 use sched_fake::{FakeCluster, Fault, credentials};
@@ -84,9 +84,9 @@ async fn client_learns_the_leader_and_calls_it_directly() {
     let client = client(&cluster);
     client.submit(sample_submission()).await.expect("accepted");
     // The first node named the third: two calls, not three.
-    assert_eq!(cluster.received_calls().len(), 2);
+    assert_eq!(cluster.received_methods().len(), 2);
     client.submit(sample_submission()).await.expect("accepted");
-    assert_eq!(cluster.received_calls().len(), 3);
+    assert_eq!(cluster.received_methods().len(), 3);
     cluster.set_leader(Some(1));
     client.submit(sample_submission()).await.expect("accepted");
     assert_eq!(accepted_count(&cluster), 3);
@@ -119,7 +119,7 @@ async fn lost_reply_does_not_create_a_second_task() {
         let reply = submit_sample(&cluster).await.expect("accepted");
         assert_eq!(reply.id, 1);
         assert_eq!(accepted_count(&cluster), 1);
-        assert!(cluster.received_calls().len() >= 2);
+        assert!(cluster.received_methods().len() >= 2);
     }
 }
 
@@ -173,7 +173,7 @@ async fn call_during_an_election_waits_for_the_new_leader() {
     cluster.set_leader(None);
     let client = client(&cluster);
     let submitting = tokio::spawn(async move { client.submit(sample_submission()).await });
-    while cluster.received_calls().len() < 3 {
+    while cluster.received_methods().len() < 3 {
         tokio::task::yield_now().await;
     }
     cluster.set_leader(Some(1));
@@ -211,7 +211,7 @@ async fn invalid_submission_is_rejected_before_sending() {
     submission.spec.name = Some("x".repeat(257));
     let error = client(&cluster).submit(submission).await.expect_err("too long");
     assert!(error.to_string().starts_with("name: "), "{error}");
-    assert!(cluster.received_calls().is_empty());
+    assert!(cluster.received_methods().is_empty());
 }
 
 #[tokio::test]
@@ -264,7 +264,7 @@ async fn server_that_is_not_a_node_fails_the_call_at_once() {
     let cluster = accepting_cluster(1);
     cluster.inject_node_faults(0, [Fault::Foreign(tonic::Code::Unimplemented)]);
     let error = client(&cluster).status().await.expect_err("no scheduler");
-    assert_eq!(cluster.received_calls(), [Call::Status]);
+    assert_eq!(cluster.received_methods(), [ApiMethod::Status]);
     assert!(error.to_string().contains("not the client port of a node"), "{error}");
 }
 
@@ -384,7 +384,7 @@ async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
         read.extend_from_slice(&chunk.data);
     }
     assert_eq!(read, text);
-    assert_eq!(cluster.received_calls(), [Call::Logs; 2]);
+    assert_eq!(cluster.received_methods(), [ApiMethod::Logs; 2]);
 }
 
 #[tokio::test]
@@ -405,7 +405,7 @@ async fn wait_returns_when_the_run_ends() {
     let waited = client.wait_run(RUN, Some(Duration::ZERO)).await.expect("answered");
     assert!(!waited.ended);
     let waiting = tokio::spawn(async move { client.wait_run(RUN, None).await });
-    while cluster.received_calls().len() < 3 {
+    while cluster.received_methods().len() < 3 {
         tokio::task::yield_now().await;
     }
     cluster.set_fixed_reply::<v1::WaitRequest>(wait_reply(v1::RunState::Finished));
@@ -446,6 +446,6 @@ async fn calls_that_wait_for_a_leader_share_a_budget_of_retries() {
         || futures::future::join_all((0..CALLS).map(|_| client.submit(sample_submission())));
     assert!(submit_all().await.iter().all(Result::is_err));
     // Each call, a full bucket, and its refill until the deadline.
-    let received = cluster.received_calls().len();
+    let received = cluster.received_methods().len();
     assert!((1..CALLS + 50).contains(&received), "{received} requests");
 }

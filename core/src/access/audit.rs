@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::{Principal, Role};
-use crate::call::Call;
+use crate::api_method::ApiMethod;
 use crate::error::StorageFault;
 use crate::tables::{AuditLogPart, AuditLogPosition, Key, View, read_record};
 use crate::time::Timestamp;
@@ -23,16 +23,16 @@ impl AuditLogPart {
     /// Both parts of the audit log.
     pub const ALL: [AuditLogPart; 2] = [AuditLogPart::Cluster, AuditLogPart::Tasks];
 
-    /// Returns the part of the audit log that records `call` if the call is accepted.
-    pub(crate) fn for_call(call: Call) -> Self {
+    /// Returns the part of the audit log that records `method` if the call is accepted.
+    pub(crate) fn for_method(method: ApiMethod) -> Self {
         // Sign-ons and calls about a single namespace go into the `Tasks` part. They can be very
         // frequent. In the `Cluster` part, they would soon push out the lines that record changes
         // by admins.
-        match call.permission() {
+        match method.permission() {
             Some(needed)
                 if needed.everywhere
                     && needed.role.includes(Role::Operator)
-                    && call != Call::SignOn =>
+                    && method != ApiMethod::SignOn =>
             {
                 Self::Cluster
             }
@@ -68,7 +68,7 @@ pub struct AuditLine {
     /// Address of the caller, if it is known.
     pub address: Option<IpAddr>,
     /// The call that was made.
-    pub call: Call,
+    pub method: ApiMethod,
     /// Whether the call was carried out or rejected.
     pub outcome: AuditOutcome,
     /// The objects that the call changed, for example `task 42`.
@@ -85,7 +85,7 @@ impl AuditLine {
         let _ = self.principal.map_or(Ok(()), |principal| write!(text, "{principal}"));
         let _ = write!(text, "\n{}\n", self.name);
         let _ = self.address.map_or(Ok(()), |address| write!(text, "{address}"));
-        let _ = write!(text, "\n{}\n", self.call.name());
+        let _ = write!(text, "\n{}\n", self.method.name());
         let _ = match self.outcome {
             AuditOutcome::Done => text.write_str("done"),
             AuditOutcome::Refused(times) => write!(text, "refused {times}"),

@@ -6,14 +6,14 @@
 //! holds for every later command, whichever node has forwarded it. The same [`Access`] type
 //! authorizes reads, using the view of the tables that the read uses.
 //!
-//! [`Call::permission`](crate::call::Call::permission) defines the permission that each call
-//! requires. If a caller has no access to a namespace, its records appear not to exist.
+//! [`ApiMethod::permission`](crate::api_method::ApiMethod::permission) defines the permission that
+//! each call requires. If a caller has no access to a namespace, its records appear not to exist.
 //!
-//! The API layer needs three things. [`Call::from_name`](crate::call::Call::from_name) finds the
-//! call by its name. [`Access::read`] says what a token may do, and [`Access::check_call`] checks
-//! that it may make the call. [`Access::can_access_task`] decides which records the reply may
-//! contain. Before a task is submitted and before it starts, [`NamespaceRules::check`] checks its
-//! action.
+//! The API layer needs three things.
+//! [`ApiMethod::from_name`](crate::api_method::ApiMethod::from_name) finds the call by its name.
+//! [`Access::read`] says what a token may do, and [`Access::check_method`] checks that it may make
+//! the call. [`Access::can_access_task`] decides which records the reply may contain. Before a task
+//! is submitted and before it starts, [`NamespaceRules::check`] checks its action.
 //!
 //! Generating and comparing token secrets (`sched-trust`), rate limits and decryption are
 //! implemented elsewhere, because they need randomness, clocks or keys.
@@ -43,7 +43,7 @@ use serde::{Deserialize, Serialize};
 pub use token::{AccessToken, NewToken, TokenExchangeTerms};
 pub use trust::ClusterKeyRecord;
 
-use crate::call::Call;
+use crate::api_method::ApiMethod;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RequestKey, TaskId};
 use crate::run::queue::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE};
@@ -189,16 +189,20 @@ impl Access {
     ///
     /// # Errors
     /// The error names the missing right.
-    pub fn check_call(&self, call: Call, namespace: Option<&str>) -> Result<(), Rejection> {
+    pub fn check_method(
+        &self,
+        method: ApiMethod,
+        namespace: Option<&str>,
+    ) -> Result<(), Rejection> {
         let name = &self.name;
-        let Some(needed) = call.permission() else {
+        let Some(needed) = method.permission() else {
             return match self.principal {
                 Principal::Leader => Ok(()),
                 _ => Err(denied_error("only the leader itself can do this")),
             };
         };
         let role = self.rights.role;
-        if self.is_exchange_only && !matches!(call, Call::Login | Call::Enter) {
+        if self.is_exchange_only && !matches!(method, ApiMethod::Login | ApiMethod::Enter) {
             let command =
                 if role == Role::Node { "schednode run --join" } else { "schedcli login" };
             return Err(denied_error(format!(
@@ -207,7 +211,7 @@ impl Access {
         }
         let refuse = |reason: String, role: Role| {
             let (purpose, command) =
-                (call.purpose(), self.token_creation_command(role, needed.everywhere));
+                (method.purpose(), self.token_creation_command(role, needed.everywhere));
             Err(denied_error(format!(
                 "{name:?} cannot {purpose}, because it has {reason}; ask an admin for another \
                  token: `{command}`"
@@ -231,18 +235,18 @@ impl Access {
         }
     }
 
-    /// Removes the grants whose role is too low for `call`. After that, a handler only has to check
-    /// namespaces and tasks, and can ignore roles.
+    /// Removes the grants whose role is too low for `method`. After that, a handler only has to
+    /// check namespaces and tasks, and can ignore roles.
     #[must_use]
-    pub fn for_call(mut self, call: Call) -> Self {
-        if let Some(needed) = call.permission().filter(|_| !self.rights.more.is_empty()) {
+    pub fn for_method(mut self, method: ApiMethod) -> Self {
+        if let Some(needed) = method.permission().filter(|_| !self.rights.more.is_empty()) {
             let fitting = self.rights.grants().filter(|(role, ..)| role.includes(needed.role));
             let grants = fitting.map(|(role, namespaces, tasks)| Grant {
                 role,
                 namespaces: namespaces.clone(),
                 tasks: tasks.clone(),
             });
-            // If no grant has a sufficient role, keep the rights unchanged, because `check_call`
+            // If no grant has a sufficient role, keep the rights unchanged, because `check_method`
             // rejects the call anyway.
             self.rights = Rights::from_grants(grants).unwrap_or(self.rights);
         }

@@ -110,10 +110,10 @@ fn refusals_are_counted_for_a_limited_number_of_callers() {
     let mut refusals = RefusalCounter::default();
     assert!(refusals.take().is_none());
     for id in 0..10_000 {
-        refusals.record(Some(Principal::Token(id)), None, Call::Submit);
-        refusals.record(Some(Principal::Token(1)), None, Call::Submit);
+        refusals.record(Some(Principal::Token(id)), None, ApiMethod::Submit);
+        refusals.record(Some(Principal::Token(1)), None, ApiMethod::Submit);
     }
-    let Some(AccessChange::CallsRefused(counts)) = refusals.take() else { panic!("no report") };
+    let Some(AccessChange::RequestsRefused(counts)) = refusals.take() else { panic!("no report") };
     assert_eq!(counts.len(), limits::REFUSAL_RECORDS_PER_MINUTE_MAX + 1);
     assert_eq!(counts.iter().map(|refusal| refusal.times).sum::<u64>(), 20_000);
     let of = |principal| {

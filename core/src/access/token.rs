@@ -24,8 +24,8 @@ pub struct NewToken {
     /// Lifetime in milliseconds, measured by the state machine's clock. If this is `None`, the
     /// token never expires.
     pub lifetime_ms: Option<u64>,
-    /// Maximum number of calls per second that the leader accepts with this token.
-    pub calls_per_second_max: Option<u32>,
+    /// Maximum number of requests per second that the leader accepts with this token.
+    pub requests_per_second_max: Option<u32>,
 }
 
 /// Settings of a one-time token, whose only use is to be exchanged for something else. A user
@@ -54,8 +54,8 @@ pub struct AccessToken {
     pub exchange: Option<TokenExchangeTerms>,
     /// Time at which the token expires, by the state machine's clock.
     pub expires_at: Option<Timestamp>,
-    /// Maximum number of calls per second that the leader accepts with this token.
-    pub calls_per_second_max: Option<u32>,
+    /// Maximum number of requests per second that the leader accepts with this token.
+    pub requests_per_second_max: Option<u32>,
     /// Time of creation.
     pub created_at: Timestamp,
     /// Name of the caller that created the token.
@@ -109,7 +109,7 @@ impl NewToken {
             rights: self.rights.clone(),
             exchange: self.exchange,
             expires_at: self.lifetime_ms.map(|ms| now.later_by(ms)),
-            calls_per_second_max: self.calls_per_second_max,
+            requests_per_second_max: self.requests_per_second_max,
             created_at: now,
             by: by.to_owned(),
             last_used: None,

@@ -4,10 +4,10 @@
 use core::net::IpAddr;
 use std::collections::BTreeMap;
 
-use super::authorize::call_to_authorize;
+use super::authorize::method_to_authorize;
 use super::ctx::ApplyContext;
 use crate::access::{AuditLine, AuditOutcome, Principal, Refusal};
-use crate::call::Call;
+use crate::api_method::ApiMethod;
 use crate::command::{Command, CommandWithOrigin, Reply};
 use crate::error::StorageFault;
 use crate::limits;
@@ -25,7 +25,7 @@ struct AuditLineKey {
     log: AuditLogPart,
     principal: Option<Principal>,
     address: Option<IpAddr>,
-    call: Call,
+    method: ApiMethod,
     is_refused: bool,
 }
 
@@ -41,17 +41,17 @@ impl PendingAuditLines {
     /// Adds an object to the line for a caller's successful calls.
     pub(crate) fn add_done(
         &mut self,
-        call: Call,
+        method: ApiMethod,
         principal: Principal,
         name: &str,
         address: Option<IpAddr>,
         object: String,
     ) {
         let shared = AuditLineKey {
-            log: AuditLogPart::for_call(call),
+            log: AuditLogPart::for_method(method),
             principal: Some(principal),
             address,
-            call,
+            method,
             is_refused: false,
         };
         let line = self.0.entry(shared).or_default();
@@ -65,7 +65,7 @@ impl PendingAuditLines {
             log: AuditLogPart::Tasks,
             principal: refusal.principal,
             address: refusal.address,
-            call: refusal.call,
+            method: refusal.method,
             is_refused: true,
         };
         let line = self.0.entry(shared).or_default();
@@ -84,7 +84,7 @@ pub(crate) fn record_command(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigi
         return;
     };
     ctx.lines.add_done(
-        call_to_authorize(item),
+        method_to_authorize(item),
         item.principal,
         &ctx.caller.name,
         item.address,
@@ -148,7 +148,7 @@ pub(crate) fn write_audit(ctx: &mut ApplyContext<'_>) {
             principal: shared.principal,
             name: line.name,
             address: shared.address,
-            call: shared.call,
+            method: shared.method,
             outcome: if shared.is_refused {
                 AuditOutcome::Refused(line.refused)
             } else {

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use super::ctx::{ApplyContext, HandlerError};
 use crate::access::{Access, Principal, denied_error};
 use crate::alerts::problem::Problem;
-use crate::call::Call;
+use crate::api_method::ApiMethod;
 use crate::command::{AccessChange, Command, CommandWithOrigin};
 use crate::error::Rejection;
 use crate::run::queue::NODE_QUEUE;
@@ -22,11 +22,11 @@ pub(crate) fn authorize(
 ) -> Result<(), HandlerError> {
     let mut access = load_access(ctx, item.principal)?;
     if !access.rights.more.is_empty() {
-        access = Rc::new(Access::clone(&access).for_call(call_to_authorize(item)));
+        access = Rc::new(Access::clone(&access).for_method(method_to_authorize(item)));
     }
     ctx.by.clone_from(&access.name);
     ctx.trace = item.trace;
-    if item.command.call() == Call::Connect {
+    if item.command.method() == ApiMethod::Connect {
         // Clear the caller's name, because a worker's report can create further runs, and the
         // worker must not be recorded as their creator.
         ctx.by.clear();
@@ -35,7 +35,7 @@ pub(crate) fn authorize(
     if item.principal == Principal::Leader {
         return Ok(());
     }
-    access.check_call(call_to_authorize(item), None)?;
+    access.check_method(method_to_authorize(item), None)?;
     match &item.command {
         Command::SessionOpen { worker, labels, queues, .. } => {
             access.check_worker(worker, labels, queues)?
@@ -45,7 +45,7 @@ pub(crate) fn authorize(
                 access.check_namespace(&spec.namespace)?;
             }
             let is_of_nodes = spec.action.queue.as_deref() == Some(NODE_QUEUE);
-            if is_of_nodes && access.check_call(Call::Backup, None).is_err() {
+            if is_of_nodes && access.check_method(ApiMethod::Backup, None).is_err() {
                 return Err(node_queue_error("only admins can submit tasks to it").into());
             }
         }
@@ -67,7 +67,7 @@ pub(crate) fn authorize(
     if access.rights.grants().any(|(_, _, tasks)| !tasks.is_any()) {
         hide_other_tasks(ctx, &item.command)?;
     }
-    if access.check_call(Call::Backup, None).is_err()
+    if access.check_method(ApiMethod::Backup, None).is_err()
         && changes_node_queue_task(ctx, &item.command)?
     {
         return Err(node_queue_error("only admins can change or start its tasks and runs").into());
@@ -117,15 +117,15 @@ fn changes_node_queue_task(
 
 /// Returns the API call whose permission this command requires. Revoking the caller's own token
 /// counts as a logout, which needs no admin rights.
-pub(crate) fn call_to_authorize(item: &CommandWithOrigin) -> Call {
+pub(crate) fn method_to_authorize(item: &CommandWithOrigin) -> ApiMethod {
     match &item.command {
         Command::Access(change) => match **change {
             AccessChange::RevokeToken { id } if item.principal == Principal::Token(id) => {
-                Call::Logout
+                ApiMethod::Logout
             }
-            _ => item.command.call(),
+            _ => item.command.method(),
         },
-        command => command.call(),
+        command => command.method(),
     }
 }
 

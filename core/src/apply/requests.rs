@@ -2,7 +2,7 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::access::Principal;
-use crate::call::Call;
+use crate::api_method::ApiMethod;
 use crate::command::{CommandWithOrigin, Reply, StoredReply};
 use crate::config::Config;
 use crate::error::Rejection;
@@ -38,7 +38,7 @@ pub(crate) fn apply_once<'a>(
             return Err(Rejection::invalid("request.expires_at", problem).into());
         }
     }
-    let (call, content) = (item.command.call(), item.content);
+    let (method, content) = (item.command.method(), item.content);
     // Request keys are scoped to the caller, so the same key from a different caller counts as a
     // different request.
     let owner = item.principal.request_key_owner_id(request);
@@ -47,11 +47,11 @@ pub(crate) fn apply_once<'a>(
     {
         // A shared key needs the right to enqueue in its namespace. Otherwise a stranger could take
         // it, or read its reply.
-        ctx.caller.check_call(Call::Enqueue, Some(namespace))?;
+        ctx.caller.check_method(ApiMethod::Enqueue, Some(namespace))?;
     }
     let stored = Key::request(request, owner);
     if let Some(known) = ctx.get::<StoredReply>(&stored)? {
-        return Ok(known.into_matching_reply(call, content)?);
+        return Ok(known.into_matching_reply(method, content)?);
     }
     ctx.require_entry_capacity()?;
     match request {
@@ -75,7 +75,7 @@ pub(crate) fn apply_once<'a>(
         }
     }
     let reply = handler(ctx, item)?;
-    let known = StoredReply { call, content, reply };
+    let known = StoredReply { method, content, reply };
     ctx.put(&stored, &known);
     Ok(known.reply)
 }

@@ -10,7 +10,7 @@ use crate::access::{
     RefusalCounter,
 };
 use crate::alerts::channel::Format;
-use crate::call::Call;
+use crate::api_method::ApiMethod;
 use crate::ids::NodeId;
 
 /// A change to access records, such as tokens or secrets. The order of the variants is part of the
@@ -126,7 +126,7 @@ pub enum AccessChange {
         ids: Vec<u64>,
     },
     /// Writes refused calls to the audit log.
-    CallsRefused(Vec<Refusal>),
+    RequestsRefused(Vec<Refusal>),
     /// Records in the audit log that a backup was made.
     BackupMade {
         /// Caller.
@@ -176,27 +176,27 @@ pub enum AccessChange {
 
 impl AccessChange {
     /// Returns the API call with which a client requests this change.
-    pub(super) fn call(&self) -> Call {
+    pub(super) fn method(&self) -> ApiMethod {
         match self {
-            AccessChange::CreateToken(_) => Call::CreateToken,
-            AccessChange::RevokeToken { .. } => Call::RevokeToken,
-            AccessChange::Login { .. } => Call::Login,
-            AccessChange::Enter { .. } => Call::Enter,
-            AccessChange::SetProvider { .. } => Call::SetProvider,
-            AccessChange::DeleteProvider { .. } => Call::DeleteProvider,
-            AccessChange::SignOn { .. } => Call::SignOn,
-            AccessChange::SetNamespace { .. } => Call::SetNamespace,
-            AccessChange::DeleteNamespace { .. } => Call::DeleteNamespace,
-            AccessChange::SetSecret { .. } => Call::SetSecret,
-            AccessChange::DeleteSecret { .. } => Call::DeleteSecret,
-            AccessChange::SetChannel { .. } => Call::SetChannel,
-            AccessChange::DeleteChannel { .. } => Call::DeleteChannel,
-            AccessChange::AddKey { .. } => Call::RotateKey,
+            AccessChange::CreateToken(_) => ApiMethod::CreateToken,
+            AccessChange::RevokeToken { .. } => ApiMethod::RevokeToken,
+            AccessChange::Login { .. } => ApiMethod::Login,
+            AccessChange::Enter { .. } => ApiMethod::Enter,
+            AccessChange::SetProvider { .. } => ApiMethod::SetProvider,
+            AccessChange::DeleteProvider { .. } => ApiMethod::DeleteProvider,
+            AccessChange::SignOn { .. } => ApiMethod::SignOn,
+            AccessChange::SetNamespace { .. } => ApiMethod::SetNamespace,
+            AccessChange::DeleteNamespace { .. } => ApiMethod::DeleteNamespace,
+            AccessChange::SetSecret { .. } => ApiMethod::SetSecret,
+            AccessChange::DeleteSecret { .. } => ApiMethod::DeleteSecret,
+            AccessChange::SetChannel { .. } => ApiMethod::SetChannel,
+            AccessChange::DeleteChannel { .. } => ApiMethod::DeleteChannel,
+            AccessChange::AddKey { .. } => ApiMethod::RotateKey,
             AccessChange::KeyStored { .. }
             | AccessChange::SealAgain { .. }
             | AccessChange::TokensUsed { .. }
             | AccessChange::BackupMade { .. }
-            | AccessChange::CallsRefused(_) => Call::Internal,
+            | AccessChange::RequestsRefused(_) => ApiMethod::Internal,
         }
     }
 
@@ -247,6 +247,6 @@ impl RefusalCounter {
     /// Returns `None` if no call was rejected.
     pub fn take(&mut self) -> Option<AccessChange> {
         let refusals: Vec<Refusal> = std::mem::take(&mut self.0).into_values().collect();
-        (!refusals.is_empty()).then_some(AccessChange::CallsRefused(refusals))
+        (!refusals.is_empty()).then_some(AccessChange::RequestsRefused(refusals))
     }
 }

@@ -22,8 +22,8 @@ pub use spool::{SpoolAction, SpoolOp, SpoolReleaseItem};
 use crate::access::Principal;
 use crate::alerts::problem::ProblemId;
 use crate::alerts::report::Report;
+use crate::api_method::ApiMethod;
 use crate::calendar::CalendarSpec;
-use crate::call::Call;
 use crate::config::Config;
 use crate::error::Rejection;
 use crate::history::ledger::MissedRange;
@@ -629,46 +629,46 @@ impl From<AccessChange> for Command {
 
 impl Command {
     /// Returns the client call that the command carries out.
-    pub fn call(&self) -> Call {
+    pub fn method(&self) -> ApiMethod {
         match self {
-            Command::Submit { .. } => Call::Submit,
-            Command::Dequeue { .. } => Call::Dequeue,
-            Command::Move { .. } => Call::Move,
-            Command::Trigger { .. } => Call::Trigger,
-            Command::Retry { .. } => Call::Retry,
-            Command::Cancel { .. } => Call::Cancel,
-            Command::CancelAll { .. } => Call::CancelAll,
-            Command::Pause { .. } => Call::Pause,
-            Command::Resume { .. } => Call::Resume,
-            Command::ClearSpool { .. } => Call::ClearSpool,
-            Command::Shutdown { .. } => Call::Shutdown,
-            Command::Start => Call::Start,
-            Command::Backfill { .. } => Call::Backfill,
-            Command::Update { .. } => Call::Update,
-            Command::Configure { .. } => Call::SetConfig,
-            Command::DeleteHistory { .. } => Call::DeleteHistory,
-            Command::SetCalendar { .. } => Call::SetCalendar,
-            Command::DeleteCalendar { .. } => Call::DeleteCalendar,
-            Command::DrainWorker { .. } => Call::DrainWorker,
-            Command::UndrainWorker { .. } => Call::UndrainWorker,
-            Command::ForgetWorker { .. } => Call::ForgetWorker,
-            Command::Resolve { .. } => Call::Resolve,
-            Command::ResetClock { .. } => Call::ResetClock,
+            Command::Submit { .. } => ApiMethod::Submit,
+            Command::Dequeue { .. } => ApiMethod::Dequeue,
+            Command::Move { .. } => ApiMethod::Move,
+            Command::Trigger { .. } => ApiMethod::Trigger,
+            Command::Retry { .. } => ApiMethod::Retry,
+            Command::Cancel { .. } => ApiMethod::Cancel,
+            Command::CancelAll { .. } => ApiMethod::CancelAll,
+            Command::Pause { .. } => ApiMethod::Pause,
+            Command::Resume { .. } => ApiMethod::Resume,
+            Command::ClearSpool { .. } => ApiMethod::ClearSpool,
+            Command::Shutdown { .. } => ApiMethod::Shutdown,
+            Command::Start => ApiMethod::Start,
+            Command::Backfill { .. } => ApiMethod::Backfill,
+            Command::Update { .. } => ApiMethod::Update,
+            Command::Configure { .. } => ApiMethod::SetConfig,
+            Command::DeleteHistory { .. } => ApiMethod::DeleteHistory,
+            Command::SetCalendar { .. } => ApiMethod::SetCalendar,
+            Command::DeleteCalendar { .. } => ApiMethod::DeleteCalendar,
+            Command::DrainWorker { .. } => ApiMethod::DrainWorker,
+            Command::UndrainWorker { .. } => ApiMethod::UndrainWorker,
+            Command::ForgetWorker { .. } => ApiMethod::ForgetWorker,
+            Command::Resolve { .. } => ApiMethod::Resolve,
+            Command::ResetClock { .. } => ApiMethod::ResetClock,
             Command::SessionOpen { .. }
             | Command::SessionClose { .. }
             | Command::Grant { .. }
             | Command::Complete { .. }
             | Command::Nack { .. }
-            | Command::NotStarted { .. } => Call::Connect,
-            Command::DismissProblem(_) => Call::DismissProblem,
-            Command::SettleQueue { .. } => Call::SettleQueue,
-            Command::Upgrade { .. } => Call::Upgrade,
-            Command::Enqueue { .. } => Call::Enqueue,
-            Command::Publish { .. } => Call::ApplyApp,
-            Command::ChangeCalls { .. } => Call::ChangeCalls,
-            Command::Step { .. } => Call::WriteStep,
-            Command::Answer { .. } => Call::Answer,
-            Command::Access(change) => change.call(),
+            | Command::NotStarted { .. } => ApiMethod::Connect,
+            Command::DismissProblem(_) => ApiMethod::DismissProblem,
+            Command::SettleQueue { .. } => ApiMethod::SettleQueue,
+            Command::Upgrade { .. } => ApiMethod::Upgrade,
+            Command::Enqueue { .. } => ApiMethod::Enqueue,
+            Command::Publish { .. } => ApiMethod::ApplyApp,
+            Command::ChangeCalls { .. } => ApiMethod::ChangeCalls,
+            Command::Step { .. } => ApiMethod::WriteStep,
+            Command::Answer { .. } => ApiMethod::Answer,
+            Command::Access(change) => change.method(),
             Command::Drain { .. }
             | Command::Fire { .. }
             | Command::Due { .. }
@@ -688,7 +688,7 @@ impl Command {
             | Command::NoticesDone { .. }
             | Command::Problems { .. }
             | Command::Restored { .. }
-            | Command::SourceRead { .. } => Call::Internal,
+            | Command::SourceRead { .. } => ApiMethod::Internal,
         }
     }
 
@@ -837,7 +837,7 @@ pub enum Reply {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct StoredReply {
     /// Call that was answered.
-    pub call: Call,
+    pub method: ApiMethod,
     /// Hash of the request that this reply belongs to; see [`CommandWithOrigin::content`].
     pub content: u64,
     /// Stored reply.
@@ -845,14 +845,14 @@ pub struct StoredReply {
 }
 
 impl StoredReply {
-    /// Returns the stored reply, after checking that `call` and `content` (the request's hash)
+    /// Returns the stored reply, after checking that `method` and `content` (the request's hash)
     /// match the original request.
     ///
     /// # Errors
     /// Fails if they do not match. The request key was then used for a different request, and the
     /// stored reply would mislead the caller.
-    pub fn into_matching_reply(self, call: Call, content: u64) -> Result<Reply, Rejection> {
-        let used_for = match (self.call == call, self.content == content) {
+    pub fn into_matching_reply(self, method: ApiMethod, content: u64) -> Result<Reply, Rejection> {
+        let used_for = match (self.method == method, self.content == content) {
             (true, true) => return Ok(self.reply),
             (true, false) => "the same call with other content",
             (false, _) => "another call",

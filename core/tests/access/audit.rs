@@ -1,7 +1,7 @@
 //! The audit log as evidence.
 
 use sched_core::access::{AuditLine, AuditOutcome, Principal, first_line_since};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::check::check_audit;
 use sched_core::limits::{AUDIT_AGE_MS_MAX, AUDIT_LINES_MAX};
 use sched_core::tables::codec::{Kind, decode, encode};
@@ -69,7 +69,7 @@ fn removed_and_changed_lines_are_detected() {
         |line| line.principal = Some(Principal::Token(1)),
         |line| line.name.push('x'),
         |line| line.address = None,
-        |line| line.call = Call::Trigger,
+        |line| line.method = ApiMethod::Trigger,
         |line| line.outcome = AuditOutcome::Refused(1),
         |line| drop(line.objects.pop()),
     ];

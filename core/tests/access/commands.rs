@@ -7,8 +7,8 @@ use sched_core::access::{
 };
 use sched_core::alerts::channel::Format;
 use sched_core::alerts::problem::{ProblemId, ProblemKind};
+use sched_core::api_method::ApiMethod;
 use sched_core::calendar::CalendarSpec;
-use sched_core::call::Call;
 use sched_core::command::AccessChange;
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
@@ -28,128 +28,128 @@ pub(super) fn submit(namespace: &str) -> Command {
 
 /// Returns a command for a call, about a namespace or about this task and its first run; `None` for
 /// calls that change nothing.
-pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
+pub(super) fn command(method: ApiMethod, namespace: &str, id: u64) -> Option<Command> {
     let task = TaskRef::Id(TaskId(id));
     let run = RunId::new(TaskId(id), 1);
     let (namespace, name) = (namespace.to_owned(), "x".to_owned());
     let next = NextRun::Never;
     let access = |change| Command::Access(Box::new(change));
-    Some(match call {
-        Call::Submit | Call::SubmitMany => submit(&namespace),
-        Call::Update => {
+    Some(match method {
+        ApiMethod::Submit | ApiMethod::SubmitMany => submit(&namespace),
+        ApiMethod::Update => {
             let Command::Submit { spec, policy, .. } = submit(&namespace) else {
                 unreachable!("a submit")
             };
             Command::Update { task, generation: 1, spec, policy, next: None, due: None }
         }
-        Call::Dequeue => Command::Dequeue { task, kill: false },
-        Call::Move => {
+        ApiMethod::Dequeue => Command::Dequeue { task, kill: false },
+        ApiMethod::Move => {
             Command::Move { task, generation: 1, schedule: Schedule::Manual, next, due: None }
         }
-        Call::Pause => Command::Pause { task, until: None, note: String::new() },
-        Call::Resume => Command::Resume { task, generation: 1, next, paused: None },
-        Call::Trigger => Command::Trigger { task, params: Vec::new() },
-        Call::Backfill => Command::Backfill {
+        ApiMethod::Pause => Command::Pause { task, until: None, note: String::new() },
+        ApiMethod::Resume => Command::Resume { task, generation: 1, next, paused: None },
+        ApiMethod::Trigger => Command::Trigger { task, params: Vec::new() },
+        ApiMethod::Backfill => Command::Backfill {
             task,
             generation: 1,
             times: Vec::new(),
             at_once: false,
             repeat: false,
         },
-        Call::DeleteHistory => {
+        ApiMethod::DeleteHistory => {
             Command::DeleteHistory { task, runs: Vec::new(), lines_before: None }
         }
-        Call::Retry => Command::Retry { run, from: None },
-        Call::Answer => Command::Answer { run, name, value: "1".into() },
-        Call::WriteStep => Command::Step {
+        ApiMethod::Retry => Command::Retry { run, from: None },
+        ApiMethod::Answer => Command::Answer { run, name, value: "1".into() },
+        ApiMethod::WriteStep => Command::Step {
             run,
             token: sched_core::AttemptToken { index: 0, position: 0 },
             name,
             action: sched_core::run::steps::StepAction::Start,
         },
-        Call::Cancel => Command::Cancel { run },
-        Call::CancelAll => Command::CancelAll { task, only_backfills: false },
-        Call::Enqueue => {
+        ApiMethod::Cancel => Command::Cancel { run },
+        ApiMethod::CancelAll => Command::CancelAll { task, only_backfills: false },
+        ApiMethod::Enqueue => {
             let calls = vec![NewCall { job: name, ..NewCall::default() }];
             Command::Enqueue { namespace, calls, new_jobs: Vec::new(), default_quota: u64::MAX }
         }
-        Call::ChangeCalls => Command::ChangeCalls {
+        ApiMethod::ChangeCalls => Command::ChangeCalls {
             task,
             action: SweepAction::Cancel,
             filter: CallFilter::default(),
         },
-        Call::ApplyApp => {
+        ApiMethod::ApplyApp => {
             Command::Publish { task, add: None, remove: Vec::new(), policy: None, retires: false }
         }
-        Call::Resolve => Command::Resolve { run, resolution: LostRunOutcome::Failed },
-        Call::SetCalendar => Command::SetCalendar {
+        ApiMethod::Resolve => Command::Resolve { run, resolution: LostRunOutcome::Failed },
+        ApiMethod::SetCalendar => Command::SetCalendar {
             namespace,
             name,
             calendar: Box::new(CalendarSpec::default()),
             generation: None,
         },
-        Call::DeleteCalendar => Command::DeleteCalendar { namespace, name, generation: None },
-        Call::SetSecret => access(AccessChange::SetSecret {
+        ApiMethod::DeleteCalendar => Command::DeleteCalendar { namespace, name, generation: None },
+        ApiMethod::SetSecret => access(AccessChange::SetSecret {
             namespace,
             name,
             version: 1,
             value: EncryptedValue { epoch: 0, salt: [0; 16], ciphertext: Vec::new() },
             hosts: AllowList::ANY,
         }),
-        Call::DeleteSecret => access(AccessChange::DeleteSecret { namespace, name }),
-        Call::SetChannel => access(AccessChange::SetChannel {
+        ApiMethod::DeleteSecret => access(AccessChange::DeleteSecret { namespace, name }),
+        ApiMethod::SetChannel => access(AccessChange::SetChannel {
             name,
             format: Format::Slack,
             destination: String::new(),
             version: 1,
             address: EncryptedValue { epoch: 0, salt: [0; 16], ciphertext: Vec::new() },
         }),
-        Call::DeleteChannel => access(AccessChange::DeleteChannel { name }),
-        Call::DismissProblem => {
+        ApiMethod::DeleteChannel => access(AccessChange::DeleteChannel { name }),
+        ApiMethod::DismissProblem => {
             Command::DismissProblem(ProblemId::new(ProblemKind::Failing, &namespace, 1))
         }
-        Call::SettleQueue => Command::SettleQueue {
+        ApiMethod::SettleQueue => Command::SettleQueue {
             namespace,
             queue: name,
             retry: true,
             until: sched_core::Timestamp::MAX,
         },
-        Call::ClearSpool => Command::ClearSpool { upto: 0 },
-        Call::Shutdown => Command::Shutdown { message: String::new() },
-        Call::Start => Command::Start,
-        Call::SetConfig => {
+        ApiMethod::ClearSpool => Command::ClearSpool { upto: 0 },
+        ApiMethod::Shutdown => Command::Shutdown { message: String::new() },
+        ApiMethod::Start => Command::Start,
+        ApiMethod::SetConfig => {
             Command::Configure { set: Box::new(Config::default()), unset: Vec::new() }
         }
-        Call::DrainWorker => Command::DrainWorker { worker: name, note: String::new() },
-        Call::UndrainWorker => Command::UndrainWorker { worker: name },
-        Call::ForgetWorker => Command::ForgetWorker { worker: name },
-        Call::ResetClock => Command::ResetClock { to: Timestamp::MAX },
-        Call::CreateToken => access(AccessChange::CreateToken(NewToken {
+        ApiMethod::DrainWorker => Command::DrainWorker { worker: name, note: String::new() },
+        ApiMethod::UndrainWorker => Command::UndrainWorker { worker: name },
+        ApiMethod::ForgetWorker => Command::ForgetWorker { worker: name },
+        ApiMethod::ResetClock => Command::ResetClock { to: Timestamp::MAX },
+        ApiMethod::CreateToken => access(AccessChange::CreateToken(NewToken {
             name,
             hash: [0; 32],
             rights: Rights::from_role(Role::Viewer),
             exchange: Some(TokenExchangeTerms { uses_left: 1, lifetime_ms: None }),
             lifetime_ms: None,
-            calls_per_second_max: None,
+            requests_per_second_max: None,
         })),
-        Call::RevokeToken => access(AccessChange::RevokeToken { id: 999 }),
-        Call::Login => access(AccessChange::Login { hash: [0; 32], lifetime_ms: None }),
-        Call::SetProvider => super::sign_on::set_provider(1, &[]),
-        Call::DeleteProvider => access(AccessChange::DeleteProvider { name }),
-        Call::SignOn => super::sign_on::sign_on(1, "ann", &[]),
-        Call::Enter => access(AccessChange::Enter { node: NodeId(1) }),
-        Call::SetNamespace => access(AccessChange::SetNamespace {
+        ApiMethod::RevokeToken => access(AccessChange::RevokeToken { id: 999 }),
+        ApiMethod::Login => access(AccessChange::Login { hash: [0; 32], lifetime_ms: None }),
+        ApiMethod::SetProvider => super::sign_on::set_provider(1, &[]),
+        ApiMethod::DeleteProvider => access(AccessChange::DeleteProvider { name }),
+        ApiMethod::SignOn => super::sign_on::sign_on(1, "ann", &[]),
+        ApiMethod::Enter => access(AccessChange::Enter { node: NodeId(1) }),
+        ApiMethod::SetNamespace => access(AccessChange::SetNamespace {
             namespace,
             rules: Box::new(NamespaceRules::default()),
             generation: None,
         }),
-        Call::DeleteNamespace => access(AccessChange::DeleteNamespace { namespace }),
-        Call::RotateKey => access(AccessChange::AddKey {
+        ApiMethod::DeleteNamespace => access(AccessChange::DeleteNamespace { namespace }),
+        ApiMethod::RotateKey => access(AccessChange::AddKey {
             fingerprint: [1; 16],
             alone: false,
             revoke_tokens: false,
         }),
-        Call::Connect => Command::SessionOpen {
+        ApiMethod::Connect => Command::SessionOpen {
             worker: name,
             journal: 1,
             node: None,
@@ -162,44 +162,44 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             dedicated: false,
             temporary: false,
         },
-        Call::Upgrade => Command::Upgrade { level: 9, now: false },
-        Call::Internal => Command::Due { runs: Vec::new() },
+        ApiMethod::Upgrade => Command::Upgrade { level: 9, now: false },
+        ApiMethod::Internal => Command::Due { runs: Vec::new() },
         // A change of members is not a command, and a logout revokes the caller's token.
-        Call::ChangeMembers | Call::Logout => return None,
+        ApiMethod::ChangeMembers | ApiMethod::Logout => return None,
         // They propose the commands of other calls.
-        Call::Apply | Call::ChangeRuns | Call::Poll => return None,
-        Call::GetTask
-        | Call::ListTasks
-        | Call::GetRun
-        | Call::ListSteps
-        | Call::ListRuns
-        | Call::Explain
-        | Call::Wait
-        | Call::Logs
-        | Call::GetCalendar
-        | Call::ListCalendars
-        | Call::ListQueues
-        | Call::ListRevisions
-        | Call::ListOutcomes
-        | Call::ListChannels
-        | Call::TestChannel
-        | Call::Watch
-        | Call::ShowSpool
-        | Call::GetConfig
-        | Call::Workers
-        | Call::Status
-        | Call::Nodes
-        | Call::Check
-        | Call::Metrics
-        | Call::ListTokens
-        | Call::ListProviders
-        | Call::ListNamespaces
-        | Call::ListSecrets
-        | Call::GetTrust
-        | Call::Audit
-        | Call::Minutes
-        | Call::Timeline
-        | Call::Backup
-        | Call::Report => return None,
+        ApiMethod::Apply | ApiMethod::ChangeRuns | ApiMethod::Poll => return None,
+        ApiMethod::GetTask
+        | ApiMethod::ListTasks
+        | ApiMethod::GetRun
+        | ApiMethod::ListSteps
+        | ApiMethod::ListRuns
+        | ApiMethod::Explain
+        | ApiMethod::Wait
+        | ApiMethod::Logs
+        | ApiMethod::GetCalendar
+        | ApiMethod::ListCalendars
+        | ApiMethod::ListQueues
+        | ApiMethod::ListRevisions
+        | ApiMethod::ListOutcomes
+        | ApiMethod::ListChannels
+        | ApiMethod::TestChannel
+        | ApiMethod::Watch
+        | ApiMethod::ShowSpool
+        | ApiMethod::GetConfig
+        | ApiMethod::Workers
+        | ApiMethod::Status
+        | ApiMethod::Nodes
+        | ApiMethod::Check
+        | ApiMethod::Metrics
+        | ApiMethod::ListTokens
+        | ApiMethod::ListProviders
+        | ApiMethod::ListNamespaces
+        | ApiMethod::ListSecrets
+        | ApiMethod::GetTrust
+        | ApiMethod::Audit
+        | ApiMethod::Minutes
+        | ApiMethod::Timeline
+        | ApiMethod::Backup
+        | ApiMethod::Report => return None,
     })
 }

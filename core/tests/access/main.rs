@@ -55,7 +55,7 @@ impl State {
             rights,
             exchange: None,
             lifetime_ms,
-            calls_per_second_max: None,
+            requests_per_second_max: None,
         };
         match self
             .apply_one(CLUSTER_KEY, Command::Access(Box::new(AccessChange::CreateToken(token))))

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use sched_core::access::{Access, AllowList, Principal, Role};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::AccessChange;
 use sched_core::ids::TaskRef;
 use sched_core::{Command, Rejection, Reply, TaskId};
@@ -42,7 +42,7 @@ fn services() -> BTreeMap<String, BTreeSet<String>> {
 /// Members call these on the peer port, where only their certificates count.
 const PEER_SERVICE: &str = "Peer";
 /// The calls without a service: a path over HTTP, and what only the leader does.
-const CALLS_WITHOUT_SERVICE: [Call; 2] = [Call::Metrics, Call::Internal];
+const METHODS_WITHOUT_SERVICE: [ApiMethod; 2] = [ApiMethod::Metrics, ApiMethod::Internal];
 
 #[test]
 fn each_call_of_the_proto_files_has_a_permission() {
@@ -54,18 +54,18 @@ fn each_call_of_the_proto_files_has_a_permission() {
     );
     let mut served = BTreeSet::new();
     for name in services.into_values().flatten() {
-        let call = Call::from_name(&name)
-            .unwrap_or_else(|| panic!("{name} is missing in core/src/call.rs"));
-        assert!(call.permission().is_some(), "{name} has no permission");
-        served.insert(call);
+        let method = ApiMethod::from_name(&name)
+            .unwrap_or_else(|| panic!("{name} is missing in core/src/api_method.rs"));
+        assert!(method.permission().is_some(), "{name} has no permission");
+        served.insert(method);
     }
-    let others = Call::ALL.iter().copied().filter(|call| !served.contains(call));
+    let others = ApiMethod::ALL.iter().copied().filter(|method| !served.contains(method));
     assert_eq!(
         BTreeSet::from_iter(others),
-        BTreeSet::from(CALLS_WITHOUT_SERVICE),
+        BTreeSet::from(METHODS_WITHOUT_SERVICE),
         "calls without a service"
     );
-    assert_eq!(Call::from_name("Internal"), None);
+    assert_eq!(ApiMethod::from_name("Internal"), None);
 }
 
 /// The documentation has the same table: a role, its calls, and those that also need access to all
@@ -82,18 +82,18 @@ fn the_documentation_names_the_calls_of_each_role() {
     for (role, calls) in rows {
         for (column, names) in calls.into_iter().enumerate() {
             for name in names.split([' ', ',']).filter(|name| !name.is_empty()) {
-                let call =
-                    Call::from_name(name).unwrap_or_else(|| panic!("{name:?} is not a call"));
+                let method =
+                    ApiMethod::from_name(name).unwrap_or_else(|| panic!("{name:?} is not a call"));
                 assert!(
-                    documented.insert((call, role.as_str(), column == 1)),
+                    documented.insert((method, role.as_str(), column == 1)),
                     "{name} is named twice"
                 );
             }
         }
     }
-    let table = Call::ALL.iter().filter_map(|call| {
-        let needed = call.permission()?;
-        Some((*call, needed.role.as_str(), needed.everywhere))
+    let table = ApiMethod::ALL.iter().filter_map(|method| {
+        let needed = method.permission()?;
+        Some((*method, needed.role.as_str(), needed.everywhere))
     });
     assert_eq!(documented, table.collect());
 }
@@ -113,14 +113,14 @@ fn calls_without_a_valid_token_are_unauthenticated() {
     {
         let read = Access::read(&state.tables, principal).expect("readable");
         assert!(matches!(read, Err(Rejection::Unauthenticated { .. })), "{principal:?}: {read:?}");
-        for call in Call::ALL {
-            let Some(command) = command(*call, "shop", 1) else {
+        for method in ApiMethod::ALL {
+            let Some(command) = command(*method, "shop", 1) else {
                 continue;
             };
             let reply = state.clone().apply_one(principal, command);
             assert!(
                 matches!(reply, Err(Rejection::Unauthenticated { .. })),
-                "{principal:?} {call:?}: {reply:?}"
+                "{principal:?} {method:?}: {reply:?}"
             );
         }
     }
@@ -146,16 +146,16 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
             }
             let caller = state.create_token(role, namespaces.clone(), None);
             let access = Access::read(&state.tables, caller).expect("readable").expect("valid");
-            for call in Call::ALL.iter().copied() {
-                let needed = call.permission();
+            for method in ApiMethod::ALL.iter().copied() {
+                let needed = method.permission();
                 let has_role = needed.is_some_and(|needed| role.includes(needed.role));
                 let is_allowed = has_role
                     && (namespaces.is_any() || needed.is_some_and(|needed| !needed.everywhere));
-                let context = format!("{call:?} by {role} in {namespaces}");
-                assert_eq!(access.check_call(call, None).is_ok(), is_allowed, "{context}");
-                let in_shop = access.check_call(call, Some("shop")).is_ok();
+                let context = format!("{method:?} by {role} in {namespaces}");
+                assert_eq!(access.check_method(method, None).is_ok(), is_allowed, "{context}");
+                let in_shop = access.check_method(method, Some("shop")).is_ok();
                 assert_eq!(in_shop, is_allowed && namespaces.allows("shop"), "{context}");
-                let Some(asked) = command(call, "shop", 1) else {
+                let Some(asked) = command(method, "shop", 1) else {
                     continue;
                 };
                 let reply = state.clone().apply_one(caller, asked);
@@ -171,7 +171,7 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
                     "allowed"
                 } else {
                     // About an id, the answer is the one for an id that does not exist.
-                    let missing = command(call, "shop", 88)
+                    let missing = command(method, "shop", 88)
                         .map(|asked| state.clone().apply_one(caller, asked));
                     let worded =
                         reply.as_ref().map_err(|reject| reject.to_string().replacen('1', "88", 1));
@@ -184,7 +184,7 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
                             | Rejection::Denied { .. })
                     );
                     assert!(
-                        is_hidden || matches!(call, Call::Login | Call::Connect),
+                        is_hidden || matches!(method, ApiMethod::Login | ApiMethod::Connect),
                         "{context}: {reply:?}"
                     );
                     "hidden"

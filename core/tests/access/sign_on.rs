@@ -1,7 +1,7 @@
 //! The tokens that the rules of an identity provider give, and their end.
 
 use sched_core::access::{Access, AllowList, Grant, Person, Principal, Provider, Role, SignOnRule};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::{AccessChange, LeaderHint};
 use sched_core::{Command, CommandWithOrigin, Rejection, Reply, limits};
 
@@ -71,13 +71,13 @@ impl State {
 fn a_role_does_not_spread_to_the_namespaces_of_another_rule() {
     for namespace in ["shop", "office"] {
         let mut state = State::with_provider();
-        for command in [Some(submit(namespace)), command(Call::Trigger, namespace, 1)] {
+        for command in [Some(submit(namespace)), command(ApiMethod::Trigger, namespace, 1)] {
             assert!(state.apply_one(CLUSTER_KEY, command.expect("a change")).is_ok());
         }
         let (both, only_shop) =
             (state.sign_on("ann", &["staff", "shop"]), state.sign_on("bob", &["shop"]));
-        for call in Call::ALL {
-            let Some(command) = command(*call, namespace, 1) else {
+        for method in ApiMethod::ALL {
+            let Some(command) = command(*method, namespace, 1) else {
                 continue;
             };
             let outcome = |caller| {
@@ -86,7 +86,7 @@ fn a_role_does_not_spread_to_the_namespaces_of_another_rule() {
                     .apply_one(caller, command.clone())
                     .map_err(|refusal| std::mem::discriminant(&refusal))
             };
-            assert_eq!(outcome(both), outcome(only_shop), "{call:?} in {namespace}");
+            assert_eq!(outcome(both), outcome(only_shop), "{method:?} in {namespace}");
         }
         let access = Access::read(&state.tables, both).expect("readable").expect("valid");
         assert!(access.can_access_namespace(namespace));

@@ -216,7 +216,7 @@ fn changes() -> Vec<AccessChange> {
             rights: rights(),
             exchange: Some(EXCHANGE),
             lifetime_ms: Some(2),
-            calls_per_second_max: Some(3),
+            requests_per_second_max: Some(3),
         }),
         AccessChange::RevokeToken { id: 7 },
         AccessChange::Login { hash: [2; 32], lifetime_ms: Some(43_200_000) },
@@ -260,10 +260,10 @@ fn changes() -> Vec<AccessChange> {
         },
         AccessChange::SealAgain { namespace, name, version: 1, value: sealed_value() },
         AccessChange::TokensUsed { ids: vec![7] },
-        AccessChange::CallsRefused(vec![Refusal {
+        AccessChange::RequestsRefused(vec![Refusal {
             principal: None,
             address: Some([10, 0, 0, 1].into()),
-            call: Call::GetTask,
+            method: ApiMethod::GetTask,
             times: 5,
         }]),
         AccessChange::BackupMade {

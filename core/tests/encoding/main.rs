@@ -27,7 +27,7 @@ use sched_core::alerts::channel::{Channel, Format};
 use sched_core::alerts::notice::{Event, Notification};
 use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::alerts::report::{Incident, Report};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::{
     AccessChange, AssignItem, FireItem, NeededOccurrence, Reply, SpoolAction, SpoolOp,
     SpoolReleaseItem, StoredReply,
@@ -494,7 +494,7 @@ fn encodings_match_the_golden_files() {
         &sched_core::workers::session::AbsentWorker { since: t(2), session },
     );
     let reply = StoredReply {
-        call: Call::Move,
+        method: ApiMethod::Move,
         content: 5,
         reply: Reply::Session {
             id: SESSION,
@@ -588,7 +588,7 @@ fn encodings_of_access_records_match_the_golden_files() {
         rights: rights(),
         exchange: Some(EXCHANGE),
         expires_at: Some(t(2)),
-        calls_per_second_max: Some(3),
+        requests_per_second_max: Some(3),
         created_at: t(4),
         by: "admin".into(),
         last_used: Some(t(5)),
@@ -620,7 +620,7 @@ fn encodings_of_access_records_match_the_golden_files() {
         principal: Some(Principal::Token(7)),
         name: "ann".into(),
         address: Some([10, 0, 0, 1].into()),
-        call: Call::Submit,
+        method: ApiMethod::Submit,
         outcome: AuditOutcome::Refused(3),
         objects: vec!["task 42".into()],
     };

@@ -4,7 +4,7 @@ use sched_core::access::{
     AllowList, ClusterKeyRecord, EncryptedValue, NamespaceRules, NewToken, Principal, Refusal,
     Rights, Role, TokenExchangeTerms,
 };
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::AccessChange;
 use sched_core::tables::{Key, read_record};
 use sched_core::{Command, CommandWithOrigin, NodeId, Outcome, Rejection};
@@ -24,8 +24,8 @@ impl World {
         if self.rng.one_in(4) {
             return Principal::Token(self.rng.below(30));
         }
-        match command.call() {
-            Call::Internal | Call::Connect => Principal::Leader,
+        match command.method() {
+            ApiMethod::Internal | ApiMethod::Connect => Principal::Leader,
             _ => Principal::Key { epoch: self.epoch() },
         }
     }
@@ -54,7 +54,7 @@ impl World {
                 .one_in(3)
                 .then_some(TokenExchangeTerms { uses_left: 1, lifetime_ms: Some(5000) }),
             lifetime_ms: self.rng.one_in(3).then(|| 1 + self.rng.below(5000)),
-            calls_per_second_max: None,
+            requests_per_second_max: None,
         }
     }
 
@@ -87,10 +87,10 @@ impl World {
                 alone: self.rng.one_in(2),
                 revoke_tokens: self.rng.one_in(8),
             },
-            _ => AccessChange::CallsRefused(vec![Refusal {
+            _ => AccessChange::RequestsRefused(vec![Refusal {
                 principal: Some(Principal::Token(self.rng.below(30))),
                 address: None,
-                call: Call::Submit,
+                method: ApiMethod::Submit,
                 times: 3,
             }]),
         };

@@ -505,7 +505,7 @@ impl World {
             "an acknowledged call is not stored"
         );
         started.into_iter().for_each(|id| self.check_start(id));
-        written.into_iter().for_each(|id| self.check_call(id));
+        written.into_iter().for_each(|id| self.check_method(id));
     }
 
     fn record_promise(&mut self, command: &Command, reply: Reply) {
@@ -622,7 +622,7 @@ impl World {
         );
     }
 
-    fn check_call(&mut self, id: RunId) {
+    fn check_method(&mut self, id: RunId) {
         let Some((run, call)) = self.runs.get(&id).zip(self.promised.get(&id)) else { return };
         let is_justified = match (run.state, &run.reason) {
             (RunState::Finished, _) => self.succeeded.contains(&id),

@@ -6,7 +6,7 @@ use sched_core::access::{
     AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, EncryptedValue, Namespace,
     NamespaceRules, NewToken, Principal, Refusal, Rights, Role, Secret, TokenExchangeTerms,
 };
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::AccessChange;
 use sched_core::tables::codec::{Kind, decode};
 use sched_core::tables::{AuditLogPart, Key, MemTables, Table, View, keys, read_record};
@@ -17,9 +17,9 @@ use super::words::Line;
 /// `as=7` is the holder of token 7. Without it, client calls come from an admin, and everything
 /// else from the leader.
 pub(super) fn principal(line: &Line<'_>, command: &Command) -> Principal {
-    match (line.number("as"), command.call()) {
+    match (line.number("as"), command.method()) {
         (Some(id), _) if line.verb != "refused" => Principal::Token(id),
-        (_, Call::Internal | Call::Connect | Call::WriteStep) => Principal::Leader,
+        (_, ApiMethod::Internal | ApiMethod::Connect | ApiMethod::WriteStep) => Principal::Leader,
         _ => Principal::Key {
             epoch: u32::try_from(line.number("epoch").unwrap_or(0)).expect("an epoch"),
         },
@@ -109,10 +109,10 @@ pub(super) fn parse_access_change(line: &Line<'_>) -> Option<AccessChange> {
             epoch: u32::try_from(number(1)).expect("an epoch"),
         },
         "used" => AccessChange::TokensUsed { ids: (0..line.plain.len()).map(number).collect() },
-        "refused" => AccessChange::CallsRefused(vec![Refusal {
+        "refused" => AccessChange::RequestsRefused(vec![Refusal {
             principal: line.number("as").map(Principal::Token),
             address: Some([10, 0, 0, 9].into()),
-            call: Call::from_name(word(0)).expect("a call"),
+            method: ApiMethod::from_name(word(0)).expect("a call"),
             times: number(1),
         }]),
         _ => return None,
@@ -139,7 +139,7 @@ fn token(line: &Line<'_>, name: &str) -> NewToken {
         },
         exchange,
         lifetime_ms: line.number("lifetime"),
-        calls_per_second_max: None,
+        requests_per_second_max: None,
     }
 }
 
@@ -209,7 +209,7 @@ pub(super) fn show_audit(tables: &MemTables, out: &mut String) {
                 line.at.as_millis(),
                 line.index,
                 line.name,
-                line.call.name(),
+                line.method.name(),
                 line.objects
             );
         }

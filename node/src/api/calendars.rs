@@ -7,8 +7,8 @@ use std::sync::LazyLock;
 
 use sched_core::Rejection;
 use sched_core::access::{Access, NamespaceRules};
+use sched_core::api_method::ApiMethod;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
-use sched_core::call::Call;
 use sched_core::command::Command;
 use sched_core::limits::CALENDARS_MAX;
 use sched_core::schedule::ClosedTimes;
@@ -43,7 +43,8 @@ pub(crate) async fn set(
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let (mut calendar, mut warnings) = (from_wire::calendar(call.calendar)?, Vec::new());
     validate::validate_calendar(&calendar)?;
-    let repeated = context.reply_for_repeated_request(&api.replica.view(), Call::SetCalendar)?;
+    let repeated =
+        context.reply_for_repeated_request(&api.replica.view(), ApiMethod::SetCalendar)?;
     let reply = if let Some(reply) = repeated {
         reply
     } else {
@@ -89,8 +90,8 @@ async fn fetch_source(
     }
     let rules = {
         let view = api.replica.view();
-        let access = api.caller.authorize(&view, Call::SetCalendar)?;
-        access.check_call(Call::SetCalendar, Some(namespace))?;
+        let access = api.caller.authorize(&view, ApiMethod::SetCalendar)?;
+        access.check_method(ApiMethod::SetCalendar, Some(namespace))?;
         NamespaceRules::read(&view, namespace).or_stop()
     };
     let now = api.leader_time().await?;
@@ -137,8 +138,8 @@ pub(crate) async fn get(
     call: v1::GetCalendarRequest,
 ) -> Result<v1::GetCalendarReply, ApiError> {
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
-    let (view, access) = api.read(Call::GetCalendar).await?;
-    access.check_call(Call::GetCalendar, Some(&namespace))?;
+    let (view, access) = api.read(ApiMethod::GetCalendar).await?;
+    access.check_method(ApiMethod::GetCalendar, Some(&namespace))?;
     let key = Key::Calendar(&namespace, &name);
     let found: Option<Calendar> = read_record(&view, &key).or_stop();
     let calendar = found.ok_or_else(|| {
@@ -164,8 +165,8 @@ pub(crate) async fn list(
 ) -> Result<v1::ListCalendarsReply, ApiError> {
     // The name is a placeholder; only the namespace is used.
     let (namespace, _) = from_wire::calendar_name(call.namespace, "any".to_owned())?;
-    let (view, access) = api.read(Call::ListCalendars).await?;
-    access.check_call(Call::ListCalendars, Some(&namespace))?;
+    let (view, access) = api.read(ApiMethod::ListCalendars).await?;
+    access.check_method(ApiMethod::ListCalendars, Some(&namespace))?;
     let mut calendars = Vec::new();
     for (key, calendar) in keys::Calendar::with(&namespace)
         .records::<Calendar>(&view, CALENDARS_MAX as usize)

@@ -7,7 +7,7 @@
 
 use futures::{StreamExt as _, stream};
 use sched_core::Rejection;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::convert::{failure_from_status, from_wire, is_retryable};
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::show::format_run_id;
@@ -29,14 +29,14 @@ pub(crate) async fn change_runs(
     let v1::ChangeRunsRequest { request: key, resolution, mut runs, filter, from, .. } = call;
     from_wire::request_key(key.clone())?;
     let single_call = match change {
-        RunChange::Retry => Call::Retry,
-        RunChange::Cancel => Call::Cancel,
-        RunChange::Resolve => Call::Resolve,
+        RunChange::Retry => ApiMethod::Retry,
+        RunChange::Cancel => ApiMethod::Cancel,
+        RunChange::Resolve => ApiMethod::Resolve,
         RunChange::Unspecified => {
             return Err(Rejection::invalid("change", "expected retry, cancel or resolve").into());
         }
     };
-    if let Err(denied) = api.caller.access.check_call(single_call, None) {
+    if let Err(denied) = api.caller.access.check_method(single_call, None) {
         api.auth.usage().record_refusal(
             Some(api.caller.principal),
             api.caller.address,

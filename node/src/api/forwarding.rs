@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderValue, Request, Response};
-use sched_core::call::{AnsweredBy, Call, ExpectedCallDuration};
+use sched_core::api_method::{AnsweredBy, ApiMethod, ExpectedDuration};
 use sched_proto::metadata::{CLIENT_ORIGIN_KEY, FORWARDED_FOR, LOCAL_READ};
 use sched_proto::v1::FailureKind;
 use sched_raft::{CommandOrigin, Leader, Role};
@@ -22,7 +22,7 @@ use tower::ServiceExt;
 
 use super::ApiContext;
 use crate::auth::Caller;
-use crate::auth::origin::{self, CallSource};
+use crate::auth::origin::{self, RequestSource};
 use crate::status;
 
 /// How long a call waits for an election. The client's deadline may be shorter.
@@ -32,8 +32,8 @@ const RETRY_AFTER_MS: u64 = 250;
 
 /// Whether the request of a call is a single message.
 pub(crate) fn has_one_message(path: &str) -> bool {
-    let call = path.rsplit('/').next().and_then(Call::from_name);
-    call.is_none_or(|call| call.length() != ExpectedCallDuration::Stream)
+    let method = path.rsplit('/').next().and_then(ApiMethod::from_name);
+    method.is_none_or(|method| method.length() != ExpectedDuration::Stream)
 }
 
 /// Admits a call, then passes it to `service` or forwards it to the leader. The semaphore `calls`
@@ -44,30 +44,31 @@ pub(crate) async fn dispatch(
     request: Request<Body>,
     service: impl FnOnce(Request<Body>) -> BoxFuture<Response<Body>, Infallible>,
 ) -> Result<Response<Body>, Status> {
-    api.counters.calls.add(1);
+    api.counters.requests.add(1);
     let extensions = request.extensions();
-    let (Some(call), Some(caller)) = (extensions.get::<Call>(), extensions.get::<Caller>()) else {
+    let (Some(call), Some(caller)) = (extensions.get::<ApiMethod>(), extensions.get::<Caller>())
+    else {
         return Err(status::internal_error("a call that has not passed the authenticator"));
     };
     let mut place = call.answered_by();
-    if matches!(call, Call::GetRun | Call::ListRuns | Call::Workers)
+    if matches!(call, ApiMethod::GetRun | ApiMethod::ListRuns | ApiMethod::Workers)
         && request.headers().contains_key(LOCAL_READ)
     {
         place = AnsweredBy::AnyNode;
     }
-    let source = CallSource::from_request(request.headers(), request.extensions().get());
+    let source = RequestSource::from_request(request.headers(), request.extensions().get());
     let source = source.with_token_connection(api.auth.flows.shared_connection_for_caller(caller));
     let origin = source.origin();
     let _admitted = match call.length() {
         // Only `Short` and `Slow` calls take a permit here. `Long` calls are limited by the node
         // that handles them.
-        ExpectedCallDuration::Short | ExpectedCallDuration::Slow => {
+        ExpectedDuration::Short | ExpectedDuration::Slow => {
             Some(source.admit(calls).map_err(|problem| {
                 api.counters.overloaded.add(1);
                 status::overloaded(problem, RETRY_AFTER_MS)
             })?)
         }
-        ExpectedCallDuration::Long | ExpectedCallDuration::Stream => None,
+        ExpectedDuration::Long | ExpectedDuration::Stream => None,
     };
     let elsewhere = match place {
         AnsweredBy::AnyNode => None,
@@ -128,11 +129,11 @@ async fn forward(
     api.counters.forwarded.add(1);
     let unknown = |text: String| status::failure(FailureKind::OutcomeUnknown, text);
     let address = leader.client_address;
-    let channel = match request.extensions().get::<Call>() {
+    let channel = match request.extensions().get::<ApiMethod>() {
         // A worker's stream is long-lived, so it gets its own connection. The shared connection
         // allows only a limited number of streams.
-        Some(Call::Connect) => api.channels.connect_dedicated(&address),
-        Some(Call::Poll) => api.channels.get_for_poll(&address),
+        Some(ApiMethod::Connect) => api.channels.connect_dedicated(&address),
+        Some(ApiMethod::Poll) => api.channels.get_for_poll(&address),
         _ => api.channels.get(&address),
     };
     let Some(channel) = channel else {

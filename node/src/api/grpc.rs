@@ -10,7 +10,7 @@ use std::sync::Arc;
 use axum::Router;
 use http::{HeaderValue, Request, Response};
 use http_body_util::BodyExt as _;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::limits::MESSAGE_BYTES_MAX;
 use sched_proto::metadata::{FORWARDED_FOR, LEADER_ADDRESS_KEY, WORKER_RELAY_KEY};
 use sched_proto::rpc::Rpc;
@@ -92,13 +92,13 @@ pub(crate) struct GrpcServices {
 
 impl GrpcServices {
     pub(crate) fn new(api: &Arc<ApiContext>, callers: AuthMode) -> Arc<Self> {
-        let long = Pool::new(api.config.calls_max as usize);
+        let long = Pool::new(api.config.requests_max as usize);
         let handlers =
             Arc::new(Handlers { api: api.clone(), long, backups: Arc::new(Semaphore::new(1)) });
         Arc::new(Self {
             api: api.clone(),
             callers,
-            short: Arc::new(Semaphore::new(api.config.calls_max as usize)),
+            short: Arc::new(Semaphore::new(api.config.requests_max as usize)),
             relays: Arc::new(Semaphore::new(api.config.connections_max.div_ceil(4) as usize)),
             handlers: handlers.clone(),
             scheduler: SchedulerServer::from_arc(handlers.clone())
@@ -122,7 +122,7 @@ impl GrpcServices {
     ) -> Response<Body> {
         let admitted = |request: Request<Body>| async move {
             let (is_stream, headers) =
-                (request.extensions().get() == Some(&Call::Connect), request.headers());
+                (request.extensions().get() == Some(&ApiMethod::Connect), request.headers());
             if is_stream && !headers.contains_key(WORKER_RELAY_KEY) {
                 // The worker did not ask to be relayed to the leader, so this node answers the
                 // stream itself, with a redirect if necessary.

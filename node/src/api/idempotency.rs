@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use sched_core::access::Principal;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::{Command, CommandWithOrigin, Reply, StoredReply};
 use sched_core::ids::RequestKey;
 use sched_core::tables::{Key, View, read_record};
@@ -44,7 +44,7 @@ impl RequestContext {
         if let (0, Principal::Token(_), RequestKey::Caller { namespace, .. }) =
             (caller.principal.request_key_owner_id(&key), caller.principal, &key)
         {
-            caller.access.check_call(Call::Enqueue, Some(namespace))?;
+            caller.access.check_method(ApiMethod::Enqueue, Some(namespace))?;
         }
         Ok(Self {
             key: Some(key),
@@ -90,11 +90,11 @@ impl RequestContext {
     pub(crate) fn reply_for_repeated_request(
         &self,
         view: &impl View,
-        call: Call,
+        method: ApiMethod,
     ) -> Result<Option<Reply>, ApiError> {
         Ok(self
             .stored_reply(view)
-            .map(|known| known.into_matching_reply(call, self.content))
+            .map(|known| known.into_matching_reply(method, self.content))
             .transpose()?)
     }
 

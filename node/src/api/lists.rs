@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sched_core::access::Access;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::Reply;
 use sched_core::ids::{RequestKey, RunId, TaskId};
 use sched_core::jobs::calls::{ALL_POSITIONS, Order, calls_with_key, scan_calls};
@@ -315,8 +315,8 @@ pub(crate) async fn list_runs(
     if call.cursor.len() > CURSOR_BYTES_MAX {
         return Err(bad_cursor().into());
     }
-    let (view, access) = api.read(Call::ListRuns).await?;
-    filter.tasks.check_access(&access, Call::ListRuns)?;
+    let (view, access) = api.read(ApiMethod::ListRuns).await?;
+    filter.tasks.check_access(&access, ApiMethod::ListRuns)?;
     let task = task.map(|task| resolve_task(&view, &access, &task)).transpose()?;
     let parent = filter.parent.map(|id| find_run(&view, &access, id)).transpose()?;
     if parent.as_ref().zip(task).is_some_and(|(parent, task)| parent.id.task != task) {
@@ -629,7 +629,7 @@ pub(crate) async fn show_spool(
 ) -> Result<ShowSpoolReply, Status> {
     let limit = page_size(call.limit)?;
     let first = parse_numeric_cursor(&call.cursor)?.unwrap_or(0);
-    let (view, access) = api.read(Call::ShowSpool).await?;
+    let (view, access) = api.read(ApiMethod::ShowSpool).await?;
     offload(move || spool_page(&view, &access, first, limit).or_stop()).await
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::Stream;
 use sched_core::access::Access;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::ids::{RunId, SessionId};
 use sched_core::run::{Attempt, Run};
 use sched_core::tables::{Key, View, read_record};
@@ -54,7 +54,7 @@ pub(crate) async fn stream_attempt_output(
 ) -> Result<impl Stream<Item = Result<LogsChunk, Status>>, Status> {
     let id = from_wire::run_id(call.run).map_err(|e| status::from_reject(&e))?;
     check_at_most("tail", call.tail.unwrap_or(0), TAIL_BYTES_MAX)?;
-    let (view, access) = api.read(Call::Logs).await?;
+    let (view, access) = api.read(ApiMethod::Logs).await?;
     let run = find_run(&view, &access, id)?;
     drop(view);
     if run.is_parent() && run.attempts_count == 0 {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::history::minute::{MINUTE_MS, MinuteTotals, RETENTION_MS, start_of_minute};
 use sched_core::ids::TaskId;
 use sched_core::tables::{Key, Table, View, decode_record, keys};
@@ -71,7 +71,7 @@ pub(crate) async fn list_minute_totals(
     call: MinutesRequest,
 ) -> Result<MinutesReply, Status> {
     let (from, to) = parse_range(call.from_unix_ms, call.to_unix_ms)?;
-    let (view, _) = api.read(Call::Minutes).await?;
+    let (view, _) = api.read(ApiMethod::Minutes).await?;
     let past = read_past_minutes(&view, from, to).or_stop();
     let now = api.clock.now();
     let ahead = if to > now {

@@ -33,7 +33,7 @@ pub(crate) use grpc::{AuthMode, GrpcServices, Service};
 use idempotency::RequestContext;
 use sched_core::Rejection;
 use sched_core::access::Access;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::ids::RequestKey;
 use sched_core::jobs::ReleaseId;
 use sched_proto::metadata::UNCONFIRMED_READ;
@@ -133,10 +133,10 @@ impl CallerApi {
 
     /// Begins a linearizable read. Returns up-to-date tables, and the caller's rights according to
     /// those tables.
-    async fn read(&self, call: Call) -> Result<(StateView, Access), Status> {
+    async fn read(&self, method: ApiMethod) -> Result<(StateView, Access), Status> {
         self.read_barrier().await?;
         let view = self.replica.view();
-        let access = self.caller.authorize(&view, call)?;
+        let access = self.caller.authorize(&view, method)?;
         Ok((view, access))
     }
 

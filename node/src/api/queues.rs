@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use sched_core::StorageFault;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::jobs::NAMESPACE_LABEL;
 use sched_core::run::queue::{QueueCounts, is_application_queue};
@@ -30,8 +30,8 @@ pub(crate) async fn list(
 ) -> Result<ListQueuesReply, Status> {
     let (limit, (_, after)) = (page_size(call.limit)?, decode_cursor(&call.cursor)?);
     let filter = Filter::new(call.namespace, BTreeMap::new(), "")?;
-    let (view, access) = api.read(Call::ListQueues).await?;
-    filter.check_access(&access, Call::ListQueues)?;
+    let (view, access) = api.read(ApiMethod::ListQueues).await?;
+    filter.check_access(&access, ApiMethod::ListQueues)?;
     let mut namespaces = filter.namespaces_to_read(&access);
     // Require access to the whole namespace, so that a token limited to certain tasks learns
     // nothing about other tasks.

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use sched_core::access::Access;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::dependencies::needs::needed_runs;
 use sched_core::explain::{self, NextOccurrenceFacts};
 use sched_core::history::ledger::LedgerLine;
@@ -51,7 +51,9 @@ pub(crate) fn resolve_task(
     task: &TaskRef,
 ) -> Result<TaskId, Status> {
     if let TaskRef::Name { namespace, .. } = task {
-        access.check_call(Call::GetTask, Some(namespace)).map_err(|e| status::from_reject(&e))?;
+        access
+            .check_method(ApiMethod::GetTask, Some(namespace))
+            .map_err(|e| status::from_reject(&e))?;
     }
     let found = state::resolve_task(view, task).or_stop();
     let sees = |id: &TaskId| {
@@ -144,7 +146,7 @@ pub(crate) async fn get_task(
     call: v1::GetTaskRequest,
 ) -> Result<v1::GetTaskReply, ApiError> {
     let task = from_wire::task_ref(call.task)?;
-    let (view, access) = api.read(Call::GetTask).await?;
+    let (view, access) = api.read(ApiMethod::GetTask).await?;
     let id = resolve_task(&view, &access, &task)?;
     let (task, status) = task_and_status(&view, id)?;
     let (from, to) = keys::Ledger::with(id).all();
@@ -170,7 +172,7 @@ pub(crate) async fn list_outcomes(
 ) -> Result<v1::ListOutcomesReply, ApiError> {
     let task = from_wire::task_ref(call.task)?;
     let until = Timestamp::from_millis(call.before_unix_ms.unwrap_or(i64::MAX).saturating_sub(1));
-    let (view, access) = api.read(Call::ListOutcomes).await?;
+    let (view, access) = api.read(ApiMethod::ListOutcomes).await?;
     let id = resolve_task(&view, &access, &task)?;
     let list = sched_core::history::outcomes::list_outcomes(&view, id, until).or_stop();
     Ok(v1::ListOutcomesReply {
@@ -185,7 +187,7 @@ pub(crate) async fn get_run(
     call: v1::GetRunRequest,
 ) -> Result<v1::GetRunReply, ApiError> {
     let id = from_wire::run_id(call.run)?;
-    let (view, access) = api.read(Call::GetRun).await?;
+    let (view, access) = api.read(ApiMethod::GetRun).await?;
     let run = find_run(&view, &access, id)?;
     let progress = progress(api.leadership.term().as_deref(), &run);
     let args = run
@@ -205,7 +207,7 @@ pub(crate) async fn explain_task_or_run(
     api: &CallerApi,
     call: v1::ExplainRequest,
 ) -> Result<v1::ExplainReply, ApiError> {
-    let (view, access) = api.read(Call::Explain).await?;
+    let (view, access) = api.read(ApiMethod::Explain).await?;
     let (mut lines, runs) = match call.subject {
         Some(v1::explain_request::Subject::Task(task)) => {
             let task = from_wire::task_ref(Some(task))?;
@@ -324,7 +326,7 @@ pub(crate) async fn wait_for_task_or_run(
     check_at_most("timeout_ms", call.timeout_ms, WAIT_MS_MAX)?;
     let until = Instant::now() + Duration::from_millis(call.timeout_ms);
     api.replica.note_watcher();
-    let (view, access) = api.read(Call::Wait).await?;
+    let (view, access) = api.read(ApiMethod::Wait).await?;
     let (subject, watch) = match call.subject {
         Some(v1::wait_request::Subject::Task(task)) => {
             let id = resolve_task(&view, &access, &from_wire::task_ref(Some(task))?)?;
@@ -345,7 +347,7 @@ pub(crate) async fn wait_for_task_or_run(
     // flush the delayed proposals now.
     api.replica.flush_delayed_proposals();
     let mut timer = pin!(sleep_until(until));
-    let mut refused = pin!(wait_for_revocation(api, api.caller.principal, Call::Wait));
+    let mut refused = pin!(wait_for_revocation(api, api.caller.principal, ApiMethod::Wait));
     loop {
         // Subscribe to changes before reading the state, so that no change is missed.
         let changed = watch.changed();
@@ -367,7 +369,7 @@ fn build_wait_reply(
     caller: &Caller,
     subject: WaitTarget,
 ) -> Result<v1::WaitReply, Status> {
-    let access = caller.authorize(view, Call::Wait)?;
+    let access = caller.authorize(view, ApiMethod::Wait)?;
     match subject {
         WaitTarget::Run(id) => {
             let run = find_run(view, &access, id)?;

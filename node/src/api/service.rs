@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use futures::stream::BoxStream;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::v1::scheduler_server::Scheduler;
 use sched_proto::v1::*;
 use sched_proto::worker::worker_gateway_server::WorkerGateway;
@@ -46,7 +46,7 @@ impl Handlers {
 
     /// Takes a permit for a long-lived call, such as `Wait`. Each token may use only a share of the
     /// permits.
-    pub(crate) fn admit_long_call(&self) -> Result<Permit, Status> {
+    pub(crate) fn admit_long_request(&self) -> Result<Permit, Status> {
         self.long.try_take(QuotaKey(origin::current().0)).ok_or_else(|| {
             self.api.counters.overloaded.add(1);
             status::overloaded(
@@ -156,26 +156,26 @@ serve! {
     type WatchStream = BoxStream<'static, Result<WatchEvent, Status>>;
 
     async fn logs(&self, request: Request<LogsRequest>) -> RpcResult<Self::LogsStream> {
-        let permit = self.admit_long_call()?;
+        let permit = self.admit_long_request()?;
         let (api, call) = self.split(request)?;
         let principal = api.caller.principal;
         let answers = logs::stream_attempt_output(api, call, permit).await?;
-        let answers = end_stream_on_revocation(self.api.shared.clone(), principal, Call::Logs, answers);
+        let answers = end_stream_on_revocation(self.api.shared.clone(), principal, ApiMethod::Logs, answers);
         Ok(Response::new(Box::pin(answers)))
     }
 
     async fn wait(&self, request: Request<WaitRequest>) -> RpcResult<WaitReply> {
-        let _permit = self.admit_long_call()?;
+        let _permit = self.admit_long_request()?;
         let (api, call) = self.split(request)?;
         Ok(Response::new(reads::wait_for_task_or_run(&api, call).await?))
     }
 
     async fn watch(&self, request: Request<WatchRequest>) -> RpcResult<Self::WatchStream> {
-        let permit = self.admit_long_call()?;
+        let permit = self.admit_long_request()?;
         let (api, call) = self.split(request)?;
         let principal = api.caller.principal;
         let events = watch::stream_events(api, call, permit).await?;
-        let events = end_stream_on_revocation(self.api.shared.clone(), principal, Call::Watch, events);
+        let events = end_stream_on_revocation(self.api.shared.clone(), principal, ApiMethod::Watch, events);
         Ok(Response::new(Box::pin(events)))
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 
 use sched_core::access::Access;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::plan::next_after_pause;
 use sched_core::run::RunOutcome;
@@ -67,9 +67,9 @@ pub(crate) async fn read_timeline(
     let limit = page_size(call.limit)?;
     let task = optional_task(call.task)?;
     let filter = Filter::new(call.namespace, call.labels, &call.text)?;
-    let (view, access) = api.read(Call::Timeline).await?;
+    let (view, access) = api.read(ApiMethod::Timeline).await?;
     let zones = api.zones.clone();
-    filter.check_access(&access, Call::Timeline)?;
+    filter.check_access(&access, ApiMethod::Timeline)?;
     let task = task.map(|task| resolve_task(&view, &access, &task)).transpose()?;
     let search = SearchLimit::new(api.clock.clone());
     let read = move || {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::Access;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::history::ledger::LedgerLine;
 use sched_core::ids::TaskId;
 use sched_core::tables::{Key, View, read_record};
@@ -70,8 +70,8 @@ pub(crate) async fn stream_events(
     };
     let tasks = task_filter::Filter::new(call.namespace, call.labels, "")?;
     let view = api.replica.view();
-    let access = api.caller.authorize(&view, Call::Watch)?;
-    tasks.check_access(&access, Call::Watch)?;
+    let access = api.caller.authorize(&view, ApiMethod::Watch)?;
+    tasks.check_access(&access, ApiMethod::Watch)?;
     let task =
         optional_task(call.task)?.map(|task| resolve_task(&view, &access, &task)).transpose()?;
     let kinds = parse_enums("kinds", &call.kinds, "a kind of event")?;
@@ -139,7 +139,7 @@ impl Watcher {
             return Ok(Vec::new());
         }
         let view = self.api.replica.view();
-        let access = self.api.caller.authorize(&view, Call::Watch)?;
+        let access = self.api.caller.authorize(&view, ApiMethod::Watch)?;
         let seen = changes.iter().filter_map(|(place, change)| {
             let found = self.event_for_change(&view, &access, *change)?;
             Some(build_watch_event(*place, Some(found)))

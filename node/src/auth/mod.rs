@@ -42,12 +42,12 @@ use cross_site::is_grpc;
 use effort::WorkLimiter;
 use fair_semaphore::FairSemaphore;
 use futures::{Stream, StreamExt, stream};
-use origin::{CallSource, Connection};
+use origin::{Connection, RequestSource};
 use parking_lot::{Mutex, MutexGuard};
 use rate_limit::RateLimiter;
 use sched_core::Rejection;
 use sched_core::access::{Access, AccessToken, Principal};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::tables::{SchedulerMetadata, View};
 use sched_core::task::trace::TraceContext;
 use sched_proto::metadata::{CLIENT_ADDRESS_KEY, CLIENT_ORIGIN_KEY, FORWARDED_FOR, TRACEPARENT};
@@ -91,12 +91,12 @@ impl Caller {
         Self { principal: access.principal, access, address: None, trace: None }
     }
 
-    /// Reads the caller's rights from `view`, checks that they allow `call`, and returns them.
+    /// Reads the caller's rights from `view`, checks that they allow `method`, and returns them.
     ///
     /// # Errors
     /// Fails if the token was revoked or has expired since the call arrived.
-    pub(crate) fn authorize(&self, view: &impl View, call: Call) -> Result<Access, Status> {
-        check_permission(view, self.principal, call)
+    pub(crate) fn authorize(&self, view: &impl View, method: ApiMethod) -> Result<Access, Status> {
+        check_permission(view, self.principal, method)
             .map_err(|refusal| status::from_reject(&refusal))
     }
 }
@@ -104,11 +104,11 @@ impl Caller {
 fn check_permission(
     view: &impl View,
     principal: Principal,
-    call: Call,
+    method: ApiMethod,
 ) -> Result<Access, Rejection> {
     let access = Access::read(view, principal).or_stop()?;
-    access.check_call(call, None)?;
-    Ok(access.for_call(call))
+    access.check_method(method, None)?;
+    Ok(access.for_method(method))
 }
 
 fn unauthenticated(problem: impl Into<String>) -> Rejection {
@@ -203,7 +203,7 @@ pub(crate) async fn authenticate(
 pub(crate) async fn authenticate_http(
     auth: &Authenticator,
     request: &Parts,
-    calls: &[Call],
+    calls: &[ApiMethod],
 ) -> Result<Access, Status> {
     let connection = request.extensions.get::<Arc<Connection>>();
     let address = connection.and_then(|connection| connection.address());
@@ -211,9 +211,9 @@ pub(crate) async fn authenticate_http(
         let token = bearer_token(&request.headers)?;
         identify_retrying_after_catch_up(&auth.shared, &token, false).await
     };
-    let refused = |principal, call: Option<&Call>, ApiError(status)| {
-        if let Some(call) = call.filter(|_| is_refusal(&status)) {
-            auth.usage().record_refusal(principal, address, *call);
+    let refused = |principal, method: Option<&ApiMethod>, ApiError(status)| {
+        if let Some(method) = method.filter(|_| is_refusal(&status)) {
+            auth.usage().record_refusal(principal, address, *method);
         }
         status
     };
@@ -222,12 +222,12 @@ pub(crate) async fn authenticate_http(
     if request.method == Method::GET || calls.is_empty() {
         return Ok(access);
     }
-    for call in calls {
-        let allowed = access.check_call(*call, None);
-        allowed.map_err(|refusal| refused(Some(access.principal), Some(call), refusal.into()))?;
+    for method in calls {
+        let allowed = access.check_method(*method, None);
+        allowed.map_err(|refusal| refused(Some(access.principal), Some(method), refusal.into()))?;
     }
     if let (Principal::Token(id), Some(most)) =
-        (access.principal, token.and_then(|token| token.calls_per_second_max))
+        (access.principal, token.and_then(|token| token.requests_per_second_max))
     {
         let counted = auth.requests.lock().try_acquire(id, most, auth.shared.clock.since_boot());
         counted.map_err(|refusal| status::from_reject(&refusal))?;
@@ -331,7 +331,7 @@ pub(crate) fn attach_internal_admin_caller(
     shared: &SharedNodeState,
     request: &mut Request<Body>,
 ) -> Result<(), Status> {
-    let (Some(call), Ok(caller)) = (call_for_path(request.uri().path()), internal_caller(shared))
+    let (Some(call), Ok(caller)) = (method_for_path(request.uri().path()), internal_caller(shared))
     else {
         return Err(Status::unimplemented("unknown method"));
     };
@@ -353,11 +353,11 @@ fn cluster_key_access(view: &impl View) -> Result<Access, Rejection> {
     Access::read(view, Principal::Key { epoch }).or_stop()
 }
 
-/// Returns the `Call` that a request path refers to.
-fn call_for_path(path: &str) -> Option<Call> {
+/// Returns the `ApiMethod` that a request path refers to.
+fn method_for_path(path: &str) -> Option<ApiMethod> {
     match path {
-        "/metrics" => Some(Call::Metrics),
-        _ => Call::from_name(path.rsplit('/').next()?),
+        "/metrics" => Some(ApiMethod::Metrics),
+        _ => ApiMethod::from_name(path.rsplit('/').next()?),
     }
 }
 
@@ -372,15 +372,16 @@ pub(crate) async fn authenticate_request<B, F: Future<Output = Response<Body>>>(
         // `authenticate_request` for every request.
         return Box::pin(next(request)).await;
     }
-    let Some(call) = call_for_path(request.uri().path()) else {
+    let Some(method) = method_for_path(request.uri().path()) else {
         let unknown = Status::unimplemented(format!("unknown method {}", request.uri().path()));
         return refusal_response(&unknown, is_grpc(request.headers()));
     };
     let sender = resolve_sender(&auth.shared, &mut request);
     // The caller is not authenticated yet, so calls are queued per connection instead of per token.
-    let origin = CallSource::from_request(request.headers(), request.extensions().get()).origin();
+    let origin =
+        RequestSource::from_request(request.headers(), request.extensions().get()).origin();
     let permit = auth.working.acquire(origin).await;
-    let passed = pin!(admit_and_run(auth, request, next, call, &sender));
+    let passed = pin!(admit_and_run(auth, request, next, method, &sender));
     permit.hold_for_first_poll(passed).await
 }
 
@@ -388,14 +389,14 @@ async fn admit_and_run<B, F: Future<Output = Response<Body>>>(
     auth: &Authenticator,
     mut request: Request<B>,
     next: impl FnOnce(Request<B>) -> F,
-    call: Call,
+    method: ApiMethod,
     sender: &RequestSender,
 ) -> Response<Body> {
     let is_grpc = is_grpc(request.headers());
-    let (principal, status, response) = match admit(auth, request.headers(), call, sender).await {
+    let (principal, status, response) = match admit(auth, request.headers(), method, sender).await {
         Ok(caller) => {
             let principal = caller.principal;
-            request.extensions_mut().insert(call);
+            request.extensions_mut().insert(method);
             request.extensions_mut().insert(caller);
             let response = next(request).await;
             (Some(principal), Status::from_header_map(response.headers()), response)
@@ -410,7 +411,7 @@ async fn admit_and_run<B, F: Future<Output = Response<Body>>>(
     let is_refused = status.as_ref().is_some_and(is_refusal);
     // Skip forwarded calls, because the node that first received the call records the rejection.
     if is_refused && !sender.is_forwarded {
-        auth.usage().record_refusal(principal, sender.address, call);
+        auth.usage().record_refusal(principal, sender.address, method);
     }
     response
 }
@@ -457,7 +458,7 @@ fn resolve_sender<B>(shared: &SharedNodeState, request: &mut Request<B>) -> Requ
 async fn admit(
     auth: &Authenticator,
     headers: &HeaderMap,
-    call: Call,
+    method: ApiMethod,
     sender: &RequestSender,
 ) -> Result<Caller, (Option<Principal>, ApiError)> {
     let token = bearer_token(headers).map_err(|refusal| (None, refusal.into()))?;
@@ -467,11 +468,11 @@ async fn admit(
             .map_err(|error| (None, error))?;
     let principal = access.principal;
     let refused = |refusal: Rejection| (Some(principal), refusal.into());
-    access.check_call(call, None).map_err(refused)?;
+    access.check_method(method, None).map_err(refused)?;
     if let (Principal::Token(id), Some(token)) = (principal, token) {
         auth.usage().record_token_use(id, &token, auth.shared.clock.now());
         let is_limited = auth.shared.is_leading();
-        if let Some(most) = token.calls_per_second_max.filter(|_| is_limited) {
+        if let Some(most) = token.requests_per_second_max.filter(|_| is_limited) {
             auth.rates
                 .lock()
                 .try_acquire(id, most, auth.shared.clock.since_boot())
@@ -480,7 +481,7 @@ async fn admit(
     }
     Ok(Caller {
         principal,
-        access: access.for_call(call),
+        access: access.for_method(method),
         address: sender.address,
         // A malformed `traceparent` header is ignored.
         trace: headers.get(TRACEPARENT).and_then(|value| value.to_str().ok()?.parse().ok()),
@@ -542,13 +543,13 @@ fn refusal_response(status: &Status, is_grpc: bool) -> Response<Body> {
 pub(crate) async fn wait_for_revocation(
     shared: &SharedNodeState,
     principal: Principal,
-    call: Call,
+    method: ApiMethod,
 ) -> Status {
     let mut changes = shared.watchers.access_changes();
     loop {
         // Mark the changes as seen before the tables are read, so that no change is missed.
         changes.borrow_and_update();
-        if let Err(refusal) = check_permission(&shared.replica.shared_view(), principal, call) {
+        if let Err(refusal) = check_permission(&shared.replica.shared_view(), principal, method) {
             return status::from_reject(&refusal);
         }
         // The sender lives as long as this node, so the wait cannot fail.
@@ -561,10 +562,10 @@ pub(crate) async fn wait_for_revocation(
 pub(crate) fn end_stream_on_revocation<T: Send + 'static>(
     shared: Arc<SharedNodeState>,
     principal: Principal,
-    call: Call,
+    method: ApiMethod,
     answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> impl Stream<Item = Result<T, Status>> + Send {
-    end_stream_on(answers, async move { wait_for_revocation(&shared, principal, call).await })
+    end_stream_on(answers, async move { wait_for_revocation(&shared, principal, method).await })
 }
 
 /// Yields the items of a stream until `end` completes, then yields the status from `end` as a final

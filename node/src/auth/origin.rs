@@ -134,7 +134,7 @@ impl Drop for RequestGuard {
 }
 
 /// Source of a call.
-pub(crate) enum CallSource {
+pub(crate) enum RequestSource {
     /// Another node has already admitted the call, and forwarded it to this node.
     Elsewhere(CommandOrigin),
     /// The call arrived on a direct connection to this node.
@@ -143,7 +143,7 @@ pub(crate) enum CallSource {
     Nowhere,
 }
 
-impl CallSource {
+impl RequestSource {
     pub(crate) fn from_request(headers: &HeaderMap, connection: Option<&Arc<Connection>>) -> Self {
         let number = |value: &HeaderValue| value.to_str().ok()?.parse().ok();
         match headers.get(CLIENT_ORIGIN_KEY).and_then(number) {
@@ -173,7 +173,7 @@ impl CallSource {
 
     /// Takes a permit for a call. Rejects the call if its client already holds more permits than
     /// are still free. This leaves permits for other clients.
-    pub(crate) fn admit(self, calls: &Arc<Semaphore>) -> Result<CallPermit, &'static str> {
+    pub(crate) fn admit(self, calls: &Arc<Semaphore>) -> Result<RequestPermit, &'static str> {
         let permit = calls.clone().try_acquire_owned();
         let permit = permit.map_err(|_| "too many calls are in progress on this node")?;
         let connection = match self {
@@ -181,7 +181,7 @@ impl CallSource {
             Self::Elsewhere(_) | Self::Nowhere => None,
         };
         let of_it = connection.as_ref().map_or(0, |c| c.calls.fetch_add(1, Ordering::Relaxed));
-        let admitted = CallPermit { connection, _permit: permit };
+        let admitted = RequestPermit { connection, _permit: permit };
         if of_it > calls.available_permits() {
             return Err("too many calls of this client are in progress on this node");
         }
@@ -191,12 +191,12 @@ impl CallSource {
 
 /// A call in progress.
 #[derive(Debug)]
-pub(crate) struct CallPermit {
+pub(crate) struct RequestPermit {
     connection: Option<Arc<Connection>>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Drop for CallPermit {
+impl Drop for RequestPermit {
     fn drop(&mut self) {
         if let Some(connection) = &self.connection {
             connection.calls.fetch_sub(1, Ordering::Relaxed);
@@ -216,7 +216,7 @@ mod tests {
     fn a_flood_on_one_connection_leaves_permits_for_others() {
         let calls = Arc::new(Semaphore::new(100));
         let (flood, other) = (connection(1), connection(2));
-        let admit = |of: &Arc<Connection>| CallSource::Here(of.clone()).admit(&calls);
+        let admit = |of: &Arc<Connection>| RequestSource::Here(of.clone()).admit(&calls);
         let mut held: Vec<_> = (0..200).filter_map(|_| admit(&flood).ok()).collect();
         assert_eq!(held.len(), 50);
         held.push(admit(&other).unwrap());
@@ -232,8 +232,8 @@ mod tests {
     #[test]
     fn calls_beyond_the_limit_are_rejected() {
         let calls = Arc::new(Semaphore::new(2));
-        let held = [(); 2].map(|()| CallSource::Nowhere.admit(&calls).unwrap());
-        let refused = CallSource::Here(connection(1)).admit(&calls).unwrap_err();
+        let held = [(); 2].map(|()| RequestSource::Nowhere.admit(&calls).unwrap());
+        let refused = RequestSource::Here(connection(1)).admit(&calls).unwrap_err();
         assert_eq!(refused, "too many calls are in progress on this node");
         drop(held);
     }
@@ -242,11 +242,11 @@ mod tests {
     fn all_connections_of_a_token_share_one_origin() {
         let flow = || Some(Arc::new(Connection::for_token(7)));
         let origin =
-            |connection, flow| CallSource::Here(connection).with_token_connection(flow).origin();
+            |connection, flow| RequestSource::Here(connection).with_token_connection(flow).origin();
         assert_eq!(origin(connection(1), flow()), origin(connection(2), flow()));
         assert_ne!(origin(connection(1), None), origin(connection(2), None));
         assert_eq!(
-            CallSource::Elsewhere(CommandOrigin(9)).with_token_connection(flow()).origin(),
+            RequestSource::Elsewhere(CommandOrigin(9)).with_token_connection(flow()).origin(),
             CommandOrigin(9)
         );
     }
@@ -254,7 +254,8 @@ mod tests {
     #[test]
     fn a_forwarded_call_keeps_its_origin() {
         let here = connection(7);
-        let origin = |headers: &HeaderMap| CallSource::from_request(headers, Some(&here)).origin();
+        let origin =
+            |headers: &HeaderMap| RequestSource::from_request(headers, Some(&here)).origin();
         let mut headers = HeaderMap::new();
         headers.insert(CLIENT_ORIGIN_KEY, HeaderValue::from_static("9"));
         assert_eq!(origin(&headers), CommandOrigin(7), "the header counts only in forwarded calls");
@@ -262,6 +263,6 @@ mod tests {
         assert_eq!(origin(&headers), CommandOrigin(9));
         headers.insert(CLIENT_ORIGIN_KEY, HeaderValue::from_static("nonsense"));
         assert_eq!(origin(&headers), CommandOrigin(7));
-        assert_eq!(CallSource::from_request(&HeaderMap::new(), None).origin(), CommandOrigin(0));
+        assert_eq!(RequestSource::from_request(&HeaderMap::new(), None).origin(), CommandOrigin(0));
     }
 }

@@ -1,5 +1,5 @@
-//! Limits the number of calls per second for each token. The leader keeps the counts in memory, so
-//! a new leader starts from zero.
+//! Limits the number of requests per second for each token. The leader keeps the counts in memory,
+//! so a new leader starts from zero.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -35,7 +35,7 @@ impl RateLimiter {
             return Ok(());
         }
         Err(Rejection::overloaded(
-            format!("token {token} may make {most} calls per second"),
+            format!("token {token} may make {most} requests per second"),
             1000 - u64::from(boot.subsec_millis()),
         ))
     }

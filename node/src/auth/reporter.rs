@@ -161,7 +161,7 @@ pub(crate) async fn record_node_report(
     let used = (!ids.is_empty()).then_some(AccessChange::TokensUsed { ids });
     let refused = report.refused.iter().take(ITEMS_PER_COMMAND_MAX);
     let refused: Vec<_> = refused.filter_map(refusal_from_wire).collect();
-    let refused = (!refused.is_empty()).then_some(AccessChange::CallsRefused(refused));
+    let refused = (!refused.is_empty()).then_some(AccessChange::RequestsRefused(refused));
     let backup = report.backup.as_ref().map(|backup| AccessChange::BackupMade {
         principal: backup
             .token

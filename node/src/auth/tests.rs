@@ -31,7 +31,7 @@ impl State {
             rights,
             exchange: None,
             lifetime_ms,
-            calls_per_second_max: None,
+            requests_per_second_max: None,
         };
         match self.apply_change(AccessChange::CreateToken(new)) {
             Reply::AccessToken { id } => Token::new(Fingerprint([0; 16]), id, secret),
@@ -120,15 +120,15 @@ fn malformed_authorization_headers_are_refused() {
 #[test]
 fn request_path_maps_to_its_call() {
     for (path, expected) in [
-        ("/sched.v1.Scheduler/Submit", Some(Call::Submit)),
-        ("/sched.v1.Access/ListTokens", Some(Call::ListTokens)),
-        ("/sched.worker.v1.WorkerGateway/Connect", Some(Call::Connect)),
-        ("/metrics", Some(Call::Metrics)),
+        ("/sched.v1.Scheduler/Submit", Some(ApiMethod::Submit)),
+        ("/sched.v1.Access/ListTokens", Some(ApiMethod::ListTokens)),
+        ("/sched.worker.v1.WorkerGateway/Connect", Some(ApiMethod::Connect)),
+        ("/metrics", Some(ApiMethod::Metrics)),
         ("/sched.v1.Scheduler/Internal", None),
         ("/sched.v1.Scheduler/", None),
         ("/ui", None),
     ] {
-        assert_eq!(call_for_path(path), expected, "{path}");
+        assert_eq!(method_for_path(path), expected, "{path}");
     }
 }
 
@@ -142,18 +142,18 @@ fn reads_are_authorized_against_current_tables_after_revocation() {
         let token = state.create_token(rights, None);
         let access = identify_token_holder(&state.tables, &token).unwrap().access;
         let caller = Caller::from_access(access);
-        for call in Call::ALL {
-            let expected = caller.access.check_call(*call, None).is_ok();
+        for method in ApiMethod::ALL {
+            let expected = caller.access.check_method(*method, None).is_ok();
             assert_eq!(
-                caller.authorize(&state.tables, *call).is_ok(),
+                caller.authorize(&state.tables, *method).is_ok(),
                 expected,
-                "{call:?} by {role}"
+                "{method:?} by {role}"
             );
         }
         state.apply_change(AccessChange::RevokeToken { id: token.id });
-        for call in Call::ALL {
-            let refusal = caller.authorize(&state.tables, *call).unwrap_err();
-            assert_eq!(refusal.code(), Code::Unauthenticated, "{call:?} by {role}");
+        for method in ApiMethod::ALL {
+            let refusal = caller.authorize(&state.tables, *method).unwrap_err();
+            assert_eq!(refusal.code(), Code::Unauthenticated, "{method:?} by {role}");
         }
     }
 }
@@ -194,7 +194,7 @@ fn refused_calls_and_used_tokens_are_reported_once() {
     let used_today = AccessToken { last_used: Some(now), ..record };
     notes.record_token_use(8, &used_today, now);
     for _ in 0..3 {
-        notes.record_refusal(None, None, Call::Submit);
+        notes.record_refusal(None, None, ApiMethod::Submit);
     }
     let (refusals, tokens) = notes.take();
     assert_eq!(tokens, [token.id]);

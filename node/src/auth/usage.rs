@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use sched_core::Timestamp;
 use sched_core::access::{AccessToken, Principal, Refusal, RefusalCounter};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::AccessChange;
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 
@@ -25,9 +25,9 @@ impl UsageLog {
         &mut self,
         principal: Option<Principal>,
         address: Option<IpAddr>,
-        call: Call,
+        method: ApiMethod,
     ) {
-        self.refusals.record(principal, address, call);
+        self.refusals.record(principal, address, method);
     }
 
     /// Records that a token was used, unless its last recorded use is from today. This limits each
@@ -45,7 +45,7 @@ impl UsageLog {
     /// report.
     pub(crate) fn take(&mut self) -> (Vec<Refusal>, Vec<u64>) {
         let refusals = match self.refusals.take() {
-            Some(AccessChange::CallsRefused(refusals)) => refusals,
+            Some(AccessChange::RequestsRefused(refusals)) => refusals,
             _ => Vec::new(),
         };
         (refusals, std::mem::take(&mut self.tokens_used).into_iter().collect())

@@ -37,7 +37,7 @@ pub(crate) const PEER_PORT_DEFAULT: u16 = 7500;
 const CONNECTION_LIMIT_DEFAULT: u32 = 16_384;
 /// Default limit on concurrent calls. It is lower than the capacity of the proposer's queue. Each
 /// call keeps a few copies of its payload in memory, and a payload can be up to 64 KiB.
-const CONCURRENT_CALL_LIMIT_DEFAULT: u32 = 4096;
+const CONCURRENT_REQUESTS_DEFAULT: u32 = 4096;
 /// Default amount of disk space to keep free. It is enough to flush a few write buffers for the log
 /// and the tables, compact tables with a million tasks, and store a day's ended runs.
 const DISK_RESERVE_DEFAULT: &str = "512M";
@@ -109,8 +109,8 @@ pub struct Config {
     pub memory: u64,
     /// See [`Settings::connections_max`].
     pub connections_max: u32,
-    /// See [`Settings::calls_max`].
-    pub calls_max: u32,
+    /// See [`Settings::requests_max`].
+    pub requests_max: u32,
     /// See [`CommonSettings::smtp_relay`] and the other mail settings.
     #[serde(flatten)]
     pub mail: MailConfig,
@@ -234,9 +234,9 @@ impl Config {
                 "connections_max",
                 settings.connections_max.unwrap_or(CONNECTION_LIMIT_DEFAULT),
             )?,
-            calls_max: check_nonzero(
-                "calls_max",
-                settings.calls_max.unwrap_or(CONCURRENT_CALL_LIMIT_DEFAULT),
+            requests_max: check_nonzero(
+                "requests_max",
+                settings.requests_max.unwrap_or(CONCURRENT_REQUESTS_DEFAULT),
             )?,
             mail,
             heartbeat_url: check_http_url("heartbeat_url", settings.heartbeat_url)?,

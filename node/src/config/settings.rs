@@ -148,8 +148,8 @@ sched_worker::define_settings! {
         /// delay. One connection may use at most half of the capacity that other connections leave
         /// free. Waiting and streaming calls have a separate limit that is twice as high. For
         /// tests.
-        #[arg(long, env = "SCHED_CALLS_MAX", value_name = "N", hide = true)]
-        pub calls_max: Option<u32>,
+        #[arg(long, env = "SCHED_REQUESTS_MAX", value_name = "N", hide = true)]
+        pub requests_max: Option<u32>,
 
         /// URL of a monitoring service. This node pings it every minute, as long as the node is the
         /// leader and the scheduler works. The service raises an alarm when the pings stop. Give

@@ -135,7 +135,7 @@ fn invalid_setting_is_rejected_with_its_name() {
     assert_rejected("connections_max", "at least 1", |settings| {
         settings.connections_max = Some(0);
     });
-    assert_rejected("calls_max", "at least 1", |settings| settings.calls_max = Some(0));
+    assert_rejected("requests_max", "at least 1", |settings| settings.requests_max = Some(0));
     assert_rejected("log", "expected", |settings| settings.common.log = s("a=b=c"));
 }
 

@@ -54,7 +54,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stopping node waits for calls in progress to finish.
-const OPEN_CALLS_FINISH_TIMEOUT: Duration = Duration::from_secs(2);
+const OPEN_REQUESTS_FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for stopping the duties, closing the log and releasing the data folder.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -416,7 +416,7 @@ impl Node {
         join_or_abort("the duties", CLOSE_TIMEOUT, self.services.duties).await;
         shared.tracer.flush().await;
         self.server_stop.cancel();
-        join_or_abort("the client port", OPEN_CALLS_FINISH_TIMEOUT, self.server).await;
+        join_or_abort("the client port", OPEN_REQUESTS_FINISH_TIMEOUT, self.server).await;
         if timeout(CLOSE_TIMEOUT, shared.replica.shutdown()).await.is_err() {
             tracing::warn!("log not closed in time");
         }

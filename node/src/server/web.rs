@@ -7,7 +7,7 @@ use http::request::Parts;
 use http::{Request, Response};
 use sched_core::Timestamp;
 use sched_core::access::{Access, Principal};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::schedule::Zones;
 use sched_trust::Fingerprint;
 use sched_web::{Backend, SignOn};
@@ -32,16 +32,21 @@ impl Backend for WebBackend {
         self.grpc.route(request).await
     }
 
-    fn takes_unencoded(&self, call: Call) -> bool {
-        matches!(call, Call::Poll | Call::Enqueue | Call::WriteStep) && self.api.is_leading()
+    fn takes_unencoded(&self, method: ApiMethod) -> bool {
+        matches!(method, ApiMethod::Poll | ApiMethod::Enqueue | ApiMethod::WriteStep)
+            && self.api.is_leading()
     }
 
-    async fn authenticate(&self, request: &Parts, calls: &[Call]) -> Result<Access, Status> {
-        auth::authenticate_http(&self.api.auth, request, calls).await
+    async fn authenticate(
+        &self,
+        request: &Parts,
+        api_methods: &[ApiMethod],
+    ) -> Result<Access, Status> {
+        auth::authenticate_http(&self.api.auth, request, api_methods).await
     }
 
     async fn wait_for_token_end(&self, caller: Principal) {
-        auth::wait_for_revocation(&self.api, caller, Call::Status).await;
+        auth::wait_for_revocation(&self.api, caller, ApiMethod::Status).await;
     }
 
     async fn wait_for_shutdown(&self) {

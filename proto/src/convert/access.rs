@@ -7,7 +7,7 @@ use sched_core::access::{
     AccessToken, AllowList, AuditLine, AuditOutcome, Grant, Namespace, NamespaceRules, NewToken,
     Principal, Provider, Refusal, Rights, Role, Secret, SignOnRule, TokenExchangeTerms,
 };
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::tables::AuditLogPart;
 use sched_core::{Rejection, Timestamp, limits};
 
@@ -218,7 +218,7 @@ pub fn new_token_from_wire(request: v1::CreateTokenRequest) -> Result<NewToken, 
         },
         exchange,
         lifetime_ms: request.lifetime_ms,
-        calls_per_second_max: request.calls_per_second_max,
+        requests_per_second_max: request.requests_per_second_max,
     })
 }
 
@@ -244,7 +244,7 @@ pub fn token_to_wire(id: u64, token: &AccessToken) -> v1::AccessToken {
         created_at_unix_ms: token.created_at.as_millis(),
         by: token.by.clone(),
         last_used_unix_ms: token.last_used.map(Timestamp::as_millis),
-        calls_per_second_max: token.calls_per_second_max,
+        requests_per_second_max: token.requests_per_second_max,
     }
 }
 
@@ -281,7 +281,7 @@ pub fn audit_line_to_wire(log: AuditLogPart, number: u64, line: &AuditLine) -> v
         principal: line.principal.map(|principal| principal.to_string()).unwrap_or_default(),
         name: line.name.clone(),
         address: line.address.map(|address| address.to_string()).unwrap_or_default(),
-        call: line.call.name().to_owned(),
+        method: line.method.name().to_owned(),
         refused: match line.outcome {
             AuditOutcome::Done => 0,
             AuditOutcome::Refused(times) => times,
@@ -292,29 +292,29 @@ pub fn audit_line_to_wire(log: AuditLogPart, number: u64, line: &AuditLine) -> v
 }
 
 /// Converts a record of rejected calls to its wire form.
-pub fn refusal_to_wire(refusal: &Refusal) -> v1::RefusedCalls {
+pub fn refusal_to_wire(refusal: &Refusal) -> v1::RefusedRequests {
     let (token, key_epoch) = match refusal.principal {
         Some(Principal::Token(id)) => (Some(id), None),
         Some(Principal::Key { epoch }) => (None, Some(epoch)),
         Some(Principal::Leader) | None => (None, None),
     };
-    v1::RefusedCalls {
+    v1::RefusedRequests {
         token,
         key_epoch,
         address: refusal.address.map(|address| address.to_string()).unwrap_or_default(),
-        call: refusal.call.name().to_owned(),
+        method: refusal.method.name().to_owned(),
         times: refusal.times,
     }
 }
 
 /// Reads a node's report about rejected calls. Returns `None` if the report names a call that only
 /// a newer release knows.
-pub fn refusal_from_wire(refused: &v1::RefusedCalls) -> Option<Refusal> {
+pub fn refusal_from_wire(refused: &v1::RefusedRequests) -> Option<Refusal> {
     let key = refused.key_epoch.map(|epoch| Principal::Key { epoch });
     Some(Refusal {
         principal: refused.token.map(Principal::Token).or(key),
         address: refused.address.parse().ok(),
-        call: Call::from_name(&refused.call)?,
+        method: ApiMethod::from_name(&refused.method)?,
         times: refused.times,
     })
 }
@@ -389,11 +389,11 @@ mod tests {
             let refusal = Refusal {
                 principal,
                 address: Some([10, 0, 0, 1].into()),
-                call: Call::Submit,
+                method: ApiMethod::Submit,
                 times: 9,
             };
             assert_eq!(refusal_from_wire(&refusal_to_wire(&refusal)), Some(refusal));
         }
-        assert_eq!(refusal_from_wire(&v1::RefusedCalls::default()), None);
+        assert_eq!(refusal_from_wire(&v1::RefusedRequests::default()), None);
     }
 }

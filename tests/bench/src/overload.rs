@@ -15,7 +15,7 @@ use super::{Figure, Row, Settings};
 
 /// Callers per connection.
 const CALLERS_PER_CONNECTION: usize = 80;
-/// Callers, as multiples of those at the peak. The last exceeds `--calls-max`.
+/// Callers, as multiples of those at the peak. The last exceeds `--requests-max`.
 const OVERLOAD_FACTORS: [usize; 2] = [10, 20];
 /// Lowest throughput under overload, as a fraction of the peak.
 const GOODPUT_MIN: f64 = 0.8;

@@ -14,7 +14,7 @@ pub use gateway::{FakeLeader, WorkerStream};
 use parking_lot::Mutex;
 pub use port::{accept_tls_connections, admin_token, cluster_key, credentials};
 use prost::Message;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::convert::status_from_failure;
 use sched_proto::rpc::{Rpc, UnaryRpc};
 use sched_proto::v1::Failure;
@@ -102,18 +102,18 @@ impl FakeCluster {
             executed.push(request);
             Ok(replies)
         };
-        self.state.lock().scripts.insert(R::CALL, Box::new(script));
+        self.state.lock().scripts.insert(R::METHOD, Box::new(script));
     }
 
     /// Returns the requests of type `R` that were not rejected, in order. If the test has set a
     /// handler for `R`, requests with the same request key appear only once.
     pub fn executed_requests<R: Rpc>(&self) -> Vec<R> {
-        let requests = self.state.lock().executed.get(&R::CALL).cloned().unwrap_or_default();
+        let requests = self.state.lock().executed.get(&R::METHOD).cloned().unwrap_or_default();
         requests.into_iter().filter_map(|request| R::decode(request).ok()).collect()
     }
 
     /// Returns all calls that have arrived with the right token, in order.
-    pub fn received_calls(&self) -> Vec<Call> {
+    pub fn received_methods(&self) -> Vec<ApiMethod> {
         self.state.lock().received.clone()
     }
 
@@ -133,9 +133,9 @@ impl FakeCluster {
         self.state.lock().node_faults.entry(node).or_default().extend(faults);
     }
 
-    /// Injects a fault into the next call of the kind `call`, whichever node receives it.
-    pub fn inject_call_fault(&self, call: Call, fault: Fault) {
-        self.state.lock().call_faults.entry(call).or_default().push_back(fault);
+    /// Injects a fault into the next call of the kind `method`, whichever node receives it.
+    pub fn inject_method_fault(&self, method: ApiMethod, fault: Fault) {
+        self.state.lock().method_faults.entry(method).or_default().push_back(fault);
     }
 
     /// Makes the node with this index the leader. With `None`, the cluster has no leader.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::convert::{failure, failure_from_status, not_leader, status_from_failure};
 use sched_proto::rpc::BytesCodec;
 use sched_proto::{metadata, v1};
@@ -47,11 +47,11 @@ pub(crate) struct State {
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) leader: Option<usize>,
     pub(crate) authorization: Option<AsciiMetadataValue>,
-    pub(crate) scripts: BTreeMap<Call, RequestHandler>,
-    pub(crate) received: Vec<Call>,
-    pub(crate) executed: BTreeMap<Call, Vec<Bytes>>,
+    pub(crate) scripts: BTreeMap<ApiMethod, RequestHandler>,
+    pub(crate) received: Vec<ApiMethod>,
+    pub(crate) executed: BTreeMap<ApiMethod, Vec<Bytes>>,
     pub(crate) node_faults: BTreeMap<usize, VecDeque<Fault>>,
-    pub(crate) call_faults: BTreeMap<Call, VecDeque<Fault>>,
+    pub(crate) method_faults: BTreeMap<ApiMethod, VecDeque<Fault>>,
 }
 
 impl State {
@@ -59,12 +59,14 @@ impl State {
         self.leader.map(|leader| self.addresses[leader].to_string())
     }
 
-    fn execute(&mut self, call: Call, request: Bytes) -> Replies {
-        if call == Call::SubmitMany {
-            return batch_reply(request, |item| submit_result(self.execute(Call::Submit, item)));
+    fn execute(&mut self, method: ApiMethod, request: Bytes) -> Replies {
+        if method == ApiMethod::SubmitMany {
+            return batch_reply(request, |item| {
+                submit_result(self.execute(ApiMethod::Submit, item))
+            });
         }
-        let executed = self.executed.entry(call).or_default();
-        match self.scripts.get_mut(&call) {
+        let executed = self.executed.entry(method).or_default();
+        match self.scripts.get_mut(&method) {
             Some(script) => script(request, executed),
             None => {
                 executed.push(request);
@@ -112,16 +114,17 @@ impl Node {
         self,
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, Infallible> {
-        let Some(call) = request.uri().path().rsplit('/').next().and_then(Call::from_name) else {
+        let Some(method) = request.uri().path().rsplit('/').next().and_then(ApiMethod::from_name)
+        else {
             return Ok(Status::unimplemented("unknown method").into_http());
         };
-        let service = tower::service_fn(move |request| self.clone().respond(call, request));
+        let service = tower::service_fn(move |request| self.clone().respond(method, request));
         Ok(tonic::server::Grpc::new(BytesCodec).streaming(service, request).await)
     }
 
     async fn respond(
         self,
-        call: Call,
+        method: ApiMethod,
         request: Request<Streaming<Bytes>>,
     ) -> Result<Response<BoxStream<'static, Result<Bytes, Status>>>, Status> {
         if request.metadata().get("authorization") != self.state.lock().authorization.as_ref() {
@@ -131,7 +134,7 @@ impl Node {
             )));
         }
         let mut requests = request.into_inner();
-        let replies = self.answer(call, requests.message().await?.unwrap_or_default()).await?;
+        let replies = self.answer(method, requests.message().await?.unwrap_or_default()).await?;
         let mut response = Response::new(stream::iter(replies).boxed());
         if let Some(leader) = self.state.lock().leader_address() {
             metadata::set_leader(response.metadata_mut(), &leader);
@@ -141,21 +144,21 @@ impl Node {
 
     /// Records a call and replies to it. If a fault is queued for this call or node, applies that
     /// fault.
-    async fn answer(&self, call: Call, request: Bytes) -> Replies {
+    async fn answer(&self, method: ApiMethod, request: Bytes) -> Replies {
         let fault = {
             let mut state = self.state.lock();
-            state.received.push(call);
-            let of_call = state.call_faults.entry(call).or_default().pop_front();
+            state.received.push(method);
+            let of_call = state.method_faults.entry(method).or_default().pop_front();
             of_call.or_else(|| state.node_faults.entry(self.index).or_default().pop_front())
         };
         match fault {
-            None => self.execute(call, request),
+            None => self.execute(method, request),
             Some(Fault::AnswerBroken) => {
-                let _lost = self.execute(call, request);
+                let _lost = self.execute(method, request);
                 Err(Status::unknown("stream broken"))
             }
             Some(Fault::AnswerLost) => {
-                let _lost = self.execute(call, request);
+                let _lost = self.execute(method, request);
                 std::future::pending().await
             }
             Some(Fault::Hang) => std::future::pending().await,
@@ -167,11 +170,11 @@ impl Node {
         }
     }
 
-    fn execute(&self, call: Call, request: Bytes) -> Replies {
+    fn execute(&self, method: ApiMethod, request: Bytes) -> Replies {
         let mut state = self.state.lock();
         if state.leader != Some(self.index) {
             return Err(status_from_failure(&not_leader(state.leader_address().as_deref())));
         }
-        state.execute(call, request)
+        state.execute(method, request)
     }
 }

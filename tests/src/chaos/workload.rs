@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::recorder::{Clock, Recorder};
 use super::shim::Tools;
-use crate::checker::{Answer, Call, Delivery, Operation, Plan, Reply, SubmittedTask};
+use crate::checker::{Answer, ApiRequest, Delivery, Operation, Plan, Reply, SubmittedTask};
 use crate::{Cluster, tasks};
 
 /// Key prefix of tasks that exist only for the calls on them. They are checked as calls, not as
@@ -442,23 +442,23 @@ async fn send_random_calls(shared: Arc<Shared>, caller: u32, seed: u64) -> Resul
     Ok(())
 }
 
-fn random_call(rng: &mut StdRng, request: String, far: i64, first: bool) -> Call {
+fn random_call(rng: &mut StdRng, request: String, far: i64, first: bool) -> ApiRequest {
     let at_ms = far + rng.random_range(0..3_600_000);
     match rng.random_range(0..10) {
-        _ if first => Call::Submit { request, at_ms: Some(at_ms) },
-        0 => Call::Submit { request, at_ms: Some(at_ms) },
-        1 | 2 => Call::Pause { note: request.clone(), request },
-        3 => Call::Resume { request },
-        4 => Call::Dequeue { request },
-        5 | 6 => Call::Move { request, at_ms, generation: None },
-        _ => Call::Get,
+        _ if first => ApiRequest::Submit { request, at_ms: Some(at_ms) },
+        0 => ApiRequest::Submit { request, at_ms: Some(at_ms) },
+        1 | 2 => ApiRequest::Pause { note: request.clone(), request },
+        3 => ApiRequest::Resume { request },
+        4 => ApiRequest::Dequeue { request },
+        5 | 6 => ApiRequest::Move { request, at_ms, generation: None },
+        _ => ApiRequest::Get,
     }
 }
 
-async fn execute_call(client: &Client, key: &str, call: &Call) -> Result<Reply> {
+async fn execute_call(client: &Client, key: &str, call: &ApiRequest) -> Result<Reply> {
     let task = TaskRef::Name { namespace: "default".to_owned(), name: key.to_owned() };
     let changed = match call {
-        Call::Submit { at_ms, .. } => {
+        ApiRequest::Submit { at_ms, .. } => {
             let form = match at_ms {
                 Some(at_ms) => tasks::schedule_at(*at_ms),
                 None => v1::schedule::Form::Manual(v1::ManualSchedule {}),
@@ -467,11 +467,13 @@ async fn execute_call(client: &Client, key: &str, call: &Call) -> Result<Reply> 
             spec.name = Some(key.to_owned());
             client.submit(tasks::submission(spec)?).await.map(|reply| reply.id)
         }
-        Call::Get => return Ok(reply_from_get(client.task(&task).await)),
-        Call::Pause { note, .. } => client.pause(&task, None, note).await.map(|reply| reply.id),
-        Call::Resume { .. } => client.resume(&task).await.map(|reply| reply.id),
-        Call::Dequeue { .. } => client.dequeue(&task, false).await.map(|reply| reply.id),
-        Call::Move { at_ms, generation, .. } => {
+        ApiRequest::Get => return Ok(reply_from_get(client.task(&task).await)),
+        ApiRequest::Pause { note, .. } => {
+            client.pause(&task, None, note).await.map(|reply| reply.id)
+        }
+        ApiRequest::Resume { .. } => client.resume(&task).await.map(|reply| reply.id),
+        ApiRequest::Dequeue { .. } => client.dequeue(&task, false).await.map(|reply| reply.id),
+        ApiRequest::Move { at_ms, generation, .. } => {
             let to = v1::MoveRequest {
                 request: None,
                 task: Some(to_wire::task_ref(&task)),

@@ -457,7 +457,7 @@ pub struct Operation {
     /// Time after the answer arrived, if there was one.
     pub answered_at_us: Option<i64>,
     /// Call.
-    pub call: Call,
+    pub call: ApiRequest,
     /// Answer; [`Reply::Unknown`] if none arrived.
     #[serde(rename = "told")]
     pub reply: Reply,
@@ -466,7 +466,7 @@ pub struct Operation {
 /// A call on a named task that is never due during the test (manual, or far in the future).
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Call {
+pub enum ApiRequest {
     /// Submits the task by name.
     Submit {
         /// Request key: a repeated call gets the first answer.
@@ -513,7 +513,7 @@ pub enum Reply {
         /// Task id.
         id: u64,
     },
-    /// The task, for [`Call::Get`].
+    /// The task, for [`ApiRequest::Get`].
     Found {
         /// Task id.
         id: u64,

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::rc::Rc;
 
-use super::history::{Call, History, Operation, Reply};
+use super::history::{ApiRequest, History, Operation, Reply};
 use super::report::{Report, ViolationClass};
 
 /// Maximum number of configurations per task. Calls without an answer multiply them. A history that
@@ -92,7 +92,7 @@ impl Record {
 /// Applies a call and returns whether the answer is possible. An unknown answer always is.
 fn apply_with_deduplication(
     copy: &mut Register,
-    call: &Call,
+    call: &ApiRequest,
     reply: &Reply,
     repeated: &HashSet<&str>,
 ) -> bool {
@@ -127,26 +127,26 @@ fn apply_with_deduplication(
     agreed.is_some()
 }
 
-fn request_key(call: &Call) -> Option<&str> {
+fn request_key(call: &ApiRequest) -> Option<&str> {
     match call {
-        Call::Get => None,
-        Call::Submit { request, .. }
-        | Call::Pause { request, .. }
-        | Call::Resume { request }
-        | Call::Dequeue { request }
-        | Call::Move { request, .. } => Some(request),
+        ApiRequest::Get => None,
+        ApiRequest::Submit { request, .. }
+        | ApiRequest::Pause { request, .. }
+        | ApiRequest::Resume { request }
+        | ApiRequest::Dequeue { request }
+        | ApiRequest::Move { request, .. } => Some(request),
     }
 }
 
 /// Returns `None` if the answer is impossible, else whether the call changed anything.
-fn apply_call(copy: &mut Register, call: &Call, reply: &Reply) -> Option<bool> {
+fn apply_call(copy: &mut Register, call: &ApiRequest, reply: &Reply) -> Option<bool> {
     let Register { task, id_max, .. } = copy;
     match call {
-        Call::Submit { at_ms, .. } => submit(task, id_max, *at_ms, reply),
-        Call::Get => get(task, id_max, reply).then_some(false),
+        ApiRequest::Submit { at_ms, .. } => submit(task, id_max, *at_ms, reply),
+        ApiRequest::Get => get(task, id_max, reply).then_some(false),
         // All other calls need a task. A call that is computed from the task may have found it and
         // then come too late.
-        Call::Move { .. } | Call::Resume { .. }
+        ApiRequest::Move { .. } | ApiRequest::Resume { .. }
             if task.is_none() && *reply == Reply::WrongState =>
         {
             Some(false)
@@ -194,12 +194,17 @@ fn get(task: &mut Option<Record>, id_max: &mut u64, reply: &Reply) -> bool {
     }
 }
 
-fn change(task: &mut Option<Record>, id_max: &mut u64, call: &Call, reply: &Reply) -> Option<bool> {
+fn change(
+    task: &mut Option<Record>,
+    id_max: &mut u64,
+    call: &ApiRequest,
+    reply: &Reply,
+) -> Option<bool> {
     let record = task.as_mut()?;
     let refused = match call {
-        Call::Resume { .. } if record.paused.is_none() => Some(Reply::WrongState),
-        Call::Move { .. } if record.at_ms.is_none() => Some(Reply::WrongState),
-        Call::Move { generation: Some(wanted), .. } if *wanted != record.generation => {
+        ApiRequest::Resume { .. } if record.paused.is_none() => Some(Reply::WrongState),
+        ApiRequest::Move { .. } if record.at_ms.is_none() => Some(Reply::WrongState),
+        ApiRequest::Move { generation: Some(wanted), .. } if *wanted != record.generation => {
             Some(Reply::Conflict { actual: record.generation })
         }
         _ => None,
@@ -213,7 +218,10 @@ fn change(task: &mut Option<Record>, id_max: &mut u64, call: &Call, reply: &Repl
         // The leader computes these from the task it read. If another change comes between, nothing
         // is done.
         Reply::Conflict { .. }
-            if matches!(call, Call::Resume { .. } | Call::Move { generation: None, .. }) =>
+            if matches!(
+                call,
+                ApiRequest::Resume { .. } | ApiRequest::Move { generation: None, .. }
+            ) =>
         {
             return Some(false);
         }
@@ -221,11 +229,11 @@ fn change(task: &mut Option<Record>, id_max: &mut u64, call: &Call, reply: &Repl
     }
     record.generation += 1;
     match call {
-        Call::Pause { note, .. } => record.paused = Some(note.as_str().into()),
-        Call::Resume { .. } => record.paused = None,
-        Call::Move { at_ms, .. } => record.at_ms = Some(*at_ms),
-        Call::Dequeue { .. } => *task = None,
-        Call::Submit { .. } | Call::Get => {}
+        ApiRequest::Pause { note, .. } => record.paused = Some(note.as_str().into()),
+        ApiRequest::Resume { .. } => record.paused = None,
+        ApiRequest::Move { at_ms, .. } => record.at_ms = Some(*at_ms),
+        ApiRequest::Dequeue { .. } => *task = None,
+        ApiRequest::Submit { .. } | ApiRequest::Get => {}
     }
     Some(true)
 }
@@ -254,7 +262,7 @@ impl CallSet {
 pub(super) fn find_order(mut calls: Vec<&Operation>) -> SearchResult {
     // Skip calls that had no effect, and reads without an answer.
     calls.retain(|op| {
-        op.reply != Reply::NotDone && !(op.reply == Reply::Unknown && op.call == Call::Get)
+        op.reply != Reply::NotDone && !(op.reply == Reply::Unknown && op.call == ApiRequest::Get)
     });
     calls.sort_by_key(|op| op.called_at_us);
     let mut keys = HashSet::new();

@@ -27,7 +27,7 @@ mod timeline;
 mod validity;
 
 pub use history::{
-    Answer, Bounds, Call, Death, Delivery, Evidence, EvidenceKind, FORMAT_VERSION, Fault,
+    Answer, ApiRequest, Bounds, Death, Delivery, Evidence, EvidenceKind, FORMAT_VERSION, Fault,
     FaultKind, History, Operation, Plan, Process, RecordedCall, Replica, Reply, StoredRun,
     StoredTask, SubmittedTask, last_heal_ms,
 };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use sched_tests::checker::{Call, Operation, Reply};
+use sched_tests::checker::{ApiRequest, Operation, Reply};
 
 /// Simple model of a task, as promised by the API.
 #[derive(Clone, Debug)]
@@ -24,14 +24,14 @@ struct Register {
 }
 
 impl Register {
-    fn answer(&mut self, call: &Call) -> Reply {
+    fn answer(&mut self, call: &ApiRequest) -> Reply {
         let request = match call {
-            Call::Get => None,
-            Call::Submit { request, .. }
-            | Call::Pause { request, .. }
-            | Call::Resume { request }
-            | Call::Dequeue { request }
-            | Call::Move { request, .. } => Some(request.clone()),
+            ApiRequest::Get => None,
+            ApiRequest::Submit { request, .. }
+            | ApiRequest::Pause { request, .. }
+            | ApiRequest::Resume { request }
+            | ApiRequest::Dequeue { request }
+            | ApiRequest::Move { request, .. } => Some(request.clone()),
         };
         if let Some(reply) = request.as_ref().and_then(|request| self.remembered.get(request)) {
             return reply.clone();
@@ -43,9 +43,9 @@ impl Register {
         reply
     }
 
-    fn execute(&mut self, call: &Call) -> Reply {
+    fn execute(&mut self, call: &ApiRequest) -> Reply {
         let Some(task) = &mut self.task else {
-            if let Call::Submit { at_ms, .. } = call {
+            if let ApiRequest::Submit { at_ms, .. } = call {
                 self.next_id += 3;
                 self.task =
                     Some(Task { id: self.next_id, generation: 1, paused: None, at_ms: *at_ms });
@@ -55,8 +55,8 @@ impl Register {
         };
         let done = Reply::Done { id: task.id };
         match call {
-            Call::Submit { .. } => return Reply::NameTaken { by: task.id },
-            Call::Get => {
+            ApiRequest::Submit { .. } => return Reply::NameTaken { by: task.id },
+            ApiRequest::Get => {
                 return Reply::Found {
                     id: task.id,
                     generation: task.generation,
@@ -64,13 +64,13 @@ impl Register {
                     at_ms: task.at_ms,
                 };
             }
-            Call::Pause { note, .. } => task.paused = Some(note.clone()),
-            Call::Resume { .. } => {
+            ApiRequest::Pause { note, .. } => task.paused = Some(note.clone()),
+            ApiRequest::Resume { .. } => {
                 if task.paused.take().is_none() {
                     return Reply::WrongState;
                 }
             }
-            Call::Move { at_ms, generation, .. } => {
+            ApiRequest::Move { at_ms, generation, .. } => {
                 if task.at_ms.is_none() {
                     return Reply::WrongState;
                 }
@@ -79,7 +79,7 @@ impl Register {
                 }
                 task.at_ms = Some(*at_ms);
             }
-            Call::Dequeue { .. } => {
+            ApiRequest::Dequeue { .. } => {
                 self.task = None;
                 return done;
             }
@@ -89,17 +89,17 @@ impl Register {
     }
 }
 
-fn random_call(rng: &mut StdRng, request: String) -> Call {
+fn random_call(rng: &mut StdRng, request: String) -> ApiRequest {
     match rng.random_range(0..12) {
-        0..3 => Call::Submit {
+        0..3 => ApiRequest::Submit {
             request,
             at_ms: rng.random_bool(0.7).then(|| rng.random_range(1..1_000)),
         },
-        3..6 => Call::Get,
-        6 | 7 => Call::Pause { request, note: format!("note {}", rng.random_range(0..9)) },
-        8 => Call::Resume { request },
-        9 => Call::Dequeue { request },
-        _ => Call::Move {
+        3..6 => ApiRequest::Get,
+        6 | 7 => ApiRequest::Pause { request, note: format!("note {}", rng.random_range(0..9)) },
+        8 => ApiRequest::Resume { request },
+        9 => ApiRequest::Dequeue { request },
+        _ => ApiRequest::Move {
             request,
             at_ms: rng.random_range(1..1_000),
             generation: rng.random_bool(0.4).then(|| rng.random_range(1..4)),
@@ -129,8 +129,11 @@ fn generate_task_operations(rng: &mut StdRng, started_us: i64, key: &str) -> Vec
             let answered = called_at_us + rng.random_range(100..5_000);
             // Sometimes repeat an earlier call with the same request key.
             let request = format!("{key}-{client}-{number}");
-            let repeated: Vec<Call> =
-                calls.iter().map(|(_, op)| op.call.clone()).filter(|c| *c != Call::Get).collect();
+            let repeated: Vec<ApiRequest> = calls
+                .iter()
+                .map(|(_, op)| op.call.clone())
+                .filter(|c| *c != ApiRequest::Get)
+                .collect();
             let call = if rng.random_bool(0.1) && !repeated.is_empty() {
                 repeated[rng.random_range(0..repeated.len())].clone()
             } else {
@@ -181,7 +184,7 @@ pub(crate) fn add_contradiction(
     operations: &mut Vec<Operation>,
 ) -> Option<&'static str> {
     let last = operations.iter().filter_map(|op| op.answered_at_us).max()?;
-    let fresh = |at: i64, call: Call, reply: Reply| Operation {
+    let fresh = |at: i64, call: ApiRequest, reply: Reply| Operation {
         key: "spoiled".to_owned(),
         client: 1,
         called_at_us: last + at,
@@ -190,8 +193,8 @@ pub(crate) fn add_contradiction(
         reply,
     };
     let request = |n: u32| format!("spoiled-{n}");
-    let submit = |n: u32| Call::Submit { request: request(n), at_ms: Some(7) };
-    let shift = |n: u32| Call::Move { request: request(n), at_ms: 8, generation: Some(1) };
+    let submit = |n: u32| ApiRequest::Submit { request: request(n), at_ms: Some(7) };
+    let shift = |n: u32| ApiRequest::Move { request: request(n), at_ms: 8, generation: Some(1) };
     let found = |generation: u64, at: i64| Reply::Found {
         id: 5,
         generation,
@@ -201,14 +204,14 @@ pub(crate) fn add_contradiction(
     let done = Reply::Done { id: 5 };
     let (more, what) = match rng.random_range(0..7) {
         0 => (
-            vec![fresh(100, submit(1), done), fresh(200, Call::Get, Reply::NotFound)],
+            vec![fresh(100, submit(1), done), fresh(200, ApiRequest::Get, Reply::NotFound)],
             "an acknowledged submit is not found",
         ),
         1 => (
             vec![
                 fresh(100, submit(1), done.clone()),
                 fresh(200, shift(2), done),
-                fresh(300, Call::Get, found(1, 7)),
+                fresh(300, ApiRequest::Get, found(1, 7)),
             ],
             "a read of what was",
         ),
@@ -229,11 +232,11 @@ pub(crate) fn add_contradiction(
             "one name for two tasks",
         ),
         5 => {
-            let dequeue = Call::Dequeue { request: request(2) };
+            let dequeue = ApiRequest::Dequeue { request: request(2) };
             let more = vec![
                 fresh(100, submit(1), done.clone()),
                 fresh(200, dequeue, done),
-                fresh(300, Call::Get, found(2, 7)),
+                fresh(300, ApiRequest::Get, found(2, 7)),
             ];
             (more, "found after its dequeue")
         }

@@ -55,9 +55,10 @@ fn role_and_rate_are_checked_before_a_body_is_read() {
         }
         // Requests that never become a call count, too. Sooner or later, two fall into the same
         // second.
-        let limited =
-            hostile::token(cluster, "submitter", |request| request.calls_per_second_max = Some(1))
-                .await?;
+        let limited = hostile::token(cluster, "submitter", |request| {
+            request.requests_per_second_max = Some(1)
+        })
+        .await?;
         while send_oversized_content_length(cluster, &limited, submit).await? != 429 {}
         Ok(())
     });

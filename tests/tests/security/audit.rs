@@ -35,7 +35,7 @@ fn hash(line: &v1::AuditLine) -> Vec<u8> {
         times => format!("refused {times}"),
     };
     let (at, index) = (line.at_unix_ms.to_string(), line.log_index.to_string());
-    let fields = [&at, &index, &line.principal, &line.name, &line.address, &line.call, &outcome];
+    let fields = [&at, &index, &line.principal, &line.name, &line.address, &line.method, &outcome];
     let text: Vec<&str> = fields.into_iter().chain(&line.objects).map(String::as_str).collect();
     let hash = Sha256::new().chain_update(&line.previous_sha256).chain_update(text.join("\n"));
     hash.finalize().to_vec()
@@ -63,13 +63,13 @@ fn missing_and_changed_audit_lines_are_noticed() {
         let tasks = lines(cluster, v1::AuditPart::Tasks).await?;
         let by = format!("token {}", user.id);
         let own = |call: &str| {
-            tasks.iter().filter(|line| line.principal == by && line.call == call).count()
+            tasks.iter().filter(|line| line.principal == by && line.method == call).count()
         };
         ensure!(own("Submit") == 5 && own("Pause") == 5, "{tasks:#?}");
         ensure!(tasks.iter().all(|line| line.principal != by || line.name == "ann"), "{tasks:#?}");
         let of_cluster = lines(cluster, v1::AuditPart::Cluster).await?;
         let revoked =
-            |line: &&v1::AuditLine| line.call == "RevokeToken" && line.objects == [by.clone()];
+            |line: &&v1::AuditLine| line.method == "RevokeToken" && line.objects == [by.clone()];
         ensure!(of_cluster.iter().filter(revoked).count() == 1, "{of_cluster:#?}");
 
         for log in [tasks, of_cluster] {
@@ -101,7 +101,7 @@ fn logouts_do_not_push_the_changes_of_admins_out_of_the_log() {
         {
             let mut lines = lines(cluster, part).await?;
             lines.retain(|line| line.principal == format!("token {}", viewer.id));
-            ensure!(lines.iter().map(|line| &line.call).eq(expected), "{part:?}: {lines:#?}");
+            ensure!(lines.iter().map(|line| &line.method).eq(expected), "{part:?}: {lines:#?}");
         }
         Ok(())
     });
@@ -116,7 +116,7 @@ fn each_backup_has_a_line_that_says_whether_it_has_the_key() {
             cluster.cli_ok_at(node, &["cluster", "backup", "--without-key", "-"]).await?;
         }
         let mut backups = lines(cluster, v1::AuditPart::Cluster).await?;
-        backups.retain(|line| line.call == "Backup");
+        backups.retain(|line| line.method == "Backup");
         let said = |line: &v1::AuditLine| format!("{}: {}", line.name, line.objects.concat());
         let without = "admin: state without cluster key";
         ensure!(

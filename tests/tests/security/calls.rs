@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use sched_core::access::Role;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_tests::keys::{self, Bearer, Link};
@@ -153,7 +153,7 @@ fn token_role_limits_the_permitted_calls() {
                 let link = cluster.nodes[0].dial(&token)?;
                 for path in paths()? {
                     let name = path.rsplit('/').next().unwrap_or_default();
-                    let needed = Call::from_name(name).and_then(Call::permission);
+                    let needed = ApiMethod::from_name(name).and_then(ApiMethod::permission);
                     let needed = needed.with_context(|| format!("{name} has no permission"))?;
                     let may = role.includes(needed.role) && !(needed.everywhere && is_limited);
                     let code = call_with_empty_message(&link, &path).await?;

@@ -18,7 +18,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use sched_core::access::Role;
-use sched_core::call::{Call, ExpectedCallDuration};
+use sched_core::api_method::{ApiMethod, ExpectedDuration};
 use sched_proto::rpc::BytesCodec;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_proto::{v1, worker as pb};
@@ -198,7 +198,7 @@ async fn make_all_calls(
     ensure!(calls.len() > 70, "{calls:?}");
     for [name, request, _] in calls {
         let (service, method) = name.split_once('.').context(name)?;
-        let call = Call::from_name(method).context(name)?;
+        let call = ApiMethod::from_name(method).context(name)?;
         let may_call = call
             .permission()
             .is_some_and(|needed| role.includes(needed.role) && !needed.everywhere);
@@ -208,7 +208,7 @@ async fn make_all_calls(
             let request = generate(&format!("sched.v1.{request}"), &mut random);
             send(link.clone(), format!("/sched.v1.{service}/{method}"), request, leaks.clone())
         });
-        if may_call && call.length() == ExpectedCallDuration::Long {
+        if may_call && call.length() == ExpectedDuration::Long {
             requests.for_each(|request| drop(open.spawn(request)));
         } else {
             let accepted = join_all(requests).await;

@@ -158,8 +158,9 @@ async fn submit(link: Link, count: Arc<AtomicUsize>) -> Result<Option<Instant>> 
 async fn check_no_audit_line_after_revocation(cluster: &Cluster, token: &Token) -> Result<()> {
     let principal = format!("token {}", token.id);
     let lines = audit::lines(cluster, v1::AuditPart::Cluster).await?;
-    let revoked =
-        lines.iter().find(|line| line.call == "RevokeToken" && line.objects == [principal.clone()]);
+    let revoked = lines
+        .iter()
+        .find(|line| line.method == "RevokeToken" && line.objects == [principal.clone()]);
     let revoked = revoked.context("the revocation is not in the audit log")?.log_index;
     let lines = audit::lines(cluster, v1::AuditPart::Tasks).await?;
     let own = lines.iter().filter(|line| line.principal == principal && line.refused == 0);

@@ -198,7 +198,7 @@ fn calendar_is_read_while_those_of_another_namespace_hang() {
 
 #[test]
 fn token_opens_a_stream_while_another_has_all_that_it_can_get() {
-    let plan = Plan::nodes(1).with_option("--calls-max", "16");
+    let plan = Plan::nodes(1).with_option("--requests-max", "16");
     scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
         let (greedy, other) =
             (token(cluster, "viewer", |_| {}).await?, token(cluster, "viewer", |_| {}).await?);

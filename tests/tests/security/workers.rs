@@ -88,7 +88,7 @@ async fn wait_for_audited_refusals(cluster: &Cluster, token: &Token) -> Result<(
         async || {
             let lines = crate::audit::lines(cluster, v1::AuditPart::Tasks).await?;
             let refused =
-                lines.iter().filter(|line| line.call == "Connect" && line.principal == principal);
+                lines.iter().filter(|line| line.method == "Connect" && line.principal == principal);
             let count: u64 = refused.map(|line| line.refused).sum();
             ensure!(count >= CLAIMS.len() as u64, "{count} of {}", CLAIMS.len());
             Ok(())

@@ -88,8 +88,8 @@ struct CreateToken {
     labels: Option<v1::AllowList>,
     /// Lifetime; 90d by default, and unlimited for workers and apps
     expires_in: Option<Duration>,
-    /// Maximum calls per second that the leader accepts with this token
-    calls_per_second_max: Option<u32>,
+    /// Maximum requests per second that the leader accepts with this token
+    requests_per_second_max: Option<u32>,
 }
 
 /// Creates a bearer token. A retry with the same idempotency key is rejected, because the token is
@@ -113,7 +113,7 @@ async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult
         lifetime_ms: lifetime
             .or((!role.parse().is_ok_and(Role::is_for_workers))
                 .then_some(DEFAULT_TOKEN_LIFETIME_MS)),
-        calls_per_second_max: body.calls_per_second_max,
+        requests_per_second_max: body.requests_per_second_max,
         ..v1::CreateTokenRequest::default()
     };
     let id = input.call_grpc(request).await?.id;

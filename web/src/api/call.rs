@@ -87,7 +87,7 @@ struct DeletedObject {
 impl<R: UnaryRpc> PlainRoute<R> {
     pub(super) fn new(method: Method, path: &'static str, summary: &'static str) -> Self {
         Self {
-            route: Route::new(method, path, const { &[R::CALL] }, summary),
+            route: Route::new(method, path, const { &[R::METHOD] }, summary),
             start: Box::new(|_| Ok(R::default())),
             steps: Vec::new(),
         }

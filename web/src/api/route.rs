@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use http_body_util::LengthLimitError;
 use parking_lot::Mutex;
 use sched_core::access::Principal;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::ids::{RunId, TaskRef};
 use sched_core::text::truncate_for_message;
 use sched_core::{Rejection, Timestamp};
@@ -57,7 +57,7 @@ type SchemaFn = fn(&mut SchemaGenerator) -> schemars::Schema;
 /// are parsed from the request and passed to the handler.
 macro_rules! route {
     ($method:ident $path:literal [$($call:ident),*] $handler:ident $(($($place:ident: $request:ty),+))? => $response:ty, $summary:literal) => {
-        Route::new(axum::http::Method::$method, $path, &[$(sched_core::call::Call::$call),*], $summary)
+        Route::new(axum::http::Method::$method, $path, &[$(sched_core::api_method::ApiMethod::$call),*], $summary)
             .with_handler::<$response>(|input| {
                 Box::pin(async move { $handler(&input $($(, input.$place::<$request>()?)+)?).await })
             })$($(.$place::<$request>())+)?
@@ -84,7 +84,7 @@ pub(super) struct Route {
     /// Path without the prefix `/v1`.
     pub(super) path: &'static str,
     /// The gRPC calls that the route makes.
-    pub(super) calls: &'static [Call],
+    pub(super) api_methods: &'static [ApiMethod],
     pub(super) summary: &'static str,
     pub(super) query: Schema,
     /// Schema of the body's fields, if the body is parsed into a request struct.
@@ -137,13 +137,13 @@ impl Route {
     pub(super) fn new(
         method: Method,
         path: &'static str,
-        calls: &'static [Call],
+        api_methods: &'static [ApiMethod],
         summary: &'static str,
     ) -> Self {
         let route = Self {
             method,
             path,
-            calls,
+            api_methods,
             summary,
             query: Schema::default(),
             fields: Schema::default(),
@@ -268,7 +268,7 @@ impl Route {
         now: Timestamp,
     ) -> Result<ParsedRequest, Problem> {
         let (mut parts, body) = request.into_parts();
-        let access = node.authenticate(&parts, self.calls).await?;
+        let access = node.authenticate(&parts, self.api_methods).await?;
         let path = RawPathParams::from_request_parts(&mut parts, &()).await;
         let path = path.map_err(|error| Problem::malformed("path", error.to_string()))?;
         let subject = path.iter().next().map(|(_, text)| text.to_owned()).unwrap_or_default();

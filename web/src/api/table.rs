@@ -34,38 +34,39 @@ pub(super) fn routes() -> &'static [Route] {
 mod tests {
     use std::collections::BTreeSet;
 
-    use sched_core::call::Call;
+    use sched_core::api_method::ApiMethod;
 
     use super::*;
 
     /// Calls without a route, each with the reason.
-    const CALLS_WITHOUT_ROUTE: [(Call, &str); 13] = [
-        (Call::Timeline, "it feeds a page of the dashboard; programs read /tasks/{task}/next"),
-        (Call::Minutes, "it feeds the charts of the dashboard; programs read /metrics"),
-        (Call::Update, "PUT and PATCH of a task take If-Match"),
-        (Call::Login, "`schedcli login` keeps the personal token where it is safe"),
-        (Call::Logout, "`/logout` of the dashboard makes it, which is not part of this API"),
-        (Call::Metrics, "it is a page of its own, /metrics"),
-        (Call::Backup, "`schedcli cluster backup` verifies that the file is complete"),
-        (Call::Upgrade, "`schedcli cluster upgrade` belongs to the installation of a release"),
-        (Call::Connect, "workers use POST /v1/poll"),
-        (Call::Enter, "only nodes join"),
-        (Call::SignOn, "only nodes sign people on"),
-        (Call::Report, "only nodes report"),
-        (Call::Internal, "only the leader itself does it"),
+    const METHODS_WITHOUT_ROUTE: [(ApiMethod, &str); 13] = [
+        (ApiMethod::Timeline, "it feeds a page of the dashboard; programs read /tasks/{task}/next"),
+        (ApiMethod::Minutes, "it feeds the charts of the dashboard; programs read /metrics"),
+        (ApiMethod::Update, "PUT and PATCH of a task take If-Match"),
+        (ApiMethod::Login, "`schedcli login` keeps the personal token where it is safe"),
+        (ApiMethod::Logout, "`/logout` of the dashboard makes it, which is not part of this API"),
+        (ApiMethod::Metrics, "it is a page of its own, /metrics"),
+        (ApiMethod::Backup, "`schedcli cluster backup` verifies that the file is complete"),
+        (ApiMethod::Upgrade, "`schedcli cluster upgrade` belongs to the installation of a release"),
+        (ApiMethod::Connect, "workers use POST /v1/poll"),
+        (ApiMethod::Enter, "only nodes join"),
+        (ApiMethod::SignOn, "only nodes sign people on"),
+        (ApiMethod::Report, "only nodes report"),
+        (ApiMethod::Internal, "only the leader itself does it"),
     ];
 
     #[test]
     fn every_grpc_call_has_a_route_or_is_exempt() {
-        let mut covered: BTreeSet<Call> =
-            routes().iter().flat_map(|route| route.calls).copied().collect();
-        for (call, reason) in CALLS_WITHOUT_ROUTE {
+        let mut covered: BTreeSet<ApiMethod> =
+            routes().iter().flat_map(|route| route.api_methods).copied().collect();
+        for (call, reason) in METHODS_WITHOUT_ROUTE {
             assert!(
                 covered.insert(call),
                 "{call:?} has a route, and a reason to have none: {reason}"
             );
         }
-        let missing: Vec<_> = Call::ALL.iter().filter(|call| !covered.contains(call)).collect();
+        let missing: Vec<_> =
+            ApiMethod::ALL.iter().filter(|call| !covered.contains(call)).collect();
         assert!(missing.is_empty(), "add routes, or reasons here: {missing:?}");
     }
 
@@ -74,7 +75,7 @@ mod tests {
         for route in routes() {
             assert_eq!(
                 route.is_mutating(),
-                route.calls.iter().any(|call| call.changes_state()),
+                route.api_methods.iter().any(|call| call.changes_state()),
                 "{} {}",
                 route.method,
                 route.path
@@ -84,8 +85,10 @@ mod tests {
 
     #[test]
     fn namespace_route_accepts_the_backlog_limit() {
-        let route =
-            routes().iter().find(|route| route.calls.contains(&Call::SetNamespace)).unwrap();
+        let route = routes()
+            .iter()
+            .find(|route| route.api_methods.contains(&ApiMethod::SetNamespace))
+            .unwrap();
         assert!(route.fields.fields.contains_key("backlog_bytes_max"));
     }
 

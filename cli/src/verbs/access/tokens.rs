@@ -123,7 +123,7 @@ fn build_create_request(
         uses: (!is_direct).then_some(1),
         lifetime_ms: if is_exchanged { Some(ONE_TIME_TOKEN_LIFETIME_MS) } else { lifetime },
         personal_lifetime_ms: lifetime.filter(|_| is_exchanged),
-        calls_per_second_max: args.rate.map(NonZeroU32::get),
+        requests_per_second_max: args.rate.map(NonZeroU32::get),
         ..v1::CreateTokenRequest::default()
     })
 }

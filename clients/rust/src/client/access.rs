@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::task::validate;
 use sched_proto::v1;
 use sched_trust::{Secret, Token};
 
 use super::Client;
-use crate::call::CallLimits;
+use crate::call::RequestLimits;
 use crate::error::ClientError;
 
 impl Client {
@@ -59,9 +59,9 @@ impl Client {
     ///
     /// Fails if the caller is not an admin, or no node responds.
     pub async fn audit(&self, request: v1::AuditRequest) -> Result<v1::AuditReply, ClientError> {
-        let limits = CallLimits {
+        let limits = RequestLimits {
             poll: Duration::from_millis(request.wait_ms.into()),
-            ..self.limits(Call::Audit)
+            ..self.limits(ApiMethod::Audit)
         };
         self.call_within(limits, request).await
     }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use sched_core::api_method::ApiMethod;
 use sched_core::calendar::CalendarSpec;
-use sched_core::call::Call;
 use sched_core::task::validate;
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
@@ -40,10 +40,10 @@ impl Client {
             calendar: Some(to_wire::calendar(calendar)),
             generation,
         };
-        let mut limits = self.limits(Call::SetCalendar);
+        let mut limits = self.limits(ApiMethod::SetCalendar);
         if calendar.source.is_some() {
             limits.deadline = limits.deadline.max(CALENDAR_FETCH_TIMEOUT);
-            limits = limits.for_long_call();
+            limits = limits.for_long_request();
         }
         self.call_within(limits, request).await
     }

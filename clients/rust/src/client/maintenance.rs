@@ -1,7 +1,7 @@
 //! Backups.
 
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::convert::failure_from_status;
 use sched_proto::v1;
 use tokio::time::Instant;
@@ -24,7 +24,8 @@ impl Client {
         request: v1::BackupRequest,
     ) -> Result<BoxStream<'static, Result<v1::BackupChunk, ClientError>>, ClientError> {
         let send = |node: &Connection| node.stub().stream(tonic::Request::new(request.clone()));
-        let chunks = self.caller.call(self.limits(Call::Backup).for_long_call(), send).await?;
+        let chunks =
+            self.caller.call(self.limits(ApiMethod::Backup).for_long_request(), send).await?;
         let (client, began) = (self.clone(), Instant::now());
         let chunks = chunks.map_err(move |status| client.broken_stream_error(&status, began));
         Ok(chunks.boxed())

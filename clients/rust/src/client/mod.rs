@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use sched_core::Timestamp;
-use sched_core::call::{Call, ExpectedCallDuration};
+use sched_core::api_method::{ApiMethod, ExpectedDuration};
 use sched_core::ids::{RunId, TaskRef};
 use sched_core::task::validate;
 use sched_proto::convert::{failure, status_from_failure, to_wire};
@@ -20,7 +20,7 @@ use sched_proto::v1;
 use sched_proto::v1::wait_request::Subject;
 use tokio::time::Instant;
 
-use crate::call::{CallLimits, Options, RetryingCaller};
+use crate::call::{Options, RequestLimits, RetryingCaller};
 use crate::endpoint::Connection;
 use crate::error::ClientError;
 use crate::request::{Page, Submission, WaitOutcome, caller_request_key, generate_request_key};
@@ -43,17 +43,17 @@ mod pages;
 impl Client {
     /// Returns the time limits for a call. They depend on the client's options and on whether the
     /// call is expected to be slow.
-    pub(crate) fn limits(&self, call: Call) -> CallLimits {
+    pub(crate) fn limits(&self, method: ApiMethod) -> RequestLimits {
         let Options { deadline, attempt_timeout, .. } = self.caller.options;
-        CallLimits {
+        RequestLimits {
             deadline,
-            attempt_timeout: if call.length() == ExpectedCallDuration::Slow {
+            attempt_timeout: if method.length() == ExpectedDuration::Slow {
                 deadline
             } else {
                 attempt_timeout
             },
             poll: Duration::ZERO,
-            changes: call.changes_state(),
+            changes: method.changes_state(),
         }
     }
 
@@ -73,12 +73,12 @@ impl Client {
     /// Fails if the cluster rejects the call, or no node responds. The `.proto` files say what each
     /// call rejects.
     pub async fn call<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, ClientError> {
-        self.call_within(self.limits(R::CALL), request).await
+        self.call_within(self.limits(R::METHOD), request).await
     }
 
     async fn call_within<R: UnaryRpc>(
         &self,
-        limits: CallLimits,
+        limits: RequestLimits,
         request: R,
     ) -> Result<R::Reply, ClientError> {
         let request = request.with_request_key(generate_request_key);
@@ -89,7 +89,7 @@ impl Client {
     /// Sends an encoded request. It is not generic, so the retry logic is compiled only once.
     async fn call_encoded(
         &self,
-        limits: CallLimits,
+        limits: RequestLimits,
         path: &'static str,
         request: Bytes,
     ) -> Result<Bytes, ClientError> {
@@ -274,7 +274,7 @@ impl Client {
             let left = until
                 .map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
             let poll = left.min(Duration::from_millis(WAIT_MS_MAX));
-            let limits = CallLimits { poll, ..self.limits(Call::Wait) };
+            let limits = RequestLimits { poll, ..self.limits(ApiMethod::Wait) };
             let request = v1::WaitRequest {
                 subject: Some(subject.clone()),
                 // Round up to whole milliseconds, so that the last poll does not end early and
@@ -312,7 +312,7 @@ impl Client {
                 Err(status_from_failure(&failure(v1::FailureKind::NoQuorum, problem)))
             }
         };
-        self.caller.call(self.limits(Call::Status), send).await
+        self.caller.call(self.limits(ApiMethod::Status), send).await
     }
 
     /// Returns the status of the cluster. A node replies even if it has no quorum, so the status

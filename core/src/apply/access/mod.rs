@@ -1,17 +1,17 @@
 //! Handles the `Access` command, which changes tokens, namespace rules, secrets, channels and
 //! cluster keys.
 
-mod calls_refused;
 pub(crate) mod channel;
 mod cluster_key;
 pub(crate) mod namespace;
 mod provider;
+mod refused_requests;
 mod secret;
 mod token;
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::access::{AccessToken, Principal, TokenExchangeTerms, unauthenticated_error};
-use crate::call::Call;
+use crate::api_method::ApiMethod;
 use crate::command::{AccessChange, LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
@@ -61,9 +61,9 @@ pub(crate) fn apply_change(
             provider::sign_on(ctx, person, name, *generation, *hash, *is_one_time)
         }
         AccessChange::TokensUsed { ids } => token::record_token_use(ctx, ids),
-        AccessChange::CallsRefused(refusals) => calls_refused::record_refusals(ctx, refusals),
+        AccessChange::RequestsRefused(refusals) => refused_requests::record_refusals(ctx, refusals),
         AccessChange::BackupMade { principal, name, address, content } => {
-            ctx.lines.add_done(Call::Backup, *principal, name, *address, content.clone());
+            ctx.lines.add_done(ApiMethod::Backup, *principal, name, *address, content.clone());
             Ok(Reply::Done)
         }
     }?;

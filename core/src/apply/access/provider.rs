@@ -94,7 +94,7 @@ pub(super) fn sign_on(
             lifetime_ms: Some(session_ms - wait_ms),
         }),
         lifetime_ms: Some(if is_one_time { wait_ms } else { session_ms }),
-        calls_per_second_max: None,
+        requests_per_second_max: None,
     };
     new.check()?;
     let token =

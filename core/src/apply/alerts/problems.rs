@@ -4,10 +4,10 @@
 use crate::alerts::notice::{Notification, Stage};
 use crate::alerts::problem::{GAP_MS_MIN, Problem, ProblemId, ProblemKind, find_receivers};
 use crate::alerts::report::{Incident, Report, RunSummary};
+use crate::api_method::ApiMethod;
 use crate::apply::alerts::notice::notify;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::apply::runs::children::first_failed_child;
-use crate::call::Call;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault, reject_if};
 use crate::history::ledger::MissedRange;
@@ -56,7 +56,7 @@ pub(crate) fn update(
 }
 
 pub(crate) fn dismiss(ctx: &mut ApplyContext<'_>, id: &ProblemId) -> Result<Reply, HandlerError> {
-    ctx.caller.check_call(Call::DismissProblem, Some(&id.namespace))?;
+    ctx.caller.check_method(ApiMethod::DismissProblem, Some(&id.namespace))?;
     reject_if(
         ProblemKind::OBSERVED.contains(&id.kind),
         "problem",

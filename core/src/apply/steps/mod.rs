@@ -6,10 +6,10 @@ pub(crate) mod subtasks;
 use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::alerts::problem::{Problem, ProblemId};
 use crate::alerts::report::{Incident, Report};
+use crate::api_method::ApiMethod;
 use crate::apply::alerts::problems::{close_problem, has_room_for_problem, open_problem};
 use crate::apply::runs::due::wake_run;
 use crate::apply::steps::subtasks::start_subtasks;
-use crate::call::Call;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId};
@@ -241,7 +241,7 @@ fn run_of_attempt(
 
 fn acts_for_application(ctx: &ApplyContext<'_>, run: &Run) -> bool {
     run.application_queue().is_some()
-        && ctx.caller.check_call(Call::Enqueue, Some(&run.namespace)).is_ok()
+        && ctx.caller.check_method(ApiMethod::Enqueue, Some(&run.namespace)).is_ok()
 }
 
 /// Writes a step, and updates the summary in `run`. The caller must store `run`.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sched_core::access::{AuditLine, first_line_since};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::tables::{AuditLogPart, Table, View, decode_record, keys};
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::access::audit_line_to_wire;
@@ -43,7 +43,7 @@ pub(super) async fn read(api: &CallerApi, call: AuditRequest) -> Result<AuditRep
     loop {
         let (lines, next) = {
             let view = api.replica.view();
-            api.caller.authorize(&view, Call::Audit)?;
+            api.caller.authorize(&view, ApiMethod::Audit)?;
             query.read_lines(&view).or_stop()
         };
         if !lines.is_empty() || Instant::now() >= until {

@@ -42,7 +42,7 @@ serve! {
     }
 
     async fn audit(&self, request: Request<AuditRequest>) -> RpcResult<AuditReply> {
-        let _permit = self.admit_long_call()?;
+        let _permit = self.admit_long_request()?;
         let (api, call) = self.split(request)?;
         Ok(Response::new(audit::read(&api, call).await?))
     }

@@ -1,7 +1,7 @@
 //! API calls that set, delete and list the rules of namespaces.
 
 use sched_core::access::Namespace;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::AccessChange;
 use sched_core::limits::NAMESPACES_MAX;
 use sched_core::tables::{Key, keys, read_record};
@@ -47,7 +47,7 @@ pub(super) async fn list(
     api: &CallerApi,
     _: v1::ListNamespacesRequest,
 ) -> Result<v1::ListNamespacesReply, ApiError> {
-    let (view, _) = api.read(Call::ListNamespaces).await?;
+    let (view, _) = api.read(ApiMethod::ListNamespaces).await?;
     let mut namespaces = Vec::new();
     for (key, namespace) in
         keys::Namespace::prefix().records::<Namespace>(&view, NAMESPACES_MAX as usize).or_stop()

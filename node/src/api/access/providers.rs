@@ -3,7 +3,7 @@
 
 use prost::Message;
 use sched_core::access::Person;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::AccessChange;
 use sched_core::task::validate;
 use sched_core::{Rejection, hash};
@@ -45,7 +45,7 @@ pub(super) async fn set(
     let (name, mut provider) = provider_from_wire(call.provider.unwrap_or_default())?;
     provider.check(&name)?;
     api.read_barrier().await?;
-    if context.reply_for_repeated_request(&api.replica.view(), Call::SetProvider)?.is_none() {
+    if context.reply_for_repeated_request(&api.replica.view(), ApiMethod::SetProvider)?.is_none() {
         let old = state::providers(&api.replica.view()).or_stop().remove(&name).unwrap_or_default();
         // Contact the provider only if the issuer is new, so that rules can be changed while the
         // provider is down.
@@ -90,7 +90,7 @@ pub(super) async fn list(
     api: &CallerApi,
     _: v1::ListProvidersRequest,
 ) -> Result<v1::ListProvidersReply, ApiError> {
-    api.read(Call::ListProviders).await?;
+    api.read(ApiMethod::ListProviders).await?;
     Ok(v1::ListProvidersReply { providers: read_all(api) })
 }
 

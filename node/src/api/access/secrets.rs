@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use sched_core::access::{AllowList, EncryptedValue, Secret};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::AccessChange;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::limits::SECRET_BYTES_MAX;
@@ -43,7 +43,7 @@ pub(super) async fn set(
         crate::keys::secrets::parse_host(host)?;
     }
     let new = NewSecret { namespace: namespace_or_default(call.namespace), name: call.name, value };
-    api.caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
+    api.caller.access.check_method(ApiMethod::SetSecret, Some(&new.namespace))?;
     // If the call does not specify allowed hosts, the secret keeps its current list. Storing the
     // secret may take several tries. Read the list again for each try, so that a concurrent change
     // is not lost.
@@ -59,7 +59,7 @@ pub(super) async fn set(
         value,
         hosts: hosts.clone().unwrap_or_else(old_hosts),
     };
-    let version = store(api, context, Call::SetSecret, &new, change).await?;
+    let version = store(api, context, ApiMethod::SetSecret, &new, change).await?;
     Ok(v1::SetSecretReply { version })
 }
 
@@ -68,7 +68,7 @@ pub(super) async fn set(
 pub(in crate::api) async fn store(
     api: &ApiContext,
     mut context: RequestContext,
-    call: Call,
+    method: ApiMethod,
     new: &NewSecret,
     change: impl Fn(u64, EncryptedValue) -> AccessChange,
 ) -> Result<u64, ApiError> {
@@ -81,7 +81,7 @@ pub(in crate::api) async fn store(
             let stored = read_record(&view, &Key::Secret(namespace, name))
                 .or_stop()
                 .map_or(0, |old: Secret| old.version);
-            if context.reply_for_repeated_request(&view, call)?.is_some() {
+            if context.reply_for_repeated_request(&view, method)?.is_some() {
                 return Ok(stored);
             }
             let version = stored + 1;
@@ -141,10 +141,10 @@ pub(super) async fn list(
     api: &CallerApi,
     call: v1::ListSecretsRequest,
 ) -> Result<v1::ListSecretsReply, ApiError> {
-    let (view, access) = api.read(Call::ListSecrets).await?;
+    let (view, access) = api.read(ApiMethod::ListSecrets).await?;
     let namespace = Some(call.namespace).filter(|namespace| !namespace.is_empty());
     if let Some(namespace) = &namespace {
-        access.check_call(Call::ListSecrets, Some(namespace))?;
+        access.check_method(ApiMethod::ListSecrets, Some(namespace))?;
     }
     let trust = state::read_cluster_key_record(&view).or_stop();
     let own_keys = api.keys.clone();

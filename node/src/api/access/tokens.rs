@@ -2,7 +2,7 @@
 
 use sched_core::Rejection;
 use sched_core::access::{AccessToken, Principal};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::{AccessChange, Reply};
 use sched_core::tables::{Table, View, decode_record, keys};
 use sched_proto::convert::access::{new_token_from_wire, secret_hash_from_wire, token_to_wire};
@@ -87,7 +87,7 @@ pub(super) async fn list(
     call: v1::ListTokensRequest,
 ) -> Result<v1::ListTokensReply, ApiError> {
     let limit = page_size(call.limit)?;
-    let (view, _) = api.read(Call::ListTokens).await?;
+    let (view, _) = api.read(ApiMethod::ListTokens).await?;
     let (from, to) = keys::AccessToken::starting_at(call.after.saturating_add(1));
     let mut pairs = view.scan(Table::Access, &from, &to, limit + 1).or_stop();
     let more = pairs.len() > limit;

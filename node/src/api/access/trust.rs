@@ -20,7 +20,7 @@
 use std::time::Duration;
 
 use sched_core::access::ClusterKeyRecord;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::{AccessChange, Command};
 use sched_core::limits::CLUSTER_KEYS_MAX;
 use sched_core::tables::{View, keys};
@@ -46,7 +46,7 @@ pub(super) async fn get_key_status(
     api: &CallerApi,
     _: GetTrustRequest,
 ) -> Result<TrustReply, ApiError> {
-    api.read(Call::GetTrust).await?;
+    api.read(ApiMethod::GetTrust).await?;
     current_trust_reply(api).await
 }
 
@@ -88,7 +88,7 @@ pub(super) async fn rotate_cluster_key(
             revoke_tokens: call.revoke_tokens,
         })
     };
-    if context.reply_for_repeated_request(&api.replica.view(), Call::RotateKey)?.is_none() {
+    if context.reply_for_repeated_request(&api.replica.view(), ApiMethod::RotateKey)?.is_none() {
         let fingerprint = match unrecorded_key_fingerprint(api) {
             // `now` must not reuse a key that an older key has signed. The leader records that key
             // within seconds, then a retry succeeds.

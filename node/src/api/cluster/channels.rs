@@ -3,7 +3,7 @@
 use sched_core::Rejection;
 use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format, require_name};
 use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::AccessChange;
 use sched_core::config::Config;
 use sched_core::ids::DEFAULT_NAMESPACE;
@@ -24,7 +24,7 @@ pub(crate) async fn set(
     // could use it to check guesses of the URL.
     let address = std::mem::take(&mut call.address);
     let context = api.take_request_key(&mut call)?;
-    api.caller.access.check_call(Call::SetChannel, None)?;
+    api.caller.access.check_method(ApiMethod::SetChannel, None)?;
     let format = (!call.format.is_empty()).then(|| call.format.parse()).transpose();
     let format = format.map_err(|problem: String| Rejection::invalid("format", problem))?;
     let endpoint = check_endpoint(api, &address, format)
@@ -41,7 +41,7 @@ pub(crate) async fn set(
         version,
         address,
     };
-    secrets::store(api, context, Call::SetChannel, &new, change).await?;
+    secrets::store(api, context, ApiMethod::SetChannel, &new, change).await?;
     let view = api.replica.view();
     Ok(to_wire(&view, find(&view, &new.name)?))
 }
@@ -68,7 +68,7 @@ pub(crate) async fn delete(
     let resolving = api
         .caller
         .access
-        .check_call(Call::DeleteChannel, None)
+        .check_method(ApiMethod::DeleteChannel, None)
         .ok()
         .and_then(|()| prepare_resolving(api, &call.name));
     context.propose(api, AccessChange::DeleteChannel { name: call.name }.into()).await?;
@@ -83,7 +83,7 @@ pub(crate) async fn test(
     call: v1::TestChannelRequest,
 ) -> Result<v1::TestChannelReply, ApiError> {
     api.read_barrier().await?;
-    let access = api.caller.authorize(&api.replica.view(), Call::TestChannel)?;
+    let access = api.caller.authorize(&api.replica.view(), ApiMethod::TestChannel)?;
     let channel = find(&api.replica.view(), &call.name)?;
     let answer = send_test(api, &channel, &access.name).await;
     Ok(v1::TestChannelReply {
@@ -96,7 +96,7 @@ pub(crate) async fn list(
     api: &CallerApi,
     _: v1::ListChannelsRequest,
 ) -> Result<v1::ListChannelsReply, ApiError> {
-    let (view, _) = api.read(Call::ListChannels).await?;
+    let (view, _) = api.read(ApiMethod::ListChannels).await?;
     let channels = Channel::read_all(&view).or_stop().into_iter();
     Ok(v1::ListChannelsReply {
         channels: channels.map(|channel| to_wire(&view, channel)).collect(),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use sched_core::access::Access;
 use sched_core::alerts::problem::ProblemKind;
+use sched_core::api_method::ApiMethod;
 use sched_core::calendar::{CALENDAR_END_WARNING_MS, Calendar};
-use sched_core::call::Call;
 use sched_core::tables::{
     Key, SchedulerMetadata, Table, View, WaitingEntry, decode_waiting_queue_key, keys, read_record,
 };
@@ -72,7 +72,7 @@ pub(crate) async fn check_cluster(
     let snapshot = take_full_snapshot(api).await;
     check_disk(api, &mut findings);
     let view = api.replica.view();
-    let access = api.caller.authorize(&view, Call::Check)?;
+    let access = api.caller.authorize(&view, ApiMethod::Check)?;
     let sees_all = access.rights.namespaces.is_any();
     let meta = state::read_counters_and_flags(&view).or_stop();
     report_problems(api, &snapshot, &access, &mut findings);

@@ -2,7 +2,7 @@
 
 use futures::StreamExt;
 use sched_core::Rejection;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::Command;
 use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_proto::metadata::is_forwarded;
@@ -28,16 +28,16 @@ serve! {
     type BackupStream = ChunkStream;
 
     async fn backup(&self, request: Request<BackupRequest>) -> RpcResult<Self::BackupStream> {
-        let permit = self.admit_long_call()?;
+        let permit = self.admit_long_request()?;
         let only = self.backups.clone().try_acquire_owned();
         let only = only.map_err(|_| status::overloaded("this node already makes a backup", 5000))?;
         let (api, call) = self.split(request)?;
         let caller = &api.caller;
-        caller.authorize(&api.replica.view(), Call::Backup)?;
+        caller.authorize(&api.replica.view(), ApiMethod::Backup)?;
         tracing::info!(by = caller.access.name, "backup");
         let call = forwarded_request(&api, call);
         let chunks = backup::open_backup_stream(&api.shared, caller.clone(), call, is_forwarded(&api.headers)).await?;
-        let chunks = end_stream_on_revocation(api.shared.clone(), caller.principal, Call::Backup, chunks);
+        let chunks = end_stream_on_revocation(api.shared.clone(), caller.principal, ApiMethod::Backup, chunks);
         Ok(Response::new(Box::pin(chunks.map(move |chunk| {
             // Move both permits into the closure, so that they are held until the last chunk is
             // sent.

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::{NodeId, Rejection};
 use sched_proto::v1::change_members_request::Change;
 use sched_proto::v1::{ChangeMembersRequest, HandOver, ReplaceMember};
@@ -47,7 +47,7 @@ pub(super) async fn change_membership(
     call: ChangeMembersRequest,
 ) -> Result<(), ApiError> {
     // Authorize here: a membership change is not a command, so `apply` never checks it.
-    api.caller.authorize(&api.replica.view(), Call::ChangeMembers)?;
+    api.caller.authorize(&api.replica.view(), ApiMethod::ChangeMembers)?;
     let change = call.change.ok_or_else(|| {
         status::invalid_field(
             "change",

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sched_core::access::Access;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::tables::{self, View};
 use sched_core::workers::session::serves_users;
@@ -87,7 +87,7 @@ async fn read_status(api: &CallerApi, with_problems: bool) -> Result<StatusReply
         wait_for_member_contact(api).await;
     }
     let view = api.replica.view();
-    let access = api.caller.authorize(&view, Call::Status)?;
+    let access = api.caller.authorize(&view, ApiMethod::Status)?;
     let mut reply = local_status(api, &view, &access, confirmed);
     if is_for_client && with_problems {
         problems::add_to_status(api, &mut reply, &view, &access).or_stop();

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::ids::SessionId;
 use sched_core::run::queue::NODE_QUEUE;
 use sched_core::workers::fleet::absent_workers;
@@ -24,7 +24,7 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
     if call.cursor.len() > CURSOR_BYTES_MAX {
         return Err(bad_cursor());
     }
-    let (view, access) = api.read(Call::Workers).await?;
+    let (view, access) = api.read(ApiMethod::Workers).await?;
     let namespaces = access.rights.all_namespaces();
     let is_visible = |session: &Session| session.namespaces.overlap(&namespaces).is_some();
     let mut found: BTreeMap<String, Worker> = BTreeMap::new();

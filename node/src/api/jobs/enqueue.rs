@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use prost::Message;
 use sched_core::access::{ActionSummary, NamespaceRules};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::config::Config;
 use sched_core::hash::content_hash;
 use sched_core::ids::{RequestKey, RunId, TaskId};
@@ -95,7 +95,7 @@ fn prepare(
     let shared = api.take_request_key(&mut request)?;
     let namespace = namespace_or_default(request.namespace);
     validate_name("namespace", &namespace)?;
-    api.caller.access.check_call(Call::Enqueue, Some(&namespace))?;
+    api.caller.access.check_method(ApiMethod::Enqueue, Some(&namespace))?;
     // No read barrier is needed, because the leader's tables contain every acknowledged change.
     let view = api.replica.shared_view();
     NamespaceRules::read(&view, &namespace).or_stop().check(&namespace, ActionSummary::Worker)?;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use prost::Message;
 use sched_core::access::Access;
 use sched_core::alerts::problem::{Problem, ProblemId};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::hash::stable_hash;
 use sched_core::ids::TaskRef;
 use sched_core::jobs::{APP_LABEL, CallStage, FAILURE_JOB, JobStatus, Release, ReleaseId};
@@ -68,7 +68,7 @@ pub(crate) async fn apply_app(
         api.caller.access.check_namespace(&call.namespace)?;
         return Ok(settled.reply.clone());
     }
-    api.read(Call::ApplyApp).await?.1.check_namespace(&call.namespace)?;
+    api.read(ApiMethod::ApplyApp).await?.1.check_namespace(&call.namespace)?;
     // Another release must not see a new definition before it is published, or it would take the
     // new policies for an operator's.
     let _lock = api.publishing
@@ -447,7 +447,7 @@ fn find_workers(
             && session.labels.get(APP_LABEL) == Some(&call.app)
             && let Some(release) = ReleaseId::of_worker(&session.labels)
             && let Ok(access) = Access::read(view, session.principal).or_stop()
-            && access.check_call(Call::ApplyApp, Some(&call.namespace)).is_ok()
+            && access.check_method(ApiMethod::ApplyApp, Some(&call.namespace)).is_ok()
         {
             workers.entry(release).or_default().push(session);
         }

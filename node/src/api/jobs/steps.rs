@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use sched_core::access::{Access, ActionSummary, NamespaceRules};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::jobs::calls::calls_with_key;
 use sched_core::limits::{
     ARGUMENT_PREVIEW_BYTES, CALL_VALUE_BYTES_MAX, DURATION_MS_MAX, STEP_VALUE_BYTES_MAX,
@@ -21,7 +21,8 @@ use sched_core::{AttemptToken, Command, Rejection, Reply, RunId, Timestamp};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::{SUBMIT_MANY_ITEMS_MAX, check_count};
 use sched_proto::redact::redact_text;
-use sched_proto::v1::{self, write_step_request::Action};
+use sched_proto::v1::write_step_request::Action;
+use sched_proto::v1::{self};
 use serde_json::Value;
 
 use super::enqueue::{default_definition, find_job, read_call};
@@ -69,7 +70,7 @@ pub(crate) async fn write(
             check_count("calls", gather.calls.len(), SUBMIT_MANY_ITEMS_MAX)?;
             check_count("bytes of calls", gather.encoded_len(), CALL_VALUE_BYTES_MAX)?;
             let ((view, access), now) =
-                (api.read(Call::WriteStep).await?, api.leader_time().await?);
+                (api.read(ApiMethod::WriteStep).await?, api.leader_time().await?);
             let parent = find_run(&view, &access, run)?;
             StepAction::Gather(
                 if read_step(&view, run, &name)
@@ -189,7 +190,7 @@ pub(crate) async fn list(
     call: v1::ListStepsRequest,
 ) -> Result<v1::ListStepsReply, ApiError> {
     let id = from_wire::run_id(call.run)?;
-    let (view, access) = api.read(Call::ListSteps).await?;
+    let (view, access) = api.read(ApiMethod::ListSteps).await?;
     let run = find_run(&view, &access, id)?;
     let read = move || {
         let steps = Step::read_all(&view, &run).or_stop();
@@ -229,8 +230,8 @@ pub(crate) async fn answer(
     let (context, name) = (api.take_request_key(&mut call)?, call.name.clone());
     validate_name("name", &name)?;
     let value = check_value(&name, call.value_json.clone())?;
-    let (view, access) = api.read(Call::Answer).await?;
-    if let Some(reply) = context.reply_for_repeated_request(&view, Call::Answer)? {
+    let (view, access) = api.read(ApiMethod::Answer).await?;
+    if let Some(reply) = context.reply_for_repeated_request(&view, ApiMethod::Answer)? {
         return run_reply(&reply);
     }
     disk_guard::reject_if_disks_low(&api.leadership)?;

@@ -5,7 +5,7 @@
 //! run applies the same commands to a temporary copy of the tables, so it fails in the same cases
 //! as the real call.
 
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
 use sched_core::tables::{StagedView, View};
@@ -56,9 +56,9 @@ pub(crate) async fn apply_task_definition(
         // Recognize a repeated request before checking its preconditions. The original request has
         // changed the task, so the preconditions would now fail.
         if let Some(stored) = context.stored_reply(&api.replica.view()).filter(|_| !call.dry_run) {
-            let first_call = stored.call;
-            let reply = stored.into_matching_reply(first_call, context.content)?;
-            return reply_to(reply, first_call == Call::Submit, Vec::new()).await?;
+            let first_method = stored.method;
+            let reply = stored.into_matching_reply(first_method, context.content)?;
+            return reply_to(reply, first_method == ApiMethod::Submit, Vec::new()).await?;
         }
         let now = api.leader_time().await?;
         let plan = plan_definition_change(api, &context, &call, now).await?;

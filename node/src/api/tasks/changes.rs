@@ -1,8 +1,8 @@
 //! Handlers that change tasks, runs and the scheduler. The leader validates each request, computes
 //! the command, and proposes it under the caller's request key.
 
+use sched_core::api_method::ApiMethod;
 use sched_core::apply::{LogPosition, apply_entry};
-use sched_core::call::Call;
 use sched_core::command::{Command, DueOccurrences, Reply};
 use sched_core::history::outcomes::outcome_at;
 use sched_core::ids::{TaskId, TaskRef};
@@ -86,7 +86,9 @@ pub(crate) async fn trigger(
     let task = from_wire::task_ref(call.task)?;
     let params = from_wire::trigger_params(call.params);
     validate::validate_trigger_params(&params).and_then(|()| check_params_not_redacted(&params))?;
-    if let Some(reply) = context.reply_for_repeated_request(&api.replica.view(), Call::Trigger)? {
+    if let Some(reply) =
+        context.reply_for_repeated_request(&api.replica.view(), ApiMethod::Trigger)?
+    {
         return run_reply(&reply);
     }
     if check_params(api, &task, &params).await.is_err() {
@@ -337,7 +339,7 @@ pub(crate) async fn propose_with_retry(
     api: &CallerApi,
     context: &RequestContext,
     task: TaskRef,
-    call: Call,
+    method: ApiMethod,
     pinned: bool,
     compute: impl Fn(&CallerApi, TaskSnapshot, Timestamp) -> Result<Command, Rejection>
     + Clone
@@ -345,7 +347,7 @@ pub(crate) async fn propose_with_retry(
     + 'static,
 ) -> Result<Reply, ApiError> {
     for _ in 0..TRIES_ON_CONFLICT_MAX {
-        if let Some(reply) = context.reply_for_repeated_request(&api.replica.view(), call)? {
+        if let Some(reply) = context.reply_for_repeated_request(&api.replica.view(), method)? {
             return Ok(reply);
         }
         let seen = load_task(api, &task)?;
@@ -374,7 +376,7 @@ pub(crate) async fn reschedule_task(
         api,
         &context,
         task,
-        Call::Move,
+        ApiMethod::Move,
         pinned.is_some(),
         move |api, seen, now| {
             let at = match start {
@@ -441,28 +443,29 @@ pub(crate) async fn resume(
 ) -> Result<v1::TaskReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    let reply = propose_with_retry(api, &context, task, Call::Resume, false, |api, seen, now| {
-        let (next, paused) = match compile_schedule(&seen.task.spec, &*api.zones) {
-            Ok(recurrence) => {
-                let mut due = Occurrences::new(&recurrence, &seen.calendars);
-                let next = run_time_on_resume(&due, now);
-                (next, missed_during_pause(&seen.status, &mut due, now))
-            }
-            // The schedule does not compile on this node, for example because its time zone is
-            // missing. Leave the search for the next run time to the ticker.
-            Err(_) => {
-                let gave_up = NextRun::GaveUp { retry_at: now, searched_until: now };
-                (gave_up, None)
-            }
-        };
-        Ok(Command::Resume {
-            task: TaskRef::Id(seen.id),
-            generation: seen.status.generation,
-            next,
-            paused,
+    let reply =
+        propose_with_retry(api, &context, task, ApiMethod::Resume, false, |api, seen, now| {
+            let (next, paused) = match compile_schedule(&seen.task.spec, &*api.zones) {
+                Ok(recurrence) => {
+                    let mut due = Occurrences::new(&recurrence, &seen.calendars);
+                    let next = run_time_on_resume(&due, now);
+                    (next, missed_during_pause(&seen.status, &mut due, now))
+                }
+                // The schedule does not compile on this node, for example because its time zone is
+                // missing. Leave the search for the next run time to the ticker.
+                Err(_) => {
+                    let gave_up = NextRun::GaveUp { retry_at: now, searched_until: now };
+                    (gave_up, None)
+                }
+            };
+            Ok(Command::Resume {
+                task: TaskRef::Id(seen.id),
+                generation: seen.status.generation,
+                next,
+                paused,
+            })
         })
-    })
-    .await?;
+        .await?;
     Ok(complete_task_reply(api, task_reply(&reply)?).await)
 }
 
@@ -495,7 +498,7 @@ pub(crate) async fn backfill(
         };
     if !call.dry_run {
         return on_wire(
-            &propose_with_retry(api, &context, task, Call::Backfill, false, compute).await?,
+            &propose_with_retry(api, &context, task, ApiMethod::Backfill, false, compute).await?,
         );
     }
     api.read_barrier().await?;

@@ -1,7 +1,7 @@
 //! Updates and revisions of task definitions, deletion of history, and cluster settings.
 
 use sched_core::access::NamespaceRules;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::{Command, Reply};
 use sched_core::config::Config;
 use sched_core::history::revisions::read_revisions;
@@ -42,7 +42,7 @@ pub(crate) async fn update(
     }
     let (by, before) = (context.clone(), api.replica.view());
     let reply =
-        propose_with_retry(api, &context, task, Call::Update, true, move |api, seen, now| {
+        propose_with_retry(api, &context, task, ApiMethod::Update, true, move |api, seen, now| {
             build_update_command(api, seen, &call, &by, now)
         })
         .await?;
@@ -65,7 +65,7 @@ pub(crate) fn build_update_command(
         keep_stored_dtstart(call.spec.clone().unwrap_or_default(), stored),
         now,
     )?;
-    api.caller.access.check_call(Call::Update, Some(&spec.namespace))?;
+    api.caller.access.check_method(ApiMethod::Update, Some(&spec.namespace))?;
     seen.fill_in_published(&mut spec.policy);
     if let Some(jitter) = &mut spec.bounds.jitter {
         // Keep the jitter seed, so that renaming a task does not change its run times.
@@ -130,7 +130,7 @@ pub(crate) async fn list_revisions(
     call: v1::ListRevisionsRequest,
 ) -> Result<v1::ListRevisionsReply, ApiError> {
     let task = from_wire::task_ref(call.task)?;
-    let (view, access) = api.read(Call::ListRevisions).await?;
+    let (view, access) = api.read(ApiMethod::ListRevisions).await?;
     let id = reads::resolve_task(&view, &access, &task)?;
     let (current, _) = reads::task_and_status(&view, id)?;
     let earlier = read_revisions(&view, id, &current).or_stop();
@@ -283,7 +283,7 @@ pub(crate) async fn get_config(
     api: &CallerApi,
     _: v1::GetConfigRequest,
 ) -> Result<v1::ConfigReply, ApiError> {
-    let (view, _) = api.read(Call::GetConfig).await?;
+    let (view, _) = api.read(ApiMethod::GetConfig).await?;
     Ok(to_wire::config(&Config::read(&view).or_stop()))
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sched_core::access::NamespaceRules;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::config::Config;
 use sched_core::ids::RequestKey;
@@ -14,9 +14,10 @@ use sched_core::task::{Policy, compile_schedule, validate};
 use sched_core::{Rejection, TaskId, Timestamp};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::{SUBMIT_MANY_ITEMS_MAX, check_count};
+use sched_proto::v1::action::Kind;
+use sched_proto::v1::schedule::Form;
 use sched_proto::v1::{
-    SubmitManyReply, SubmitManyRequest, SubmitRequest, SubmitResult, TaskReply, action::Kind,
-    schedule::Form, submit_result,
+    SubmitManyReply, SubmitManyRequest, SubmitRequest, SubmitResult, TaskReply, submit_result,
 };
 use sched_raft::ProposeError;
 use tonic::Status;
@@ -239,7 +240,7 @@ impl<V: View> SubmitContext<V> {
     ) -> Result<Command, Rejection> {
         let mut spec = from_wire::task_spec(request.task.unwrap_or_default(), self.now)?;
         // Check the caller's rights before reading anything from the namespace.
-        self.caller.access.check_call(Call::Submit, Some(&spec.namespace))?;
+        self.caller.access.check_method(ApiMethod::Submit, Some(&spec.namespace))?;
         let policy = validate::validate_task_spec(&spec, &self.defaults)?;
         let rules = NamespaceRules::read(&self.view, &spec.namespace).or_stop();
         check_task(&rules, &spec, &policy)?;

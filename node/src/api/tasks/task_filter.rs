@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use sched_core::access::Access;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::task::Task;
 use tonic::Status;
@@ -64,10 +64,10 @@ impl Filter {
     ///
     /// # Errors
     /// Fails if the caller has no access to that namespace.
-    pub(crate) fn check_access(&self, access: &Access, call: Call) -> Result<(), ApiError> {
+    pub(crate) fn check_access(&self, access: &Access, method: ApiMethod) -> Result<(), ApiError> {
         self.namespace
             .iter()
-            .try_for_each(|namespace| Ok(access.check_call(call, Some(namespace))?))
+            .try_for_each(|namespace| Ok(access.check_method(method, Some(namespace))?))
     }
 
     /// Returns the namespaces to scan, in order. A single `None` means one scan across all

@@ -4,7 +4,7 @@
 
 use data_encoding::BASE64URL_NOPAD;
 use sched_core::access::Access;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::{SpoolAction, SpoolOp};
 use sched_core::ids::TaskId;
 use sched_core::plan::missed_during_pause;
@@ -306,9 +306,9 @@ pub(crate) async fn list(
     states.dedup();
     let filter = Filter::new(call.namespace, call.labels, &call.text)?;
     let due_before = parse_optional_instant("due_before", call.due_before_unix_ms)?;
-    let (view, access) = api.read(Call::ListTasks).await?;
+    let (view, access) = api.read(ApiMethod::ListTasks).await?;
     let zones = api.zones.clone();
-    filter.check_access(&access, Call::ListTasks)?;
+    filter.check_access(&access, ApiMethod::ListTasks)?;
     let wanted = TaskQuery {
         filter,
         order,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sched_core::access::{Access, Principal};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::limits::{
@@ -83,7 +83,7 @@ async fn serve_worker_connection(
         link.send_and_close(redirect_message(shared.remote_leader_address().unwrap_or_default()));
         return;
     };
-    let mut revoked = pin!(auth::wait_for_revocation(shared, caller.principal, Call::Connect));
+    let mut revoked = pin!(auth::wait_for_revocation(shared, caller.principal, ApiMethod::Connect));
     let Some(hello) = first.hello else {
         return link.send_and_close(refusal_message("the first message must be a Hello", 0));
     };
@@ -94,7 +94,7 @@ async fn serve_worker_connection(
                 leadership.auth.usage().record_refusal(
                     Some(caller.principal),
                     caller.address,
-                    Call::Connect,
+                    ApiMethod::Connect,
                 );
             }
             return link.send_and_close(last_message(shared, failure));

@@ -1,7 +1,7 @@
 //! Tasks and runs as rows of tables.
 
 use sched_core::TaskId;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::run::queue::display_name;
 use sched_core::schedule::{Schedule, explain};
 use sched_core::task::{TaskSpec, catch_panic};
@@ -243,7 +243,7 @@ impl RunRow {
             reason: if state == RunState::Finished { String::new() } else { run.reason.clone() },
             args: run.call.as_ref().map(|call| call.args_preview.clone()),
             line: last_line_beside_reason(run),
-            has_action: !action.is_empty() && request.is_allowed(Call::Retry),
+            has_action: !action.is_empty() && request.is_allowed(ApiMethod::Retry),
             action: format!("{action} {text}"),
             label,
             id: text,

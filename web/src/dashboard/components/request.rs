@@ -10,7 +10,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use jiff::tz::TimeZone;
 use sched_core::access::Access;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::metadata::{UNCONFIRMED_READ, set_local_read};
 use sched_proto::rpc::{Stub, UnaryRpc};
 use sched_proto::v1::StatusRequest;
@@ -171,15 +171,15 @@ impl PageRequest {
     }
 
     /// Whether the caller's role and namespaces allow a call.
-    pub(crate) fn is_allowed(&self, call: Call) -> bool {
-        self.access.check_call(call, None).is_ok()
+    pub(crate) fn is_allowed(&self, method: ApiMethod) -> bool {
+        self.access.check_method(method, None).is_ok()
     }
 
-    /// Whether the caller is allowed to make `call` on this task. The answer depends on the task,
+    /// Whether the caller is allowed to make `method` on this task. The answer depends on the task,
     /// because a person who uses single sign-on can have a different role in each namespace.
-    pub(crate) fn is_allowed_for(&self, call: Call, task: &sched_proto::v1::Task) -> bool {
+    pub(crate) fn is_allowed_for(&self, method: ApiMethod, task: &sched_proto::v1::Task) -> bool {
         let rights = &self.access.rights;
-        call.permission().zip(task.spec.as_ref()).is_some_and(|(needed, spec)| {
+        method.permission().zip(task.spec.as_ref()).is_some_and(|(needed, spec)| {
             rights.has_role(needed.role, &spec.namespace, spec.name.as_deref())
         })
     }

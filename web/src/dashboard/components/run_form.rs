@@ -3,7 +3,7 @@
 
 use askama::Template;
 use askama::filters::HtmlSafe;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::v1;
 
 use super::input::{Input, InputKind};
@@ -33,7 +33,8 @@ impl RunForm {
     /// not run it.
     pub(crate) fn dialog(request: &PageRequest, task: &v1::Task) -> Option<Self> {
         let form = Self { is_dialog: true, ..Self::new(request, task, &[]) };
-        (request.is_allowed_for(Call::Trigger, task) && !form.inputs.is_empty()).then_some(form)
+        (request.is_allowed_for(ApiMethod::Trigger, task) && !form.inputs.is_empty())
+            .then_some(form)
     }
 
     pub(crate) fn new(request: &PageRequest, task: &v1::Task, values: &[v1::Param]) -> Self {

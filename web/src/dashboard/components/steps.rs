@@ -1,7 +1,7 @@
 //! The steps of a run, as a table with a time axis.
 
 use askama::Template;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::show::{State, format_run_id, select_steps};
 use sched_proto::v1::{self, RunState, StepKind, StepState};
 
@@ -58,10 +58,10 @@ pub(crate) async fn render_steps(request: &PageRequest, run: &v1::Run) -> Result
         from: shown.iter().map(|step| step.started_at_unix_ms).min().unwrap_or(clock.now),
         to: shown.iter().map(|step| step.lasted_until(run, clock.now)).max().unwrap_or(clock.now),
     };
-    let may_answer = run.ended_at_unix_ms.is_none() && request.is_allowed(Call::Answer);
+    let may_answer = run.ended_at_unix_ms.is_none() && request.is_allowed(ApiMethod::Answer);
     let can_retry = matches!(run.state(), RunState::Failed | RunState::Terminated)
         || run.pending() == v1::Pending::Suspended;
-    let may_retry = can_retry && run.parent.is_none() && request.is_allowed(Call::Retry);
+    let may_retry = can_retry && run.parent.is_none() && request.is_allowed(ApiMethod::Retry);
     render_template(&Steps { run, clock, count: all.len(), shown, axis, may_answer, may_retry })
         .map(Html)
 }

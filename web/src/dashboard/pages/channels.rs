@@ -3,13 +3,14 @@
 use askama::Template;
 use axum::response::Response;
 use sched_core::alerts::channel::Format;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::config::NOTIFY;
 use sched_proto::v1;
 
-use crate::dashboard::components::{
-    fields::Fields, renders::PageContent, request::PageRequest, session::CsrfToken,
-};
+use crate::dashboard::components::fields::Fields;
+use crate::dashboard::components::renders::PageContent;
+use crate::dashboard::components::request::PageRequest;
+use crate::dashboard::components::session::CsrfToken;
 use crate::problem::Problem;
 
 #[derive(Template)]
@@ -21,7 +22,7 @@ struct Page {
 
 pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
     let channels = request.read_local(v1::ListChannelsRequest {}).await?.channels;
-    let can_change = request.is_allowed(Call::SetChannel);
+    let can_change = request.is_allowed(ApiMethod::SetChannel);
     PageContent::new("Channels", &Page { channels, can_change })
 }
 

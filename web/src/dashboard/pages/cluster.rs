@@ -2,14 +2,12 @@
 
 use askama::Template;
 use sched_core::alerts::problem::ProblemKind::{Approval, Failing, Missed, Queue, Slow, Waiting};
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::v1::{self, NodeRole, Severity};
 
-use crate::dashboard::components::{
-    format::{Html, format_count, state_badge},
-    renders::PageContent,
-    request::PageRequest,
-};
+use crate::dashboard::components::format::{Html, format_count, state_badge};
+use crate::dashboard::components::renders::PageContent;
+use crate::dashboard::components::request::PageRequest;
 use crate::problem::Problem;
 
 #[derive(Template)]
@@ -39,7 +37,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
             (_, findings, _) => format!("{}.", format_count(findings, "finding")),
         },
         check,
-        may_manage: request.is_allowed(Call::Shutdown),
+        may_manage: request.is_allowed(ApiMethod::Shutdown),
         is_shut_down,
         status,
     };

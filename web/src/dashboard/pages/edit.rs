@@ -9,24 +9,21 @@ use std::collections::BTreeSet;
 use askama::Template;
 use axum::http::StatusCode;
 use axum::response::Response;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::{Rejection, Timestamp};
 use sched_document::{Context, Document, Task, name};
 use sched_proto::v1::{self, FailureKind};
 
 use crate::backend::run_blocking_with_result;
-use crate::dashboard::components::{
-    fields::Fields,
-    format::{Html, normalize_line_ends},
-    input::{Input, InputKind},
-    items::{describe_schedule_of, task_name, task_ref_by_id},
-    param_rows,
-    renders::PageContent,
-    request::PageRequest,
-    schedule_words,
-    session::CsrfToken,
-    task_form::{self, to_document, to_yaml},
-};
+use crate::dashboard::components::fields::Fields;
+use crate::dashboard::components::format::{Html, normalize_line_ends};
+use crate::dashboard::components::input::{Input, InputKind};
+use crate::dashboard::components::items::{describe_schedule_of, task_name, task_ref_by_id};
+use crate::dashboard::components::renders::PageContent;
+use crate::dashboard::components::request::PageRequest;
+use crate::dashboard::components::session::CsrfToken;
+use crate::dashboard::components::task_form::{self, to_document, to_yaml};
+use crate::dashboard::components::{param_rows, schedule_words};
 use crate::occurrences::explain_schedule;
 use crate::problem::Problem;
 
@@ -130,7 +127,7 @@ async fn fetch_stored_task(
     request: &PageRequest,
     task: Option<&String>,
 ) -> Result<Option<v1::Task>, Problem> {
-    request.access.check_call(Call::Submit, None)?;
+    request.access.check_method(ApiMethod::Submit, None)?;
     let Some(task) = task else {
         return Ok(None);
     };
@@ -408,7 +405,7 @@ async fn build_preview(request: &PageRequest, mut document: Document) -> Result<
         task_form::set(&mut document, name::ACTION_COMMAND, vec!["true".to_owned()]);
     }
     let spec = read_task(request, document).await?.spec;
-    request.access.check_call(Call::Submit, Some(&spec.namespace))?;
+    request.access.check_method(ApiMethod::Submit, Some(&spec.namespace))?;
     let clock = &request.clock;
     let meaning = describe_schedule_of(request, &spec);
     let explained = explain_schedule(

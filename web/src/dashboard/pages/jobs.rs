@@ -1,18 +1,16 @@
 //! The page that lists the jobs of applications, and the queues below them.
 
 use askama::Template;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::v1;
 
-use crate::dashboard::components::{
-    fields::Fields,
-    format::{Html, format_duration, format_number, link},
-    items::TaskRow,
-    renders::PageContent,
-    request::PageRequest,
-    search::{build_tasks_request, runs_filter},
-    sorting::{ROWS_PER_PAGE, cursor_link},
-};
+use crate::dashboard::components::fields::Fields;
+use crate::dashboard::components::format::{Html, format_duration, format_number, link};
+use crate::dashboard::components::items::TaskRow;
+use crate::dashboard::components::renders::PageContent;
+use crate::dashboard::components::request::PageRequest;
+use crate::dashboard::components::search::{build_tasks_request, runs_filter};
+use crate::dashboard::components::sorting::{ROWS_PER_PAGE, cursor_link};
 use crate::problem::Problem;
 
 #[derive(Template)]
@@ -51,7 +49,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     let page = Page {
         jobs: jobs.tasks.iter().map(|task| TaskRow::new(request, task)).collect(),
         more_jobs: more("", &jobs.cursor),
-        may_settle: request.is_allowed(Call::SettleQueue),
+        may_settle: request.is_allowed(ApiMethod::SettleQueue),
         rows: reply.queues.into_iter().map(|queue| build_row(request, queue)).collect(),
         more: more("1", &reply.cursor),
     };

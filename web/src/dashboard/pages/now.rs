@@ -3,22 +3,22 @@
 
 use askama::Template;
 use sched_core::alerts::problem::ProblemKind;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::text::shortened_to;
 use sched_core::time::rewrite_instants;
 use sched_proto::show::format_run_id;
 use sched_proto::v1;
 
-use crate::dashboard::components::{
-    charts::{DAY_MS, MINUTE_MS, Range, draw_starts_chart},
-    format::{Html, escape, format_count, format_duration, format_number},
-    items::{non_default_namespace, run_link, task_name},
-    missed::{MissedStarts, find_missed_starts},
-    renders::PageContent,
-    request::PageRequest,
-    steps::step_target,
+use crate::dashboard::components::charts::{DAY_MS, MINUTE_MS, Range, draw_starts_chart};
+use crate::dashboard::components::format::{
+    Html, escape, format_count, format_duration, format_number,
 };
+use crate::dashboard::components::items::{non_default_namespace, run_link, task_name};
+use crate::dashboard::components::missed::{MissedStarts, find_missed_starts};
+use crate::dashboard::components::renders::PageContent;
+use crate::dashboard::components::request::PageRequest;
+use crate::dashboard::components::steps::step_target;
 use crate::problem::Problem;
 
 /// Maximum number of rows in each section, unless the viewer asks to see all rows.
@@ -137,7 +137,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         findings: of_kind(ProblemKind::Cluster).map(|problem| describe(request, problem)).collect(),
         sections: sections.filter(|section| section.count > 0).collect(),
         activity: Html(format_activity(&status)),
-        lacks_channel: request.is_allowed(Call::SetChannel)
+        lacks_channel: request.is_allowed(ApiMethod::SetChannel)
             && !channels.channels.iter().any(|channel| channel.is_default),
         charts,
     };
@@ -159,9 +159,9 @@ impl Row {
     ) -> Self {
         let (id, first, last) = (task.id, starts.first_unix_ms, starts.last_unix_ms);
         let (call, action, text) = if *is_paused {
-            (Call::Resume, format!("resume {id}"), "Resume")
+            (ApiMethod::Resume, format!("resume {id}"), "Resume")
         } else {
-            (Call::Backfill, format!("backfill {id} {first} {last}"), "Catch up")
+            (ApiMethod::Backfill, format!("backfill {id} {first} {last}"), "Catch up")
         };
         let has_button = request.is_allowed(call) && (*is_paused || task.periodic);
         Self {
@@ -188,8 +188,8 @@ impl Row {
             run.as_ref()
                 .map(|run| run_link(request, run, if is_waiting { "Details" } else { "Output" })),
         );
-        let mut add_button = |applies: bool, call: Call, action: String, text: &str| {
-            if applies && request.is_allowed(call) {
+        let mut add_button = |applies: bool, method: ApiMethod, action: String, text: &str| {
+            if applies && request.is_allowed(method) {
                 actions.push(format!(
                     "<button name=\"do\" value=\"{}\">{text}</button>",
                     escape(&action)
@@ -199,7 +199,7 @@ impl Row {
         if let (Some(task), Some(cause)) = (problem.task, &problem.cause) {
             add_button(
                 true,
-                Call::ChangeCalls,
+                ApiMethod::ChangeCalls,
                 format!("retry-calls {task} {cause}"),
                 "Retry these calls",
             );
@@ -207,24 +207,34 @@ impl Row {
             for (value, text) in [(true, "Approve"), (false, "Reject")] {
                 add_button(
                     true,
-                    Call::Answer,
+                    ApiMethod::Answer,
                     format!("answer {}{value}", step_target(run, step)),
                     text,
                 );
             }
         } else if let Some(run) = &run {
-            add_button(problem.can_retry, Call::Retry, format!("retry {run}"), "Retry");
-            add_button(!problem.can_dismiss, Call::Cancel, format!("cancel {run}"), "Cancel…");
+            add_button(problem.can_retry, ApiMethod::Retry, format!("retry {run}"), "Retry");
+            add_button(!problem.can_dismiss, ApiMethod::Cancel, format!("cancel {run}"), "Cancel…");
         }
         if let (Some(task), Some(first), Some(last)) =
             (problem.task, problem.first_missed_unix_ms, problem.last_missed_unix_ms)
         {
-            add_button(true, Call::Backfill, format!("backfill {task} {first} {last}"), "Catch up");
+            add_button(
+                true,
+                ApiMethod::Backfill,
+                format!("backfill {task} {first} {last}"),
+                "Catch up",
+            );
         }
         let item = form_urlencoded::Serializer::new(String::new())
             .append_pair(&problem.namespace, &problem.id)
             .finish();
-        add_button(problem.can_dismiss, Call::DismissProblem, format!("dismiss {item}"), "Dismiss");
+        add_button(
+            problem.can_dismiss,
+            ApiMethod::DismissProblem,
+            format!("dismiss {item}"),
+            "Dismiss",
+        );
         let own_task = problem.task.filter(|_| problem.kind != ProblemKind::Queue.as_str());
         Self {
             id: run.filter(|_| problem.cause.is_none() && problem.step.is_none()).unwrap_or(item),
@@ -241,7 +251,7 @@ impl Row {
             last_line: shortened_to(problem.output.lines().last().unwrap_or_default(), 200),
             can_retry: problem.can_retry
                 && problem.cause.is_none()
-                && request.is_allowed(Call::Retry),
+                && request.is_allowed(ApiMethod::Retry),
             actions: Html(actions.join(" ")),
         }
     }
@@ -296,7 +306,7 @@ fn format_p99_lateness(lateness: &[v1::LatenessBucket]) -> Option<String> {
 /// Draws the charts for the last and the next 24 hours. Returns `None` if the caller is limited to
 /// some namespaces, because the charts count all tasks.
 async fn draw_day_charts(request: &PageRequest) -> Result<Option<DayCharts>, Problem> {
-    if !request.is_allowed(Call::Minutes) {
+    if !request.is_allowed(ApiMethod::Minutes) {
         return Ok(None);
     }
     let clock = &request.clock;

@@ -2,20 +2,24 @@
 //! from the task's last successful run.
 
 use askama::Template;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::show::{State, format_memory, format_run_id};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, RunState};
 
-use crate::dashboard::components::{
-    fields::Fields,
-    format::{Html, escape, format_count, format_duration, link, state_badge},
-    items::{RunRow, format_lateness, run_duration_ms, run_state_class, run_state_label},
-    output::{OutputExcerpt, Window, fetch_output_excerpt, parse_run_id},
-    renders::PageContent,
-    request::PageRequest,
-    steps::render_steps,
+use crate::dashboard::components::fields::Fields;
+use crate::dashboard::components::format::{
+    Html, escape, format_count, format_duration, link, state_badge,
 };
+use crate::dashboard::components::items::{
+    RunRow, format_lateness, run_duration_ms, run_state_class, run_state_label,
+};
+use crate::dashboard::components::output::{
+    OutputExcerpt, Window, fetch_output_excerpt, parse_run_id,
+};
+use crate::dashboard::components::renders::PageContent;
+use crate::dashboard::components::request::PageRequest;
+use crate::dashboard::components::steps::render_steps;
 use crate::problem::Problem;
 
 /// Maximum number of attempts that get a link to their output. A run can have hundreds.
@@ -105,7 +109,7 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         summary: summary(request, &run),
         // For an ended run, the `reason` field above is enough of an explanation.
         lines: if is_over { Vec::new() } else { lines },
-        may_run_again: !run.params.is_empty() && request.is_allowed(Call::Trigger),
+        may_run_again: !run.params.is_empty() && request.is_allowed(ApiMethod::Trigger),
         buttons: buttons(request, &run),
         // Parent and child runs get no links to the previous or next run, because the adjacent run
         // numbers belong to child runs.
@@ -214,16 +218,16 @@ fn summary(request: &PageRequest, run: &v1::Run) -> String {
 fn buttons(request: &PageRequest, run: &v1::Run) -> Vec<(&'static str, &'static str)> {
     match run.state() {
         RunState::Failed | RunState::Terminated
-            if request.is_allowed(Call::Retry) && run.parent.is_none() =>
+            if request.is_allowed(ApiMethod::Retry) && run.parent.is_none() =>
         {
             vec![("retry", "Retry")]
         }
         RunState::Pending | RunState::Assigned | RunState::Running
-            if request.is_allowed(Call::Cancel) && !run.cancelling =>
+            if request.is_allowed(ApiMethod::Cancel) && !run.cancelling =>
         {
             vec![("cancel", "Cancel…")]
         }
-        RunState::Lost if request.is_allowed(Call::Resolve) => {
+        RunState::Lost if request.is_allowed(ApiMethod::Resolve) => {
             vec![
                 ("failed", "It has failed"),
                 ("finished", "It has finished"),

@@ -5,22 +5,21 @@
 use std::collections::{BTreeSet, HashMap};
 
 use askama::Template;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, RunState};
 
-use crate::dashboard::components::{
-    fields::Fields,
-    format::{Html, ViewerClock, format_count, format_number, link, name_first},
-    items::{RunRow, run_duration_ms, task_name_of_run},
-    renders::PageContent,
-    request::PageRequest,
-    search::{
-        RUN_STATES as FILTER_TABS, build_runs_request, effective_since, group_hash,
-        normalized_reason,
-    },
-    sorting::{ROWS_PER_PAGE, Sorting, cursor_link},
+use crate::dashboard::components::fields::Fields;
+use crate::dashboard::components::format::{
+    Html, ViewerClock, format_count, format_number, link, name_first,
 };
+use crate::dashboard::components::items::{RunRow, run_duration_ms, task_name_of_run};
+use crate::dashboard::components::renders::PageContent;
+use crate::dashboard::components::request::PageRequest;
+use crate::dashboard::components::search::{
+    RUN_STATES as FILTER_TABS, build_runs_request, effective_since, group_hash, normalized_reason,
+};
+use crate::dashboard::components::sorting::{ROWS_PER_PAGE, Sorting, cursor_link};
 use crate::problem::Problem;
 
 /// Maximum number of runs shown for each group. The limit does not apply to a group that the viewer
@@ -175,7 +174,7 @@ fn build_group(request: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWith
         reason: normalized_reason(runs[0]),
         tasks: name_first(&Vec::from_iter(tasks), NAMED_TASKS_MAX),
         span: clock.range_html(first, last),
-        has_all: runs.len() > 1 && !all.is_empty() && request.is_allowed(Call::Retry),
+        has_all: runs.len() > 1 && !all.is_empty() && request.is_allowed(ApiMethod::Retry),
         all,
         all_label: label,
         runs: runs[..shown].iter().map(|run| RunRow::new(request, run)).collect(),

@@ -4,7 +4,7 @@
 
 use askama::Template;
 use sched_core::Timestamp;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::task::{catch_panic, compile_schedule};
 use sched_core::text::mask_passwords;
 use sched_document::name;
@@ -13,18 +13,20 @@ use sched_proto::show::{Condition, State, decode_task_spec, format_action, forma
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, LedgerFact, RunState};
 
-use crate::dashboard::components::{
-    charts::{DAY_MS, Occurrence, draw_calls_chart, draw_durations},
-    fields::Fields,
-    format::{Html, ViewerClock, escape, format_duration, format_number, link_addresses},
-    items::{RunRow, TaskRow, next_start, run_duration_ms, run_link, task_ref_by_id},
-    renders::PageContent,
-    request::PageRequest,
-    run_form::RunForm,
-    search::{RUN_STATES, build_runs_request},
-    sorting::cursor_link,
-    task_form::{shell_script, to_document, to_yaml},
+use crate::dashboard::components::charts::{DAY_MS, Occurrence, draw_calls_chart, draw_durations};
+use crate::dashboard::components::fields::Fields;
+use crate::dashboard::components::format::{
+    Html, ViewerClock, escape, format_duration, format_number, link_addresses,
 };
+use crate::dashboard::components::items::{
+    RunRow, TaskRow, next_start, run_duration_ms, run_link, task_ref_by_id,
+};
+use crate::dashboard::components::renders::PageContent;
+use crate::dashboard::components::request::PageRequest;
+use crate::dashboard::components::run_form::RunForm;
+use crate::dashboard::components::search::{RUN_STATES, build_runs_request};
+use crate::dashboard::components::sorting::cursor_link;
+use crate::dashboard::components::task_form::{shell_script, to_document, to_yaml};
 use crate::problem::Problem;
 
 /// Maximum number of runs in the chart of durations.
@@ -150,8 +152,8 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         run_form: RunForm::dialog(request, &task),
         // A run on request has no arguments, and only a job with a schedule is known to need none.
         may_run: !(is_job && document.has(name::SCHEDULE_MANUAL))
-            && request.is_allowed_for(Call::Trigger, &task),
-        may_change: request.is_allowed_for(Call::Pause, &task),
+            && request.is_allowed_for(ApiMethod::Trigger, &task),
+        may_change: request.is_allowed_for(ApiMethod::Pause, &task),
         is_periodic: task.periodic && !document.has(name::SCHEDULE_MANUAL),
         condition: Condition::of(&task),
         pause_note: task.pause.as_ref().map(|pause| pause.note.clone()).unwrap_or_default(),
@@ -322,7 +324,7 @@ fn ledger_history_line(
     };
     let [first, last] =
         [line.first_unix_ms, line.last_unix_ms].map(|at| at.unwrap_or(line.at_unix_ms));
-    let has_action = kind == "missed" && request.is_allowed(Call::Backfill);
+    let has_action = kind == "missed" && request.is_allowed(ApiMethod::Backfill);
     Some(HistoryLine {
         due: last,
         run: Html(if line.count > 1 { format!("{} starts", line.count) } else { String::new() }),

@@ -3,20 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use askama::Template;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::show::{Condition, sort_failing_first};
 use sched_proto::v1;
 
-use crate::dashboard::components::{
-    fields::Fields,
-    format::{Html, format_count, format_number, link},
-    items::{TaskRow, condition_class, last_end, next_start, task_name},
-    renders::PageContent,
-    request::PageRequest,
-    search::{Search, build_tasks_request},
-    sorting::{ROWS_PER_PAGE, Sorting},
+use crate::dashboard::components::fields::Fields;
+use crate::dashboard::components::format::{Html, format_count, format_number, link};
+use crate::dashboard::components::items::{
+    TaskRow, condition_class, last_end, next_start, task_name,
 };
+use crate::dashboard::components::renders::PageContent;
+use crate::dashboard::components::request::PageRequest;
+use crate::dashboard::components::search::{Search, build_tasks_request};
+use crate::dashboard::components::sorting::{ROWS_PER_PAGE, Sorting};
 use crate::problem::Problem;
 
 /// Name of the query parameter that holds the selected filter tab.
@@ -90,8 +90,8 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     let allowed = request.access.rights.all_namespaces();
     let allowed = allowed.names().into_iter().flatten().cloned();
     let page = Page {
-        may_change: request.is_allowed(Call::Pause),
-        may_submit: request.is_allowed(Call::Submit),
+        may_change: request.is_allowed(ApiMethod::Pause),
+        may_submit: request.is_allowed(ApiMethod::Submit),
         query: fields.clone(),
         namespaces: namespaces.chain(allowed).chain(call(&fields).namespace).collect(),
         count: match all {

@@ -2,17 +2,17 @@
 
 use askama::Template;
 use sched_core::TaskId;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::run::queue::display_name;
 use sched_proto::v1;
 
-use crate::dashboard::components::{
-    charts::{DAY_MS, Range, draw_starts_chart, draw_time_axis, draw_timeline_row},
-    format::{Html, ViewerClock, format_count, link},
-    renders::PageContent,
-    request::PageRequest,
-    search::{Search, parse_instant, runs_filter},
+use crate::dashboard::components::charts::{
+    DAY_MS, Range, draw_starts_chart, draw_time_axis, draw_timeline_row,
 };
+use crate::dashboard::components::format::{Html, ViewerClock, format_count, link};
+use crate::dashboard::components::renders::PageContent;
+use crate::dashboard::components::request::PageRequest;
+use crate::dashboard::components::search::{Search, parse_instant, runs_filter};
 use crate::problem::Problem;
 
 const HOUR_MS: i64 = 3_600_000;
@@ -63,7 +63,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         ..v1::TimelineRequest::default()
     };
     let reply = request.read_local(call).await?;
-    let minutes = if request.is_allowed(Call::Minutes) {
+    let minutes = if request.is_allowed(ApiMethod::Minutes) {
         draw_starts_chart(&request.fetch_minutes(range.from, range.to).await?, range, clock)
     } else {
         String::new()

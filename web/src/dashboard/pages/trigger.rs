@@ -3,26 +3,24 @@
 //! values is left to the node.
 
 use axum::response::Response;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_proto::show::format_run_id;
 use sched_proto::v1;
 
-use crate::dashboard::components::{
-    fields::Fields,
-    format::normalize_line_ends,
-    items::task_ref_by_id,
-    output::parse_run_id,
-    renders::PageContent,
-    request::PageRequest,
-    run_form::{FIELD_PREFIX, RunForm},
-    session::CsrfToken,
-};
+use crate::dashboard::components::fields::Fields;
+use crate::dashboard::components::format::normalize_line_ends;
+use crate::dashboard::components::items::task_ref_by_id;
+use crate::dashboard::components::output::parse_run_id;
+use crate::dashboard::components::renders::PageContent;
+use crate::dashboard::components::request::PageRequest;
+use crate::dashboard::components::run_form::{FIELD_PREFIX, RunForm};
+use crate::dashboard::components::session::CsrfToken;
 use crate::problem::Problem;
 
 /// Shows the form. If the query parameter `like` names an earlier run, the form is prefilled with
 /// that run's parameters.
 pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageContent, Problem> {
-    request.access.check_call(Call::Trigger, None)?;
+    request.access.check_method(ApiMethod::Trigger, None)?;
     let task = request.fetch_task(task).await?.task.unwrap_or_default();
     let earlier = match request.query.get("like") {
         "" => None,

@@ -1,19 +1,17 @@
 //! The page that lists workers, with each worker's current runs.
 
 use askama::Template;
-use sched_core::call::Call;
+use sched_core::api_method::ApiMethod;
 use sched_core::run::queue::NODE_QUEUE;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, RunState, WorkerState};
 
-use crate::dashboard::components::{
-    fields::Fields,
-    format::{Html, format_count, format_duration, link},
-    items::RunRow,
-    renders::PageContent,
-    request::PageRequest,
-    sorting::{ROWS_PER_PAGE, cursor_link},
-};
+use crate::dashboard::components::fields::Fields;
+use crate::dashboard::components::format::{Html, format_count, format_duration, link};
+use crate::dashboard::components::items::RunRow;
+use crate::dashboard::components::renders::PageContent;
+use crate::dashboard::components::request::PageRequest;
+use crate::dashboard::components::sorting::{ROWS_PER_PAGE, cursor_link};
 use crate::problem::Problem;
 
 /// Maximum number of runs on a worker's card. A link leads to the rest.
@@ -54,7 +52,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
             || !worker.fault.is_empty()
     });
     let page = Page {
-        may_drain: request.is_allowed(Call::DrainWorker),
+        may_drain: request.is_allowed(ApiMethod::DrainWorker),
         cards: reply.workers.into_iter().map(|worker| build_card(request, worker, &held)).collect(),
         more: cursor_link(&request.query, "workers", &reply.cursor, "Next page"),
     };

@@ -30,7 +30,7 @@ pub enum AnsweredBy {
 
 /// Expected duration of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ExpectedCallDuration {
+pub enum ExpectedDuration {
     /// The call needs one Raft proposal or one read.
     Short,
     /// The call needs several Raft proposals or reads. A client waits for the same node until the
@@ -42,8 +42,8 @@ pub enum ExpectedCallDuration {
     Stream,
 }
 
-/// Defines [`Call`] and its methods from the table below.
-macro_rules! calls {
+/// Defines [`ApiMethod`] and its methods from the table below.
+macro_rules! api_methods {
     (@role Leader) => { None };
     (@role $role:ident) => { Some(Role::$role) };
     (@everywhere Cluster) => { true };
@@ -54,53 +54,53 @@ macro_rules! calls {
         /// A call that a client, worker or node can make.
         #[allow(missing_docs, reason = "the .proto files document the calls")]
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-        pub enum Call {
+        pub enum ApiMethod {
             $($(#[$doc])* $name,)*
         }
 
-        impl Call {
+        impl ApiMethod {
             /// All calls.
-            pub const ALL: &'static [Call] = &[$(Call::$name,)*];
+            pub const ALL: &'static [ApiMethod] = &[$(ApiMethod::$name,)*];
 
             /// Returns the call's name in the `.proto` files.
             pub fn name(self) -> &'static str {
-                match self { $(Call::$name => stringify!($name),)* }
+                match self { $(ApiMethod::$name => stringify!($name),)* }
             }
 
             /// Returns the permission that the call requires, or `None` if only the leader itself
             /// can make the call.
             pub fn permission(self) -> Option<Permission> {
-                let (role, everywhere) = match self { $(Call::$name => (calls!(@role $role), calls!(@everywhere $scope)),)* };
+                let (role, everywhere) = match self { $(ApiMethod::$name => (api_methods!(@role $role), api_methods!(@everywhere $scope)),)* };
                 role.map(|role| Permission { role, everywhere })
             }
 
             /// Whether the call changes the cluster's state. If the reply to such a call is lost,
             /// the caller cannot know whether the change was made.
             pub fn changes_state(self) -> bool {
-                match self { $(Call::$name => calls!(@changes $effect),)* }
+                match self { $(ApiMethod::$name => api_methods!(@changes $effect),)* }
             }
 
             /// Returns the node that answers the call.
             pub fn answered_by(self) -> AnsweredBy {
-                match self { $(Call::$name => AnsweredBy::$by,)* }
+                match self { $(ApiMethod::$name => AnsweredBy::$by,)* }
             }
 
             /// Returns the expected duration of the call.
-            pub fn length(self) -> ExpectedCallDuration {
-                match self { $(Call::$name => ExpectedCallDuration::$length,)* }
+            pub fn length(self) -> ExpectedDuration {
+                match self { $(ApiMethod::$name => ExpectedDuration::$length,)* }
             }
 
             /// Returns a phrase that describes the call in the terms of `schedcli`. Error messages
             /// put the phrase after "cannot", as in "cannot submit tasks".
             pub fn purpose(self) -> &'static str {
-                match self { $(Call::$name => $purpose,)* }
+                match self { $(ApiMethod::$name => $purpose,)* }
             }
         }
     };
 }
 
 // The order is part of the disk format: append new calls.
-calls! {
+api_methods! {
     // call            role       scope      effect   answered length  purpose
     Submit          => Submitter, Namespace, Changes, Leader,  Short,  "submit tasks";
     SubmitMany      => Submitter, Namespace, Changes, Leader,  Short,  "submit tasks";
@@ -204,11 +204,11 @@ calls! {
     Answer          => Runner,    Namespace, Changes, Leader,  Short,  "answer runs";
 }
 
-impl Call {
+impl ApiMethod {
     /// Looks up a call by the name that it has in the `.proto` files.
     pub fn from_name(name: &str) -> Option<Self> {
-        let found = Call::ALL.iter().find(|call| call.name() == name);
-        found.copied().filter(|call| *call != Call::Internal)
+        let found = ApiMethod::ALL.iter().find(|call| call.name() == name);
+        found.copied().filter(|call| *call != ApiMethod::Internal)
     }
 }
 
@@ -218,8 +218,8 @@ mod tests {
 
     #[test]
     fn leader_answers_calls_that_change_state() {
-        for call in Call::ALL.iter().filter(|call| call.changes_state()) {
-            assert_eq!(call.answered_by(), AnsweredBy::Leader, "{call:?}");
+        for method in ApiMethod::ALL.iter().filter(|method| method.changes_state()) {
+            assert_eq!(method.answered_by(), AnsweredBy::Leader, "{method:?}");
         }
     }
 }

@@ -2,9 +2,9 @@
 //! totals once a minute.
 
 use crate::access::Refusal;
+use crate::api_method::ApiMethod;
 use crate::apply::authorize::load_access;
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::call::Call;
 use crate::command::Reply;
 use crate::limits;
 
@@ -14,7 +14,7 @@ pub(super) fn record_refusals(
 ) -> Result<Reply, HandlerError> {
     // The leader reports up to `REFUSAL_RECORDS_PER_MINUTE_MAX` entries for individual callers. It
     // combines all other callers into one extra entry for each kind of call.
-    let most = limits::REFUSAL_RECORDS_PER_MINUTE_MAX + Call::ALL.len();
+    let most = limits::REFUSAL_RECORDS_PER_MINUTE_MAX + ApiMethod::ALL.len();
     for refusal in refusals.iter().take(most) {
         let name = match refusal.principal.map(|principal| load_access(ctx, principal)) {
             Some(Ok(access)) => access.name.clone(),
