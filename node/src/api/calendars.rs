@@ -36,12 +36,12 @@ static FETCHES: LazyLock<Pool> = LazyLock::new(|| Pool::new(CONCURRENT_FETCHES_M
 
 pub(crate) async fn set(
     api: &CallerApi,
-    mut call: v1::SetCalendarRequest,
+    mut request: v1::SetCalendarRequest,
 ) -> Result<v1::SetCalendarReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut request)?;
     api.check_disk_space(context.key.as_ref())?;
-    let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
-    let (mut calendar, mut warnings) = (from_wire::calendar(call.calendar)?, Vec::new());
+    let (namespace, name) = from_wire::calendar_name(request.namespace, request.name)?;
+    let (mut calendar, mut warnings) = (from_wire::calendar(request.calendar)?, Vec::new());
     validate::validate_calendar(&calendar)?;
     let repeated =
         context.reply_for_repeated_request(&api.replica.view(), ApiMethod::SetCalendar)?;
@@ -58,7 +58,7 @@ pub(crate) async fn set(
             namespace: namespace.clone(),
             name: name.clone(),
             calendar: Box::new(calendar),
-            generation: call.generation,
+            generation: request.generation,
         };
         context.propose(api, command).await?
     };
@@ -124,20 +124,20 @@ fn visible_source(
 
 pub(crate) async fn delete(
     api: &CallerApi,
-    mut call: v1::DeleteCalendarRequest,
+    mut request: v1::DeleteCalendarRequest,
 ) -> Result<v1::DeleteCalendarReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
-    let command = Command::DeleteCalendar { namespace, name, generation: call.generation };
+    let context = api.take_request_key(&mut request)?;
+    let (namespace, name) = from_wire::calendar_name(request.namespace, request.name)?;
+    let command = Command::DeleteCalendar { namespace, name, generation: request.generation };
     context.propose(api, command).await?;
     Ok(v1::DeleteCalendarReply {})
 }
 
 pub(crate) async fn get(
     api: &CallerApi,
-    call: v1::GetCalendarRequest,
+    request: v1::GetCalendarRequest,
 ) -> Result<v1::GetCalendarReply, ApiError> {
-    let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
+    let (namespace, name) = from_wire::calendar_name(request.namespace, request.name)?;
     let (view, access) = api.read(ApiMethod::GetCalendar).await?;
     access.check_method(ApiMethod::GetCalendar, Some(&namespace))?;
     let key = Key::Calendar(&namespace, &name);
@@ -161,10 +161,10 @@ pub(crate) async fn get(
 
 pub(crate) async fn list(
     api: &CallerApi,
-    call: v1::ListCalendarsRequest,
+    request: v1::ListCalendarsRequest,
 ) -> Result<v1::ListCalendarsReply, ApiError> {
     // The name is a placeholder; only the namespace is used.
-    let (namespace, _) = from_wire::calendar_name(call.namespace, "any".to_owned())?;
+    let (namespace, _) = from_wire::calendar_name(request.namespace, "any".to_owned())?;
     let (view, access) = api.read(ApiMethod::ListCalendars).await?;
     access.check_method(ApiMethod::ListCalendars, Some(&namespace))?;
     let mut calendars = Vec::new();

@@ -625,10 +625,10 @@ fn task_info(
 
 pub(crate) async fn show_spool(
     api: &CallerApi,
-    call: ShowSpoolRequest,
+    request: ShowSpoolRequest,
 ) -> Result<ShowSpoolReply, Status> {
-    let limit = page_size(call.limit)?;
-    let first = parse_numeric_cursor(&call.cursor)?.unwrap_or(0);
+    let limit = page_size(request.limit)?;
+    let first = parse_numeric_cursor(&request.cursor)?.unwrap_or(0);
     let (view, access) = api.read(ApiMethod::ShowSpool).await?;
     offload(move || spool_page(&view, &access, first, limit).or_stop()).await
 }

@@ -49,11 +49,11 @@ type Sender = mpsc::Sender<Result<LogsChunk, Status>>;
 /// ends.
 pub(crate) async fn stream_attempt_output(
     api: CallerApi,
-    call: LogsRequest,
+    request: LogsRequest,
     permit: Permit,
 ) -> Result<impl Stream<Item = Result<LogsChunk, Status>>, Status> {
-    let id = from_wire::run_id(call.run).map_err(|e| status::from_reject(&e))?;
-    check_at_most("tail", call.tail.unwrap_or(0), TAIL_BYTES_MAX)?;
+    let id = from_wire::run_id(request.run).map_err(|e| status::from_reject(&e))?;
+    check_at_most("tail", request.tail.unwrap_or(0), TAIL_BYTES_MAX)?;
     let (view, access) = api.read(ApiMethod::Logs).await?;
     let run = find_run(&view, &access, id)?;
     drop(view);
@@ -64,23 +64,29 @@ pub(crate) async fn stream_attempt_output(
         );
         return Err(status::invalid_field("run", problem));
     }
-    if call.attempt > run.attempts_count {
+    if request.attempt > run.attempts_count {
         let text = format!(
             "attempt {} of run {id} (the newest is attempt {})",
-            call.attempt, run.attempts_count
+            request.attempt, run.attempts_count
         );
         return Err(status::not_found(text));
     }
     let (tx, rx) = mpsc::channel(BUFFERED_CHUNKS_MAX);
     tokio::spawn(async move {
         let _held = permit;
-        let reader =
-            Reader { api, access, id, attempt: call.attempt, follow: call.follow, tx: tx.clone() };
+        let reader = Reader {
+            api,
+            access,
+            id,
+            attempt: request.attempt,
+            follow: request.follow,
+            tx: tx.clone(),
+        };
         let read = async {
             let attempt = reader.wait_for_attempt().await?;
-            match call.tail {
+            match request.tail {
                 Some(tail) => reader.send_tail(attempt, tail).await,
-                None => reader.send_from_offset(attempt, call.offset).await,
+                None => reader.send_from_offset(attempt, request.offset).await,
             }
         };
         tokio::select! {

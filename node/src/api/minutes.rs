@@ -68,9 +68,9 @@ struct ExpectedStarts {
 /// Handles `Minutes`.
 pub(crate) async fn list_minute_totals(
     api: &CallerApi,
-    call: MinutesRequest,
+    request: MinutesRequest,
 ) -> Result<MinutesReply, Status> {
-    let (from, to) = parse_range(call.from_unix_ms, call.to_unix_ms)?;
+    let (from, to) = parse_range(request.from_unix_ms, request.to_unix_ms)?;
     let (view, _) = api.read(ApiMethod::Minutes).await?;
     let past = read_past_minutes(&view, from, to).or_stop();
     let now = api.clock.now();

@@ -68,7 +68,7 @@ pub(crate) struct ApiContext {
 /// A worker's request to publish its jobs, whose new options do not hold yet.
 struct HeldBackPublication {
     caller: Caller,
-    call: Arc<ApplyAppRequest>,
+    request: Arc<ApplyAppRequest>,
     /// Workers that disagree.
     waiting_for: Vec<String>,
 }
@@ -77,7 +77,7 @@ struct HeldBackPublication {
 /// entry is applied.
 struct SettledPublication {
     applied_index: u64,
-    call: Arc<ApplyAppRequest>,
+    request: Arc<ApplyAppRequest>,
     reply: ApplyAppReply,
 }
 

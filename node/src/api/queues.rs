@@ -26,10 +26,10 @@ const JOBS_PER_QUEUE_MAX: usize = 1000;
 /// Handles `ListQueues`.
 pub(crate) async fn list(
     api: &CallerApi,
-    call: ListQueuesRequest,
+    request: ListQueuesRequest,
 ) -> Result<ListQueuesReply, Status> {
-    let (limit, (_, after)) = (page_size(call.limit)?, decode_cursor(&call.cursor)?);
-    let filter = Filter::new(call.namespace, BTreeMap::new(), "")?;
+    let (limit, (_, after)) = (page_size(request.limit)?, decode_cursor(&request.cursor)?);
+    let filter = Filter::new(request.namespace, BTreeMap::new(), "")?;
     let (view, access) = api.read(ApiMethod::ListQueues).await?;
     filter.check_access(&access, ApiMethod::ListQueues)?;
     let mut namespaces = filter.namespaces_to_read(&access);

@@ -143,9 +143,9 @@ pub(crate) fn progress(term: Option<&LeaderTerm>, run: &Run) -> Option<v1::Progr
 
 pub(crate) async fn get_task(
     api: &CallerApi,
-    call: v1::GetTaskRequest,
+    request: v1::GetTaskRequest,
 ) -> Result<v1::GetTaskReply, ApiError> {
-    let task = from_wire::task_ref(call.task)?;
+    let task = from_wire::task_ref(request.task)?;
     let (view, access) = api.read(ApiMethod::GetTask).await?;
     let id = resolve_task(&view, &access, &task)?;
     let (task, status) = task_and_status(&view, id)?;
@@ -168,10 +168,11 @@ pub(crate) async fn get_task(
 
 pub(crate) async fn list_outcomes(
     api: &CallerApi,
-    call: v1::ListOutcomesRequest,
+    request: v1::ListOutcomesRequest,
 ) -> Result<v1::ListOutcomesReply, ApiError> {
-    let task = from_wire::task_ref(call.task)?;
-    let until = Timestamp::from_millis(call.before_unix_ms.unwrap_or(i64::MAX).saturating_sub(1));
+    let task = from_wire::task_ref(request.task)?;
+    let until =
+        Timestamp::from_millis(request.before_unix_ms.unwrap_or(i64::MAX).saturating_sub(1));
     let (view, access) = api.read(ApiMethod::ListOutcomes).await?;
     let id = resolve_task(&view, &access, &task)?;
     let list = sched_core::history::outcomes::list_outcomes(&view, id, until).or_stop();
@@ -184,9 +185,9 @@ pub(crate) async fn list_outcomes(
 
 pub(crate) async fn get_run(
     api: &CallerApi,
-    call: v1::GetRunRequest,
+    request: v1::GetRunRequest,
 ) -> Result<v1::GetRunReply, ApiError> {
-    let id = from_wire::run_id(call.run)?;
+    let id = from_wire::run_id(request.run)?;
     let (view, access) = api.read(ApiMethod::GetRun).await?;
     let run = find_run(&view, &access, id)?;
     let progress = progress(api.leadership.term().as_deref(), &run);
@@ -205,10 +206,10 @@ pub(crate) async fn get_run(
 
 pub(crate) async fn explain_task_or_run(
     api: &CallerApi,
-    call: v1::ExplainRequest,
+    request: v1::ExplainRequest,
 ) -> Result<v1::ExplainReply, ApiError> {
     let (view, access) = api.read(ApiMethod::Explain).await?;
-    let (mut lines, runs) = match call.subject {
+    let (mut lines, runs) = match request.subject {
         Some(v1::explain_request::Subject::Task(task)) => {
             let task = from_wire::task_ref(Some(task))?;
             let id = resolve_task(&view, &access, &task)
@@ -321,13 +322,13 @@ enum WaitTarget {
 
 pub(crate) async fn wait_for_task_or_run(
     api: &CallerApi,
-    call: v1::WaitRequest,
+    request: v1::WaitRequest,
 ) -> Result<v1::WaitReply, ApiError> {
-    check_at_most("timeout_ms", call.timeout_ms, WAIT_MS_MAX)?;
-    let until = Instant::now() + Duration::from_millis(call.timeout_ms);
+    check_at_most("timeout_ms", request.timeout_ms, WAIT_MS_MAX)?;
+    let until = Instant::now() + Duration::from_millis(request.timeout_ms);
     api.replica.note_watcher();
     let (view, access) = api.read(ApiMethod::Wait).await?;
-    let (subject, watch) = match call.subject {
+    let (subject, watch) = match request.subject {
         Some(v1::wait_request::Subject::Task(task)) => {
             let id = resolve_task(&view, &access, &from_wire::task_ref(Some(task))?)?;
             (WaitTarget::Task(id), api.watchers.watch(id, None))

@@ -61,12 +61,12 @@ pub(crate) fn parse_range(
 /// Handles `Timeline`.
 pub(crate) async fn read_timeline(
     api: &CallerApi,
-    call: TimelineRequest,
+    request: TimelineRequest,
 ) -> Result<TimelineReply, ApiError> {
-    let range = parse_range(call.from_unix_ms, call.to_unix_ms)?;
-    let limit = page_size(call.limit)?;
-    let task = optional_task(call.task)?;
-    let filter = Filter::new(call.namespace, call.labels, &call.text)?;
+    let range = parse_range(request.from_unix_ms, request.to_unix_ms)?;
+    let limit = page_size(request.limit)?;
+    let task = optional_task(request.task)?;
+    let filter = Filter::new(request.namespace, request.labels, &request.text)?;
     let (view, access) = api.read(ApiMethod::Timeline).await?;
     let zones = api.zones.clone();
     filter.check_access(&access, ApiMethod::Timeline)?;
@@ -78,7 +78,7 @@ pub(crate) async fn read_timeline(
             None => {
                 let past = TimelineRows::read_all(&view, range, &search)?
                     .with_due_tasks(&view, range.1)?;
-                match call.text.as_str() {
+                match request.text.as_str() {
                     "" => past,
                     text => past.with_tasks_first(&find_by_name_prefix(
                         &view, &access, &filter, text, limit,

@@ -51,14 +51,14 @@ struct Watcher {
     _permit: Permit,
 }
 
-/// Streams the events that follow the event id `call.after`. `permit` is held until the stream
+/// Streams the events that follow the event id `request.after`. `permit` is held until the stream
 /// ends.
 pub(crate) async fn stream_events(
     api: CallerApi,
-    call: WatchRequest,
+    request: WatchRequest,
     permit: Permit,
 ) -> Result<impl Stream<Item = Result<WatchEvent, Status>>, ApiError> {
-    let place = match call.after.as_str() {
+    let place = match request.after.as_str() {
         "" => None,
         text => Some(text.parse::<EventId>().map_err(|_| {
             let problem = format!(
@@ -68,13 +68,13 @@ pub(crate) async fn stream_events(
             status::invalid_field("after", problem)
         })?),
     };
-    let tasks = task_filter::Filter::new(call.namespace, call.labels, "")?;
+    let tasks = task_filter::Filter::new(request.namespace, request.labels, "")?;
     let view = api.replica.view();
     let access = api.caller.authorize(&view, ApiMethod::Watch)?;
     tasks.check_access(&access, ApiMethod::Watch)?;
     let task =
-        optional_task(call.task)?.map(|task| resolve_task(&view, &access, &task)).transpose()?;
-    let kinds = parse_enums("kinds", &call.kinds, "a kind of event")?;
+        optional_task(request.task)?.map(|task| resolve_task(&view, &access, &task)).transpose()?;
+    let kinds = parse_enums("kinds", &request.kinds, "a kind of event")?;
     if let Some(place) = place {
         // Wait until this node has caught up to the requested event id. The wait needs a timeout,
         // because the id may come from another cluster. If the wait times out, the watcher gets a

@@ -80,9 +80,9 @@ pub(crate) async fn run(auth: Arc<Authenticator>) {
 pub(crate) async fn report_backup(
     shared: &Arc<SharedNodeState>,
     caller: &Caller,
-    call: &BackupRequest,
+    request: &BackupRequest,
 ) {
-    let content = match (call.without_key, call.passphrase.is_empty()) {
+    let content = match (request.without_key, request.passphrase.is_empty()) {
         (true, _) => "state without cluster key",
         (false, true) => "state with cluster key",
         (false, false) => "state with encrypted cluster key",

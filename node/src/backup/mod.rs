@@ -91,16 +91,16 @@ fn backup_error(problem: impl std::fmt::Display) -> Status {
 pub(crate) async fn open_backup_stream(
     shared: &Arc<SharedNodeState>,
     caller: Caller,
-    call: Request<BackupRequest>,
+    request: Request<BackupRequest>,
     passed_on: bool,
 ) -> Result<ChunkStream, Status> {
     if shared.is_leading()
         && !passed_on
-        && let Some(chunks) = request_from_follower(shared, &call).await
+        && let Some(chunks) = request_from_follower(shared, &request).await
     {
         return Ok(chunks);
     }
-    let message = call.into_inner();
+    let message = request.into_inner();
     let shared = shared.clone();
     // Copy the state only when the stream is first polled, so that the reply can start before the
     // copy is ready.
@@ -142,7 +142,10 @@ async fn request_from_follower(
 }
 
 /// Makes a consistent copy of this node's state, and returns its chunks.
-async fn copy_state(shared: &SharedNodeState, call: &BackupRequest) -> Result<ChunkStream, Status> {
+async fn copy_state(
+    shared: &SharedNodeState,
+    request: &BackupRequest,
+) -> Result<ChunkStream, Status> {
     // Try to catch up, so that the copy contains everything acknowledged before the call. If there
     // is no quorum, copy this node's current state instead.
     if let Err(error) = shared.replica.read_barrier().await {
@@ -157,7 +160,7 @@ async fn copy_state(shared: &SharedNodeState, call: &BackupRequest) -> Result<Ch
         level: meta.level,
         at: meta.now,
         cluster,
-        keys: export_keys(shared, call).await?,
+        keys: export_keys(shared, request).await?,
     };
     let data = Bytes::from(encode_preamble(&head, reader.manifest()));
     let bytes = data.len() as u64 + reader.manifest().total_bytes();
@@ -205,11 +208,14 @@ pub(crate) fn encode_preamble(head: &BackupHeader, manifest: &Manifest) -> Vec<u
 
 /// Returns the cluster keys in the requested form: omitted, unencrypted, or encrypted with a
 /// passphrase.
-async fn export_keys(shared: &SharedNodeState, call: &BackupRequest) -> Result<StoredKeys, Status> {
-    if call.without_key {
+async fn export_keys(
+    shared: &SharedNodeState,
+    request: &BackupRequest,
+) -> Result<StoredKeys, Status> {
+    if request.without_key {
         return Ok(StoredKeys::None);
     }
-    let (keys, passphrase) = (shared.keys.clone(), call.passphrase.clone());
+    let (keys, passphrase) = (shared.keys.clone(), request.passphrase.clone());
     let stored = offload(move || {
         let texts = serde_json::to_vec(&keys.to_pem()).map_err(|e| e.to_string())?;
         if passphrase.is_empty() {

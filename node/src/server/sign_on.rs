@@ -226,16 +226,16 @@ impl SignOnService {
 
     /// Asks the leader to create the token, and retries with the same request key until the outcome
     /// is known. The caller must apply a timeout.
-    async fn create_token(&self, mut call: SignOnRequest) -> Result<u64, Status> {
+    async fn create_token(&self, mut request: SignOnRequest) -> Result<u64, Status> {
         let key = request_key::Key::Client(ClientKey {
             expires_at_unix_ms: self.api.clock.now().plus_millis(REQUEST_LIFETIME_MS).as_millis(),
             nonce_high: rand::random(),
             nonce_low: rand::random(),
         });
-        call.request = Some(RequestKey { key: Some(key) });
+        request.request = Some(RequestKey { key: Some(key) });
         let mut leader = AccessClient::new(self.grpc.clone().into_router());
         loop {
-            match leader.sign_on(internal_request(&self.api, call.clone())).await {
+            match leader.sign_on(internal_request(&self.api, request.clone())).await {
                 Err(error)
                     if failure_from_status(&error)
                         .is_none_or(|failure| is_retryable(failure.kind())) =>

@@ -438,9 +438,9 @@ pub(crate) async fn call_hello(
 /// Returns the reply of a call, or says why there is none.
 async fn call_within<T>(
     limit: Duration,
-    call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+    request: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, String> {
-    let reply = timeout(limit, call)
+    let reply = timeout(limit, request)
         .await
         .map_err(|_| format!("no answer within {} ms", limit.as_millis()))?;
     reply.map(tonic::Response::into_inner).map_err(|status| match status.code() {

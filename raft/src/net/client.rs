@@ -10,10 +10,9 @@ use futures::{Stream, StreamExt as _, stream};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::RPCOption;
-use openraft::raft::AppendError;
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
@@ -110,9 +109,9 @@ impl RaftClient {
         &self,
         action: RPCTypes,
         limit: Duration,
-        call: impl Future<Output = Result<T, Status>>,
+        request: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, RpcError> {
-        match tokio::time::timeout(limit, call).await {
+        match tokio::time::timeout(limit, request).await {
             Ok(Ok(answer)) => {
                 self.shared.peers.refusals.clear(self.target);
                 Ok(answer)

@@ -455,9 +455,9 @@ fn random_call(rng: &mut StdRng, request: String, far: i64, first: bool) -> ApiR
     }
 }
 
-async fn execute_call(client: &Client, key: &str, call: &ApiRequest) -> Result<Reply> {
+async fn execute_call(client: &Client, key: &str, request: &ApiRequest) -> Result<Reply> {
     let task = TaskRef::Name { namespace: "default".to_owned(), name: key.to_owned() };
-    let changed = match call {
+    let changed = match request {
         ApiRequest::Submit { at_ms, .. } => {
             let form = match at_ms {
                 Some(at_ms) => tasks::schedule_at(*at_ms),

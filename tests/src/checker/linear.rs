@@ -139,9 +139,9 @@ fn request_key(call: &ApiRequest) -> Option<&str> {
 }
 
 /// Returns `None` if the answer is impossible, else whether the call changed anything.
-fn apply_call(copy: &mut Register, call: &ApiRequest, reply: &Reply) -> Option<bool> {
+fn apply_call(copy: &mut Register, request: &ApiRequest, reply: &Reply) -> Option<bool> {
     let Register { task, id_max, .. } = copy;
-    match call {
+    match request {
         ApiRequest::Submit { at_ms, .. } => submit(task, id_max, *at_ms, reply),
         ApiRequest::Get => get(task, id_max, reply).then_some(false),
         // All other calls need a task. A call that is computed from the task may have found it and
@@ -152,7 +152,7 @@ fn apply_call(copy: &mut Register, call: &ApiRequest, reply: &Reply) -> Option<b
             Some(false)
         }
         _ if task.is_none() => matches!(reply, Reply::NotFound | Reply::Unknown).then_some(false),
-        _ => change(task, id_max, call, reply),
+        _ => change(task, id_max, request, reply),
     }
 }
 
@@ -197,11 +197,11 @@ fn get(task: &mut Option<Record>, id_max: &mut u64, reply: &Reply) -> bool {
 fn change(
     task: &mut Option<Record>,
     id_max: &mut u64,
-    call: &ApiRequest,
+    request: &ApiRequest,
     reply: &Reply,
 ) -> Option<bool> {
     let record = task.as_mut()?;
-    let refused = match call {
+    let refused = match request {
         ApiRequest::Resume { .. } if record.paused.is_none() => Some(Reply::WrongState),
         ApiRequest::Move { .. } if record.at_ms.is_none() => Some(Reply::WrongState),
         ApiRequest::Move { generation: Some(wanted), .. } if *wanted != record.generation => {
@@ -219,7 +219,7 @@ fn change(
         // is done.
         Reply::Conflict { .. }
             if matches!(
-                call,
+                request,
                 ApiRequest::Resume { .. } | ApiRequest::Move { generation: None, .. }
             ) =>
         {
@@ -228,7 +228,7 @@ fn change(
         _ => return None,
     }
     record.generation += 1;
-    match call {
+    match request {
         ApiRequest::Pause { note, .. } => record.paused = Some(note.as_str().into()),
         ApiRequest::Resume { .. } => record.paused = None,
         ApiRequest::Move { at_ms, .. } => record.at_ms = Some(*at_ms),

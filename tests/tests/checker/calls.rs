@@ -43,9 +43,9 @@ impl Register {
         reply
     }
 
-    fn execute(&mut self, call: &ApiRequest) -> Reply {
+    fn execute(&mut self, request: &ApiRequest) -> Reply {
         let Some(task) = &mut self.task else {
-            if let ApiRequest::Submit { at_ms, .. } = call {
+            if let ApiRequest::Submit { at_ms, .. } = request {
                 self.next_id += 3;
                 self.task =
                     Some(Task { id: self.next_id, generation: 1, paused: None, at_ms: *at_ms });
@@ -54,7 +54,7 @@ impl Register {
             return Reply::NotFound;
         };
         let done = Reply::Done { id: task.id };
-        match call {
+        match request {
             ApiRequest::Submit { .. } => return Reply::NameTaken { by: task.id },
             ApiRequest::Get => {
                 return Reply::Found {

@@ -35,10 +35,10 @@ struct Query {
     limit: usize,
 }
 
-pub(super) async fn read(api: &CallerApi, call: AuditRequest) -> Result<AuditReply, ApiError> {
-    check_at_most("wait_ms", call.wait_ms, WAIT_MS_MAX)?;
-    let until = Instant::now() + Duration::from_millis(call.wait_ms.into());
-    let query = parse_query(&call)?;
+pub(super) async fn read(api: &CallerApi, request: AuditRequest) -> Result<AuditReply, ApiError> {
+    check_at_most("wait_ms", request.wait_ms, WAIT_MS_MAX)?;
+    let until = Instant::now() + Duration::from_millis(request.wait_ms.into());
+    let query = parse_query(&request)?;
     api.read_barrier().await?;
     loop {
         let (lines, next) = {
@@ -58,25 +58,25 @@ pub(super) async fn read(api: &CallerApi, call: AuditRequest) -> Result<AuditRep
     }
 }
 
-fn parse_query(call: &AuditRequest) -> Result<Query, ApiError> {
-    let logs = match AuditPart::try_from(call.part) {
+fn parse_query(request: &AuditRequest) -> Result<Query, ApiError> {
+    let logs = match AuditPart::try_from(request.part) {
         Ok(AuditPart::Unspecified) => AuditLogPart::ALL.to_vec(),
         Ok(AuditPart::Cluster) => vec![AuditLogPart::Cluster],
         Ok(AuditPart::Tasks) => vec![AuditLogPart::Tasks],
         Err(_) => {
             return Err(Rejection::invalid(
                 "part",
-                format!("{} is not a part of the audit log", call.part),
+                format!("{} is not a part of the audit log", request.part),
             )
             .into());
         }
     };
-    if logs.len() > 1 && call.from > 0 {
+    if logs.len() > 1 && request.from > 0 {
         let problem = "needs a part: each has its own numbers; use the time instead";
         return Err(Rejection::invalid("from", problem).into());
     }
-    let since = parse_optional_instant("since", call.since_unix_ms)?;
-    Ok(Query { logs, from: call.from, since, limit: page_size(call.limit)? })
+    let since = parse_optional_instant("since", request.since_unix_ms)?;
+    Ok(Query { logs, from: request.from, since, limit: page_size(request.limit)? })
 }
 
 impl Query {
@@ -142,21 +142,21 @@ mod tests {
         tables
     }
 
-    fn read(tables: &MemTables, call: &AuditRequest) -> (Vec<(AuditLogPart, u64)>, u64) {
-        let (lines, next) = parse_query(call).unwrap().read_lines(tables).unwrap();
+    fn read(tables: &MemTables, request: &AuditRequest) -> (Vec<(AuditLogPart, u64)>, u64) {
+        let (lines, next) = parse_query(request).unwrap().read_lines(tables).unwrap();
         (lines.into_iter().map(|(log, number, _)| (log, number)).collect(), next)
     }
 
     #[test]
     fn one_audit_log_is_read_in_pages_without_gaps() {
         let tables = tables();
-        let mut call =
+        let mut request =
             AuditRequest { part: AuditPart::Tasks.into(), limit: 2, ..AuditRequest::default() };
         let (mut lines, mut hash) = (Vec::new(), [0; 32]);
         loop {
-            let (page, next) = parse_query(&call).unwrap().read_lines(&tables).unwrap();
+            let (page, next) = parse_query(&request).unwrap().read_lines(&tables).unwrap();
             if page.is_empty() {
-                assert_eq!(next, call.from);
+                assert_eq!(next, request.from);
                 break;
             }
             let page: Vec<AuditLine> = page.into_iter().map(|(_, _, line)| line).collect();
@@ -165,7 +165,7 @@ mod tests {
                 hash = line.hash();
             }
             lines.extend(page);
-            call.from = next;
+            request.from = next;
         }
         assert_eq!(lines.len(), 5);
         assert_eq!(
@@ -179,9 +179,10 @@ mod tests {
     fn both_audit_logs_are_merged_by_time() {
         use AuditLogPart::{Cluster, Tasks};
         let tables = tables();
-        let call = AuditRequest { since_unix_ms: Some(4000), limit: 3, ..AuditRequest::default() };
-        assert_eq!(read(&tables, &call), (vec![(Cluster, 3), (Tasks, 3), (Cluster, 4)], 0));
-        let call = AuditRequest { from: 1, ..AuditRequest::default() };
-        assert!(parse_query(&call).is_err(), "each part has its own numbers");
+        let request =
+            AuditRequest { since_unix_ms: Some(4000), limit: 3, ..AuditRequest::default() };
+        assert_eq!(read(&tables, &request), (vec![(Cluster, 3), (Tasks, 3), (Cluster, 4)], 0));
+        let request = AuditRequest { from: 1, ..AuditRequest::default() };
+        assert!(parse_query(&request).is_err(), "each part has its own numbers");
     }
 }

@@ -48,7 +48,7 @@ serve! {
     }
 }
 
-async fn record_report(api: &CallerApi, call: ReportRequest) -> Result<ReportReply, ApiError> {
+async fn record_report(api: &CallerApi, request: ReportRequest) -> Result<ReportReply, ApiError> {
     // Only nodes may call `Report`. Without this check, any user with a token could forge lines of
     // the audit log.
     if !matches!(api.caller.principal, Principal::Key { .. }) {
@@ -57,6 +57,6 @@ async fn record_report(api: &CallerApi, call: ReportRequest) -> Result<ReportRep
         }
         .into());
     }
-    reporter::record_node_report(api, &call).await?;
+    reporter::record_node_report(api, &request).await?;
     Ok(ReportReply {})
 }

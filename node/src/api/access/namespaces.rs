@@ -14,21 +14,21 @@ use crate::status::ApiError;
 
 pub(super) async fn set(
     api: &CallerApi,
-    mut call: v1::SetNamespaceRequest,
+    mut request: v1::SetNamespaceRequest,
 ) -> Result<v1::Namespace, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let rules = rules_from_wire(call.rules.unwrap_or_default())?;
+    let context = api.take_request_key(&mut request)?;
+    let rules = rules_from_wire(request.rules.unwrap_or_default())?;
     let set = AccessChange::SetNamespace {
-        namespace: call.name.clone(),
+        namespace: request.name.clone(),
         rules: Box::new(rules.clone()),
-        generation: call.generation,
+        generation: request.generation,
     };
     context.propose(api, set.into()).await?;
-    let key = Key::Namespace(&call.name);
+    let key = Key::Namespace(&request.name);
     let namespace: Option<Namespace> = read_record(&api.replica.view(), &key).or_stop();
     // Reply with generation 0 if another call has deleted the namespace in the meantime.
     Ok(v1::Namespace {
-        name: call.name,
+        name: request.name,
         rules: Some(rules_to_wire(&rules)),
         generation: namespace.map_or(0, |namespace| namespace.generation),
     })
@@ -36,10 +36,10 @@ pub(super) async fn set(
 
 pub(super) async fn delete(
     api: &CallerApi,
-    mut call: v1::DeleteNamespaceRequest,
+    mut request: v1::DeleteNamespaceRequest,
 ) -> Result<v1::DeleteNamespaceReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    context.propose(api, AccessChange::DeleteNamespace { namespace: call.name }.into()).await?;
+    let context = api.take_request_key(&mut request)?;
+    context.propose(api, AccessChange::DeleteNamespace { namespace: request.name }.into()).await?;
     Ok(v1::DeleteNamespaceReply {})
 }
 

@@ -27,12 +27,12 @@ const PROVIDER_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) async fn set(
     api: &CallerApi,
-    mut call: v1::SetProviderRequest,
+    mut request: v1::SetProviderRequest,
 ) -> Result<v1::Provider, ApiError> {
     // Mix the client secret with the cluster key before it goes into the request's hash. That hash
     // is stored, and could otherwise be used to check guesses of the secret.
-    let secret = std::mem::take(&mut call.client_secret);
-    let mut context = api.take_request_key(&mut call)?;
+    let secret = std::mem::take(&mut request.client_secret);
+    let mut context = api.take_request_key(&mut request)?;
     let mixed = api.keys.newest_cluster_key().derive_secret_encryption_key(
         secret.as_bytes(),
         "",
@@ -40,9 +40,9 @@ pub(super) async fn set(
         context.content,
     );
     context.content = hash::stable_hash(&mixed[..]);
-    check_size(&call)?;
+    check_size(&request)?;
     validate::validate_text("client_secret", &secret)?;
-    let (name, mut provider) = provider_from_wire(call.provider.unwrap_or_default())?;
+    let (name, mut provider) = provider_from_wire(request.provider.unwrap_or_default())?;
     provider.check(&name)?;
     api.read_barrier().await?;
     if context.reply_for_repeated_request(&api.replica.view(), ApiMethod::SetProvider)?.is_none() {
@@ -54,7 +54,7 @@ pub(super) async fn set(
                 .await
                 .map_err(|problem| Rejection::invalid("issuer", problem))?;
         }
-        provider.generation = call.generation.unwrap_or(old.generation).saturating_add(1);
+        provider.generation = request.generation.unwrap_or(old.generation).saturating_add(1);
         let place = SecretId::of_provider(&name, provider.generation);
         let secret = (!secret.is_empty())
             .then(|| seal(api, &api.replica.view(), place, secret.as_bytes()))
@@ -66,8 +66,8 @@ pub(super) async fn set(
     Ok(stored.ok_or_else(|| status::not_found(format!("provider {name:?}")))?)
 }
 
-fn check_size(call: &impl Message) -> Result<(), Rejection> {
-    match call.encoded_len() {
+fn check_size(request: &impl Message) -> Result<(), Rejection> {
+    match request.encoded_len() {
         ..=PROVIDER_BYTES_MAX => Ok(()),
         bytes => Err(Rejection::invalid(
             "provider",
@@ -78,11 +78,11 @@ fn check_size(call: &impl Message) -> Result<(), Rejection> {
 
 pub(super) async fn delete(
     api: &CallerApi,
-    mut call: v1::DeleteProviderRequest,
+    mut request: v1::DeleteProviderRequest,
 ) -> Result<v1::DeleteProviderReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    validate::validate_name("name", &call.name)?;
-    context.propose(api, AccessChange::DeleteProvider { name: call.name }.into()).await?;
+    let context = api.take_request_key(&mut request)?;
+    validate::validate_name("name", &request.name)?;
+    context.propose(api, AccessChange::DeleteProvider { name: request.name }.into()).await?;
     Ok(v1::DeleteProviderReply {})
 }
 
@@ -107,20 +107,20 @@ fn read_all(api: &ApiContext) -> Vec<v1::Provider> {
 
 pub(super) async fn sign_on(
     api: &CallerApi,
-    mut call: v1::SignOnRequest,
+    mut request: v1::SignOnRequest,
 ) -> Result<v1::CreateTokenReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    check_size(&call)?;
+    let context = api.take_request_key(&mut request)?;
+    check_size(&request)?;
     let change = AccessChange::SignOn {
         person: Person {
-            provider: call.provider,
-            subject: call.subject,
-            claims: from_wire::trigger_params(call.claims).into_iter().collect(),
+            provider: request.provider,
+            subject: request.subject,
+            claims: from_wire::trigger_params(request.claims).into_iter().collect(),
         },
-        name: call.name,
-        generation: call.generation,
-        hash: secret_hash_from_wire(&call.secret_sha256)?,
-        is_one_time: call.one_time,
+        name: request.name,
+        generation: request.generation,
+        hash: secret_hash_from_wire(&request.secret_sha256)?,
+        is_one_time: request.one_time,
     };
     Ok(v1::CreateTokenReply { id: propose_new_token(api, &context, change).await? })
 }

@@ -32,17 +32,18 @@ pub(in crate::api) fn namespace_or_default(name: String) -> String {
 
 pub(super) async fn set(
     api: &CallerApi,
-    mut call: v1::SetSecretRequest,
+    mut request: v1::SetSecretRequest,
 ) -> Result<v1::SetSecretReply, ApiError> {
     // Remove the secret's value before the request is hashed. The hash is stored, so an attacker
     // could otherwise use it to check guesses of the value.
-    let value = std::mem::take(&mut call.value);
-    let context = api.take_request_key(&mut call)?;
-    let hosts = explicit_allow_list_from_wire("hosts", call.hosts)?;
+    let value = std::mem::take(&mut request.value);
+    let context = api.take_request_key(&mut request)?;
+    let hosts = explicit_allow_list_from_wire("hosts", request.hosts)?;
     for host in hosts.iter().filter_map(AllowList::names).flatten() {
         crate::keys::secrets::parse_host(host)?;
     }
-    let new = NewSecret { namespace: namespace_or_default(call.namespace), name: call.name, value };
+    let new =
+        NewSecret { namespace: namespace_or_default(request.namespace), name: request.name, value };
     api.caller.access.check_method(ApiMethod::SetSecret, Some(&new.namespace))?;
     // If the call does not specify allowed hosts, the secret keeps its current list. Storing the
     // secret may take several tries. Read the list again for each try, so that a concurrent change
@@ -126,12 +127,12 @@ impl NewSecret {
 
 pub(super) async fn delete(
     api: &CallerApi,
-    mut call: v1::DeleteSecretRequest,
+    mut request: v1::DeleteSecretRequest,
 ) -> Result<v1::DeleteSecretReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut request)?;
     let delete = AccessChange::DeleteSecret {
-        namespace: namespace_or_default(call.namespace),
-        name: call.name,
+        namespace: namespace_or_default(request.namespace),
+        name: request.name,
     };
     context.propose(api, delete.into()).await?;
     Ok(v1::DeleteSecretReply {})
@@ -139,10 +140,10 @@ pub(super) async fn delete(
 
 pub(super) async fn list(
     api: &CallerApi,
-    call: v1::ListSecretsRequest,
+    request: v1::ListSecretsRequest,
 ) -> Result<v1::ListSecretsReply, ApiError> {
     let (view, access) = api.read(ApiMethod::ListSecrets).await?;
-    let namespace = Some(call.namespace).filter(|namespace| !namespace.is_empty());
+    let namespace = Some(request.namespace).filter(|namespace| !namespace.is_empty());
     if let Some(namespace) = &namespace {
         access.check_method(ApiMethod::ListSecrets, Some(namespace))?;
     }

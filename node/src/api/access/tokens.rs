@@ -30,33 +30,33 @@ pub(super) async fn propose_new_token(
 
 pub(super) async fn create(
     api: &CallerApi,
-    mut call: v1::CreateTokenRequest,
+    mut request: v1::CreateTokenRequest,
 ) -> Result<v1::CreateTokenReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let token = new_token_from_wire(call)?;
+    let context = api.take_request_key(&mut request)?;
+    let token = new_token_from_wire(request)?;
     let id = propose_new_token(api, &context, AccessChange::CreateToken(token)).await?;
     Ok(v1::CreateTokenReply { id })
 }
 
 pub(super) async fn revoke(
     api: &CallerApi,
-    mut call: v1::RevokeTokenRequest,
+    mut request: v1::RevokeTokenRequest,
 ) -> Result<v1::RevokeTokenReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    context.propose(api, AccessChange::RevokeToken { id: call.id }.into()).await?;
+    let context = api.take_request_key(&mut request)?;
+    context.propose(api, AccessChange::RevokeToken { id: request.id }.into()).await?;
     Ok(v1::RevokeTokenReply {})
 }
 
 pub(super) async fn login(
     api: &CallerApi,
-    mut call: v1::LoginRequest,
+    mut request: v1::LoginRequest,
 ) -> Result<v1::LoginReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let hash = secret_hash_from_wire(&call.secret_sha256)?;
+    let context = api.take_request_key(&mut request)?;
+    let hash = secret_hash_from_wire(&request.secret_sha256)?;
     let id = propose_new_token(
         api,
         &context,
-        AccessChange::Login { hash, lifetime_ms: call.lifetime_ms },
+        AccessChange::Login { hash, lifetime_ms: request.lifetime_ms },
     )
     .await?;
     let token = state::access_token(&api.replica.view(), id).or_stop();
@@ -68,9 +68,9 @@ pub(super) async fn login(
 /// such a caller has no token to revoke.
 pub(super) async fn logout(
     api: &CallerApi,
-    mut call: v1::LogoutRequest,
+    mut request: v1::LogoutRequest,
 ) -> Result<v1::LogoutReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut request)?;
     let Principal::Token(id) = api.caller.principal else {
         return Ok(Err(Rejection::wrong_state(
             "the caller",
@@ -84,11 +84,11 @@ pub(super) async fn logout(
 
 pub(super) async fn list(
     api: &CallerApi,
-    call: v1::ListTokensRequest,
+    request: v1::ListTokensRequest,
 ) -> Result<v1::ListTokensReply, ApiError> {
-    let limit = page_size(call.limit)?;
+    let limit = page_size(request.limit)?;
     let (view, _) = api.read(ApiMethod::ListTokens).await?;
-    let (from, to) = keys::AccessToken::starting_at(call.after.saturating_add(1));
+    let (from, to) = keys::AccessToken::starting_at(request.after.saturating_add(1));
     let mut pairs = view.scan(Table::Access, &from, &to, limit + 1).or_stop();
     let more = pairs.len() > limit;
     pairs.truncate(limit);

@@ -78,21 +78,21 @@ fn build_trust_reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply,
 
 pub(super) async fn rotate_cluster_key(
     api: &CallerApi,
-    mut call: RotateKeyRequest,
+    mut request: RotateKeyRequest,
 ) -> Result<TrustReply, ApiError> {
-    let mut context = api.take_request_key(&mut call)?;
+    let mut context = api.take_request_key(&mut request)?;
     let add_key = |Fingerprint(fingerprint), alone| {
         Command::from(AccessChange::AddKey {
             fingerprint,
             alone,
-            revoke_tokens: call.revoke_tokens,
+            revoke_tokens: request.revoke_tokens,
         })
     };
     if context.reply_for_repeated_request(&api.replica.view(), ApiMethod::RotateKey)?.is_none() {
         let fingerprint = match unrecorded_key_fingerprint(api) {
             // `now` must not reuse a key that an older key has signed. The leader records that key
             // within seconds, then a retry succeeds.
-            Some(_) if call.now && api.keys.newest_cluster_key().has_issuer() => {
+            Some(_) if request.now && api.keys.newest_cluster_key().has_issuer() => {
                 return Err(status::overloaded(
                     "an earlier key rotation is not recorded yet",
                     1000,
@@ -100,12 +100,12 @@ pub(super) async fn rotate_cluster_key(
                 .into());
             }
             Some(fingerprint) => fingerprint,
-            None => create_cluster_key(api, call.now).await?,
+            None => create_cluster_key(api, request.now).await?,
         };
         tracing::warn!(%fingerprint, by = api.caller.access.name, "the cluster gets a new key");
         context.propose(api, add_key(fingerprint, false)).await?;
     }
-    if call.now {
+    if request.now {
         wait_for_majority_to_store_key(api).await?;
         reencrypt_secrets(api).await?;
         context.key = None;
@@ -120,7 +120,7 @@ pub(super) async fn rotate_cluster_key(
     // Do not authorize again: the caller's key may have just become invalid, and the caller still
     // needs the new fingerprint.
     let mut reply = current_trust_reply(api).await?;
-    if call.now {
+    if request.now {
         reply.valid_tokens = state::describe_valid_tokens(&api.replica.view()).or_stop();
     }
     Ok(reply)

@@ -18,20 +18,20 @@ use crate::status::{self, ApiError};
 
 pub(crate) async fn set(
     api: &CallerApi,
-    mut call: v1::SetChannelRequest,
+    mut request: v1::SetChannelRequest,
 ) -> Result<v1::Channel, ApiError> {
     // Remove the URL before the request is hashed. The hash is stored, and anyone who reads it
     // could use it to check guesses of the URL.
-    let address = std::mem::take(&mut call.address);
-    let context = api.take_request_key(&mut call)?;
+    let address = std::mem::take(&mut request.address);
+    let context = api.take_request_key(&mut request)?;
     api.caller.access.check_method(ApiMethod::SetChannel, None)?;
-    let format = (!call.format.is_empty()).then(|| call.format.parse()).transpose();
+    let format = (!request.format.is_empty()).then(|| request.format.parse()).transpose();
     let format = format.map_err(|problem: String| Rejection::invalid("format", problem))?;
     let endpoint = check_endpoint(api, &address, format)
         .map_err(|problem| Rejection::invalid("address", problem))?;
     let new = NewSecret {
         namespace: ADDRESS_NAMESPACE.to_owned(),
-        name: call.name,
+        name: request.name,
         value: address.into(),
     };
     let change = |version, address| AccessChange::SetChannel {
@@ -61,17 +61,17 @@ fn check_endpoint(
 
 pub(crate) async fn delete(
     api: &CallerApi,
-    mut call: v1::DeleteChannelRequest,
+    mut request: v1::DeleteChannelRequest,
 ) -> Result<v1::DeleteChannelReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    require_name(&call.name)?;
+    let context = api.take_request_key(&mut request)?;
+    require_name(&request.name)?;
     let resolving = api
         .caller
         .access
         .check_method(ApiMethod::DeleteChannel, None)
         .ok()
-        .and_then(|()| prepare_resolving(api, &call.name));
-    context.propose(api, AccessChange::DeleteChannel { name: call.name }.into()).await?;
+        .and_then(|()| prepare_resolving(api, &request.name));
+    context.propose(api, AccessChange::DeleteChannel { name: request.name }.into()).await?;
     if let Some(resolving) = resolving {
         tokio::spawn(resolving);
     }
@@ -80,11 +80,11 @@ pub(crate) async fn delete(
 
 pub(crate) async fn test(
     api: &CallerApi,
-    call: v1::TestChannelRequest,
+    request: v1::TestChannelRequest,
 ) -> Result<v1::TestChannelReply, ApiError> {
     api.read_barrier().await?;
     let access = api.caller.authorize(&api.replica.view(), ApiMethod::TestChannel)?;
-    let channel = find(&api.replica.view(), &call.name)?;
+    let channel = find(&api.replica.view(), &request.name)?;
     let answer = send_test(api, &channel, &access.name).await;
     Ok(v1::TestChannelReply {
         accepted: answer.is_ok(),

@@ -51,9 +51,9 @@ serve! {
 /// if the cluster is already at that level.
 async fn raise_feature_level(
     api: &CallerApi,
-    mut call: UpgradeRequest,
+    mut request: UpgradeRequest,
 ) -> Result<UpgradeReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut request)?;
     let Some(term) = api.leadership.term() else {
         return Err(ProposeError::NotLeader { leader: None }.into());
     };

@@ -44,11 +44,11 @@ struct MembershipPlan {
 /// node is no longer the leader. In that case the client repeats the call at the new leader.
 pub(super) async fn change_membership(
     api: &CallerApi,
-    call: ChangeMembersRequest,
+    request: ChangeMembersRequest,
 ) -> Result<(), ApiError> {
     // Authorize here: a membership change is not a command, so `apply` never checks it.
     api.caller.authorize(&api.replica.view(), ApiMethod::ChangeMembers)?;
-    let change = call.change.ok_or_else(|| {
+    let change = request.change.ok_or_else(|| {
         status::invalid_field(
             "change",
             "none; expected promote, demote, remove, replace or hand_over",

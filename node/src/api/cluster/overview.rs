@@ -208,9 +208,9 @@ pub(crate) async fn list_nodes(api: &CallerApi, _: NodesRequest) -> Result<Nodes
 /// Handles `ChangeMembers`.
 pub(crate) async fn change_and_list(
     api: &CallerApi,
-    call: ChangeMembersRequest,
+    request: ChangeMembersRequest,
 ) -> Result<NodesReply, ApiError> {
-    change_membership(api, call).await?;
+    change_membership(api, request).await?;
     // Remove the forwarding marker, so that `list_nodes` can ask the leader even if this call was
     // already forwarded once. The leader has the best information about the nodes, and after the
     // membership change another node may be the leader.

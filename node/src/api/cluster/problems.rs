@@ -147,14 +147,14 @@ pub(crate) fn add_to_status(
 
 pub(crate) async fn dismiss(
     api: &CallerApi,
-    mut call: v1::DismissProblemRequest,
+    mut request: v1::DismissProblemRequest,
 ) -> Result<v1::DismissProblemReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let namespace = namespace_or_default(call.namespace);
+    let context = api.take_request_key(&mut request)?;
+    let namespace = namespace_or_default(request.namespace);
     validate::validate_name("namespace", &namespace)?;
-    validate::validate_text("problem", &call.id)?;
-    let id = ProblemId::parse(&namespace, &call.id).ok_or_else(|| {
-        let given = truncate_for_message(&call.id);
+    validate::validate_text("problem", &request.id)?;
+    let id = ProblemId::parse(&namespace, &request.id).ok_or_else(|| {
+        let given = truncate_for_message(&request.id);
         Rejection::invalid(
             "problem",
             format!("{given:?} is not an id that `schedcli status` shows, such as failing:12"),

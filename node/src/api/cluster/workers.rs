@@ -19,9 +19,9 @@ use crate::state;
 
 /// Lists the workers that serve any of the caller's namespaces, sorted by name. A cluster has few
 /// enough workers to sort them on every call. The reply is still paged.
-pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<WorkersReply, Status> {
-    let limit = page_size(call.limit)?;
-    if call.cursor.len() > CURSOR_BYTES_MAX {
+pub(crate) async fn list(api: &CallerApi, request: WorkersRequest) -> Result<WorkersReply, Status> {
+    let limit = page_size(request.limit)?;
+    if request.cursor.len() > CURSOR_BYTES_MAX {
         return Err(bad_cursor());
     }
     let (view, access) = api.read(ApiMethod::Workers).await?;
@@ -84,7 +84,7 @@ pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<Worker
         worker.fault = fault.reason;
     }
     let (mut page, mut cursor) = (Page::new(limit), String::new());
-    for mut worker in found.into_values().filter(|worker| worker.name > call.cursor) {
+    for mut worker in found.into_values().filter(|worker| worker.name > request.cursor) {
         if page.is_full() {
             return Ok(WorkersReply { workers: page.items, cursor });
         }

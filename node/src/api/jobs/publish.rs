@@ -49,43 +49,46 @@ const REMEMBERED_MAX: usize = 16;
 
 pub(crate) async fn apply_app(
     api: &CallerApi,
-    mut call: ApplyAppRequest,
+    mut request: ApplyAppRequest,
 ) -> Result<ApplyAppReply, ApiError> {
-    call.namespace = namespace_or_default(call.namespace);
-    check_and_label_jobs(&mut call)?;
+    request.namespace = namespace_or_default(request.namespace);
+    check_and_label_jobs(&mut request)?;
     // All workers of a release repeat the same call. They need no quorum for this reply, because a
     // deposed leader can only delay a change until their next call.
     let (own, applied_index) = (
-        ReleaseId::new(&call.namespace, &call.app, &call.version),
+        ReleaseId::new(&request.namespace, &request.app, &request.version),
         api.replica.metrics().applied_index,
     );
     if let Some(settled) = api
         .settled
         .lock()
         .get(&own)
-        .filter(|it| it.applied_index == applied_index && *it.call == call)
+        .filter(|it| it.applied_index == applied_index && *it.request == request)
     {
-        api.caller.access.check_namespace(&call.namespace)?;
+        api.caller.access.check_namespace(&request.namespace)?;
         return Ok(settled.reply.clone());
     }
-    api.read(ApiMethod::ApplyApp).await?.1.check_namespace(&call.namespace)?;
+    api.read(ApiMethod::ApplyApp).await?.1.check_namespace(&request.namespace)?;
     // Another release must not see a new definition before it is published, or it would take the
     // new policies for an operator's.
     let _lock = api.publishing
-        [stable_hash(call.namespace.as_bytes()) as usize % api.publishing.len()]
+        [stable_hash(request.namespace.as_bytes()) as usize % api.publishing.len()]
     .lock()
     .await;
-    let (call, mut tries) = (Arc::new(call), 1..TRIES_ON_CONFLICT_MAX);
+    let (request, mut tries) = (Arc::new(request), 1..TRIES_ON_CONFLICT_MAX);
     loop {
-        let (now, owned, sent) = (api.leader_time().await?, api.clone(), call.clone());
+        let (now, owned, sent) = (api.leader_time().await?, api.clone(), request.clone());
         let Plan { mut reply, changes, retirements, may_create, .. } =
             api.compute(move || Plan::new(&owned, &sent, now)).await??;
         if may_create
             && changes.is_empty()
             && retirements.iter().all(|(_, changes)| changes.is_empty())
         {
-            let settled =
-                SettledPublication { applied_index, call: call.clone(), reply: reply.clone() };
+            let settled = SettledPublication {
+                applied_index,
+                request: request.clone(),
+                reply: reply.clone(),
+            };
             remember(&mut api.settled.lock(), own, settled);
         }
         match changes.propose(api, now).await {
@@ -119,7 +122,7 @@ pub(crate) async fn apply_app(
             remember(
                 &mut held_back,
                 own,
-                Arc::new(HeldBackPublication { caller, call, waiting_for }),
+                Arc::new(HeldBackPublication { caller, request, waiting_for }),
             );
         }
         return Ok(reply);
@@ -139,7 +142,7 @@ fn remember<T>(publications: &mut BTreeMap<ReleaseId, T>, release: ReleaseId, pu
 pub(crate) async fn complete_deployments(api: &CallerApi) {
     let held_back = api.held_back.lock().clone();
     for (own, publication) in held_back {
-        let mut workers = find_workers(&api.replica.view(), &publication.call, own);
+        let mut workers = find_workers(&api.replica.view(), &publication.request, own);
         if workers.remove(&own).is_none_or(|sessions| sessions.is_empty()) {
             api.held_back.lock().remove(&own);
         } else if !workers
@@ -149,32 +152,32 @@ pub(crate) async fn complete_deployments(api: &CallerApi) {
         {
             let publisher = CallerApi { caller: publication.caller.clone(), ..api.clone() };
             // The worker gets the error when it repeats its request.
-            let _ = Box::pin(apply_app(&publisher, (*publication.call).clone())).await;
+            let _ = Box::pin(apply_app(&publisher, (*publication.request).clone())).await;
         }
     }
 }
 
 /// Validates the tasks, and marks them as jobs of the application.
-fn check_and_label_jobs(call: &mut ApplyAppRequest) -> Result<(), Rejection> {
-    validate::validate_name("namespace", &call.namespace)?;
-    validate::validate_name("app", &call.app)?;
-    validate::validate_name("version", &call.version)?;
-    if call.tasks.len() > SUBMIT_MANY_ITEMS_MAX {
+fn check_and_label_jobs(request: &mut ApplyAppRequest) -> Result<(), Rejection> {
+    validate::validate_name("namespace", &request.namespace)?;
+    validate::validate_name("app", &request.app)?;
+    validate::validate_name("version", &request.version)?;
+    if request.tasks.len() > SUBMIT_MANY_ITEMS_MAX {
         return Err(Rejection::invalid(
             "tasks",
             format!("expected at most {SUBMIT_MANY_ITEMS_MAX}"),
         ));
     }
-    let (prefix, mut names) = (format!("{}.", call.app), BTreeSet::new());
-    for (index, task) in call.tasks.iter_mut().enumerate() {
+    let (prefix, mut names) = (format!("{}.", request.app), BTreeSet::new());
+    for (index, task) in request.tasks.iter_mut().enumerate() {
         let invalid = |field: &str, expected: &str| {
             Err(Rejection::invalid(field, format!("expected {expected}")).at_index(index))
         };
         if !task.name().starts_with(&prefix) || !names.insert(task.name().to_owned()) {
             return invalid("name", &format!("a name of its own that begins with {prefix:?}"));
         }
-        if namespace_or_default(task.namespace.clone()) != call.namespace {
-            return invalid("namespace", &format!("{:?}, as in the call", call.namespace));
+        if namespace_or_default(task.namespace.clone()) != request.namespace {
+            return invalid("namespace", &format!("{:?}, as in the call", request.namespace));
         }
         let form = task.schedule.as_ref().and_then(|schedule| schedule.form.as_ref());
         if !matches!(form, Some(Form::Cron(_) | Form::Every(_) | Form::Rrule(_) | Form::Manual(_)))
@@ -185,7 +188,7 @@ fn check_and_label_jobs(call: &mut ApplyAppRequest) -> Result<(), Rejection> {
             return invalid("action", "a queue");
         };
         action.job = true;
-        task.labels.insert(APP_LABEL.to_owned(), call.app.clone());
+        task.labels.insert(APP_LABEL.to_owned(), request.app.clone());
     }
     Ok(())
 }
@@ -205,9 +208,9 @@ impl StoredJob {
     /// Returns the tasks by name.
     fn read_all(
         view: &impl View,
-        call: &ApplyAppRequest,
+        request: &ApplyAppRequest,
     ) -> Result<BTreeMap<String, Self>, Rejection> {
-        let (from, to) = Key::task_names_range(&call.namespace, &format!("{}.", call.app));
+        let (from, to) = Key::task_names_range(&request.namespace, &format!("{}.", request.app));
         let entries = view.scan(Table::Names, &from, &to, NAMES_MAX + 1).or_stop();
         if entries.len() > NAMES_MAX {
             let problem = format!(
@@ -271,12 +274,14 @@ struct Plan {
 }
 
 impl Plan {
-    fn new(api: &CallerApi, call: &ApplyAppRequest, now: Timestamp) -> Result<Self, Rejection> {
-        let (view, own) =
-            (api.replica.view(), ReleaseId::new(&call.namespace, &call.app, &call.version));
-        let workers = find_workers(&view, call, own);
-        let mut stored = StoredJob::read_all(&view, call)?;
-        let defined = BTreeSet::from_iter(call.tasks.iter().map(v1::TaskSpec::name));
+    fn new(api: &CallerApi, request: &ApplyAppRequest, now: Timestamp) -> Result<Self, Rejection> {
+        let (view, own) = (
+            api.replica.view(),
+            ReleaseId::new(&request.namespace, &request.app, &request.version),
+        );
+        let workers = find_workers(&view, request, own);
+        let mut stored = StoredJob::read_all(&view, request)?;
+        let defined = BTreeSet::from_iter(request.tasks.iter().map(v1::TaskSpec::name));
         let others = stored.iter().filter(|(name, old)| {
             !defined.contains(name.as_str())
                 && !is_failure_job(name)
@@ -291,7 +296,7 @@ impl Plan {
         let may_create = disk_guard::reject_if_disks_low(&api.leadership).is_ok();
         let mut plan =
             Self { own, workers, other_programs, may_create, reply, changes, retirements };
-        for (index, sent) in call.tasks.iter().enumerate() {
+        for (index, sent) in request.tasks.iter().enumerate() {
             let old = stored.remove(sent.name());
             if old.is_some() || may_create {
                 plan.publish(sent, old, now).map_err(|error| error.at_index(index))?;
@@ -299,10 +304,10 @@ impl Plan {
         }
         for (name, old) in stored
             .into_iter()
-            .filter(|(_, old)| old.task.spec.labels.get(APP_LABEL) == Some(&call.app))
+            .filter(|(_, old)| old.task.spec.labels.get(APP_LABEL) == Some(&request.app))
         {
             let has_problem =
-                Problem::read(&view, &ProblemId::for_lost_schedule(&call.namespace, &name))
+                Problem::read(&view, &ProblemId::for_lost_schedule(&request.namespace, &name))
                     .or_stop()
                     .is_some();
             plan.retire_if_forgotten(name, old, has_problem);
@@ -438,16 +443,16 @@ impl Plan {
 /// labels.
 fn find_workers(
     view: &impl View,
-    call: &ApplyAppRequest,
+    request: &ApplyAppRequest,
     own: ReleaseId,
 ) -> BTreeMap<ReleaseId, Vec<Session>> {
     let mut workers = BTreeMap::from([(own, Vec::new())]);
     for (_, session) in state::sessions(view).or_stop() {
         if !session.closing
-            && session.labels.get(APP_LABEL) == Some(&call.app)
+            && session.labels.get(APP_LABEL) == Some(&request.app)
             && let Some(release) = ReleaseId::of_worker(&session.labels)
             && let Ok(access) = Access::read(view, session.principal).or_stop()
-            && access.check_method(ApiMethod::ApplyApp, Some(&call.namespace)).is_ok()
+            && access.check_method(ApiMethod::ApplyApp, Some(&request.namespace)).is_ok()
         {
             workers.entry(release).or_default().push(session);
         }

@@ -40,19 +40,19 @@ const BRIEF_SUBTASKS_MAX: usize = 20;
 
 pub(crate) async fn write(
     api: &CallerApi,
-    call: v1::WriteStepRequest,
+    request: v1::WriteStepRequest,
 ) -> Result<v1::WriteStepReply, ApiError> {
     let (run, name, ran_ms) =
-        (from_wire::run_id(call.run)?, call.name, call.ran_ms.min(DURATION_MS_MAX));
-    let token = AttemptToken { index: call.token_index, position: call.token_position };
+        (from_wire::run_id(request.run)?, request.name, request.ran_ms.min(DURATION_MS_MAX));
+    let token = AttemptToken { index: request.token_index, position: request.token_position };
     validate_name("name", &name)?;
-    validate_text("prompt", &call.prompt)?;
-    if let Some(Action::SleepMs(ms) | Action::TimeoutMs(ms)) = call.action {
+    validate_text("prompt", &request.prompt)?;
+    if let Some(Action::SleepMs(ms) | Action::TimeoutMs(ms)) = request.action {
         validate_duration("duration", ms)?;
         // A deadline needs a time that the cluster has confirmed.
         api.leader_time().await?;
     }
-    let action = match call.action.ok_or_else(|| invalid_step(&name, "has no action"))? {
+    let action = match request.action.ok_or_else(|| invalid_step(&name, "has no action"))? {
         Action::Start(_) => StepAction::Start,
         Action::ValueJson(value) => {
             StepAction::Finish { value: check_value(&name, value)?, ran_ms }
@@ -60,11 +60,11 @@ pub(crate) async fn write(
         Action::Error(error) => StepAction::Fail {
             error: truncate_reason(&error).to_owned(),
             ran_ms,
-            retry: call.retry,
+            retry: request.retry,
         },
         Action::SleepMs(ms) => StepAction::Sleep(ms),
         Action::TimeoutMs(timeout_ms) => {
-            StepAction::Wait { timeout_ms, prompt: call.prompt, is_boolean: call.boolean }
+            StepAction::Wait { timeout_ms, prompt: request.prompt, is_boolean: request.boolean }
         }
         Action::Gather(gather) => {
             check_count("calls", gather.calls.len(), SUBMIT_MANY_ITEMS_MAX)?;
@@ -187,14 +187,14 @@ fn read_params(spec: &TaskSpec, wire: &v1::NewCall) -> Result<Vec<(String, Strin
 
 pub(crate) async fn list(
     api: &CallerApi,
-    call: v1::ListStepsRequest,
+    request: v1::ListStepsRequest,
 ) -> Result<v1::ListStepsReply, ApiError> {
-    let id = from_wire::run_id(call.run)?;
+    let id = from_wire::run_id(request.run)?;
     let (view, access) = api.read(ApiMethod::ListSteps).await?;
     let run = find_run(&view, &access, id)?;
     let read = move || {
         let steps = Step::read_all(&view, &run).or_stop();
-        steps.into_iter().map(|step| show_step(&view, step, &run, &access, call.brief)).collect()
+        steps.into_iter().map(|step| show_step(&view, step, &run, &access, request.brief)).collect()
     };
     Ok(v1::ListStepsReply { steps: api.compute(read).await? })
 }
@@ -225,17 +225,17 @@ fn show_step(view: &impl View, step: Step, run: &Run, access: &Access, is_brief:
 
 pub(crate) async fn answer(
     api: &CallerApi,
-    mut call: v1::AnswerRequest,
+    mut request: v1::AnswerRequest,
 ) -> Result<v1::RunReply, ApiError> {
-    let (context, name) = (api.take_request_key(&mut call)?, call.name.clone());
+    let (context, name) = (api.take_request_key(&mut request)?, request.name.clone());
     validate_name("name", &name)?;
-    let value = check_value(&name, call.value_json.clone())?;
+    let value = check_value(&name, request.value_json.clone())?;
     let (view, access) = api.read(ApiMethod::Answer).await?;
     if let Some(reply) = context.reply_for_repeated_request(&view, ApiMethod::Answer)? {
         return run_reply(&reply);
     }
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let run = find_answered_run(&view, &access, call)?;
+    let run = find_answered_run(&view, &access, request)?;
     let mut reply = run_reply(
         &context.propose(api, Command::Answer { run, name: name.clone(), value }).await?,
     )?;
@@ -256,16 +256,16 @@ pub(crate) async fn answer(
 fn find_answered_run(
     view: &impl View,
     access: &Access,
-    call: v1::AnswerRequest,
+    request: v1::AnswerRequest,
 ) -> Result<RunId, ApiError> {
-    let task = match (call.run, call.task, &call.key) {
+    let task = match (request.run, request.task, &request.key) {
         (run, None, None) => return Ok(from_wire::run_id(run)?),
         (None, task, _) => from_wire::task_ref(task)?,
         _ => Err(Rejection::invalid("run", "is given beside a task or key; expected one of them"))?,
     };
     let id = resolve_task(view, access, &task)?;
     let (_, status) = task_and_status(view, id)?;
-    let run = if let Some(key) = call.key {
+    let run = if let Some(key) = request.key {
         validate_name("key", &key)?;
         calls_with_key(view, id, &key)
             .or_stop()

@@ -22,10 +22,10 @@ const JOBS_MAX: usize = 100_000;
 
 pub(crate) async fn change_calls(
     api: &CallerApi,
-    mut call: v1::ChangeCallsRequest,
+    mut request: v1::ChangeCallsRequest,
 ) -> Result<v1::Sweep, ApiError> {
-    let (context, change) = (api.take_request_key(&mut call)?, call.change());
-    let mut filter = from_wire::call_filter(call.filter, vec![CallStage::Failed])?;
+    let (context, change) = (api.take_request_key(&mut request)?, request.change());
+    let mut filter = from_wire::call_filter(request.filter, vec![CallStage::Failed])?;
     match change {
         v1::CallChange::Retry | v1::CallChange::Dismiss => {}
         // Only failed calls have a cause, so the sweep need not read the backlog.
@@ -43,7 +43,7 @@ pub(crate) async fn change_calls(
     match context
         .propose(
             api,
-            Command::ChangeCalls { task: from_wire::task_ref(call.task)?, action, filter },
+            Command::ChangeCalls { task: from_wire::task_ref(request.task)?, action, filter },
         )
         .await?
     {

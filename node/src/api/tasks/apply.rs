@@ -42,9 +42,9 @@ struct ApplyPlan {
 
 pub(crate) async fn apply_task_definition(
     api: &CallerApi,
-    mut call: ApplyRequest,
+    mut request: ApplyRequest,
 ) -> Result<ApplyReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut request)?;
     let reply_to = |reply: Reply, is_created, changed| {
         let owned = api.clone();
         api.compute(move || {
@@ -55,14 +55,15 @@ pub(crate) async fn apply_task_definition(
         api.read_barrier().await?;
         // Recognize a repeated request before checking its preconditions. The original request has
         // changed the task, so the preconditions would now fail.
-        if let Some(stored) = context.stored_reply(&api.replica.view()).filter(|_| !call.dry_run) {
+        if let Some(stored) = context.stored_reply(&api.replica.view()).filter(|_| !request.dry_run)
+        {
             let first_method = stored.method;
             let reply = stored.into_matching_reply(first_method, context.content)?;
             return reply_to(reply, first_method == ApiMethod::Submit, Vec::new()).await?;
         }
         let now = api.leader_time().await?;
-        let plan = plan_definition_change(api, &context, &call, now).await?;
-        if call.dry_run {
+        let plan = plan_definition_change(api, &context, &request, now).await?;
+        if request.dry_run {
             let owned = api.clone();
             return api.compute(move || dry_run(&owned, plan, now)).await?;
         }
@@ -89,13 +90,13 @@ pub(crate) async fn apply_task_definition(
 async fn plan_definition_change(
     api: &CallerApi,
     context: &RequestContext,
-    call: &ApplyRequest,
+    request: &ApplyRequest,
     now: Timestamp,
 ) -> Result<ApplyPlan, ApiError> {
-    let (wanted, stored) = load_requested_and_stored_task(api, call, now).await?;
-    check_preconditions(call, stored.as_ref())?;
+    let (wanted, stored) = load_requested_and_stored_task(api, request, now).await?;
+    check_preconditions(request, stored.as_ref())?;
     let is_parent_alive = |parent: &TaskRef| {
-        is_created_before(call, parent)
+        is_created_before(request, parent)
             || load_task(api, parent).is_ok_and(|parent| !parent.status.state.is_ended())
     };
     let (mut items, stored) = match stored {
@@ -113,10 +114,10 @@ async fn plan_definition_change(
     let is_created = matches!(command, Command::Submit { .. });
     if let Command::Submit { spec, .. } | Command::Update { spec, next: Some(_), .. } = &mut command
     {
-        drop_parents_not_yet_created(spec, call);
+        drop_parents_not_yet_created(spec, request);
     }
     if let Command::Submit { policy, .. } | Command::Update { policy, .. } = &mut command {
-        policy.needs.retain(|name| !(call.dry_run && call.created_before.contains(name)));
+        policy.needs.retain(|name| !(request.dry_run && request.created_before.contains(name)));
     }
     items.push(context.to_proposal_item(command));
     Ok(ApplyPlan { is_created, changed, items })
@@ -126,14 +127,14 @@ async fn plan_definition_change(
 /// to.
 async fn load_requested_and_stored_task(
     api: &CallerApi,
-    call: &ApplyRequest,
+    request: &ApplyRequest,
     now: Timestamp,
 ) -> Result<(Task, Option<TaskSnapshot>), ApiError> {
-    let definition = call.definition.clone();
+    let definition = request.definition.clone();
     let definition = definition.ok_or_else(|| {
         status::invalid_field("definition", "is absent; expected a spec or a patch")
     })?;
-    let target = optional_task(call.task.clone())?;
+    let target = optional_task(request.task.clone())?;
     let patched_task = match (&definition, &target) {
         (Definition::Patch(_), Some(target)) => Some(load_task(api, target)?),
         _ => None,
@@ -152,7 +153,7 @@ async fn load_requested_and_stored_task(
         }
     };
     let mut wanted = api.compute(read).await??;
-    wanted.late_ok |= call.late_ok;
+    wanted.late_ok |= request.late_ok;
     let namespace = wanted.spec.namespace.clone();
     let stored =
         match target.or(wanted.spec.name.clone().map(|name| TaskRef::Name { namespace, name })) {
@@ -171,10 +172,13 @@ async fn load_requested_and_stored_task(
     Ok((wanted, stored))
 }
 
-fn check_preconditions(call: &ApplyRequest, stored: Option<&TaskSnapshot>) -> Result<(), ApiError> {
+fn check_preconditions(
+    request: &ApplyRequest,
+    stored: Option<&TaskSnapshot>,
+) -> Result<(), ApiError> {
     let generation = stored.map_or(0, |stored| stored.status.generation);
-    if call.generation.is_none_or(|expected| expected == generation)
-        && (stored.is_some() || !call.must_exist)
+    if request.generation.is_none_or(|expected| expected == generation)
+        && (stored.is_some() || !request.must_exist)
     {
         return Ok(());
     }
@@ -206,15 +210,16 @@ fn has_ended_but_has_live_parents(
     state.is_ended() && state != TaskState::Terminated && parents.iter().any(is_alive)
 }
 
-fn is_created_before(call: &ApplyRequest, task: &TaskRef) -> bool {
-    call.dry_run && matches!(task, TaskRef::Name { name, .. } if call.created_before.contains(name))
+fn is_created_before(request: &ApplyRequest, task: &TaskRef) -> bool {
+    request.dry_run
+        && matches!(task, TaskRef::Name { name, .. } if request.created_before.contains(name))
 }
 
 /// Removes an upstream task from the schedule if a dry run has only simulated creating it. Such a
 /// task does not exist yet.
-fn drop_parents_not_yet_created(spec: &mut TaskSpec, call: &ApplyRequest) {
+fn drop_parents_not_yet_created(spec: &mut TaskSpec, request: &ApplyRequest) {
     if let Schedule::After { parents, .. } = &mut spec.schedule {
-        parents.retain(|parent| !is_created_before(call, parent));
+        parents.retain(|parent| !is_created_before(request, parent));
         if parents.is_empty() {
             spec.schedule = Schedule::Manual;
         }

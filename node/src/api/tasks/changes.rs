@@ -49,13 +49,13 @@ pub(crate) fn key_reused_error() -> ApiError {
 
 pub(crate) async fn dequeue(
     api: &CallerApi,
-    mut call: v1::DequeueRequest,
+    mut request: v1::DequeueRequest,
 ) -> Result<v1::TaskReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let task = from_wire::task_ref(call.task)?;
+    let context = api.take_request_key(&mut request)?;
+    let task = from_wire::task_ref(request.task)?;
     let reply = stopped_task_reply(
         api,
-        &context.propose(api, Command::Dequeue { task, kill: call.kill }).await?,
+        &context.propose(api, Command::Dequeue { task, kill: request.kill }).await?,
     )?;
     // A task lives on while its dequeue is in the spool.
     Ok(if reply.state() == v1::TaskState::Terminated {
@@ -79,12 +79,12 @@ fn stopped_task_reply(api: &CallerApi, reply: &Reply) -> Result<v1::TaskReply, A
 
 pub(crate) async fn trigger(
     api: &CallerApi,
-    mut call: v1::TriggerRequest,
+    mut request: v1::TriggerRequest,
 ) -> Result<v1::RunReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut request)?;
     api.check_disk_space(context.key.as_ref())?;
-    let task = from_wire::task_ref(call.task)?;
-    let params = from_wire::trigger_params(call.params);
+    let task = from_wire::task_ref(request.task)?;
+    let params = from_wire::trigger_params(request.params);
     validate::validate_trigger_params(&params).and_then(|()| check_params_not_redacted(&params))?;
     if let Some(reply) =
         context.reply_for_repeated_request(&api.replica.view(), ApiMethod::Trigger)?
@@ -123,22 +123,22 @@ async fn check_params(
 
 pub(crate) async fn retry(
     api: &CallerApi,
-    mut call: v1::RetryRequest,
+    mut request: v1::RetryRequest,
 ) -> Result<v1::RunReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut request)?;
     api.check_disk_space(context.key.as_ref())?;
-    let run = from_wire::run_id(call.run)?;
-    call.from.as_ref().map_or(Ok(()), |name| validate::validate_name("from", name))?;
-    run_reply(&context.propose(api, Command::Retry { run, from: call.from }).await?)
+    let run = from_wire::run_id(request.run)?;
+    request.from.as_ref().map_or(Ok(()), |name| validate::validate_name("from", name))?;
+    run_reply(&context.propose(api, Command::Retry { run, from: request.from }).await?)
 }
 
 pub(crate) async fn resolve_lost_run(
     api: &CallerApi,
-    mut call: v1::ResolveRequest,
+    mut request: v1::ResolveRequest,
 ) -> Result<v1::RunReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let run = from_wire::run_id(call.run)?;
-    let resolution = from_wire::lost_run_outcome(call.resolution)?;
+    let context = api.take_request_key(&mut request)?;
+    let run = from_wire::run_id(request.run)?;
+    let resolution = from_wire::lost_run_outcome(request.resolution)?;
     tracing::warn!(%run, resolution = resolution.as_str(), "lost run resolved by an operator");
     run_reply(&context.propose(api, Command::Resolve { run, resolution }).await?)
 }
@@ -147,9 +147,9 @@ pub(crate) async fn resolve_lost_run(
 /// works only if the clocks of a majority of nodes agree with the leader's clock.
 pub(crate) async fn reset_clock(
     api: &CallerApi,
-    mut call: v1::ResetClockRequest,
+    mut request: v1::ResetClockRequest,
 ) -> Result<v1::ResetClockReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut request)?;
     let Some(to) = api.leadership.term().and_then(|term| term.rewind_target()) else {
         return Err(Rejection::wrong_state(
             "the time of the state",
@@ -165,20 +165,20 @@ pub(crate) async fn reset_clock(
 
 pub(crate) async fn cancel(
     api: &CallerApi,
-    mut call: v1::CancelRequest,
+    mut request: v1::CancelRequest,
 ) -> Result<v1::RunReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let run = from_wire::run_id(call.run)?;
+    let context = api.take_request_key(&mut request)?;
+    let run = from_wire::run_id(request.run)?;
     run_reply(&context.propose(api, Command::Cancel { run }).await?)
 }
 
 pub(crate) async fn cancel_all(
     api: &CallerApi,
-    mut call: v1::CancelAllRequest,
+    mut request: v1::CancelAllRequest,
 ) -> Result<v1::CancelAllReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let task = from_wire::task_ref(call.task)?;
-    let only_backfills = call.backfills;
+    let context = api.take_request_key(&mut request)?;
+    let task = from_wire::task_ref(request.task)?;
+    let only_backfills = request.backfills;
     let Reply::Runs(runs) =
         context.propose(api, Command::CancelAll { task, only_backfills }).await?
     else {
@@ -190,63 +190,65 @@ pub(crate) async fn cancel_all(
 
 pub(crate) async fn pause(
     api: &CallerApi,
-    mut call: v1::PauseRequest,
+    mut request: v1::PauseRequest,
 ) -> Result<v1::TaskReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let task = from_wire::task_ref(call.task)?;
-    let until = call.until_unix_ms.map(|ms| from_wire::instant("until", ms)).transpose()?;
-    validate::validate_text("note", &call.note)?;
-    let reply = context.propose(api, Command::Pause { task, until, note: call.note }).await?;
+    let context = api.take_request_key(&mut request)?;
+    let task = from_wire::task_ref(request.task)?;
+    let until = request.until_unix_ms.map(|ms| from_wire::instant("until", ms)).transpose()?;
+    validate::validate_text("note", &request.note)?;
+    let reply = context.propose(api, Command::Pause { task, until, note: request.note }).await?;
     Ok(complete_task_reply(api, stopped_task_reply(api, &reply)?).await)
 }
 
 pub(crate) async fn shut_down_scheduler(
     api: &CallerApi,
-    mut call: v1::ShutdownRequest,
+    mut request: v1::ShutdownRequest,
 ) -> Result<v1::ShutdownReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    validate::validate_text("message", &call.message)?;
-    context.propose(api, Command::Shutdown { message: call.message }).await?;
+    let context = api.take_request_key(&mut request)?;
+    validate::validate_text("message", &request.message)?;
+    context.propose(api, Command::Shutdown { message: request.message }).await?;
     Ok(v1::ShutdownReply {})
 }
 
 pub(crate) async fn start_scheduler(
     api: &CallerApi,
-    mut call: v1::StartRequest,
+    mut request: v1::StartRequest,
 ) -> Result<v1::StartReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut request)?;
     context.propose(api, Command::Start).await?;
     Ok(v1::StartReply {})
 }
 
 pub(crate) async fn drain_worker(
     api: &CallerApi,
-    mut call: v1::DrainWorkerRequest,
+    mut request: v1::DrainWorkerRequest,
 ) -> Result<v1::DrainWorkerReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    validate::validate_name("worker", &call.worker)?;
-    validate::validate_text("note", &call.note)?;
-    context.propose(api, Command::DrainWorker { worker: call.worker, note: call.note }).await?;
+    let context = api.take_request_key(&mut request)?;
+    validate::validate_name("worker", &request.worker)?;
+    validate::validate_text("note", &request.note)?;
+    context
+        .propose(api, Command::DrainWorker { worker: request.worker, note: request.note })
+        .await?;
     Ok(v1::DrainWorkerReply {})
 }
 
 pub(crate) async fn undrain_worker(
     api: &CallerApi,
-    mut call: v1::UndrainWorkerRequest,
+    mut request: v1::UndrainWorkerRequest,
 ) -> Result<v1::UndrainWorkerReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    validate::validate_name("worker", &call.worker)?;
-    context.propose(api, Command::UndrainWorker { worker: call.worker }).await?;
+    let context = api.take_request_key(&mut request)?;
+    validate::validate_name("worker", &request.worker)?;
+    context.propose(api, Command::UndrainWorker { worker: request.worker }).await?;
     Ok(v1::UndrainWorkerReply {})
 }
 
 pub(crate) async fn forget_worker(
     api: &CallerApi,
-    mut call: v1::ForgetWorkerRequest,
+    mut request: v1::ForgetWorkerRequest,
 ) -> Result<v1::ForgetWorkerReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    validate::validate_name("worker", &call.worker)?;
-    context.propose(api, Command::ForgetWorker { worker: call.worker }).await?;
+    let context = api.take_request_key(&mut request)?;
+    validate::validate_name("worker", &request.worker)?;
+    context.propose(api, Command::ForgetWorker { worker: request.worker }).await?;
     Ok(v1::ForgetWorkerReply {})
 }
 
@@ -255,9 +257,9 @@ pub(crate) async fn forget_worker(
 /// stopped.
 pub(crate) async fn clear_spool(
     api: &CallerApi,
-    mut call: v1::ClearSpoolRequest,
+    mut request: v1::ClearSpoolRequest,
 ) -> Result<v1::ClearSpoolReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut request)?;
     let upto = api.metadata().spool_tail;
     Ok(v1::ClearSpoolReply {
         removed: propose_in_steps(api, context, Command::ClearSpool { upto }).await?,
@@ -364,14 +366,14 @@ pub(crate) async fn propose_with_retry(
 
 pub(crate) async fn reschedule_task(
     api: &CallerApi,
-    mut call: v1::MoveRequest,
+    mut request: v1::MoveRequest,
 ) -> Result<v1::TaskReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let task = from_wire::task_ref(call.task)?;
-    let start = call.start.ok_or_else(|| {
+    let context = api.take_request_key(&mut request)?;
+    let task = from_wire::task_ref(request.task)?;
+    let start = request.start.ok_or_else(|| {
         status::invalid_field("start", "is absent; expected an instant or a delay")
     })?;
-    let (late_ok, pinned) = (call.late_ok, call.generation);
+    let (late_ok, pinned) = (request.late_ok, request.generation);
     let reply = propose_with_retry(
         api,
         &context,
@@ -439,10 +441,10 @@ fn build_move_command(
 
 pub(crate) async fn resume(
     api: &CallerApi,
-    mut call: v1::ResumeRequest,
+    mut request: v1::ResumeRequest,
 ) -> Result<v1::TaskReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let task = from_wire::task_ref(call.task)?;
+    let context = api.take_request_key(&mut request)?;
+    let task = from_wire::task_ref(request.task)?;
     let reply =
         propose_with_retry(api, &context, task, ApiMethod::Resume, false, |api, seen, now| {
             let (next, paused) = match compile_schedule(&seen.task.spec, &*api.zones) {
@@ -471,14 +473,14 @@ pub(crate) async fn resume(
 
 pub(crate) async fn backfill(
     api: &CallerApi,
-    mut call: v1::BackfillRequest,
+    mut request: v1::BackfillRequest,
 ) -> Result<v1::BackfillReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut request)?;
     api.check_disk_space(context.key.as_ref())?;
-    let task = from_wire::task_ref(call.task)?;
-    let from = from_wire::instant("from", call.from_unix_ms)?;
-    let to = from_wire::instant("to", call.to_unix_ms)?;
-    let (at_once, repeat) = (call.at_once, call.repeat);
+    let task = from_wire::task_ref(request.task)?;
+    let from = from_wire::instant("from", request.from_unix_ms)?;
+    let to = from_wire::instant("to", request.to_unix_ms)?;
+    let (at_once, repeat) = (request.at_once, request.repeat);
     let on_wire = |reply: &Reply| to_wire::backfill_reply(reply).ok_or_else(key_reused_error);
     let compute =
         move |api: &CallerApi, seen: TaskSnapshot, now: Timestamp| -> Result<Command, Rejection> {
@@ -496,7 +498,7 @@ pub(crate) async fn backfill(
                 repeat,
             })
         };
-    if !call.dry_run {
+    if !request.dry_run {
         return on_wire(
             &propose_with_retry(api, &context, task, ApiMethod::Backfill, false, compute).await?,
         );

@@ -32,18 +32,18 @@ use crate::status::ApiError;
 
 pub(crate) async fn update(
     api: &CallerApi,
-    mut call: v1::UpdateRequest,
+    mut request: v1::UpdateRequest,
 ) -> Result<v1::TaskReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let task = from_wire::task_ref(call.task.clone())?;
-    if call.generation == 0 {
+    let context = api.take_request_key(&mut request)?;
+    let task = from_wire::task_ref(request.task.clone())?;
+    if request.generation == 0 {
         let problem = "is missing; expected the generation of the definition that you read";
         return Err(Rejection::invalid("generation", problem).into());
     }
     let (by, before) = (context.clone(), api.replica.view());
     let reply =
         propose_with_retry(api, &context, task, ApiMethod::Update, true, move |api, seen, now| {
-            build_update_command(api, seen, &call, &by, now)
+            build_update_command(api, seen, &request, &by, now)
         })
         .await?;
     let reply = task_reply(&reply)?;
@@ -56,13 +56,13 @@ pub(crate) async fn update(
 pub(crate) fn build_update_command(
     api: &CallerApi,
     seen: TaskSnapshot,
-    call: &v1::UpdateRequest,
+    request: &v1::UpdateRequest,
     context: &RequestContext,
     now: Timestamp,
 ) -> Result<Command, Rejection> {
     let stored = &seen.task.spec;
     let mut spec = from_wire::task_spec(
-        keep_stored_dtstart(call.spec.clone().unwrap_or_default(), stored),
+        keep_stored_dtstart(request.spec.clone().unwrap_or_default(), stored),
         now,
     )?;
     api.caller.access.check_method(ApiMethod::Update, Some(&spec.namespace))?;
@@ -76,7 +76,7 @@ pub(crate) fn build_update_command(
     }
     let update = |spec, policy, next, due| Command::Update {
         task: TaskRef::Id(seen.id),
-        generation: call.generation,
+        generation: request.generation,
         spec: Box::new(spec),
         policy: Box::new(policy),
         next,
@@ -106,7 +106,7 @@ pub(crate) fn build_update_command(
         .get_or_compile(&view, zones, &spec.namespace, &spec.bounds.calendars)
         .or_stop();
     let occurrences = Occurrences::new(&recurrence, &calendars);
-    let first = first_run(&spec.schedule, &occurrences, &policy, call.late_ok, now)?;
+    let first = first_run(&spec.schedule, &occurrences, &policy, request.late_ok, now)?;
     Ok(if keeps_due_cursor(&seen.status, (stored, &spec), &occurrences, now) {
         update(spec, policy, Some(seen.status.next), None)
     } else {
@@ -127,9 +127,9 @@ fn keep_stored_dtstart(mut wire: v1::TaskSpec, stored: &TaskSpec) -> v1::TaskSpe
 
 pub(crate) async fn list_revisions(
     api: &CallerApi,
-    call: v1::ListRevisionsRequest,
+    request: v1::ListRevisionsRequest,
 ) -> Result<v1::ListRevisionsReply, ApiError> {
-    let task = from_wire::task_ref(call.task)?;
+    let task = from_wire::task_ref(request.task)?;
     let (view, access) = api.read(ApiMethod::ListRevisions).await?;
     let id = reads::resolve_task(&view, &access, &task)?;
     let (current, _) = reads::task_and_status(&view, id)?;
@@ -157,12 +157,12 @@ pub(crate) async fn list_revisions(
 /// steps delete the remaining history.
 pub(crate) async fn delete_history(
     api: &CallerApi,
-    mut call: v1::DeleteHistoryRequest,
+    mut request: v1::DeleteHistoryRequest,
 ) -> Result<v1::DeleteHistoryReply, ApiError> {
-    let mut context = api.take_request_key(&mut call)?;
-    let task = from_wire::task_ref(call.task)?;
-    let before = call.before_unix_ms.map(|ms| from_wire::instant("before", ms)).transpose()?;
-    let outcomes = outcomes_for_state(call.state)?;
+    let mut context = api.take_request_key(&mut request)?;
+    let task = from_wire::task_ref(request.task)?;
+    let before = request.before_unix_ms.map(|ms| from_wire::instant("before", ms)).transpose()?;
+    let outcomes = outcomes_for_state(request.state)?;
     let before = before.unwrap_or(Timestamp::MAX);
     // Delete ledger lines only if the request does not filter by outcome, because lines about
     // missed and skipped occurrences have no outcome.
@@ -289,17 +289,17 @@ pub(crate) async fn get_config(
 
 pub(crate) async fn set_config(
     api: &CallerApi,
-    mut call: v1::SetConfigRequest,
+    mut request: v1::SetConfigRequest,
 ) -> Result<v1::ConfigReply, ApiError> {
-    let context = api.take_request_key(&mut call)?;
-    let (set, unset) = from_wire::config_change(&call.set, &call.unset)?;
+    let context = api.take_request_key(&mut request)?;
+    let (set, unset) = from_wire::config_change(&request.set, &request.unset)?;
     let command = Command::Configure { set: Box::new(set), unset };
     let reply = to_wire::config_reply(&context.propose(api, command).await?)
         .ok_or_else(key_reused_error)?;
-    for param in &call.set {
+    for param in &request.set {
         tracing::info!(setting = param.key, value = param.value, "setting changed");
     }
-    for setting in &call.unset {
+    for setting in &request.unset {
         tracing::info!(setting, "setting reset to its default");
     }
     Ok(reply)

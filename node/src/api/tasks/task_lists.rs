@@ -290,22 +290,22 @@ pub(crate) fn encode_cursor((walk, key): &Position) -> String {
 /// Handles `ListTasks`.
 pub(crate) async fn list(
     api: &CallerApi,
-    call: ListTasksRequest,
+    request: ListTasksRequest,
 ) -> Result<ListTasksReply, ApiError> {
-    let limit = page_size(call.limit)?;
-    let position = decode_cursor(&call.cursor)?;
-    let order = TaskOrder::try_from(call.order).map_err(|_| {
+    let limit = page_size(request.limit)?;
+    let position = decode_cursor(&request.cursor)?;
+    let order = TaskOrder::try_from(request.order).map_err(|_| {
         status::invalid_field(
             "order",
-            format!("{} is not an order that this node knows", call.order),
+            format!("{} is not an order that this node knows", request.order),
         )
     })?;
-    let states = call.states.into_iter().map(from_wire::task_state);
+    let states = request.states.into_iter().map(from_wire::task_state);
     let mut states: Vec<TaskState> = states.collect::<Result<_, _>>()?;
     states.sort_unstable();
     states.dedup();
-    let filter = Filter::new(call.namespace, call.labels, &call.text)?;
-    let due_before = parse_optional_instant("due_before", call.due_before_unix_ms)?;
+    let filter = Filter::new(request.namespace, request.labels, &request.text)?;
+    let due_before = parse_optional_instant("due_before", request.due_before_unix_ms)?;
     let (view, access) = api.read(ApiMethod::ListTasks).await?;
     let zones = api.zones.clone();
     filter.check_access(&access, ApiMethod::ListTasks)?;
@@ -313,10 +313,10 @@ pub(crate) async fn list(
         filter,
         order,
         states,
-        prefix: call.name,
-        failing: call.failing,
-        paused: call.paused,
-        jobs: call.jobs,
+        prefix: request.name,
+        failing: request.failing,
+        paused: request.paused,
+        jobs: request.jobs,
         due_before,
         now: api.clock.now(),
     };
