@@ -17,7 +17,7 @@ use serde::Serialize;
 use crate::expression::Context;
 use crate::log::{Event, LineParser, logged_command};
 use crate::origin::Origin;
-use crate::plan::Job;
+use crate::plan::ImportedJob;
 
 /// Maximum number of logged events (job starts and machine boots) to store. The same limit applies
 /// to the number of occurrences that are examined. It is enough for a hundred jobs that run every
@@ -104,7 +104,7 @@ struct Day {
 
 /// Reads a log line by line, and then compares the logged job starts with the imported schedules.
 pub struct LogComparer<'a> {
-    jobs: &'a [Job],
+    jobs: &'a [ImportedJob],
     /// The host to compare if the log has lines from several hosts. Until a line from this host
     /// appears, the first host in the log is used.
     wanted_host: &'a str,
@@ -134,7 +134,7 @@ pub struct LogComparer<'a> {
 }
 
 /// Returns the string that identifies a job in the cron or systemd log.
-fn log_key(job: &Job) -> Option<String> {
+fn log_key(job: &ImportedJob) -> Option<String> {
     Some(match job.origin.as_ref()? {
         Origin::CronLine { user, command, .. } => format!("({user}) {}", logged_command(command)),
         Origin::Timer { service, .. } => service.clone(),
@@ -161,9 +161,9 @@ impl<'a> LogComparer<'a> {
     /// Begins a comparison. Log timestamps without a UTC offset are read in the time zone
     /// `context.zone`. If the log has lines from several hosts, only the lines from `wanted_host`
     /// are compared.
-    pub fn new(jobs: &'a [Job], wanted_host: &'a str, context: &'a Context<'a>) -> Self {
+    pub fn new(jobs: &'a [ImportedJob], wanted_host: &'a str, context: &'a Context<'a>) -> Self {
         let zone = context.zones.zone(context.zone).unwrap_or(jiff::tz::TimeZone::UTC);
-        let alias = |job: &Job| match &job.origin {
+        let alias = |job: &ImportedJob| match &job.origin {
             Some(Origin::Timer { service, description, .. }) => {
                 Some((description.trim_end_matches('.').to_owned(), service.clone()))
             }
@@ -384,7 +384,7 @@ impl Pairing {
     /// times are removed from `starts`.
     fn pair_job(
         &mut self,
-        job: &Job,
+        job: &ImportedJob,
         task: &TaskSpec,
         recurrence: &Recurrence,
         starts: &mut Vec<Timestamp>,
@@ -425,7 +425,7 @@ impl Pairing {
 
 /// Returns the longest delay with which cron or systemd may start the job after an occurrence, in
 /// milliseconds.
-fn delay_ms_max(job: &Job, task: &TaskSpec) -> i64 {
+fn delay_ms_max(job: &ImportedJob, task: &TaskSpec) -> i64 {
     let accuracy_ms = match (&job.origin, &task.schedule) {
         // Allow a delay of up to one whole interval (`every_ms`), because the original scheduler
         // counts the interval from the job's last run.

@@ -42,7 +42,7 @@ pub use origin::{
     Origin, TAKE_OVER_DROP_IN, drop_restored_lines, has_active_line, has_marked_line, mark_line,
     take_over_marker, unmark_line,
 };
-pub use plan::{File, IMPORT_LABEL, Job, TAKE_OVER_LABEL, is_from_machine};
+pub use plan::{File, IMPORT_LABEL, ImportedJob, TAKE_OVER_LABEL, is_from_machine};
 pub use systemd::{
     Manager, import_systemd, is_unit_link, is_unit_subfolder, skip_taken_over_timers,
 };

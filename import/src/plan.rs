@@ -1,8 +1,8 @@
 //! The plan that an import produces. For each job, the plan holds the resulting task, and lists how
 //! that task behaves differently from the original job.
 //!
-//! Every importer fills in a [`Job`], so all importers share the code that validates tasks and
-//! previews their runs. A job that cannot be imported stays in the plan, together with an
+//! Every importer fills in an [`ImportedJob`], so all importers share the code that validates tasks
+//! and previews their runs. A job that cannot be imported stays in the plan, together with an
 //! explanation. Nothing here talks to a cluster.
 
 use std::collections::BTreeMap;
@@ -68,8 +68,12 @@ pub struct File {
 
 impl File {
     /// Returns a draft job that represents the whole file, for reporting a problem with the file.
-    pub(crate) fn to_draft(&self) -> Job {
-        Job { source: self.path.clone(), name: self.name().to_owned(), ..Job::default() }
+    pub(crate) fn to_draft(&self) -> ImportedJob {
+        ImportedJob {
+            source: self.path.clone(),
+            name: self.name().to_owned(),
+            ..ImportedJob::default()
+        }
     }
 
     /// Returns the last part of the path.
@@ -86,7 +90,7 @@ impl File {
 
 /// A job from the scheduler whose jobs are being imported.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Job {
+pub struct ImportedJob {
     /// Where the job is defined, such as `/etc/crontab:12`.
     pub source: String,
     /// The crontab lines or systemd timer that the job comes from. It is `None` for other systems.
@@ -125,7 +129,7 @@ pub struct Job {
     pub(crate) policy: PolicySpec,
 }
 
-impl Job {
+impl ImportedJob {
     /// Sets a policy, using the syntax of a task document. An invalid value is added to `left_out`
     /// instead.
     pub(crate) fn set_policy(&mut self, name: &str, text: &str) {
@@ -190,12 +194,12 @@ impl Job {
 
     /// Converts the draft to a skipped job, and marks that job as invalid. This means that even the
     /// original scheduler would not accept it.
-    pub(crate) fn into_invalid_job(self, why: impl Into<String>) -> Job {
-        Job { is_invalid: true, ..self.into_skipped_job(why) }
+    pub(crate) fn into_invalid_job(self, why: impl Into<String>) -> ImportedJob {
+        ImportedJob { is_invalid: true, ..self.into_skipped_job(why) }
     }
 
     /// Finishes the draft as a job that is not imported, for the reason `why`.
-    pub(crate) fn into_skipped_job(mut self, why: impl Into<String>) -> Job {
+    pub(crate) fn into_skipped_job(mut self, why: impl Into<String>) -> ImportedJob {
         self.skip(why.into());
         self
     }
@@ -207,7 +211,7 @@ impl Job {
         expression: Result<Expression, TranslationError>,
         action: Action,
         context: &Context<'_>,
-    ) -> Job {
+    ) -> ImportedJob {
         let expression = match expression {
             Ok(expression) => expression,
             Err(problem @ TranslationError::Refused(_)) => {
@@ -283,7 +287,7 @@ impl Job {
         if let Err(problem) = validate(&task) {
             return self.into_skipped_job(format!("its task would be refused: {problem}"));
         }
-        Job { words: expression.words, there, here, task: Some(task), ..self }
+        ImportedJob { words: expression.words, there, here, task: Some(task), ..self }
     }
 }
 
@@ -297,7 +301,7 @@ pub(crate) fn short_hash(text: &str) -> String {
 /// name differ, they are all skipped. Numbering such jobs by order or path would be unsafe: a later
 /// import could number them differently, and one job would inherit another job's task, pause and
 /// history.
-pub(crate) fn check_names(mut jobs: Vec<Job>, context: &Context<'_>) -> Vec<Job> {
+pub(crate) fn check_names(mut jobs: Vec<ImportedJob>, context: &Context<'_>) -> Vec<ImportedJob> {
     let mut namesakes = BTreeMap::<_, Vec<usize>>::new();
     for (index, job) in jobs.iter().enumerate() {
         let Some(task) = &job.task else { continue };

@@ -1,7 +1,7 @@
 //! Schedules against the logs of cron and systemd.
 
 use sched_import::{
-    Comparison, Context, Dialect, File, Job, LogComparer, import_crontabs, import_systemd,
+    Comparison, Context, Dialect, File, ImportedJob, LogComparer, import_crontabs, import_systemd,
 };
 
 mod zones;
@@ -18,12 +18,12 @@ fn file(path: &str, text: &str) -> File {
     File { path: path.to_owned(), text: text.to_owned(), ..File::default() }
 }
 
-fn cron_jobs(crontab: &str) -> Vec<Job> {
+fn cron_jobs(crontab: &str) -> Vec<ImportedJob> {
     import_crontabs(&[file("/etc/crontab", crontab)], Dialect::Debian, &context())
         .expect("a known place")
 }
 
-fn timer_jobs(settings: &str) -> Vec<Job> {
+fn timer_jobs(settings: &str) -> Vec<ImportedJob> {
     let service = "[Unit]\nDescription=Clean up\n[Service]\nExecStart=/bin/true\n";
     let files = [
         file("systemd/system/a.timer", &format!("[Timer]\n{settings}\n")),
@@ -32,7 +32,7 @@ fn timer_jobs(settings: &str) -> Vec<Job> {
     import_systemd(&files, &context()).expect("a known place")
 }
 
-fn compare(jobs: &[Job], log: &str) -> Result<Comparison, String> {
+fn compare(jobs: &[ImportedJob], log: &str) -> Result<Comparison, String> {
     let context = context();
     let mut comparer = LogComparer::new(jobs, "web1", &context);
     for line in log.lines() {

@@ -1,6 +1,6 @@
 //! Nothing differs without a word, and a task depends only on its own job.
 
-use sched_import::{Context, CronJobAction, Dialect, File, Job, Manager};
+use sched_import::{Context, CronJobAction, Dialect, File, ImportedJob, Manager};
 use sched_proto::action::{Action, CommandAction};
 
 mod zones;
@@ -8,7 +8,7 @@ mod zones;
 const TIMER: &str = "[Timer]\nOnCalendar=daily\n";
 const SERVICE: &str = "[Service]\nExecStart=/bin/a\n";
 
-fn import_at(now: &str, files: &[(&str, &str)]) -> Vec<Job> {
+fn import_at(now: &str, files: &[(&str, &str)]) -> Vec<ImportedJob> {
     let context =
         Context { zones: &zones::BundledZones, zone: "UTC", now: now.parse().expect("an instant") };
     let file = |(path, text): &(&str, &str)| File {
@@ -26,7 +26,7 @@ fn import_at(now: &str, files: &[(&str, &str)]) -> Vec<Job> {
     jobs.expect("readable")
 }
 
-fn import(files: &[(&str, &str)]) -> Vec<Job> {
+fn import(files: &[(&str, &str)]) -> Vec<ImportedJob> {
     import_at("2027-03-27T12:00:00Z", files)
 }
 
@@ -41,7 +41,7 @@ fn assert_reported(files: &[(&str, &str)], words: &str) {
     }
 }
 
-fn command(job: &Job) -> CommandAction {
+fn command(job: &ImportedJob) -> CommandAction {
     match job.task.as_ref().map(|task| Action::decode(&task.action.bytes)) {
         Some(Ok(Action::Command(command))) => command,
         _ => panic!("no command: {job:?}"),
@@ -217,7 +217,7 @@ fn anacron_period_starts_at_local_time() {
 fn anacrontab_becomes_tasks_that_catch_up() {
     let jobs =
         import(&[("etc/anacrontab", "A=1\n1 5 day a\n@monthly 45 month \\\n b\n3\t0 some c\n")]);
-    let describe = |job: &Job| format!("{} {} {}", job.name, job.here[0], job.action_words);
+    let describe = |job: &ImportedJob| format!("{} {} {}", job.name, job.here[0], job.action_words);
     let expected = [
         "anacrontab-day 2027-03-28T07:35:00.000Z as root: a",
         "anacrontab-month 2027-04-01T08:15:00.000Z as root: b",

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use sched_core::Timestamp;
 use sched_core::task::{Policy, TaskSpec, validate};
 use sched_import::{
-    Context, CronJobAction, Dialect, File, Job, import_crontabs, import_kubernetes, import_systemd,
+    Context, CronJobAction, Dialect, File, ImportedJob, import_crontabs, import_kubernetes,
+    import_systemd,
 };
 use sched_proto::action::Action;
 
@@ -44,7 +45,7 @@ fn format_times(times: &[Timestamp]) -> String {
 }
 
 /// Writes everything that a plan says.
-fn format_plan(jobs: &[Job]) -> String {
+fn format_plan(jobs: &[ImportedJob]) -> String {
     let mut text = String::new();
     for job in jobs {
         let _ = writeln!(text, "{} from {}", job.name, job.source);
@@ -94,7 +95,7 @@ fn format_task(task: &TaskSpec) -> String {
 }
 
 /// Compares a plan with the one that is kept. `UPDATE_GOLDEN=1` keeps the new one.
-fn check_golden(name: &str, jobs: &[Job]) {
+fn check_golden(name: &str, jobs: &[ImportedJob]) {
     let path = format!("{DATA_DIR}/{name}.txt");
     let found = format_plan(jobs);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
@@ -170,7 +171,7 @@ fn timers_become_tasks() {
 fn cron_jobs_of_kubernetes_become_tasks() {
     let context = context();
     for (name, carrier) in
-        [("kubernetes", CronJobAction::Job), ("containers", CronJobAction::Container)]
+        [("kubernetes", CronJobAction::ImportedJob), ("containers", CronJobAction::Container)]
     {
         let jobs = import_kubernetes(&read_fixture_files("kubernetes"), carrier, &context);
         check_golden(name, &jobs.expect("readable"));

@@ -4,8 +4,8 @@
 
 use sched_import::calendar::{self, EventEffect, Options};
 use sched_import::{
-    Context, CronJobAction, Dialect, File, Job, import_crontabs, import_kubernetes, import_systemd,
-    translate_expression,
+    Context, CronJobAction, Dialect, File, ImportedJob, import_crontabs, import_kubernetes,
+    import_systemd, translate_expression,
 };
 
 mod zones;
@@ -84,14 +84,14 @@ fn fuzz_jobs() {
             ..File::default()
         }];
         let context = context();
-        let said = |jobs: Vec<Job>| {
+        let said = |jobs: Vec<ImportedJob>| {
             jobs.iter().flat_map(|job| job.left_out.clone()).collect::<Vec<_>>().join("; ")
         };
         match path.rsplit('.').next() {
             Some("timer" | "service") => {
                 import_systemd(&files, &context).map_or_else(|error| error, said)
             }
-            Some("yaml") => import_kubernetes(&files, CronJobAction::Job, &context)
+            Some("yaml") => import_kubernetes(&files, CronJobAction::ImportedJob, &context)
                 .map_or_else(|error| error, said),
             Some("yml") => import_kubernetes(&files, CronJobAction::Container, &context)
                 .map_or_else(|error| error, said),

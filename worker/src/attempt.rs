@@ -15,16 +15,15 @@ use sched_core::run::{RunResult, Verdict};
 use sched_core::task::trace::TraceContext;
 use sched_proto::action::{Action, CommandAction, secret_names, with_action_summary};
 
-use super::WorkerClock;
 use super::config::OwnerRules;
 use super::detached::{DetachedAttempts, StartTime};
 use super::executors::{Executor, Executors, Outcome};
 use super::local::cron;
 use super::output::{OutputStore, OutputWriter, SecretRedactor};
 use super::stop::{StopCause, StopRequester, StopUrgency};
-use super::survival;
 use super::traces::{KeyValue, Span, SpanKind, Tracer};
-use super::wire::Job;
+use super::wire::Assignment;
+use super::{WorkerClock, survival};
 
 /// Runs attempts, and holds the resources that all attempts on a worker share.
 pub(crate) struct AttemptRunner {
@@ -44,19 +43,24 @@ impl AttemptRunner {
     /// Runs an attempt to its end. Returns `None` if the attempt was detached, which means that it
     /// keeps running without this process. Dropping the future kills the attempt, unless it is one
     /// of the [`DetachedAttempts`].
-    pub(crate) async fn run(&self, job: &Job, stopper: &StopRequester) -> Option<RunResult> {
-        log_step(job, "run started");
+    pub(crate) async fn run(
+        &self,
+        assignment: &Assignment,
+        stopper: &StopRequester,
+    ) -> Option<RunResult> {
+        log_step(assignment, "run started");
         let started = StartTime::now(&self.clock);
-        let Some(parent) = job.trace.filter(|trace| trace.sampled && self.tracer.is_enabled())
+        let Some(parent) =
+            assignment.trace.filter(|trace| trace.sampled && self.tracer.is_enabled())
         else {
-            return self.run_with_start_time(started, job, stopper).await;
+            return self.run_with_start_time(started, assignment, stopper).await;
         };
         // Give the attempt its own trace span. Spans that the task's command creates become
         // children of this span.
-        let context = parent.child(job.token.to_string().as_bytes());
-        let job = Job { trace: Some(context), ..job.clone() };
-        let result = self.run_with_start_time(started, &job, stopper).await?;
-        self.tracer.record(build_attempt_span(&job, context, parent, &result));
+        let context = parent.child(assignment.token.to_string().as_bytes());
+        let assignment = Assignment { trace: Some(context), ..assignment.clone() };
+        let result = self.run_with_start_time(started, &assignment, stopper).await?;
+        self.tracer.record(build_attempt_span(&assignment, context, parent, &result));
         Some(result)
     }
 
@@ -65,14 +69,14 @@ impl AttemptRunner {
     /// opens a problem.
     pub(crate) async fn give_way_to_original(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         is_watched: bool,
     ) -> Option<RunResult> {
-        let Action::Command(CommandAction { replaces: Some(_), .. }) = job.action else {
+        let Action::Command(CommandAction { replaces: Some(_), .. }) = assignment.action else {
             return None;
         };
-        self.check_action_allowed(job).ok()?;
-        let action = job.action.clone();
+        self.check_action_allowed(assignment).ok()?;
+        let action = assignment.action.clone();
         let place = tokio::task::spawn_blocking(move || cron::find_active_original(&action))
             .await
             .ok()??;
@@ -91,16 +95,16 @@ impl AttemptRunner {
     pub(crate) async fn run_with_start_time(
         &self,
         started: StartTime,
-        job: &Job,
+        assignment: &Assignment,
         stopper: &StopRequester,
     ) -> Option<RunResult> {
         let started_at = started.wall;
-        let run = AssertUnwindSafe(self.execute(job, stopper, started)).catch_unwind();
+        let run = AssertUnwindSafe(self.execute(assignment, stopper, started)).catch_unwind();
         let result = run.await.unwrap_or_else(|_| {
             tracing::error!(
-                run = %job.run,
-                attempt = %job.token,
-                kind = job.action.name(),
+                run = %assignment.run,
+                attempt = %assignment.token,
+                kind = assignment.action.name(),
                 "executor panicked"
             );
             let reason = "the executor failed inside; the log of the worker says where".to_owned();
@@ -111,8 +115,8 @@ impl AttemptRunner {
             ))
         });
         match &result {
-            Some(result) => log_end(job, result),
-            None => log_step(job, "run continues without this process"),
+            Some(result) => log_end(assignment, result),
+            None => log_step(assignment, "run continues without this process"),
         }
         result
     }
@@ -122,7 +126,7 @@ impl AttemptRunner {
     pub(crate) async fn clean_up_attempt(&self, token: AttemptToken) {
         let record = self.outside.record(token);
         if let Some(record) =
-            record.filter(|record| matches!(record.job.action, Action::Container(_)))
+            record.filter(|record| matches!(record.assignment.action, Action::Container(_)))
             && let Err(problem) = self.executors.container.remove(&record).await
         {
             return tracing::warn!(
@@ -138,28 +142,31 @@ impl AttemptRunner {
 
     async fn execute(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         stopper: &StopRequester,
         started: StartTime,
     ) -> Option<RunResult> {
         let started_at = started.wall;
-        let mut output = OutputWriter::new(&self.output, job.run, job.attempt_number);
-        if !secret_names(&job.action).is_empty() {
-            output.set_secret_mask(SecretRedactor::new(job.secrets.values()));
+        let mut output = OutputWriter::new(&self.output, assignment.run, assignment.attempt_number);
+        if !secret_names(&assignment.action).is_empty() {
+            output.set_secret_mask(SecretRedactor::new(assignment.secrets.values()));
         }
         // Skip the rule check for an attempt that was adopted after a worker restart. It was
         // checked when it started, and newer rules do not apply to it.
-        let is_adopted = self.outside.file(job.token).is_some();
-        let mut outcome = match if is_adopted { Ok(()) } else { self.check_action_allowed(job) } {
-            Ok(()) => self.execute_with_time_limit(job, stopper, &mut output, started).await,
-            Err(reason) => Outcome::failure(reason),
-        };
+        let is_adopted = self.outside.file(assignment.token).is_some();
+        let mut outcome =
+            match if is_adopted { Ok(()) } else { self.check_action_allowed(assignment) } {
+                Ok(()) => {
+                    self.execute_with_time_limit(assignment, stopper, &mut output, started).await
+                }
+                Err(reason) => Outcome::failure(reason),
+            };
         if outcome.is_detached {
             output.detach();
             return None;
         }
         if outcome.verdict == Some(Verdict::Success) {
-            self.collect_result(job, &mut outcome, &mut output).await;
+            self.collect_result(assignment, &mut outcome, &mut output).await;
         }
         // Mask secrets in the reason, because it can quote a server's response that contains a
         // secret.
@@ -186,11 +193,11 @@ impl AttemptRunner {
                 outcome.ended_at.unwrap_or_else(|| self.clock.wall_clock_time()),
             )
         };
-        cron::apply_rule(job, &mut result, &self.output).await;
+        cron::apply_rule(assignment, &mut result, &self.output).await;
         if let Verdict::Failure { reason }
         | Verdict::Abandoned { reason, .. }
         | Verdict::Terminated { reason } = &mut result.verdict
-            && matches!(job.action, Action::Command(_))
+            && matches!(assignment.action, Action::Command(_))
             && survival::is_shutting_down().await
         {
             reason.push_str(", while the machine was shutting down");
@@ -201,9 +208,14 @@ impl AttemptRunner {
 
     /// Collects the result of a successful attempt and masks its secrets. Commands and containers
     /// leave their result in a file.
-    async fn collect_result(&self, job: &Job, outcome: &mut Outcome, output: &mut OutputWriter) {
-        if matches!(job.action, Action::Command(_) | Action::Container(_)) {
-            match self.outside.results.read(job.token).await {
+    async fn collect_result(
+        &self,
+        assignment: &Assignment,
+        outcome: &mut Outcome,
+        output: &mut OutputWriter,
+    ) {
+        if matches!(assignment.action, Action::Command(_) | Action::Container(_)) {
+            match self.outside.results.read(assignment.token).await {
                 Ok(result) => outcome.result = result,
                 Err(e) => {
                     let reason = format!("its result cannot be read from $SCHED_RESULT: {e}");
@@ -222,24 +234,27 @@ impl AttemptRunner {
     /// Checks an action against the namespace's rules, and against the rules that the worker's
     /// owner has set. The check runs whenever an attempt starts, because the rules may have changed
     /// since the task was submitted.
-    fn check_action_allowed(&self, job: &Job) -> Result<(), String> {
-        self.rules.check(&job.action)?;
-        with_action_summary(&job.action, |activity| job.rules.check(&job.namespace, activity))
-            .map_err(|e| e.to_string())
+    fn check_action_allowed(&self, assignment: &Assignment) -> Result<(), String> {
+        self.rules.check(&assignment.action)?;
+        with_action_summary(&assignment.action, |activity| {
+            assignment.rules.check(&assignment.namespace, activity)
+        })
+        .map_err(|e| e.to_string())
     }
 
     async fn execute_with_time_limit(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         stopper: &StopRequester,
         output: &mut OutputWriter,
         started: StartTime,
     ) -> Outcome {
         let mut signal = stopper.signal();
-        let execution = self.executors.execute(job, &mut signal, output);
+        let execution = self.executors.execute(assignment, &mut signal, output);
         // Leave the time limit of a Kubernetes Job to its executor. That limit counts from the
         // start of the pod, which may first have to wait for a Kubernetes node.
-        let limit = job.time_limit.filter(|_| !matches!(job.action, Action::Kubernetes(_)));
+        let limit =
+            assignment.time_limit.filter(|_| !matches!(assignment.action, Action::Kubernetes(_)));
         let passed = self.clock.time_since_boot().saturating_sub(started.boot);
         let limits = enforce_time_limit(stopper, limit, passed, self.grace);
         tokio::select! {
@@ -254,10 +269,10 @@ impl AttemptRunner {
 
 /// Logs a step of an attempt. `Sample` actions are not logged, because they do no real work and run
 /// in large numbers.
-pub(crate) fn log_step(job: &Job, step: &'static str) {
-    if !matches!(job.action, Action::Sample(_)) {
-        let (name, kind) = (job.task_name.as_deref(), job.action.name());
-        let command = match &job.action {
+pub(crate) fn log_step(assignment: &Assignment, step: &'static str) {
+    if !matches!(assignment.action, Action::Sample(_)) {
+        let (name, kind) = (assignment.task_name.as_deref(), assignment.action.name());
+        let command = match &assignment.action {
             Action::Command(command) => Some(command),
             _ => None,
         };
@@ -265,15 +280,15 @@ pub(crate) fn log_step(job: &Job, step: &'static str) {
         // may view the task should see them.
         let program = command.and_then(|command| command.argv.first());
         let user = command.and_then(|command| command.user.as_deref());
-        tracing::info!(run = %job.run, name, kind, user, program, attempt = %job.token, "{step}");
+        tracing::info!(run = %assignment.run, name, kind, user, program, attempt = %assignment.token, "{step}");
     }
 }
 
-fn log_end(job: &Job, result: &RunResult) {
-    if matches!(job.action, Action::Sample(_)) {
+fn log_end(assignment: &Assignment, result: &RunResult) {
+    if matches!(assignment.action, Action::Sample(_)) {
         return;
     }
-    let (run, name, attempt) = (job.run, job.task_name.as_deref(), job.token);
+    let (run, name, attempt) = (assignment.run, assignment.task_name.as_deref(), assignment.token);
     let (verdict, exit_code) = (result.verdict.as_str(), result.exit_code);
     match failure_reason(&result.verdict) {
         Some(reason) => {
@@ -303,16 +318,16 @@ fn failure_reason(verdict: &Verdict) -> Option<&str> {
 }
 
 fn build_attempt_span(
-    job: &Job,
+    assignment: &Assignment,
     context: TraceContext,
     parent: TraceContext,
     result: &RunResult,
 ) -> Span {
     let mut attributes = vec![
-        KeyValue::new("task", job.run.task.to_string()),
-        KeyValue::new("run", job.run.to_string()),
-        KeyValue::new("attempt", job.token.to_string()),
-        KeyValue::new("kind", job.action.name()),
+        KeyValue::new("task", assignment.run.task.to_string()),
+        KeyValue::new("run", assignment.run.to_string()),
+        KeyValue::new("attempt", assignment.token.to_string()),
+        KeyValue::new("kind", assignment.action.name()),
         KeyValue::new("verdict", result.verdict.as_str()),
     ];
     attributes.extend(result.exit_code.map(|code| KeyValue::new("exit_code", i64::from(code))));

@@ -23,7 +23,7 @@ use tokio::task::spawn_blocking;
 
 use crate::WorkerClock;
 use crate::results::ResultFolders;
-use crate::wire::{Job, job_from_wire, job_to_wire};
+use crate::wire::{Assignment, assignment_from_wire, assignment_to_wire};
 
 /// Name of the folder of attempt files, inside the worker's folder.
 const FOLDER: &str = "outside";
@@ -60,7 +60,7 @@ impl StartTime {
 #[derive(Clone, Debug)]
 pub(crate) struct AttemptRecord {
     /// The attempt, without secrets.
-    pub(crate) job: Job,
+    pub(crate) assignment: Assignment,
     /// Id of the cluster that assigned the attempt. Empty if the attempt runs a command.
     pub(crate) cluster: String,
     pub(crate) started: StartTime,
@@ -124,7 +124,7 @@ impl DetachedAttempts {
                 fs::remove_file(path)?;
                 continue;
             };
-            used.insert(record.job.token, Entry::new(path, file, Some(record)));
+            used.insert(record.assignment.token, Entry::new(path, file, Some(record)));
         }
         Ok(Self {
             dir,
@@ -155,18 +155,23 @@ impl DetachedAttempts {
     /// result.
     pub(crate) fn adoptable_record(&self, token: AttemptToken) -> Option<AttemptRecord> {
         let is_live = |record: &AttemptRecord| {
-            !record.is_over || matches!(record.job.action, Action::Command(_))
+            !record.is_over || matches!(record.assignment.action, Action::Command(_))
         };
         self.record(token).filter(is_live)
     }
 
     /// Encodes an attempt's record for its attempt file.
-    pub(crate) fn encode(&self, job: &Job, cluster: &str, started: StartTime) -> Vec<u8> {
+    pub(crate) fn encode(
+        &self,
+        assignment: &Assignment,
+        cluster: &str,
+        started: StartTime,
+    ) -> Vec<u8> {
         let run = pb::Run {
             secrets: Default::default(),
             // The inputs are stored in separate files.
             inputs: Default::default(),
-            ..job_to_wire(job)
+            ..assignment_to_wire(assignment)
         };
         let (wall_ms, boot_ms) = (started.wall.as_millis(), started.boot.as_millis());
         let head = format!("{} {cluster} {wall_ms} {boot_ms}\n", self.boot);
@@ -176,17 +181,17 @@ impl DetachedAttempts {
     /// Writes the record of a container or Job, and returns once it is on disk. Blocks.
     pub(crate) fn write_record(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         cluster: &str,
         started: StartTime,
     ) -> io::Result<()> {
-        let bytes = self.encode(job, cluster, started);
+        let bytes = self.encode(assignment, cluster, started);
         let (path, file) = create(&self.dir)?;
         let entry = Entry::new(path, file.into(), decode(&bytes, &self.boot));
         let file = entry.file.clone();
         // Register the file before writing it, so that it is deleted with the attempt even if the
         // write fails.
-        self.files.lock().used.insert(job.token, entry);
+        self.files.lock().used.insert(assignment.token, entry);
         file.initialize_with_record(&bytes)?;
         file.sync()?;
         File::open(&self.dir)?.sync_all()
@@ -288,7 +293,7 @@ fn decode(bytes: &[u8], current_boot: &str) -> Option<AttemptRecord> {
     let boot_ms = words.next()?.parse().ok()?;
     let run = pb::Run::decode(&bytes[end + 1..]).ok()?;
     Some(AttemptRecord {
-        job: job_from_wire(run).ok()?,
+        assignment: assignment_from_wire(run).ok()?,
         cluster: cluster.to_owned(),
         started: StartTime { wall, boot: Duration::from_millis(boot_ms) },
         is_over: boot != current_boot,
@@ -298,7 +303,7 @@ fn decode(bytes: &[u8], current_boot: &str) -> Option<AttemptRecord> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::{clock, command, job, sample, token};
+    use crate::tests::{assignment, clock, command, sample, token};
     use crate::wire::Secrets;
 
     fn paths(outside: &DetachedAttempts) -> Vec<PathBuf> {
@@ -310,20 +315,20 @@ mod tests {
     fn records_survive_a_restart_of_the_worker_without_secrets() {
         let dir = tempfile::tempdir().unwrap();
         let outside = DetachedAttempts::open(dir.path(), dir.path()).unwrap();
-        let job = Job {
+        let assignment = Assignment {
             secrets: [("db".to_owned(), "canary".into())].into_iter().collect(),
-            ..job(3, command(&["true"]))
+            ..assignment(3, command(&["true"]))
         };
         let started = StartTime::now(&clock());
-        outside.write_record(&job, "c1", started).unwrap();
+        outside.write_record(&assignment, "c1", started).unwrap();
         let file = fs::read(&paths(&outside)[0]).unwrap();
         assert!(!file.windows(6).any(|part| part == b"canary"));
 
         let again = DetachedAttempts::open(dir.path(), dir.path()).unwrap();
         assert_eq!(again.attempt_tokens(), [token(3)]);
         let record = again.adoptable_record(token(3)).unwrap();
-        let without = Job { secrets: Secrets::default(), ..job };
-        assert_eq!((record.job, record.cluster.as_str()), (without, "c1"));
+        let without = Assignment { secrets: Secrets::default(), ..assignment };
+        assert_eq!((record.assignment, record.cluster.as_str()), (without, "c1"));
         assert_eq!(record.started.wall, started.wall);
         assert!(again.adoptable_record(token(4)).is_none());
 
@@ -337,8 +342,8 @@ mod tests {
     fn after_reboot_only_commands_are_adopted_and_damaged_files_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let outside = DetachedAttempts::open(dir.path(), dir.path()).unwrap();
-        for job in [job(3, command(&["true"])), sample(4, Duration::ZERO)] {
-            outside.write_record(&job, "c1", StartTime::now(&clock())).unwrap();
+        for assignment in [assignment(3, command(&["true"])), sample(4, Duration::ZERO)] {
+            outside.write_record(&assignment, "c1", StartTime::now(&clock())).unwrap();
         }
         for (number, damaged) in ["", "x", "a b c d\n", "a b 1 1\n\u{1}"].into_iter().enumerate() {
             let file = File::create_new(outside.dir.join(number.to_string())).unwrap();

@@ -30,7 +30,7 @@ use crate::local::{self, LocalCopy};
 use crate::output::{OutputStore, ReadError};
 use crate::stop::StopRequester;
 use crate::supervisor_client::{Lease, SupervisorManager};
-use crate::wire::{job_from_wire, run_id_from_wire};
+use crate::wire::{assignment_from_wire, run_id_from_wire};
 
 /// Maximum time that a command's result is held back for batching while the machine is busy
 /// starting commands. Batched results share one disk sync, one report to the leader and one log
@@ -110,11 +110,13 @@ impl LocalAttemptHost {
         // A new worker gets the runs that have waited for it before it gets its copy.
         let is_watched = is_in_copy || run.is_local && run.secrets.is_empty();
         self.runs.spawn(async move {
-            let result = match job_from_wire(run) {
-                Ok(job) => match runner.give_way_to_original(&job, is_watched).await {
-                    None => runner.run(&job, &stopper).await,
-                    result => result,
-                },
+            let result = match assignment_from_wire(run) {
+                Ok(assignment) => {
+                    match runner.give_way_to_original(&assignment, is_watched).await {
+                        None => runner.run(&assignment, &stopper).await,
+                        result => result,
+                    }
+                }
                 Err(e) => {
                     let reason = format!("this worker's version does not understand the run: {e}");
                     let now = runner.clock.wall_clock_time();
@@ -127,12 +129,12 @@ impl LocalAttemptHost {
 
     /// Adopts the attempts that kept running while the worker was restarted.
     pub(crate) fn adopt_attempts(&mut self, attempts: Vec<AttemptRecord>) {
-        for AttemptRecord { job, started, .. } in attempts {
-            log_step(&job, "run adopted");
+        for AttemptRecord { assignment, started, .. } in attempts {
+            log_step(&assignment, "run adopted");
             let (runner, stopper) = (self.runner.clone(), StopRequester::new());
-            self.stoppers.insert(job.token, stopper.clone());
+            self.stoppers.insert(assignment.token, stopper.clone());
             self.runs.spawn(async move {
-                (job.token, runner.run_with_start_time(started, &job, &stopper).await)
+                (assignment.token, runner.run_with_start_time(started, &assignment, &stopper).await)
             });
         }
     }

@@ -307,7 +307,7 @@ fn start(
     let task = tokio::spawn(async move {
         // Kill leftover processes first, so that they are really gone when the worker reports their
         // attempts as ended.
-        supervision.clear_cgroups(adopted.iter().map(|record| record.job.token)).await;
+        supervision.clear_cgroups(adopted.iter().map(|record| record.assignment.token)).await;
         machine.adopt_attempts(adopted);
         forgotten.into_iter().for_each(|token| machine.clean_up_attempt(token));
         run_worker_loop(engine, &clock, &*dial, &mut machine).await;
@@ -366,8 +366,8 @@ fn find_detached_attempts(
                 if let Some(record) = outside.adoptable_record(token) {
                     recovered.followed.insert(
                         token,
-                        (record.job.delivery == DeliveryGuarantee::AtLeastOnce)
-                            .then_some(record.job.lease),
+                        (record.assignment.delivery == DeliveryGuarantee::AtLeastOnce)
+                            .then_some(record.assignment.lease),
                     );
                     adopted.push(record);
                 }

@@ -20,7 +20,7 @@ use sched_supervisor::{RESULT_VARIABLE, read_result};
 use tokio::task::spawn_blocking;
 
 use crate::offload::NamespaceThreads;
-use crate::wire::Job;
+use crate::wire::Assignment;
 
 /// Name of the folder that holds the results of all attempts. It is a subfolder of the folder for
 /// the files of commands.
@@ -86,9 +86,9 @@ impl ResultFolders {
     }
 
     /// Creates the files of an attempt.
-    pub(crate) async fn create(&self, job: &Job, user: FileUser) -> io::Result<()> {
-        self.used.lock().insert(job.token);
-        let (folder, inputs) = (self.path(job.token), job.inputs.clone());
+    pub(crate) async fn create(&self, assignment: &Assignment, user: FileUser) -> io::Result<()> {
+        self.used.lock().insert(assignment.token);
+        let (folder, inputs) = (self.path(assignment.token), assignment.inputs.clone());
         let create = move || -> io::Result<()> {
             let (owner, folder_mode, inputs_mode, file_mode) = match user {
                 FileUser::Worker => (None, 0o700, 0o700, 0o600),
@@ -136,9 +136,12 @@ impl ResultFolders {
 
 /// Returns the environment variables with the paths of an attempt's result file and inputs.
 /// `folder` is the attempt's folder as the command or container sees it.
-pub(crate) fn path_variables(job: &Job, folder: &Path) -> Vec<(&'static str, PathBuf)> {
+pub(crate) fn path_variables(
+    assignment: &Assignment,
+    folder: &Path,
+) -> Vec<(&'static str, PathBuf)> {
     let mut variables = vec![(RESULT_VARIABLE, folder.join(RESULT_FILE))];
-    if !job.inputs.is_empty() {
+    if !assignment.inputs.is_empty() {
         variables.push(("SCHED_INPUTS", folder.join(INPUTS_FOLDER)));
     }
     variables

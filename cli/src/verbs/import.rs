@@ -9,7 +9,7 @@ use sched_core::ids::TaskRef;
 use sched_core::task::TaskSpec;
 use sched_document::view::FieldDifference;
 use sched_document::{Document, name};
-use sched_import::{Context, CronJobAction, CrontabPlace, Dialect, IMPORT_LABEL, Job};
+use sched_import::{Context, CronJobAction, CrontabPlace, Dialect, IMPORT_LABEL, ImportedJob};
 use sched_proto::show::{decode_task_spec, shell_quote};
 
 use super::{CommandContext, apply, document_context, find_zone};
@@ -137,7 +137,7 @@ pub(super) fn warn_of_overwritten_fields(task: &str, stored: &TaskSpec, imported
 
 /// If the job comes from a personal crontab, returns the user who owns that crontab. Callers use
 /// this so that a mistake in one user's crontab does not stop the import for other users.
-fn spool_user(job: &Job) -> Option<&str> {
+fn spool_user(job: &ImportedJob) -> Option<&str> {
     match CrontabPlace::of(&job.source) {
         // Strip the `:LINE` suffix that `job.source` may have.
         CrontabPlace::Spool(name) => name.split(':').next(),
@@ -147,8 +147,8 @@ fn spool_user(job: &Job) -> Option<&str> {
 
 /// Writes the plan to standard error if the output is JSON or YAML, so that the user still sees
 /// which jobs will behave differently.
-fn warn_of_differences(global: &GlobalOptions, jobs: &[Job]) {
-    let differs = |job: &Job| !job.differences.is_empty() || !job.left_out.is_empty();
+fn warn_of_differences(global: &GlobalOptions, jobs: &[ImportedJob]) {
+    let differs = |job: &ImportedJob| !job.differences.is_empty() || !job.left_out.is_empty();
     if !global.output.is_human_readable() && jobs.iter().any(differs) {
         output::print_message(format_plan(jobs).trim_end());
     }
@@ -156,7 +156,7 @@ fn warn_of_differences(global: &GlobalOptions, jobs: &[Job]) {
 
 /// Imported commands may have to run as specific users, but a new cluster allows no users by
 /// default. Returns advice on how to allow these users.
-fn allowed_users_advice(jobs: &[Job], namespace: &str) -> String {
+fn allowed_users_advice(jobs: &[ImportedJob], namespace: &str) -> String {
     let documents = to_documents(jobs);
     let users: BTreeSet<&str> =
         documents.iter().filter_map(|task| task.text(name::ACTION_USER)).collect();
@@ -175,7 +175,7 @@ fn allowed_users_advice(jobs: &[Job], namespace: &str) -> String {
 }
 
 /// Returns the documents of the jobs that become tasks.
-fn to_documents(jobs: &[Job]) -> Vec<Document> {
+fn to_documents(jobs: &[ImportedJob]) -> Vec<Document> {
     let mut names = BTreeSet::new();
     jobs.iter()
         .filter_map(|job| job.task.as_ref())
@@ -184,7 +184,7 @@ fn to_documents(jobs: &[Job]) -> Vec<Document> {
         .collect()
 }
 
-pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
+pub(super) fn read_jobs(args: &Import) -> Result<Vec<ImportedJob>, CliError> {
     let dialect = match &args.from {
         Some(_) if args.system != SourceSystem::Crontab => {
             return Err(CliError::usage("--from: means something only for crontabs"));
@@ -199,7 +199,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     let carrier = if args.carrier.as_deref() == Some("container") {
         CronJobAction::Container
     } else {
-        CronJobAction::Job
+        CronJobAction::ImportedJob
     };
     let files = sources::read(args, dialect)?;
     let zone = match &args.tz {
@@ -241,7 +241,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
 }
 
 /// Skips a job of this machine if a package manages it, or if its task would not do the same.
-fn leave_alone_if_needed(job: &mut Job, args: &Import) {
+fn leave_alone_if_needed(job: &mut ImportedJob, args: &Import) {
     let path = job.source.split(':').next().unwrap_or_default();
     let is_named = args
         .paths
@@ -321,7 +321,7 @@ fn daemon_zone_name() -> Result<String, CliError> {
 }
 
 /// Formats the import plan as human-readable text.
-pub(super) fn format_plan(jobs: &[Job]) -> String {
+pub(super) fn format_plan(jobs: &[ImportedJob]) -> String {
     let mut table = Table::new(&["TASK", "SCHEDULE", "NEXT THERE", "NEXT HERE"]);
     let (mut details, mut names) = (String::new(), BTreeSet::new());
     for job in jobs {

@@ -35,7 +35,7 @@ use sched_core::workers::session::serves_queue;
 use sched_core::{TaskId, Timestamp};
 use sched_document::Document;
 use sched_document::view::AppliedTaskView;
-use sched_import::{CrontabPlace, IMPORT_LABEL, Job, Origin, Original, TAKE_OVER_LABEL};
+use sched_import::{CrontabPlace, IMPORT_LABEL, ImportedJob, Origin, Original, TAKE_OVER_LABEL};
 use sched_proto::action::{Action, CommandAction};
 use sched_proto::convert::to_wire;
 use sched_proto::show::{decode_task_spec, next_run_time};
@@ -333,7 +333,7 @@ async fn read_existing_tasks(
 /// Plans a task that runs the job on this machine only. Returns `None` if the job has to stay with
 /// cron or systemd.
 fn plan_handover(
-    job: &mut Job,
+    job: &mut ImportedJob,
     host: &str,
     namespace: &str,
     existing: &mut Vec<ExistingTask>,

@@ -58,4 +58,4 @@ pub use request::{Page, Submission, Update, WaitOutcome, task};
 pub use sched_proto::v1;
 pub use sched_trust::Credentials;
 pub use trace::with_trace;
-pub use worker::{HandlerResult, IntoHandlerResult, Job, Worker};
+pub use worker::{Assignment, HandlerResult, IntoHandlerResult, Worker};

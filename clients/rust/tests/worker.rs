@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use sched_client::worker::stop::StopCause;
-use sched_client::{ClientError, HandlerResult, Job, Worker};
+use sched_client::{Assignment, ClientError, HandlerResult, Worker};
 use sched_core::Timestamp;
 use sched_core::access::NamespaceRules;
 use sched_core::ids::{AttemptToken, RunId, TaskId};
@@ -14,7 +14,7 @@ use sched_core::task::DeliveryGuarantee;
 use sched_core::task::trace::TraceContext;
 use sched_fake::{FakeLeader, WorkerStream, credentials};
 use sched_proto::action::{Action, SampleAction, WorkerAction};
-use sched_proto::convert::worker::{self as wire, attempt_to_wire, job_to_wire};
+use sched_proto::convert::worker::{self as wire, assignment_to_wire, attempt_to_wire};
 use sched_proto::v1;
 use sched_proto::worker::{self as pb, ToWorker, Verdict};
 use tokio::sync::{mpsc, oneshot};
@@ -36,8 +36,8 @@ fn trace() -> TraceContext {
 }
 
 /// A run of queue `q` whose token is its number.
-fn job(number: u64, payload: &str) -> wire::Job {
-    wire::Job {
+fn assignment(number: u64, payload: &str) -> wire::Assignment {
+    wire::Assignment {
         run: run_id(number),
         token: token(number),
         namespace: "default".into(),
@@ -66,7 +66,7 @@ fn job(number: u64, payload: &str) -> wire::Job {
 }
 
 fn wire_run(number: u64) -> pb::Run {
-    job_to_wire(&job(number, ""))
+    assignment_to_wire(&assignment(number, ""))
 }
 
 fn worker(leader: &FakeLeader) -> Worker {
@@ -88,21 +88,27 @@ fn unpack_result(completed: pb::Completed) -> (Verdict, String, Vec<u8>) {
 }
 
 #[tokio::test]
-async fn a_handler_gets_its_job_and_its_answer_is_reported() {
+async fn a_handler_gets_its_assignment_and_its_answer_is_reported() {
     let mut leader = FakeLeader::start().await;
-    let worker = worker(&leader).queue("r").label("zone", "a").run(|job: Job| async move {
-        let facts =
-            (job.queue(), job.run_id(), job.attempt(), job.token(), job.scheduled_at().as_millis());
-        assert_eq!(facts, ("q", run_id(1), 2, token(1), 5));
-        assert_eq!(
-            (job.params()[0].0.as_str(), job.task_name(), job.deadline()),
-            ("k", Some("t"), None)
-        );
-        assert_eq!(job.inputs()["extract"], "rows");
-        assert_eq!(job.follows(), Some(run_id(9)));
-        let numbers: Vec<u32> = job.payload_as_json()?;
-        HandlerResult::json(&numbers.iter().sum::<u32>())
-    });
+    let worker =
+        worker(&leader).queue("r").label("zone", "a").run(|assignment: Assignment| async move {
+            let facts = (
+                assignment.queue(),
+                assignment.run_id(),
+                assignment.attempt(),
+                assignment.token(),
+                assignment.scheduled_at().as_millis(),
+            );
+            assert_eq!(facts, ("q", run_id(1), 2, token(1), 5));
+            assert_eq!(
+                (assignment.params()[0].0.as_str(), assignment.task_name(), assignment.deadline()),
+                ("k", Some("t"), None)
+            );
+            assert_eq!(assignment.inputs()["extract"], "rows");
+            assert_eq!(assignment.follows(), Some(run_id(9)));
+            let numbers: Vec<u32> = assignment.payload_as_json()?;
+            HandlerResult::json(&numbers.iter().sum::<u32>())
+        });
     let worker = tokio::spawn(worker);
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     let hello = &stream.hello;
@@ -111,7 +117,7 @@ async fn a_handler_gets_its_job_and_its_answer_is_reported() {
         ("w", 2, &["q".to_owned(), "r".into()][..])
     );
     assert_eq!(hello.labels["zone"], "a");
-    stream.send_runs(vec![job_to_wire(&job(1, "[1, 2, 39]"))]).await;
+    stream.send_runs(vec![assignment_to_wire(&assignment(1, "[1, 2, 39]"))]).await;
     assert_eq!(
         unpack_result(stream.wait_for_completion_report().await),
         (Verdict::Success, String::new(), b"42".to_vec())
@@ -122,8 +128,8 @@ async fn a_handler_gets_its_job_and_its_answer_is_reported() {
 #[tokio::test]
 async fn handler_errors_panics_and_snoozes_are_reported_as_verdicts() {
     let mut leader = FakeLeader::start().await;
-    let worker = tokio::spawn(worker(&leader).run(|job: Job| async move {
-        match job.payload() {
+    let worker = tokio::spawn(worker(&leader).run(|assignment: Assignment| async move {
+        match assignment.payload() {
             b"fail" => Err("no disk".to_owned()),
             b"panic" => panic!("a slip"),
             b"later" => Ok(HandlerResult::snooze(Duration::from_secs(90), "busy")),
@@ -141,7 +147,7 @@ async fn handler_errors_panics_and_snoozes_are_reported_as_verdicts() {
         ("", Verdict::Success, ""),
     ];
     for (number, (payload, expected, why)) in (1..).zip(table) {
-        stream.send_runs(vec![job_to_wire(&job(number, payload))]).await;
+        stream.send_runs(vec![assignment_to_wire(&assignment(number, payload))]).await;
         let completed = stream.wait_for_completion_report().await;
         let delay_ms = completed.result.as_ref().expect("a result").delay_ms;
         assert_eq!(delay_ms, if payload == "later" { 90_000 } else { 0 });
@@ -151,12 +157,12 @@ async fn handler_errors_panics_and_snoozes_are_reported_as_verdicts() {
         stream.send_result_recorded(run_id(number), token(number)).await;
     }
     // Of another queue, or no work for a remote worker: it fails visibly.
-    let mut other = job(8, "");
+    let mut other = assignment(8, "");
     other.action = Action::Worker(WorkerAction { queue: "z".into(), ..WorkerAction::default() });
-    let mut sample = job(9, "");
+    let mut sample = assignment(9, "");
     sample.action = Action::Sample(SampleAction::default());
     for (wrong, why) in [(other, "queue z"), (sample, "sample")] {
-        stream.send_runs(vec![job_to_wire(&wrong)]).await;
+        stream.send_runs(vec![assignment_to_wire(&wrong)]).await;
         let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
         assert!(verdict == Verdict::Failure && reason.contains(why), "{reason}");
     }
@@ -201,14 +207,14 @@ async fn job_keeps_running_across_a_leader_change() {
     let (mut old, mut new) = (FakeLeader::start().await, FakeLeader::start().await);
     let (go_on, gone_on) = oneshot::channel::<()>();
     let gone_on = Arc::new(tokio::sync::Mutex::new(Some(gone_on)));
-    let worker = tokio::spawn(worker(&old).run(move |job: Job| {
+    let worker = tokio::spawn(worker(&old).run(move |assignment: Assignment| {
         let gone_on = gone_on.clone();
         async move {
-            job.report_progress(40, "half");
+            assignment.report_progress(40, "half");
             let wait = gone_on.lock().await.take().expect("it is begun once");
             tokio::select! {
                 _ = wait => Ok(()),
-                why = job.wait_for_stop_request() => Err(why.describe()),
+                why = assignment.wait_for_stop_request() => Err(why.describe()),
             }
         }
     }));
@@ -251,11 +257,11 @@ async fn output_is_read_and_followed_and_ends_with_the_job() {
     let mut leader = FakeLeader::start().await;
     let (tx, rx) = mpsc::channel::<String>(4);
     let rx = Arc::new(tokio::sync::Mutex::new(rx));
-    let worker = tokio::spawn(worker(&leader).run(move |job: Job| {
+    let worker = tokio::spawn(worker(&leader).run(move |assignment: Assignment| {
         let rx = rx.clone();
         async move {
             while let Some(line) = rx.lock().await.recv().await {
-                job.log(line);
+                assignment.log(line);
             }
         }
     }));
@@ -298,13 +304,13 @@ async fn output_is_read_and_followed_and_ends_with_the_job() {
 async fn cancelled_handler_is_signalled_and_then_dropped() {
     let mut leader = FakeLeader::start().await;
     let (tx, mut dropped) = mpsc::channel::<()>(1);
-    let worker = tokio::spawn(worker(&leader).run(move |job: Job| {
+    let worker = tokio::spawn(worker(&leader).run(move |assignment: Assignment| {
         let held = tx.clone();
         async move {
             let _held = held;
-            job.report_progress(None, "begun");
-            if job.payload() == b"obeys" {
-                return Err(format!("tidied up: {:?}", job.wait_for_stop_request().await));
+            assignment.report_progress(None, "begun");
+            if assignment.payload() == b"obeys" {
+                return Err(format!("tidied up: {:?}", assignment.wait_for_stop_request().await));
             }
             std::future::pending::<()>().await;
             Ok(())
@@ -313,7 +319,7 @@ async fn cancelled_handler_is_signalled_and_then_dropped() {
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     for (number, payload, expected) in [(1, "obeys", Verdict::Failure), (2, "", Verdict::Cancelled)]
     {
-        stream.send_runs(vec![job_to_wire(&job(number, payload))]).await;
+        stream.send_runs(vec![assignment_to_wire(&assignment(number, payload))]).await;
         next_progress(&mut stream).await;
         stream.kill(run_id(number), token(number)).await;
         assert_eq!(verdict(&stream.wait_for_completion_report().await), expected);
@@ -336,13 +342,14 @@ async fn cancelled_handler_is_signalled_and_then_dropped() {
 #[tokio::test]
 async fn exceeded_time_limit_fails_the_attempt() {
     let mut leader = FakeLeader::start().await;
-    let worker = tokio::spawn(worker(&leader).run(|job: Job| async move {
-        assert!(job.deadline().is_some());
+    let worker = tokio::spawn(worker(&leader).run(|assignment: Assignment| async move {
+        assert!(assignment.deadline().is_some());
         std::future::pending::<()>().await
     }));
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
-    let limited = wire::Job { time_limit: Some(Duration::from_millis(50)), ..job(1, "") };
-    stream.send_runs(vec![job_to_wire(&limited)]).await;
+    let limited =
+        wire::Assignment { time_limit: Some(Duration::from_millis(50)), ..assignment(1, "") };
+    stream.send_runs(vec![assignment_to_wire(&limited)]).await;
     let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
     assert!(verdict == Verdict::Failure && reason.contains("time limit of 50ms"), "{reason}");
     worker.abort();
@@ -350,14 +357,14 @@ async fn exceeded_time_limit_fails_the_attempt() {
 
 /// A run of queue `q` whose handler has promised progress.
 fn run_with_progress_timeout(number: u64, payload: &str, progress_timeout_ms: u64) -> pb::Run {
-    job_to_wire(&wire::Job {
+    assignment_to_wire(&wire::Assignment {
         action: Action::Worker(WorkerAction {
             queue: "q".into(),
             payload: payload.to_owned().into(),
             progress_timeout_ms: Some(progress_timeout_ms),
             job: false,
         }),
-        ..job(number, "")
+        ..assignment(number, "")
     })
 }
 
@@ -365,24 +372,24 @@ fn run_with_progress_timeout(number: u64, payload: &str, progress_timeout_ms: u6
 async fn handler_without_progress_fails_at_the_progress_timeout() {
     let mut leader = FakeLeader::start().await;
     let (tx, mut told) = mpsc::unbounded_channel();
-    let worker = tokio::spawn(worker(&leader).run(move |job: Job| {
+    let worker = tokio::spawn(worker(&leader).run(move |assignment: Assignment| {
         let tx = tx.clone();
         async move {
-            if job.payload() == b"diligent" {
-                assert_eq!(job.progress_timeout(), Some(SHORT_LEASE));
+            if assignment.payload() == b"diligent" {
+                assert_eq!(assignment.progress_timeout(), Some(SHORT_LEASE));
                 // Together longer than the timeout.
                 for step in 0..4 {
                     tokio::time::sleep(SHORT_LEASE * 4 / 10).await;
-                    job.report_progress(step * 25, "on it");
+                    assignment.report_progress(step * 25, "on it");
                 }
                 return;
             }
-            job.report_progress(10, "begun");
+            assignment.report_progress(10, "begun");
             // What is logged is no progress.
             loop {
-                job.log("still here");
+                assignment.log("still here");
                 tokio::select! {
-                    why = job.wait_for_stop_request() => {
+                    why = assignment.wait_for_stop_request() => {
                         tx.send(why).expect("the test listens");
                         std::future::pending::<()>().await
                     }
@@ -420,10 +427,10 @@ async fn check_blocked_handler_is_abandoned() {
     let mut leader = FakeLeader::start().await;
     let (tx, rx) = std::sync::mpsc::channel::<()>();
     let rx = Arc::new(parking_lot::Mutex::new(rx));
-    let worker = tokio::spawn(worker(&leader).slots(1).run(move |job: Job| {
+    let worker = tokio::spawn(worker(&leader).slots(1).run(move |assignment: Assignment| {
         let rx = rx.clone();
         async move {
-            if job.payload() == b"stuck" {
+            if assignment.payload() == b"stuck" {
                 // Until the test lets go.
                 let _ = rx.lock().recv();
             }
@@ -453,22 +460,23 @@ async fn next_verdict(stream: &mut WorkerStream) -> Verdict {
 async fn lost_contact_stops_and_abandons_running_attempts_in_time() {
     let mut leader = FakeLeader::start().await;
     let (tx, mut told) = mpsc::channel(1);
-    let worker =
-        tokio::spawn(worker(&leader).stop_grace_period(LONG_LEASE).run(move |job: Job| {
+    let worker = tokio::spawn(worker(&leader).stop_grace_period(LONG_LEASE).run(
+        move |assignment: Assignment| {
             let tx = tx.clone();
             async move {
-                let why = job.wait_for_stop_request().await;
+                let why = assignment.wait_for_stop_request().await;
                 // Gone with the handler.
                 let (_held, dropped) = oneshot::channel::<()>();
                 tx.send((why, Instant::now(), dropped)).await.expect("the test listens");
                 std::future::pending::<()>().await
             }
-        }));
+        },
+    ));
     let began = Instant::now();
     let mut stream = leader.accept_and_welcome_worker(SHORT_LEASE).await;
     stream.acknowledges = false;
-    let leased = wire::Job { lease: SHORT_LEASE, ..job(1, "") };
-    stream.send_runs(vec![job_to_wire(&leased)]).await;
+    let leased = wire::Assignment { lease: SHORT_LEASE, ..assignment(1, "") };
+    stream.send_runs(vec![assignment_to_wire(&leased)]).await;
     let (why, at, dropped) = told.recv().await.expect("the handler is told");
     assert_eq!(why, StopCause::ContactLost);
     let after = at.duration_since(began);
@@ -494,10 +502,10 @@ async fn stopping_worker_refuses_new_runs_and_reports_results_before_exit() {
     let (go_on, gone_on) = oneshot::channel::<()>();
     let gone_on = Arc::new(tokio::sync::Mutex::new(Some(gone_on)));
     let leaving = async move { drop(left.await) };
-    let worker = tokio::spawn(worker(&leader).run_until(leaving, move |job: Job| {
+    let worker = tokio::spawn(worker(&leader).run_until(leaving, move |assignment: Assignment| {
         let gone_on = gone_on.clone();
         async move {
-            job.report_progress(1, "begun");
+            assignment.report_progress(1, "begun");
             let wait = gone_on.lock().await.take().expect("only the first begins");
             drop(wait.await);
         }

@@ -8,7 +8,7 @@ use super::command::{Variables, convert_command, convert_random_delay, split_wor
 use crate::dialects::{Dialect, translate_expression};
 use crate::error::TranslationError;
 use crate::expression::{Context, Expression};
-use crate::plan::{File, Job};
+use crate::plan::{File, ImportedJob};
 
 /// The minute of the day at which Debian first starts anacron: 07:30.
 const FIRST_START_MINUTE: u32 = 7 * 60 + 30;
@@ -17,7 +17,7 @@ const DAY_MINUTES: u32 = 24 * 60;
 /// the time of the import.
 const OFFSET_READ_AT: jiff::Timestamp = jiff::Timestamp::constant(1_767_225_600, 0);
 
-pub(super) fn read_jobs(file: &File, user: &str, context: &Context<'_>) -> Vec<Job> {
+pub(super) fn read_jobs(file: &File, user: &str, context: &Context<'_>) -> Vec<ImportedJob> {
     let (mut jobs, mut variables) = (Vec::new(), Variables::new());
     let mut lines = file.text.lines().enumerate();
     while let Some((index, line)) = lines.next() {
@@ -51,11 +51,11 @@ fn convert_line(
     user: &str,
     variables: &Variables,
     context: &Context<'_>,
-) -> Job {
+) -> ImportedJob {
     let (head, command) = split_words(line, 3);
     let mut words = head.split_whitespace();
     let [period, delay, name] = [(); 3].map(|()| words.next().unwrap_or_default());
-    let mut draft = Job {
+    let mut draft = ImportedJob {
         source,
         // Add the user's name, so that an ordinary user's job cannot replace a task that belongs to
         // root.
@@ -64,7 +64,7 @@ fn convert_line(
             _ => format!("anacrontab-{name}~{user}"),
         },
         has_unknown_times: true,
-        ..Job::default()
+        ..ImportedJob::default()
     };
     let (Ok(delay), false) = (delay.parse::<u16>(), command.is_empty()) else {
         return draft.into_invalid_job(

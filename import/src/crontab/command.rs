@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use sched_proto::action::CommandAction;
 
-use crate::plan::Job;
+use crate::plan::ImportedJob;
 
 /// Mail variables that some crons read, and that the worker ignores.
 const MAIL_VARIABLES: [&str; 2] = ["MAILSUBJECT", "CONTENT_TRANSFER_ENCODING"];
@@ -32,7 +32,7 @@ const MACHINE_DIFFERENCES: [(&[&str], &str); 3] = [
 
 pub(super) type Variables = BTreeMap<String, String>;
 
-pub(super) fn convert_random_delay(minutes: Option<&String>, draft: &mut Job) {
+pub(super) fn convert_random_delay(minutes: Option<&String>, draft: &mut ImportedJob) {
     match minutes.map(|minutes| (minutes, minutes.parse::<u32>())) {
         None | Some((_, Ok(0))) => {}
         Some((_, Ok(minutes))) => {
@@ -51,7 +51,7 @@ pub(super) fn convert_command(
     command: &str,
     user: &str,
     env: Variables,
-    draft: &mut Job,
+    draft: &mut ImportedJob,
 ) -> CommandAction {
     draft.start_once();
     let of_mail = MAIL_VARIABLES.iter().filter(|name| env.contains_key(**name));

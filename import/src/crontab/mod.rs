@@ -17,7 +17,7 @@ use sched_proto::action::Action;
 use crate::dialects::{Dialect, translate_expression};
 use crate::expression::Context;
 use crate::origin::Origin;
-use crate::plan::{File, Job, check_names, short_hash};
+use crate::plan::{File, ImportedJob, check_names, short_hash};
 use crate::shell;
 
 /// The longest command that Debian's cron accepts, in bytes.
@@ -66,7 +66,7 @@ pub fn import_crontabs(
     files: &[File],
     dialect: Dialect,
     context: &Context<'_>,
-) -> Result<Vec<Job>, String> {
+) -> Result<Vec<ImportedJob>, String> {
     let mut jobs = Vec::new();
     for file in files {
         let place = CrontabPlace::of(&file.path);
@@ -267,7 +267,7 @@ impl<'a> Crontab<'a> {
         }
     }
 
-    fn into_jobs(self) -> Vec<Job> {
+    fn into_jobs(self) -> Vec<ImportedJob> {
         // Identify each line by its user and command, because crontab lines have no names. This
         // way, a line still maps to the same task if someone edits its schedule.
         let mut by_identity = BTreeMap::<String, Vec<&Line<'_>>>::new();
@@ -312,14 +312,14 @@ impl<'a> Crontab<'a> {
         self.owner.map_or_else(|| split_words(line.rest, 1), |owner| (owner, line.rest))
     }
 
-    fn convert_line(&self, line: &Line<'a>, name: String) -> Job {
-        let mut draft = Job {
+    fn convert_line(&self, line: &Line<'a>, name: String) -> ImportedJob {
+        let mut draft = ImportedJob {
             source: format!("{}:{}", self.file.path, line.number),
             name,
             description: line.description.clone(),
             differences: self.differences.clone(),
             may_be_idle: !self.differences.is_empty(),
-            ..Job::default()
+            ..ImportedJob::default()
         };
         let (user, text) = self.split_user(line);
         // With cronie's option `-n`, only the exit code decides what is news, as for any other
@@ -394,7 +394,7 @@ impl<'a> Crontab<'a> {
     }
 
     /// Returns the environment variables that cron sets for a job.
-    fn environment(&self, line: &Line<'_>, draft: &mut Job) -> Variables {
+    fn environment(&self, line: &Line<'_>, draft: &mut ImportedJob) -> Variables {
         let mut env = Variables::clone(&line.variables);
         env.retain(|name, _| {
             let is_set = match self.dialect {

@@ -5,7 +5,7 @@ use sched_proto::action::{
 };
 use serde_json::Value;
 
-use crate::plan::Job;
+use crate::plan::ImportedJob;
 
 /// Fields of a Job that cause no warning, because they are either imported or meaningless outside
 /// Kubernetes.
@@ -46,7 +46,10 @@ const DEFAULT_VALUES: [(&str, &str); 5] = [
 ];
 
 /// Converts a Job template into an equivalent container action.
-pub(super) fn container_action(template: &Value, draft: &mut Job) -> Result<Action, String> {
+pub(super) fn container_action(
+    template: &Value,
+    draft: &mut ImportedJob,
+) -> Result<Action, String> {
     let pod = &template["spec"]["template"]["spec"];
     let containers = pod["containers"].as_array().map_or(&[][..], Vec::as_slice);
     let [container] = containers else {
@@ -146,7 +149,7 @@ fn pull_policy(container: &Value, image: &str) -> PullPolicy {
     }
 }
 
-fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut Job) {
+fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut ImportedJob) {
     for variable in container["env"].as_array().into_iter().flatten() {
         let name = as_owned_string(&variable["name"]).unwrap_or_default();
         draft.report_other_fields(
@@ -174,7 +177,11 @@ fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut Job)
     }
 }
 
-fn convert_security_context(context: &Value, action: &mut ContainerAction, draft: &mut Job) {
+fn convert_security_context(
+    context: &Value,
+    action: &mut ContainerAction,
+    draft: &mut ImportedJob,
+) {
     for (name, value) in context.as_object().into_iter().flatten() {
         match name.as_str() {
             "privileged" => action.privileged = is_on(value),
@@ -189,7 +196,12 @@ fn convert_security_context(context: &Value, action: &mut ContainerAction, draft
 
 /// Converts `hostPath` volumes. Other volumes exist only in Kubernetes, and are reported as left
 /// out.
-fn convert_volumes(pod: &Value, container: &Value, action: &mut ContainerAction, draft: &mut Job) {
+fn convert_volumes(
+    pod: &Value,
+    container: &Value,
+    action: &mut ContainerAction,
+    draft: &mut ImportedJob,
+) {
     let known = pod["volumes"].as_array().map_or(&[][..], Vec::as_slice);
     for mount in container["volumeMounts"].as_array().into_iter().flatten() {
         let target = as_owned_string(&mount["mountPath"]).unwrap_or_default();
@@ -218,7 +230,7 @@ fn convert_volumes(pod: &Value, container: &Value, action: &mut ContainerAction,
     }
 }
 
-fn convert_limits(resources: &Value, action: &mut ContainerAction, draft: &mut Job) {
+fn convert_limits(resources: &Value, action: &mut ContainerAction, draft: &mut ImportedJob) {
     let mut limits = ContainerLimits::default();
     for (name, value) in resources["limits"].as_object().into_iter().flatten() {
         let amount = parse_quantity(value);
@@ -273,8 +285,10 @@ mod tests {
             "securityContext": {"runAsUser": 1, "runAsGroup": 3},
             "containers": [container],
         });
-        let action =
-            container_action(&json!({"spec": {"template": {"spec": pod}}}), &mut Job::default());
+        let action = container_action(
+            &json!({"spec": {"template": {"spec": pod}}}),
+            &mut ImportedJob::default(),
+        );
         let Ok(Action::Container(action)) = action else { panic!("no container") };
         assert_eq!(action.user.as_deref(), Some("2:3"));
     }

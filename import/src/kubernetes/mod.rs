@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::dialects::{Dialect, translate_expression};
 use crate::expression::Context;
-use crate::plan::{File, Job, check_names};
+use crate::plan::{File, ImportedJob, check_names};
 
 /// Metadata keys of a CronJob that cause no warning, because they are either imported or internal
 /// to Kubernetes.
@@ -47,7 +47,7 @@ const RETRY_DELAY: (&str, &str) = ("10s", "6m");
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CronJobAction {
     /// The task creates a Job in a Kubernetes cluster for each run.
-    Job,
+    ImportedJob,
     /// The task runs the CronJob's container directly on a worker's machine.
     Container,
 }
@@ -83,7 +83,7 @@ pub fn import_kubernetes(
     files: &[File],
     carrier: CronJobAction,
     context: &Context<'_>,
-) -> Result<Vec<Job>, String> {
+) -> Result<Vec<ImportedJob>, String> {
     let mut jobs = Vec::new();
     for file in files {
         let options = serde_saphyr::options! {
@@ -113,16 +113,16 @@ fn convert_cron_job(
     object: &Value,
     carrier: CronJobAction,
     context: &Context<'_>,
-) -> Job {
+) -> ImportedJob {
     let metadata = &object["metadata"];
     let (name, namespace) =
         (metadata["name"].as_str().unwrap_or_default(), metadata["namespace"].as_str());
-    let mut draft = Job {
+    let mut draft = ImportedJob {
         source: format!("{}: {}/{name}", file.path, namespace.unwrap_or("default")),
         name: name.to_owned(),
         namespace: namespace.map(str::to_owned),
         description: metadata["annotations"]["description"].as_str().unwrap_or_default().to_owned(),
-        ..Job::default()
+        ..ImportedJob::default()
     };
     let spec = match Spec::deserialize(&object["spec"]) {
         Ok(_) if name.is_empty() => return draft.into_invalid_job("has no name"),
@@ -175,13 +175,13 @@ fn convert_cron_job(
     let expression = translate_expression(Dialect::Kubernetes, schedule, &context_there);
     convert_retry_policy(&spec.job_template["spec"], &mut draft);
     let what = match carrier {
-        CronJobAction::Job => "needs a worker that runs Jobs (--kubernetes)",
+        CronJobAction::ImportedJob => "needs a worker that runs Jobs (--kubernetes)",
         CronJobAction::Container => "needs a worker that runs containers (--containers)",
     };
     draft.report_difference(format!(
         "{what}; delete the CronJob when its task is here, or both run"
     ));
-    if carrier == CronJobAction::Job
+    if carrier == CronJobAction::ImportedJob
         && spec.job_template["spec"]["ttlSecondsAfterFinished"]
             .as_u64()
             .is_none_or(|kept| kept < 600)
@@ -191,7 +191,7 @@ fn convert_cron_job(
         );
     }
     let action = match carrier {
-        CronJobAction::Job => Ok(action_from_template(&spec.job_template, namespace)),
+        CronJobAction::ImportedJob => Ok(action_from_template(&spec.job_template, namespace)),
         CronJobAction::Container => container::container_action(&spec.job_template, &mut draft),
     };
     match action {
@@ -201,7 +201,7 @@ fn convert_cron_job(
 }
 
 /// Reports unknown fields of a CronJob outside `jobTemplate.spec`.
-fn report_other_fields(object: &Value, spec: &Spec, draft: &mut Job) {
+fn report_other_fields(object: &Value, spec: &Spec, draft: &mut ImportedJob) {
     let (metadata, template) = (&object["metadata"], &spec.job_template);
     let levels: [(&str, &Value, &[&str]); 7] = [
         ("", object, &["apiVersion", "kind", "metadata", "spec", "status"]),
@@ -226,7 +226,7 @@ fn report_other_fields(object: &Value, spec: &Spec, draft: &mut Job) {
 /// Returns the anchor of an `@every` schedule. Kubernetes counts the interval from the last run.
 /// The anchor is the time of that run modulo the interval, so that a later import gives the same
 /// anchor.
-fn interval_anchor(schedule: &str, object: &Value, draft: &mut Job) -> Timestamp {
+fn interval_anchor(schedule: &str, object: &Value, draft: &mut ImportedJob) -> Timestamp {
     let every_ms = schedule.split_once("@every ").and_then(|(_, every)| parse_duration(every).ok());
     let Some(every_ms @ 1..) = every_ms.and_then(|ms| i64::try_from(ms / 1000 * 1000).ok()) else {
         return Timestamp::EPOCH;
@@ -242,7 +242,7 @@ fn interval_anchor(schedule: &str, object: &Value, draft: &mut Job) -> Timestamp
 /// Returns the schedule that a CronJob really follows: an interval below one minute becomes
 /// `@every 1m`. Kubernetes names each Job after its scheduled minute, so it starts at most one Job
 /// per minute.
-fn effective_schedule<'a>(given: &'a str, draft: &mut Job) -> &'a str {
+fn effective_schedule<'a>(given: &'a str, draft: &mut ImportedJob) -> &'a str {
     let every_ms = given.strip_prefix("@every ").and_then(|every| parse_duration(every).ok());
     if every_ms.is_none_or(|every_ms| every_ms >= 60_000) {
         return given;
@@ -253,7 +253,7 @@ fn effective_schedule<'a>(given: &'a str, draft: &mut Job) -> &'a str {
 
 /// Converts a Job's `backoffLimit` and `activeDeadlineSeconds` into the task's retry policy and
 /// time limit.
-fn convert_retry_policy(job: &Value, draft: &mut Job) {
+fn convert_retry_policy(job: &Value, draft: &mut ImportedJob) {
     let pod = &job["template"]["spec"];
     let retries = job["backoffLimit"].as_u64().unwrap_or(BACKOFF_LIMIT_DEFAULT);
     if retries > 0 {
@@ -305,7 +305,7 @@ mod tests {
         for (given, expected) in
             [("@every 20s", "@every 1m"), ("@every 90s", "@every 90s"), ("* * * * *", "* * * * *")]
         {
-            let mut draft = Job::default();
+            let mut draft = ImportedJob::default();
             assert_eq!(effective_schedule(given, &mut draft), expected);
             assert_eq!(draft.differences.is_empty(), given == expected);
         }

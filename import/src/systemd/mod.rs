@@ -15,7 +15,7 @@ use unit::{Unit, Units, parse_time_span};
 use crate::dialects::systemd;
 use crate::expression::{Context, Expression};
 use crate::origin::{Origin, TAKE_OVER_DROP_IN};
-use crate::plan::{File, Job, check_names};
+use crate::plan::{File, ImportedJob, check_names};
 
 /// systemd's default for `AccuracySec`.
 const ACCURACY_DEFAULT_MS: u64 = 60_000;
@@ -36,7 +36,7 @@ const TRIGGERS: [&str; 6] = [
 ///
 /// # Errors
 /// Fails if neither a file's path nor the operator's flags say which user the unit belongs to.
-pub fn import_systemd(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> {
+pub fn import_systemd(files: &[File], context: &Context<'_>) -> Result<Vec<ImportedJob>, String> {
     let mut jobs = Vec::new();
     for units in Units::by_manager(files)? {
         if let Some((file, why)) =
@@ -48,7 +48,7 @@ pub fn import_systemd(files: &[File], context: &Context<'_>) -> Result<Vec<Job>,
         }
         for (name, path) in units.timers() {
             let stem = name.trim_end_matches(".timer");
-            let mut draft = Job {
+            let mut draft = ImportedJob {
                 source: path.to_owned(),
                 // Add the suffix `~USER`. No unit name contains a tilde, so a user cannot choose a
                 // name that replaces another user's task.
@@ -56,7 +56,7 @@ pub fn import_systemd(files: &[File], context: &Context<'_>) -> Result<Vec<Job>,
                     Manager::User(Some(user)) => format!("{stem}~{user}"),
                     _ => stem.to_owned(),
                 },
-                ..Job::default()
+                ..ImportedJob::default()
             };
             jobs.push(match convert_timer(name, &units, &mut draft, context) {
                 Ok((expression, action)) => {
@@ -72,7 +72,7 @@ pub fn import_systemd(files: &[File], context: &Context<'_>) -> Result<Vec<Job>,
 fn convert_timer(
     name: &str,
     units: &Units<'_>,
-    draft: &mut Job,
+    draft: &mut ImportedJob,
     context: &Context<'_>,
 ) -> Result<(Expression, Action), String> {
     let timer = units.load(name)?;
@@ -119,7 +119,7 @@ fn convert_timer(
     Ok((expression, Action::Command(action)))
 }
 
-fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut Job) {
+fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut ImportedJob) {
     // If a calendar timer fires while its service is running, systemd starts the service again as
     // soon as the current run ends. The overlap policy `queue-one` does the same. For example, with
     // systemd 252, a service that takes 7 s and is due every 5 s starts every 7 s.
@@ -148,7 +148,7 @@ fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut Job) {
 fn translate_triggers(
     triggers: &[(&str, &str)],
     calendars: &[&str],
-    draft: &mut Job,
+    draft: &mut ImportedJob,
     context: &Context<'_>,
 ) -> Result<Expression, String> {
     let interval =
@@ -188,7 +188,7 @@ fn translate_triggers(
 
 /// Skips timers that an earlier import has already replaced with a task. Such a timer still looks
 /// enabled, and importing it as a second task would run its job twice.
-pub fn skip_taken_over_timers(jobs: &mut [Job], files: &[File]) {
+pub fn skip_taken_over_timers(jobs: &mut [ImportedJob], files: &[File]) {
     let drop_ins =
         files.iter().filter(|file| file.name() == TAKE_OVER_DROP_IN && file.owner.is_none());
     let units: Vec<&str> = drop_ins.filter_map(|file| file.folder().strip_suffix(".d")).collect();

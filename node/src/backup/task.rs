@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use sched_client::worker::stop::StopSignal;
 use sched_core::run::queue::NODE_QUEUE;
 use sched_proto::action::Action;
-use sched_proto::convert::worker::Job;
+use sched_proto::convert::worker::Assignment;
 use sched_proto::v1::{BackupEnd, BackupRequest};
 use sched_worker::executors::{Executor, Outcome};
 use sched_worker::output::OutputWriter;
@@ -52,12 +52,13 @@ pub(crate) struct ClusterTaskExecutor(pub(crate) Weak<SharedNodeState>);
 impl Executor for ClusterTaskExecutor {
     fn execute<'a>(
         &'a self,
-        job: &'a Job,
+        assignment: &'a Assignment,
         stop: &'a mut StopSignal,
         output: &'a mut OutputWriter,
     ) -> BoxFuture<'a, Outcome> {
         Box::pin(async move {
-            let (Some(shared), Action::Worker(work)) = (self.0.upgrade(), &job.action) else {
+            let (Some(shared), Action::Worker(work)) = (self.0.upgrade(), &assignment.action)
+            else {
                 return Outcome::failure("the node is stopping");
             };
             // A backup contains the cluster key, so accept jobs only from the node queue, to which

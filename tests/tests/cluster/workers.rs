@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use sched_client::{HandlerResult, Job, Worker};
+use sched_client::{Assignment, HandlerResult, Worker};
 use sched_tests::{Cluster, Plan, check_delay, eventually, keys, scenario};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc};
@@ -33,30 +33,30 @@ fn worker(cluster: &Cluster, queue: &str, name: &str) -> Worker {
 }
 
 /// Job handler that does what the payload says.
-async fn handle_job(job: Job) -> Result<HandlerResult> {
-    let order: Value = job.payload_as_json()?;
+async fn handle_assignment(assignment: Assignment) -> Result<HandlerResult> {
+    let order: Value = assignment.payload_as_json()?;
     match order["do"].as_str() {
-        Some("fail once") if job.attempt() == 1 => anyhow::bail!("not the first time"),
-        Some("delay once") if job.attempt() == 1 => {
+        Some("fail once") if assignment.attempt() == 1 => anyhow::bail!("not the first time"),
+        Some("delay once") if assignment.attempt() == 1 => {
             Ok(HandlerResult::snooze(Duration::from_millis(300), "busy"))
         }
-        Some("hang once") if job.attempt() == 1 => {
-            job.report_progress(1, "begun");
+        Some("hang once") if assignment.attempt() == 1 => {
+            assignment.report_progress(1, "begun");
             std::future::pending().await
         }
         Some("wait") => {
-            job.report_progress(40, "waiting");
-            let why = job.wait_for_stop_request().await;
-            job.log(format!("stopped: {}", why.describe()));
+            assignment.report_progress(40, "waiting");
+            let why = assignment.wait_for_stop_request().await;
+            assignment.log(format!("stopped: {}", why.describe()));
             anyhow::bail!("stopped: {}", why.describe())
         }
-        _ => Ok(HandlerResult::json(&json!({"attempt": job.attempt(), "echo": order}))?),
+        _ => Ok(HandlerResult::json(&json!({"attempt": assignment.attempt(), "echo": order}))?),
     }
 }
 
 fn start(worker: Worker) -> RunningWorker {
     RunningWorker(tokio::spawn(async move {
-        worker.run(handle_job).await.expect("its settings are acceptable");
+        worker.run(handle_assignment).await.expect("its settings are acceptable");
     }))
 }
 
@@ -159,14 +159,14 @@ fn job_continues_across_a_change_of_leader() {
         let (tx, mut begun) = mpsc::channel(8);
         let finish = Arc::new(Notify::new());
         let go_on = finish.clone();
-        let worker = worker(cluster, "images", "sdk-1").run(move |job: Job| {
+        let worker = worker(cluster, "images", "sdk-1").run(move |assignment: Assignment| {
             let (tx, go_on) = (tx.clone(), go_on.clone());
             async move {
-                job.report_progress(10, "begun");
-                tx.send(job.attempt()).await?;
+                assignment.report_progress(10, "begun");
+                tx.send(assignment.attempt()).await?;
                 tokio::select! {
                     () = go_on.notified() => Ok(HandlerResult::done()),
-                    why = job.wait_for_stop_request() => Err(anyhow::anyhow!(why.describe())),
+                    why = assignment.wait_for_stop_request() => Err(anyhow::anyhow!(why.describe())),
                 }
             }
         });
@@ -202,11 +202,11 @@ fn run_of_a_dead_worker_restarts_on_another_promptly() {
         let (tx, mut begun) = mpsc::channel(8);
         let start = |name: &str| {
             let tx = tx.clone();
-            let worker = worker(cluster, "images", name).run(move |job: Job| {
+            let worker = worker(cluster, "images", name).run(move |assignment: Assignment| {
                 let tx = tx.clone();
                 async move {
-                    tx.send(job.attempt()).await.expect("the test listens");
-                    if job.attempt() == 1 {
+                    tx.send(assignment.attempt()).await.expect("the test listens");
+                    if assignment.attempt() == 1 {
                         std::future::pending::<()>().await;
                     }
                 }

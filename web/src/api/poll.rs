@@ -14,7 +14,7 @@ use sched_document::Object;
 use sched_document::request::Duration;
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{
-    PROTOCOL_VERSION, WireError, attempt_from_wire, attempt_to_wire, job_from_wire,
+    PROTOCOL_VERSION, WireError, assignment_from_wire, attempt_from_wire, attempt_to_wire,
     journal_id_to_wire,
 };
 use sched_proto::show::decode_result;
@@ -430,7 +430,7 @@ impl AttemptToStart {
     fn from_message(mut run: pb::Run) -> Result<Self, WireError> {
         let headers = run.headers.drain().collect();
         let (time_limit_ms, may_overlap) = (run.time_limit_ms, run.may_overlap);
-        let job = job_from_wire(run)?;
+        let job = assignment_from_wire(run)?;
         let Action::Worker(action) = job.action else {
             return Err(WireError::Action);
         };

@@ -40,7 +40,7 @@ use crate::supervisor_client::{
     cause_from_stop_reason,
 };
 use crate::users::{CommandUsers, ProcessContext, inspect_as};
-use crate::wire::Job;
+use crate::wire::Assignment;
 
 /// `EX_TEMPFAIL`: the process or container asks to be run again later.
 const SNOOZE_CODE: i32 = 75;
@@ -125,19 +125,19 @@ impl CommandExecutor {
 
     pub(super) async fn run(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         action: &CommandAction,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
         if let Some((record, file)) =
-            self.outside.record(job.token).zip(self.outside.file(job.token))
+            self.outside.record(assignment.token).zip(self.outside.file(assignment.token))
         {
             return self.adopt(&record, file, action, stop, output).await;
         }
         let prepared = tokio::select! {
             biased;
-            prepared = self.prepare(job, action) => prepared,
+            prepared = self.prepare(assignment, action) => prepared,
             () = stop.requested() => return Outcome::stopped_before_start(stop),
         };
         let (place, input) = match prepared {
@@ -146,18 +146,18 @@ impl CommandExecutor {
         };
         let user = place.credentials.as_ref();
         let user = user.map_or(FileUser::Worker, |user| FileUser::Other(user.uid, user.gid));
-        if let Err(e) = self.outside.results.create(job, user).await {
-            if !job.inputs.is_empty() {
+        if let Err(e) = self.outside.results.create(assignment, user).await {
+            if !assignment.inputs.is_empty() {
                 return Outcome::snooze(SNOOZE_MS, format!("its inputs cannot be written: {e}"));
             }
             // Start anyway: few commands write a result, and this command may be the one that frees
             // a full disk.
-            tracing::warn!(run = %job.run, error = %e, "result file not created");
+            tracing::warn!(run = %assignment.run, error = %e, "result file not created");
         }
-        let launch = || self.build_launch(job, action, place.clone(), &input);
-        let ended = self.run_supervised(job, launch, stop, output).await;
+        let launch = || self.build_launch(assignment, action, place.clone(), &input);
+        let ended = self.run_supervised(assignment, launch, stop, output).await;
         match ended.unwrap_or_else(|e| Some(ProcessEnd::NotStarted(e).into())) {
-            Some(ended) => self.judge_with_inspection(job, action, ended, place).await,
+            Some(ended) => self.judge_with_inspection(assignment, action, ended, place).await,
             None => Outcome::stopped_before_start(stop),
         }
     }
@@ -172,7 +172,7 @@ impl CommandExecutor {
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        let (ended, at) = self.supervision.adopt(&record.job, file, stop, output).await;
+        let (ended, at) = self.supervision.adopt(&record.assignment, file, stop, output).await;
         match ended.end {
             ProcessEnd::Unknown if record.is_over => {
                 Outcome::lost("its machine was restarted while it ran")
@@ -182,7 +182,7 @@ impl CommandExecutor {
             }
             _ => Outcome {
                 ended_at: at.map(|at| record.started.to_wall_clock_time(at)),
-                ..self.outcome_from_process_end(&record.job, action, ended)
+                ..self.outcome_from_process_end(&record.assignment, action, ended)
             },
         }
     }
@@ -191,7 +191,7 @@ impl CommandExecutor {
     /// program's file to give a better reason.
     async fn judge_with_inspection(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         action: &CommandAction,
         ended: ProcessOutcome,
         context: ProcessContext,
@@ -203,7 +203,7 @@ impl CommandExecutor {
             }
             _ => (None, false),
         };
-        let mut outcome = self.outcome_from_process_end(job, action, ended);
+        let mut outcome = self.outcome_from_process_end(assignment, action, ended);
         let Some(Verdict::Failure { reason }) = outcome.verdict.as_mut().filter(|_| is_suspect)
         else {
             return outcome;
@@ -220,7 +220,7 @@ impl CommandExecutor {
             })?
         };
         if let Ok(Some(Some(explained))) =
-            timeout(INSPECTION_TIMEOUT, FILE_THREADS.offload(&job.namespace, inspect)).await
+            timeout(INSPECTION_TIMEOUT, FILE_THREADS.offload(&assignment.namespace, inspect)).await
         {
             *reason = explained;
         }
@@ -229,7 +229,7 @@ impl CommandExecutor {
 
     fn outcome_from_process_end(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         action: &CommandAction,
         ended: ProcessOutcome,
     ) -> Outcome {
@@ -238,7 +238,7 @@ impl CommandExecutor {
             (ProcessEnd::Detached, _) => Outcome::detached(),
             (ProcessEnd::SupervisorBlocked, _) => {
                 tracing::warn!(
-                    run = %job.run,
+                    run = %assignment.run,
                     "the supervisor of a run is blocked; the run ends without it"
                 );
                 Outcome::stopped()
@@ -249,14 +249,19 @@ impl CommandExecutor {
                  with it",
             ),
             (ProcessEnd::Exited(status), Some(why)) => {
-                Outcome::stopped_with_cause(cause_from_stop_reason(why, job))
+                Outcome::stopped_with_cause(cause_from_stop_reason(why, assignment))
                     .with_code(shell_exit_code(status))
             }
             // Neither the task's success codes nor cron's rule, which looks at the reason, may turn
             // a suspension into a success.
             (ProcessEnd::Exited(status), None)
                 if status.code() == Some(SNOOZE_CODE)
-                    && self.outside.results.path(job.token).join(SUSPENDED_FILE).exists() =>
+                    && self
+                        .outside
+                        .results
+                        .path(assignment.token)
+                        .join(SUSPENDED_FILE)
+                        .exists() =>
             {
                 Outcome::snooze(SNOOZE_MS, "waits for a step").with_code(SNOOZE_CODE)
             }
@@ -276,12 +281,12 @@ impl CommandExecutor {
     /// Fails if the process could not be started.
     async fn run_supervised(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         launch: impl Fn() -> io::Result<(ProcessLaunch, pipe::Receiver)>,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> io::Result<Option<ProcessOutcome>> {
-        let file = self.outside.reserve_command_file(job.token).await?;
+        let file = self.outside.reserve_command_file(assignment.token).await?;
         let mut requests = 1;
         loop {
             let permit = tokio::select! {
@@ -290,10 +295,10 @@ impl CommandExecutor {
                 permit = self.supervision.acquire_start_permit() => permit,
             };
             let (launch, pipe) = launch()?;
-            let record = self.outside.encode(job, "", StartTime::now(&self.clock));
+            let record = self.outside.encode(assignment, "", StartTime::now(&self.clock));
             let ended = match self
                 .supervision
-                .start(job, launch, &file, record, permit, requests > 1)
+                .start(assignment, launch, &file, record, permit, requests > 1)
                 .await
             {
                 Ok(process) => {
@@ -308,7 +313,7 @@ impl CommandExecutor {
                 continue;
             }
             if matches!(ended.end, ProcessEnd::Exited(_)) && output.is_empty() {
-                self.outside.allow_reuse(job.token);
+                self.outside.allow_reuse(assignment.token);
             }
             return Ok(Some(ended));
         }
@@ -318,21 +323,21 @@ impl CommandExecutor {
     /// context is not cached, looks it up on another thread, because the lookup can block.
     async fn prepare<'a>(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         action: &'a CommandAction,
     ) -> Result<(ProcessContext, Cow<'a, [u8]>), String> {
         let CommandAction { user, dir, .. } = action;
         let input = match &action.secret_input {
-            Some(secret) => Cow::Owned(secrets::resolve_secret_ref(secret, &job.secrets)?),
+            Some(secret) => Cow::Owned(secrets::resolve_secret_ref(secret, &assignment.secrets)?),
             None => Cow::Borrowed(&action.stdin[..]),
         };
-        if user.is_none() && dir.is_none() && self.users.is_context_cached(&job.namespace) {
-            return Ok((self.users.process_context(&job.namespace, None, None)?, input));
+        if user.is_none() && dir.is_none() && self.users.is_context_cached(&assignment.namespace) {
+            return Ok((self.users.process_context(&assignment.namespace, None, None)?, input));
         }
-        let (users, namespace) = (self.users.clone(), job.namespace.clone());
+        let (users, namespace) = (self.users.clone(), assignment.namespace.clone());
         let (user, dir) = (user.clone(), dir.clone());
         let find = move || users.process_context(&namespace, user.as_deref(), dir.as_deref());
-        let place = FILE_THREADS.offload(&job.namespace, find).await;
+        let place = FILE_THREADS.offload(&assignment.namespace, find).await;
         Ok((place.ok_or("the worker stops")??, input))
     }
 
@@ -340,7 +345,7 @@ impl CommandExecutor {
     /// stderr share this pipe, so that their order is kept.
     fn build_launch(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         action: &CommandAction,
         place: ProcessContext,
         input: &[u8],
@@ -352,7 +357,7 @@ impl CommandExecutor {
         let ProcessLimits { cpu_s, memory_bytes, files } = action.limits.unwrap_or_default();
         let spec = ProcessSpec {
             argv: action.argv.clone(),
-            env: self.environment(job, action, &place).map_err(io::Error::other)?,
+            env: self.environment(assignment, action, &place).map_err(io::Error::other)?,
             dirs: place.dirs,
             user: place.credentials,
             umask: place.umask,
@@ -374,7 +379,7 @@ impl CommandExecutor {
     /// The variables that identify the run, such as `SCHED_RUN`, override both.
     fn environment(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         action: &CommandAction,
         place: &ProcessContext,
     ) -> Result<Vec<(OsString, OsString)>, String> {
@@ -389,10 +394,10 @@ impl CommandExecutor {
         // system's settings.
         all.extend(place.login.is_none().then(|| ("LANG".into(), self.surroundings.lang.clone())));
         let owned = |(name, value): (String, String)| (name.into(), value.into());
-        all.extend(trace_variable(job).map(owned));
+        all.extend(trace_variable(assignment).map(owned));
         all.extend(action.env.clone().into_iter().map(owned));
         for (name, secret) in &action.secret_env {
-            let value = secrets::resolve_secret_ref(secret, &job.secrets)?;
+            let value = secrets::resolve_secret_ref(secret, &assignment.secrets)?;
             if value.contains(&0) {
                 return Err(format!(
                     "secret {:?} has a zero byte, which no environment variable can contain; \
@@ -402,9 +407,9 @@ impl CommandExecutor {
             }
             all.push((name.into(), OsString::from_vec(value)));
         }
-        all.extend(run_identity_env_vars(job).into_iter().map(owned));
-        all.extend(self.steps.as_ref().and_then(|steps| steps.variable(job)));
-        let paths = path_variables(job, &self.outside.results.path(job.token));
+        all.extend(run_identity_env_vars(assignment).into_iter().map(owned));
+        all.extend(self.steps.as_ref().and_then(|steps| steps.variable(assignment)));
+        let paths = path_variables(assignment, &self.outside.results.path(assignment.token));
         all.extend(paths.into_iter().map(|(name, path)| (name.into(), path.into())));
         Ok(all)
     }
@@ -420,29 +425,32 @@ fn input_file(bytes: &[u8]) -> io::Result<File> {
 }
 
 /// Returns the environment variables that identify the run. They override the task's own variables.
-pub(super) fn run_identity_env_vars(job: &Job) -> Vec<(String, String)> {
+pub(super) fn run_identity_env_vars(assignment: &Assignment) -> Vec<(String, String)> {
     let mut identity = vec![
-        ("SCHED_TASK".to_owned(), job.run.task.to_string()),
-        ("SCHED_RUN".to_owned(), job.run.to_string()),
-        ("SCHED_ATTEMPT".to_owned(), job.attempt_number.to_string()),
-        ("SCHED_ATTEMPT_TOKEN".to_owned(), job.token.to_string()),
-        ("SCHED_SCHEDULED_AT".to_owned(), job.scheduled_at.to_string()),
+        ("SCHED_TASK".to_owned(), assignment.run.task.to_string()),
+        ("SCHED_RUN".to_owned(), assignment.run.to_string()),
+        ("SCHED_ATTEMPT".to_owned(), assignment.attempt_number.to_string()),
+        ("SCHED_ATTEMPT_TOKEN".to_owned(), assignment.token.to_string()),
+        ("SCHED_SCHEDULED_AT".to_owned(), assignment.scheduled_at.to_string()),
     ];
-    if let Some(run) = job.follows {
+    if let Some(run) = assignment.follows {
         identity.push(("SCHED_AFTER_RUN".to_owned(), run.to_string()));
-        identity.push(("SCHED_AFTER_SCHEDULED_AT".to_owned(), job.scheduled_at.to_string()));
+        identity.push(("SCHED_AFTER_SCHEDULED_AT".to_owned(), assignment.scheduled_at.to_string()));
     }
-    identity.extend(job.worker.clone().map(|name| ("SCHED_WORKER".to_owned(), name)));
+    identity.extend(assignment.worker.clone().map(|name| ("SCHED_WORKER".to_owned(), name)));
     identity.extend(
-        job.params.iter().map(|(name, value)| (format!("SCHED_PARAM_{name}"), value.clone())),
+        assignment
+            .params
+            .iter()
+            .map(|(name, value)| (format!("SCHED_PARAM_{name}"), value.clone())),
     );
     identity
 }
 
 /// Returns the variable `TRACEPARENT`, if the run belongs to a trace. If the task sets this
 /// variable itself, the task's value wins.
-pub(super) fn trace_variable(job: &Job) -> Option<(String, String)> {
-    Some(("TRACEPARENT".to_owned(), job.trace?.to_string()))
+pub(super) fn trace_variable(assignment: &Assignment) -> Option<(String, String)> {
+    Some(("TRACEPARENT".to_owned(), assignment.trace?.to_string()))
 }
 
 /// Copies the output of a process and forwards stop requests to its supervisor, until the process

@@ -27,7 +27,7 @@ use crate::WorkerClock;
 use crate::offload::NamespaceThreads;
 use crate::output::OutputWriter;
 use crate::stop::StopSignal;
-use crate::wire::Job;
+use crate::wire::Assignment;
 
 /// Header that identifies the run. All attempts send the same value, so that the server can detect
 /// a repeated request.
@@ -66,24 +66,26 @@ impl HttpExecutor {
     /// Returns the idempotency key of a run. The key includes the cluster's id, because a cluster
     /// restored from a backup reuses the run numbers that were issued after that backup. Without
     /// the id, a server would ignore the new runs as repeats.
-    fn idempotency_key(&self, job: &Job) -> String {
+    fn idempotency_key(&self, assignment: &Assignment) -> String {
         let cluster = self.cluster.borrow();
         match cluster.get(..CLUSTER_ID_PREFIX_CHARS).unwrap_or(cluster.as_str()) {
-            "" => job.run.to_string(),
-            cluster => format!("{}-{cluster}", job.run),
+            "" => assignment.run.to_string(),
+            cluster => format!("{}-{cluster}", assignment.run),
         }
     }
 
     pub(super) async fn run(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         action: &HttpAction,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
         let limit = action.timeout_ms.map_or(TIMEOUT_DEFAULT, Duration::from_millis);
-        let exchange =
-            on_behalf_of(&job.namespace, self.send_request_and_read_response(job, action, output));
+        let exchange = on_behalf_of(
+            &assignment.namespace,
+            self.send_request_and_read_response(assignment, action, output),
+        );
         tokio::select! {
             done = tokio::time::timeout(limit, exchange) => match done {
                 Ok(outcome) => outcome.unwrap_or_else(Outcome::failure),
@@ -97,14 +99,15 @@ impl HttpExecutor {
 
     async fn send_request_and_read_response(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         action: &HttpAction,
         output: &mut OutputWriter,
     ) -> Result<Outcome, String> {
         let url = Url::parse(&action.url)
             .map_err(|e| format!("the task's URL is not an address: {e}"))?;
-        let client = egress_client(&job.rules, &url).await?;
-        let request = build_request(&client, url, job, action, &self.idempotency_key(job))?;
+        let client = egress_client(&assignment.rules, &url).await?;
+        let request =
+            build_request(&client, url, assignment, action, &self.idempotency_key(assignment))?;
         let host = format_host_and_port(request.url());
         let mut response = client
             .execute(request)
@@ -112,12 +115,16 @@ impl HttpExecutor {
             .map_err(|e| format!("{host}: {}", format_error_chain(&e.without_url())))?;
         let status = response.status();
         let now = self.clock.wall_clock_time();
-        let outcome = outcome_from_response(job, &response, &action.success_statuses, now);
+        let outcome = outcome_from_response(assignment, &response, &action.success_statuses, now);
         output.keep_head_for_report();
         let has_expectations = action.expect.is_some() || !action.expect_headers.is_empty();
-        let body =
-            read_body(job, &mut response, output, action.expect.is_some() || action.keep_result)
-                .await;
+        let body = read_body(
+            assignment,
+            &mut response,
+            output,
+            action.expect.is_some() || action.keep_result,
+        )
+        .await;
         let outcome = match body {
             // If the status already means failure or snooze, problems with the body do not matter.
             _ if outcome.verdict != Outcome::success().verdict => outcome,
@@ -135,7 +142,7 @@ impl HttpExecutor {
                     Ok(()) => success(&action, body),
                     Err(problem) => Outcome::failure(format!("answered {status}, but {problem}")),
                 };
-                let judged = RESPONSE_THREADS.offload(&job.namespace, judge).await;
+                let judged = RESPONSE_THREADS.offload(&assignment.namespace, judge).await;
                 judged.unwrap_or_else(Outcome::stopped)
             }
             Ok(body) => success(action, body),
@@ -157,7 +164,7 @@ fn format_host_and_port(url: &Url) -> String {
 fn build_request(
     client: &Client,
     url: Url,
-    job: &Job,
+    assignment: &Assignment,
     action: &HttpAction,
     identity: &str,
 ) -> Result<Request, String> {
@@ -175,7 +182,7 @@ fn build_request(
         client.request(method, url).build().map_err(|e| format_error_chain(&e.without_url()))?;
     let identity = HeaderValue::try_from(identity).map_err(|e| e.to_string())?;
     request.headers_mut().insert(IDEMPOTENCY_KEY, identity);
-    if let Some(trace) = job.trace {
+    if let Some(trace) = assignment.trace {
         let trace = HeaderValue::try_from(trace.to_string()).map_err(|e| e.to_string())?;
         request.headers_mut().insert(TRACEPARENT, trace);
     }
@@ -185,7 +192,7 @@ fn build_request(
         action.headers.iter().map(|header| (&header.name, header.value.clone().into_bytes()));
     let mut headers: Vec<(&String, Vec<u8>)> = plain.collect();
     for (name, secret) in &action.secret_headers {
-        headers.push((name, secrets::resolve_secret_ref(secret, &job.secrets)?));
+        headers.push((name, secrets::resolve_secret_ref(secret, &assignment.secrets)?));
     }
     let mut own = Vec::new();
     for (name, value) in headers {
@@ -214,7 +221,8 @@ fn build_request(
         // small a length would truncate the secret. If the server echoed the truncated secret,
         // masking would not recognize it.
         request.headers_mut().remove(CONTENT_LENGTH);
-        *request.body_mut() = Some(secrets::resolve_secret_ref(secret, &job.secrets)?.into());
+        *request.body_mut() =
+            Some(secrets::resolve_secret_ref(secret, &assignment.secrets)?.into());
     } else if !action.body.is_empty() {
         *request.body_mut() = Some(action.body.clone().into());
     } else if [Method::POST, Method::PUT, Method::PATCH].contains(request.method()) {
@@ -225,7 +233,7 @@ fn build_request(
 }
 
 fn outcome_from_response(
-    job: &Job,
+    assignment: &Assignment,
     response: &Response,
     success: &[u32],
     now: Timestamp,
@@ -247,7 +255,7 @@ fn outcome_from_response(
             let place = match target {
                 // Hide the redirect target if the task has secrets. The URL parser normalizes host
                 // names, so masking could miss a secret in the host.
-                Some(_) if has_secrets(job) => "another address".to_owned(),
+                Some(_) if has_secrets(assignment) => "another address".to_owned(),
                 Some(target) => format!("{}://{}", target.scheme(), format_host_and_port(&target)),
                 None => "another path".to_owned(),
             };
@@ -260,8 +268,8 @@ fn outcome_from_response(
     }
 }
 
-fn has_secrets(job: &Job) -> bool {
-    job.secrets.values().next().is_some()
+fn has_secrets(assignment: &Assignment) -> bool {
+    assignment.secrets.values().next().is_some()
 }
 
 /// Checks a response's headers and body against the task's conditions. This blocks the calling
@@ -324,14 +332,14 @@ fn parse_http_date(text: &str) -> Option<Timestamp> {
 /// Reads the response body up to the size limit, decompresses it, masks secrets, and writes it to
 /// the run's output. If `keep` is set, also returns the body.
 async fn read_body(
-    job: &Job,
+    assignment: &Assignment,
     response: &mut Response,
     output: &mut OutputWriter,
     keep: bool,
 ) -> Result<Vec<u8>, String> {
     let name = response.headers().get(CONTENT_ENCODING).filter(|name| *name != "identity");
     let encoding = name.and_then(|name| Encoding::from_name(name.as_bytes()));
-    if name.is_some() && encoding.is_none() && has_secrets(job) {
+    if name.is_some() && encoding.is_none() && has_secrets(assignment) {
         let note = "the answer is left out, because secrets cannot be masked in its encoding";
         output.write(format!("sched: {note}\n").as_bytes()).await;
         return if keep { Err(note.to_owned()) } else { Ok(Vec::new()) };
@@ -340,7 +348,7 @@ async fn read_body(
     // Do not stream the body to the output if the task has secrets. Masking holds back bytes that
     // match the start of a secret. An attacker could have the server echo a guess, and see from the
     // delay in the live output that the guess is right.
-    let is_streamed = encoding.is_none() && !has_secrets(job);
+    let is_streamed = encoding.is_none() && !has_secrets(assignment);
     let broke_off = |e: reqwest::Error| {
         format!("the answer broke off: {}", format_error_chain(&e.without_url()))
     };
@@ -359,7 +367,8 @@ async fn read_body(
     let (text, problem) = match encoding {
         _ if is_streamed => return Ok(kept),
         Some(encoding) => {
-            let decoded = RESPONSE_THREADS.offload(&job.namespace, move || encoding.decode(&kept));
+            let decoded =
+                RESPONSE_THREADS.offload(&assignment.namespace, move || encoding.decode(&kept));
             decoded.await.ok_or("the worker stops")?
         }
         None => (kept, None),

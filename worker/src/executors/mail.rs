@@ -37,7 +37,7 @@ use super::{Outcome, format_timeout};
 use crate::WorkerClock;
 use crate::output::OutputWriter;
 use crate::stop::StopSignal;
-use crate::wire::Job;
+use crate::wire::Assignment;
 
 /// Default timeout of the whole exchange with the relay. Relays that scan messages can be slow to
 /// reply.
@@ -121,14 +121,14 @@ impl MailExecutor {
 
     pub(super) async fn run(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
         let limit = self.options.timeout;
-        let mut delivered = DeliveredRecipients::decode(&job.last_result);
+        let mut delivered = DeliveredRecipients::decode(&assignment.last_result);
         let mut outcome = tokio::select! {
-            done = tokio::time::timeout(limit, self.send(job, &mut delivered, output)) => done.unwrap_or_else(|_| {
+            done = tokio::time::timeout(limit, self.send(assignment, &mut delivered, output)) => done.unwrap_or_else(|_| {
                 Outcome::failure(format!(
                     "the relay did not answer within {}; the mail may be on its way all the same",
                     format_timeout(limit)
@@ -144,12 +144,12 @@ impl MailExecutor {
 
     async fn send(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         delivered: &mut Vec<String>,
         output: &mut OutputWriter,
     ) -> Outcome {
-        let id = self.message_id_for_run(job.run);
-        match self.deliver(&job.action, &id, delivered).await {
+        let id = self.message_id_for_run(assignment.run);
+        match self.deliver(&assignment.action, &id, delivered).await {
             Ok((code, answer)) => {
                 output.write(format!("{id} {answer}\n").as_bytes()).await;
                 Outcome::success().with_code(code)

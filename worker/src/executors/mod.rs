@@ -41,7 +41,7 @@ use tokio::sync::watch;
 
 use super::output::OutputWriter;
 use super::stop::{StopCause, StopSignal};
-use super::wire::Job;
+use super::wire::Assignment;
 
 /// How long a run is postponed if its worker is stopping and hands the run back without starting
 /// it.
@@ -147,7 +147,7 @@ pub trait Executor: Send + Sync {
     /// Runs the job's action to its end.
     fn execute<'a>(
         &'a self,
-        job: &'a Job,
+        assignment: &'a Assignment,
         stop: &'a mut StopSignal,
         output: &'a mut OutputWriter,
     ) -> BoxFuture<'a, Outcome>;
@@ -173,22 +173,24 @@ pub struct Executors {
 impl Executor for Executors {
     fn execute<'a>(
         &'a self,
-        job: &'a Job,
+        assignment: &'a Assignment,
         stop: &'a mut StopSignal,
         output: &'a mut OutputWriter,
     ) -> BoxFuture<'a, Outcome> {
-        match &job.action {
-            Action::Command(action) => self.command.run(job, action, stop, output).boxed(),
-            Action::Http(action) => self.http.run(job, action, stop, output).boxed(),
+        match &assignment.action {
+            Action::Command(action) => self.command.run(assignment, action, stop, output).boxed(),
+            Action::Http(action) => self.http.run(assignment, action, stop, output).boxed(),
             Action::Sample(action) => sample::run(action, stop).boxed(),
-            Action::Mail(_) => self.mail.run(job, stop, output).boxed(),
-            Action::Container(action) => self.container.run(job, action, stop, output).boxed(),
+            Action::Mail(_) => self.mail.run(assignment, stop, output).boxed(),
+            Action::Container(action) => {
+                self.container.run(assignment, action, stop, output).boxed()
+            }
             Action::Kubernetes(action) => written::copy_log(output, move |copier| {
-                self.kubernetes.run(job, action, stop, copier)
+                self.kubernetes.run(assignment, action, stop, copier)
             })
             .boxed(),
             Action::Worker(_) => match &self.node {
-                Some(node) => node.execute(job, stop, output),
+                Some(node) => node.execute(assignment, stop, output),
                 None => {
                     let reason =
                         "this worker serves no queue: a run of a queue is for a remote worker";

@@ -32,7 +32,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::detached::DetachedAttempts;
-use crate::wire::{Job, attempt_from_wire, attempt_to_wire};
+use crate::wire::{Assignment, attempt_from_wire, attempt_to_wire};
 
 /// A file in an attempt's folder. It exists once the attempt has been told to suspend.
 pub(super) const SUSPENDED_FILE: &str = "suspended";
@@ -87,11 +87,11 @@ impl StepServer {
 
     /// Returns the environment variable with a command's ticket. An offline attempt gets none,
     /// because the cluster does not know its run.
-    pub(super) fn variable(&self, job: &Job) -> Option<(OsString, OsString)> {
-        let attempt = attempt_to_wire(job.run, job.token).encode_to_vec();
+    pub(super) fn variable(&self, assignment: &Assignment) -> Option<(OsString, OsString)> {
+        let attempt = attempt_to_wire(assignment.run, assignment.token).encode_to_vec();
         let ticket =
             HEXLOWER.encode(&[hmac::sign(&self.key, &attempt).as_ref(), &attempt].concat());
-        (!job.token.is_offline())
+        (!assignment.token.is_offline())
             .then(|| (STEPS_VARIABLE.into(), format!("{ticket}:{}", self.socket.display()).into()))
     }
 

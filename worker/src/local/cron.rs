@@ -18,7 +18,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::output::OutputStore;
-use crate::wire::Job;
+use crate::wire::Assignment;
 
 /// The program with which cron sends mail.
 const SENDMAIL: &str = "/usr/sbin/sendmail";
@@ -79,8 +79,12 @@ fn is_cron_running() -> bool {
 
 /// Judges a command with `like_cron` by cron's rule, and mails its output if the machine can. A
 /// crontab line that was taken over keeps its mail even without `like_cron`.
-pub(crate) async fn apply_rule(job: &Job, result: &mut RunResult, store: &Arc<OutputStore>) {
-    let Action::Command(action) = &job.action else { return };
+pub(crate) async fn apply_rule(
+    assignment: &Assignment,
+    result: &mut RunResult,
+    store: &Arc<OutputStore>,
+) {
+    let Action::Command(action) = &assignment.action else { return };
     let has_output = !result.output_tail.trim_ascii().is_empty();
     let is_news = has_output && action.env.get("MAILTO").is_none_or(|to| !to.is_empty());
     // A shell exits with these codes if a program is missing or not executable. But dash 0.5 also
@@ -111,9 +115,9 @@ pub(crate) async fn apply_rule(job: &Job, result: &mut RunResult, store: &Arc<Ou
     let was_in_crontab =
         matches!(action.replaces.as_deref().and_then(Original::parse), Some(Original::Line(_)));
     if is_news && (action.like_cron || was_in_crontab) && Path::new(SENDMAIL).exists() {
-        let sent = timeout(SENDMAIL_TIMEOUT, mail_output(job, action, store)).await;
+        let sent = timeout(SENDMAIL_TIMEOUT, mail_output(assignment, action, store)).await;
         if let Err(error) = sent.unwrap_or_else(|late| Err(late.into())) {
-            tracing::warn!(run = %job.run, %error, "output not mailed");
+            tracing::warn!(run = %assignment.run, %error, "output not mailed");
         }
     }
 }
@@ -121,7 +125,7 @@ pub(crate) async fn apply_rule(job: &Job, result: &mut RunResult, store: &Arc<Ou
 /// Mails the output with cron's subject, so that existing filters still match. `sendmail` runs as
 /// the command's user, as under cron.
 async fn mail_output(
-    job: &Job,
+    assignment: &Assignment,
     action: &CommandAction,
     store: &Arc<OutputStore>,
 ) -> io::Result<()> {
@@ -149,8 +153,9 @@ async fn mail_output(
     .into_bytes();
     let mut offset = 0;
     while mail.len() < TEXT_BYTES_MAX
-        && let Ok(chunk) =
-            store.read(job.run, job.attempt_number, offset, TEXT_BYTES_MAX, Duration::ZERO).await
+        && let Ok(chunk) = store
+            .read(assignment.run, assignment.attempt_number, offset, TEXT_BYTES_MAX, Duration::ZERO)
+            .await
         && !chunk.data.is_empty()
     {
         mail.extend(chunk.data);

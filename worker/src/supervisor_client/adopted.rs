@@ -19,7 +19,7 @@ use super::supervised::BLOCKED_TIMEOUT;
 use super::{NextAction, ProcessEnd, ProcessOutcome, SupervisorManager};
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, StopUrgency};
-use crate::wire::Job;
+use crate::wire::Assignment;
 
 /// The lease renewal and the stop request that the worker passes to a supervisor through the
 /// attempt file.
@@ -42,7 +42,7 @@ impl SupervisorManager {
     /// renewals. Returns the command's outcome and its end time, as time since boot.
     pub(crate) async fn adopt(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         file: Arc<AttemptFile>,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
@@ -52,7 +52,7 @@ impl SupervisorManager {
         let (mut told, mut offset) = (StopUrgency::None, 0);
         let (mut was_supervised, mut since_kill) = (false, Duration::ZERO);
         loop {
-            mail.contact = self.attempt_lease(job).map(|lease| lease.since);
+            mail.contact = self.attempt_lease(assignment).map(|lease| lease.since);
             let shared = file.clone();
             let look = spawn_blocking(move || {
                 // A failed write is repeated at the next poll.
@@ -90,7 +90,7 @@ impl SupervisorManager {
                 // only if the worker runs as root, because an unprivileged supervisor may simply be
                 // waiting for a process that it cannot kill.
                 _ if is_supervised && since_kill >= BLOCKED_TIMEOUT && geteuid().is_root() => {
-                    self.kill_cgroup(self.run_cgroup(job)).await;
+                    self.kill_cgroup(self.run_cgroup(assignment)).await;
                     return (ProcessEnd::SupervisorBlocked.into(), None);
                 }
                 _ if is_supervised => {
@@ -131,7 +131,7 @@ impl SupervisorManager {
                 ProcessEnd::NotStarted(io::Error::from_raw_os_error(error))
             }
             None => {
-                self.kill_cgroup(self.run_cgroup(job)).await;
+                self.kill_cgroup(self.run_cgroup(assignment)).await;
                 ProcessEnd::Unknown
             }
         };

@@ -44,7 +44,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::results::format_token;
 use crate::stop::{StopCause, StopSignal, StopUrgency};
-use crate::wire::Job;
+use crate::wire::Assignment;
 
 /// How long a stopping worker waits for short runs to finish, before it leaves the remaining runs
 /// to their supervisors. The cluster then gets the short runs' results immediately, even if the
@@ -180,10 +180,10 @@ impl SupervisorManager {
 
     /// Returns the lease of an at-least-once attempt. Returns `None` for other attempts, and before
     /// the first contact with a leader.
-    pub(super) fn attempt_lease(&self, job: &Job) -> Option<Lease> {
+    pub(super) fn attempt_lease(&self, assignment: &Assignment) -> Option<Lease> {
         let Lease { since, .. } = (*self.0.lease.borrow())?;
-        let length = job.lease;
-        (job.delivery == DeliveryGuarantee::AtLeastOnce).then_some(Lease { since, length })
+        let length = assignment.lease;
+        (assignment.delivery == DeliveryGuarantee::AtLeastOnce).then_some(Lease { since, length })
     }
 
     /// Records that the worker is shutting down, and that its commands and containers will keep
@@ -264,10 +264,11 @@ impl SupervisorManager {
 
     /// Returns the cgroup for a command. A command with `keep_processes` gets no cgroup, because
     /// every process in a run's cgroup is killed when the run ends.
-    fn run_cgroup(&self, job: &Job) -> Option<RunCgroup> {
-        let may_stay = matches!(&job.action, Action::Command(command) if command.keep_processes);
+    fn run_cgroup(&self, assignment: &Assignment) -> Option<RunCgroup> {
+        let may_stay =
+            matches!(&assignment.action, Action::Command(command) if command.keep_processes);
         let cgroups = self.0.cgroups.as_ref().filter(|_| !may_stay)?;
-        Some(cgroups.run_cgroup(&format_token(job.token)))
+        Some(cgroups.run_cgroup(&format_token(assignment.token)))
     }
 
     /// Kills the processes in a run's cgroup. This is used when the run's supervisor can no longer
@@ -287,7 +288,7 @@ impl SupervisorManager {
     /// [reported](SupervisedProcess::wait_for_exit) by the supervisor.
     pub(super) async fn start(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         launch: ProcessLaunch,
         attempt: &AttemptFile,
         record: Vec<u8>,
@@ -298,14 +299,14 @@ impl SupervisorManager {
         let mut renewals = inner.lease.subscribe();
         // A supervisor starts nothing under a lease that was not renewed, and an offline attempt
         // has no session.
-        let session = renewals.borrow_and_update().filter(|_| !job.token.is_offline());
-        let leaf = self.run_cgroup(job);
-        let secrets = job.secrets.values().map(<[u8]>::to_vec);
+        let session = renewals.borrow_and_update().filter(|_| !assignment.token.is_offline());
+        let leaf = self.run_cgroup(assignment);
+        let secrets = assignment.secrets.values().map(<[u8]>::to_vec);
         let spec = ProcessSpec {
-            time_limit: job.time_limit,
+            time_limit: assignment.time_limit,
             grace: inner.grace,
             starts_by: session.map(Lease::start_deadline),
-            lease: self.attempt_lease(job),
+            lease: self.attempt_lease(assignment),
             leaf: leaf.clone(),
             record,
             secrets: secrets.collect(),
@@ -444,12 +445,12 @@ fn order_from_stop_signal(stop: &StopSignal, told: &mut StopUrgency) -> Supervis
 }
 
 /// Converts the stop reason that a supervisor reports into the worker's `StopCause`.
-pub(crate) fn cause_from_stop_reason(why: StopReason, job: &Job) -> StopCause {
+pub(crate) fn cause_from_stop_reason(why: StopReason, assignment: &Assignment) -> StopCause {
     match why {
         StopReason::Cancelled => StopCause::Cancelled,
         StopReason::Leaving => StopCause::Leaving,
         StopReason::Contact => StopCause::ContactLost,
-        StopReason::Limit => StopCause::TimeLimit(job.time_limit.unwrap_or_default()),
+        StopReason::Limit => StopCause::TimeLimit(assignment.time_limit.unwrap_or_default()),
     }
 }
 

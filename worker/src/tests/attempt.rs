@@ -1,7 +1,7 @@
 use sched_proto::action::{Action, SampleAction};
 
 use super::*;
-use crate::tests::{RunnerHarness, failure, job, sample};
+use crate::tests::{RunnerHarness, assignment, failure, sample};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -20,7 +20,7 @@ async fn the_time_limit_ends_an_attempt_as_a_failure() {
 #[tokio::test(start_paused = true)]
 async fn sample_action_fails_when_configured_to_fail() {
     let action = SampleAction { succeed: false, duration_ms: 5, payload: vec![0; 100].into() };
-    let fails = job(1, Action::Sample(action));
+    let fails = assignment(1, Action::Sample(action));
     let finished = RunnerHarness::new().run(&fails).await;
     assert_eq!(finished.verdict, failure("told to fail"));
     assert_eq!((finished.exit_code, finished.output_tail), (None, Vec::new()));

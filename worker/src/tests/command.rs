@@ -14,20 +14,20 @@ use crate::output::{OutputLimits, OutputWriter};
 use crate::stop::{StopCause, StopRequester, StopUrgency};
 use crate::supervisor_client::{ProcessContainment, SupervisorManager};
 use crate::tests::{
-    RunnerHarness, command, expect_failure, failure, job, secret, secrets, shell_job,
+    RunnerHarness, assignment, command, expect_failure, failure, secret, secrets, shell_assignment,
 };
 use crate::users::CommandUsers;
-use crate::wire::Job;
+use crate::wire::Assignment;
 
-fn command_job_with(argv: &[&str], edit: impl FnOnce(&mut CommandAction)) -> Job {
-    let mut job = job(1, command(argv));
-    let Action::Command(action) = &mut job.action else { unreachable!() };
+fn command_assignment_with(argv: &[&str], edit: impl FnOnce(&mut CommandAction)) -> Assignment {
+    let mut assignment = assignment(1, command(argv));
+    let Action::Command(action) = &mut assignment.action else { unreachable!() };
     edit(action);
-    job
+    assignment
 }
 
-fn shell_job_with(script: &str, edit: impl FnOnce(&mut CommandAction)) -> Job {
-    command_job_with(&["/bin/sh", "-c", script], edit)
+fn shell_assignment_with(script: &str, edit: impl FnOnce(&mut CommandAction)) -> Assignment {
+    command_assignment_with(&["/bin/sh", "-c", script], edit)
 }
 
 fn tail(finished: &RunResult) -> String {
@@ -65,8 +65,9 @@ async fn exit_codes_map_to_verdicts() {
     ];
     let bench = RunnerHarness::new();
     for (script, codes, verdict, code) in table {
-        let job = shell_job_with(script, |action| action.success_codes = codes.to_vec());
-        let result = bench.run(&job).await;
+        let assignment =
+            shell_assignment_with(script, |action| action.success_codes = codes.to_vec());
+        let result = bench.run(&assignment).await;
         assert_eq!((result.verdict, result.exit_code), (verdict, Some(code)), "{script} {codes:?}");
     }
 }
@@ -74,16 +75,17 @@ async fn exit_codes_map_to_verdicts() {
 #[tokio::test]
 async fn unstartable_command_fails_with_reason() {
     let bench = RunnerHarness::new();
-    let missing = bench.run(&job(1, command(&["no-such-program", "x"]))).await.verdict;
+    let missing = bench.run(&assignment(1, command(&["no-such-program", "x"]))).await.verdict;
     assert_eq!(missing, failure("there is no program \"no-such-program\" on this worker"));
-    let nothing = bench.run(&job(1, command(&[]))).await.verdict;
+    let nothing = bench.run(&assignment(1, command(&[]))).await.verdict;
     assert_eq!(nothing, failure("\"\" cannot be started: no program is named"));
-    let zero = bench.run(&job(1, command(&["/bin/echo", "a\0b"]))).await;
+    let zero = bench.run(&assignment(1, command(&["/bin/echo", "a\0b"]))).await;
     assert!(
         matches!(zero.verdict, Verdict::Failure { reason } if reason.contains("cannot be started"))
     );
-    let lost =
-        command_job_with(&["/bin/true"], |action| action.dir = Some("/no/such/dir".to_owned()));
+    let lost = command_assignment_with(&["/bin/true"], |action| {
+        action.dir = Some("/no/such/dir".to_owned())
+    });
     let lost = bench.run(&lost).await.verdict;
     assert_eq!(
         lost,
@@ -125,8 +127,9 @@ async fn stdin_is_passed_and_may_stay_unread() {
     let bench = RunnerHarness::new();
     let bytes: Vec<u8> = (0..200_000u32).map(|i| i as u8).collect();
     for (script, expected) in [("wc -c", "200000\n"), ("true", "")] {
-        let job = shell_job_with(script, |action| action.stdin = bytes.clone().into());
-        let finished = bench.run(&job).await;
+        let assignment =
+            shell_assignment_with(script, |action| action.stdin = bytes.clone().into());
+        let finished = bench.run(&assignment).await;
         assert_eq!(
             (finished.verdict.clone(), tail(&finished).trim()),
             (Verdict::Success, expected.trim())
@@ -167,13 +170,14 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
             bench.runner.outside.clone(),
             crate::tests::clock(),
         );
-        let job = command_job_with(&["/bin/true"], |action| {
+        let assignment = command_assignment_with(&["/bin/true"], |action| {
             action.env.insert("LONG".to_owned(), variable.to_owned());
         });
-        let mut output = OutputWriter::new(&bench.runner.output, job.run, 1);
-        let Action::Command(action) = &job.action else { panic!("not a command") };
-        let outcome =
-            executor.run(&job, action, &mut StopRequester::new().signal(), &mut output).await;
+        let mut output = OutputWriter::new(&bench.runner.output, assignment.run, 1);
+        let Action::Command(action) = &assignment.action else { panic!("not a command") };
+        let outcome = executor
+            .run(&assignment, action, &mut StopRequester::new().signal(), &mut output)
+            .await;
         let Some(Verdict::Snooze { reason, .. }) = &outcome.verdict else {
             panic!("{server}: {outcome:?}")
         };
@@ -189,14 +193,14 @@ const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 #[tokio::test]
 async fn environment_has_only_base_task_and_run_variables() {
     let bench = RunnerHarness::new();
-    let mut job = command_job_with(&["/usr/bin/env"], |action| {
+    let mut assignment = command_assignment_with(&["/usr/bin/env"], |action| {
         action.env.insert("MINE".to_owned(), "1".to_owned());
         action.env.insert("LANG".to_owned(), "de_DE.UTF-8".to_owned());
         action.env.insert("SCHED_RUN".to_owned(), "forged".to_owned());
     });
-    job.params = vec![("color".to_owned(), "red".to_owned())];
-    job.trace = TRACE.parse().ok();
-    let finished = bench.run(&job).await;
+    assignment.params = vec![("color".to_owned(), "red".to_owned())];
+    assignment.trace = TRACE.parse().ok();
+    let finished = bench.run(&assignment).await;
     let mut lines: Vec<String> = tail(&finished).lines().map(str::to_owned).collect();
     lines.sort();
     let trace = format!("TRACEPARENT={TRACE}");
@@ -225,13 +229,13 @@ async fn environment_has_only_base_task_and_run_variables() {
 async fn command_reads_its_inputs_and_its_result_is_masked() {
     let script =
         r#"cd "$SCHED_INPUTS"; { cat plain ..%2Fup %2E%2E; printf %s "$KEY"; } > "$SCHED_RESULT""#;
-    let mut job = shell_job_with(script, |action| {
+    let mut assignment = shell_assignment_with(script, |action| {
         action.secret_env.insert("KEY".to_owned(), secret("db", ""));
     });
-    job.secrets = secrets(&[("db", "correct horse")]);
+    assignment.secrets = secrets(&[("db", "correct horse")]);
     let inputs = [("plain", "a"), ("../up", "b"), ("..", "c")];
-    job.inputs = inputs.map(|(task, result)| (task.to_owned(), result.into())).into();
-    let finished = RunnerHarness::new().run(&job).await;
+    assignment.inputs = inputs.map(|(task, result)| (task.to_owned(), result.into())).into();
+    let finished = RunnerHarness::new().run(&assignment).await;
     assert_eq!((finished.verdict, finished.result), (Verdict::Success, b"abc***".to_vec()));
 }
 
@@ -253,13 +257,13 @@ async fn result_that_is_too_large_or_no_file_fails_the_attempt() {
 async fn secrets_reach_the_process_and_not_its_output() {
     let script =
         "cat > input; echo \"$KEY\" > env; echo \"given: $KEY\"; printf %s \"$KEY\" | base64";
-    let mut job = shell_job_with(script, |action| {
+    let mut assignment = shell_assignment_with(script, |action| {
         action.secret_env.insert("KEY".to_owned(), secret("db", ""));
         action.secret_input = Some(secret("file", "begin "));
     });
-    job.secrets = secrets(&[("db", "correct horse"), ("file", "two\0batteries")]);
+    assignment.secrets = secrets(&[("db", "correct horse"), ("file", "two\0batteries")]);
     let bench = RunnerHarness::new();
-    let finished = bench.run(&job).await;
+    let finished = bench.run(&assignment).await;
     let read = |file: &str| std::fs::read_to_string(bench.dir.path().join(file)).unwrap();
     assert_eq!(
         (read("env").as_str(), read("input").as_str()),
@@ -270,10 +274,10 @@ async fn secrets_reach_the_process_and_not_its_output() {
     assert_eq!(bench.output(1, 0).await, said.as_bytes());
 
     // A value that no variable can hold.
-    if let Action::Command(CommandAction { secret_env, .. }) = &mut job.action {
+    if let Action::Command(CommandAction { secret_env, .. }) = &mut assignment.action {
         secret_env.insert("KEY".to_owned(), secret("file", ""));
     }
-    let reason = expect_failure(bench.run(&job).await.verdict, "started with a cut value");
+    let reason = expect_failure(bench.run(&assignment).await.verdict, "started with a cut value");
     assert!(reason.contains("secret \"file\" has a zero byte"), "{reason}");
 }
 
@@ -284,9 +288,10 @@ async fn current_namespace_rules_are_checked_at_start() {
         ("/bin/true", Some("www"), "the user \"www\" or any other"),
         ("/bin/true", Some("root"), "the user \"root\" or any other"),
     ] {
-        let mut job = command_job_with(&[program], |action| action.user = user.map(str::to_owned));
-        job.rules.users = AllowList::from_names::<String>([]);
-        let reason = expect_failure(bench.run(&job).await.verdict, program);
+        let mut assignment =
+            command_assignment_with(&[program], |action| action.user = user.map(str::to_owned));
+        assignment.rules.users = AllowList::from_names::<String>([]);
+        let reason = expect_failure(bench.run(&assignment).await.verdict, program);
         assert!(reason.contains(expected), "{reason}");
     }
 }
@@ -296,17 +301,18 @@ async fn working_directory_is_work_folder_unless_task_sets_one() {
     let bench = RunnerHarness::new();
     let work = bench.dir.path().canonicalize().unwrap();
     for (given, expected) in [(None, work.clone()), (Some("/"), "/".into())] {
-        let job = shell_job_with("pwd -P", |action| action.dir = given.map(str::to_owned));
-        assert_eq!(tail(&bench.run(&job).await).trim(), expected.display().to_string());
+        let assignment =
+            shell_assignment_with("pwd -P", |action| action.dir = given.map(str::to_owned));
+        assert_eq!(tail(&bench.run(&assignment).await).trim(), expected.display().to_string());
     }
 }
 
 #[tokio::test]
 async fn time_limit_kills_process_group_that_ignores_sigterm() {
     let bench = RunnerHarness::with_limits(OutputLimits::default(), Duration::from_millis(200));
-    let mut job = shell_job(1, "trap '' TERM; sleep 1000 & echo $!; wait; wait");
-    job.time_limit = Some(Duration::from_secs(3));
-    let running = bench.spawn(job, StopRequester::new());
+    let mut assignment = shell_assignment(1, "trap '' TERM; sleep 1000 & echo $!; wait; wait");
+    assignment.time_limit = Some(Duration::from_secs(3));
+    let running = bench.spawn(assignment, StopRequester::new());
     let grandchild = open_pidfd(&String::from_utf8(read_first_line(&bench).await).unwrap());
     let finished = running.await.unwrap();
     assert_eq!(finished.verdict, failure("killed: it ran longer than its time limit of 3s"));
@@ -328,8 +334,11 @@ async fn read_first_line(bench: &RunnerHarness) -> Vec<u8> {
 #[tokio::test]
 async fn cancelled_process_that_handles_sigterm_keeps_its_exit_code() {
     let (bench, stopper) = (RunnerHarness::new(), StopRequester::new());
-    let job = shell_job(1, "trap 'echo bye; exit 9' TERM; echo ready; while :; do sleep 0.1; done");
-    let running = bench.spawn(job, stopper.clone());
+    let assignment = shell_assignment(
+        1,
+        "trap 'echo bye; exit 9' TERM; echo ready; while :; do sleep 0.1; done",
+    );
+    let running = bench.spawn(assignment, stopper.clone());
     assert_eq!(read_first_line(&bench).await, b"ready\n");
     stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
     let finished = running.await.unwrap();
@@ -371,8 +380,8 @@ async fn process_keeps_running_after_closing_its_output() {
 
 /// Runs a script under limits.
 async fn run_with_limits(script: &str, limits: ProcessLimits) -> RunResult {
-    let job = shell_job_with(script, |action| action.limits = Some(limits));
-    RunnerHarness::new().run(&job).await
+    let assignment = shell_assignment_with(script, |action| action.limits = Some(limits));
+    RunnerHarness::new().run(&assignment).await
 }
 
 #[tokio::test]
@@ -410,7 +419,7 @@ async fn open_files_are_limited() {
 #[tokio::test]
 async fn process_runs_as_requested_user() {
     let as_user = |name: &str| {
-        shell_job_with("id -un; id -Gn; echo $HOME $USER; pwd", |action| {
+        shell_assignment_with("id -un; id -Gn; echo $HOME $USER; pwd", |action| {
             (action.user, action.dir) = (Some(name.to_owned()), Some("/".to_owned()));
         })
     };
@@ -441,10 +450,10 @@ async fn command_runs_as_user_without_home() {
         // names one.
         ("4711", ""),
     ] {
-        let job = shell_job_with("echo $(id -u) $(id -G) $USER $(pwd)", |action| {
+        let assignment = shell_assignment_with("echo $(id -u) $(id -G) $USER $(pwd)", |action| {
             action.user = Some(name.to_owned());
         });
-        let finished = RunnerHarness::new().run(&job).await;
+        let finished = RunnerHarness::new().run(&assignment).await;
         assert_eq!(tail(&finished), expected, "{name}: {:?}", finished.verdict);
     }
 }
@@ -459,10 +468,10 @@ async fn inaccessible_working_directory_is_named_in_failure() {
     std::fs::set_permissions(hidden.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700))
         .unwrap();
     let hidden = hidden.path().display().to_string();
-    let job = shell_job_with("pwd", |action| {
+    let assignment = shell_assignment_with("pwd", |action| {
         (action.user, action.dir) = (Some("nobody".to_owned()), Some(hidden.clone()));
     });
-    let reason = expect_failure(RunnerHarness::new().run(&job).await.verdict, &hidden);
+    let reason = expect_failure(RunnerHarness::new().run(&assignment).await.verdict, &hidden);
     assert!(reason.contains(&hidden) && !reason.contains("chmod"), "{reason}");
 }
 
@@ -500,7 +509,7 @@ async fn broken_program_fails_with_specific_hint() {
         ("echo hello".to_owned(), "each argument as a word of its own"),
     ];
     for (program, expected) in table {
-        let verdict = bench.run(&job(1, command(&[&program]))).await.verdict;
+        let verdict = bench.run(&assignment(1, command(&[&program]))).await.verdict;
         let reason = expect_failure(verdict, &program);
         assert!(reason.contains(expected), "{program}: {reason}");
     }

@@ -8,7 +8,7 @@ use sched_proto::worker as pb;
 use tokio::time::{Instant, advance, sleep};
 
 use super::support::{
-    WorkerHarness, WorkerReport, abandoned, create_fifo, nack, sample, shell_job, succeeded,
+    WorkerHarness, WorkerReport, abandoned, create_fifo, nack, sample, shell_assignment, succeeded,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -71,7 +71,7 @@ async fn process_ignoring_sigterm_is_killed_after_8_s_without_contact() {
     create_fifo(&ready);
     let stubborn =
         format!("trap '' TERM; echo ready > {}; while :; do sleep 1000; done", ready.display());
-    stream.send_run(&shell_job(1, &stubborn)).await;
+    stream.send_run(&shell_assignment(1, &stubborn)).await;
     // Time stands still meanwhile.
     tokio::fs::read(ready).await.unwrap();
     play.leader.send_replace(vec!["nobody:1".to_owned()]);

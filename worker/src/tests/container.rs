@@ -5,7 +5,7 @@ use super::*;
 use crate::detached::StartTime;
 use crate::stop::{StopCause, StopRequester, StopUrgency};
 use crate::tests::engine::{EXIT_CODE, FakeEngine};
-use crate::tests::{RunnerHarness, failure, job, token};
+use crate::tests::{RunnerHarness, assignment, failure, token};
 
 fn action() -> ContainerAction {
     ContainerAction {
@@ -18,7 +18,7 @@ fn action() -> ContainerAction {
 
 #[test]
 fn create_request_has_labels_environment_and_limits_of_task() {
-    let attempt = job(3, Action::Container(action()));
+    let attempt = assignment(3, Action::Container(action()));
     let found = build_create_body(&attempt, &action(), "c1").unwrap();
     assert_eq!((found.cmd, found.entrypoint), (None, None), "those of the image");
     let labels = found.labels.unwrap();
@@ -39,7 +39,7 @@ fn create_request_has_labels_environment_and_limits_of_task() {
 
 #[test]
 fn container_gets_its_result_file_and_reads_its_inputs() {
-    let mut attempt = job(3, Action::Container(action()));
+    let mut attempt = assignment(3, Action::Container(action()));
     attempt.inputs.insert("extract".to_owned(), "rows".into());
     let mut body = ContainerCreateBody::default();
     mount_result_and_inputs(&mut body, &attempt, Path::new("/w/3-0"));
@@ -56,12 +56,12 @@ fn named_volume_belongs_to_its_namespace() {
     let volumes =
         vec![Volume { source: "key".to_owned(), target: "/x".to_owned(), read_only: false }];
     let action = ContainerAction { volumes, ..action() };
-    let mut job = job(1, Action::Container(action.clone()));
+    let mut assignment = assignment(1, Action::Container(action.clone()));
     for (namespace, expected) in
         [("default", "key.sched-37a8eec1ce19687d:/x"), ("shop", "key.sched-8d9001d32c6a703d:/x")]
     {
-        job.namespace = namespace.to_owned();
-        let body = build_create_body(&job, &action, "c").unwrap();
+        assignment.namespace = namespace.to_owned();
+        let body = build_create_body(&assignment, &action, "c").unwrap();
         assert_eq!(body.host_config.unwrap().binds.unwrap(), [expected]);
     }
 }
@@ -74,7 +74,7 @@ fn missing_volume_path_or_secret_is_named_in_error() {
         ..action()
     };
     let bound = |action: &ContainerAction| {
-        build_create_body(&job(1, Action::Container(action.clone())), action, "c")
+        build_create_body(&assignment(1, Action::Container(action.clone())), action, "c")
     };
     let there = dir.path().display().to_string();
     let binds = bound(&with(there.clone())).unwrap().host_config.unwrap().binds.unwrap();
@@ -103,9 +103,9 @@ fn container_exit_codes_map_to_verdicts() {
 }
 
 /// An attempt whose exit code is a success.
-fn attempt() -> Job {
+fn attempt() -> Assignment {
     let action = ContainerAction { success_codes: vec![EXIT_CODE], ..action() };
-    job(1, Action::Container(action))
+    assignment(1, Action::Container(action))
 }
 
 #[tokio::test]
@@ -139,7 +139,7 @@ async fn container_is_stopped_at_time_limit() {
     let folder = tempfile::tempdir().unwrap();
     let engine = FakeEngine::start(folder.path(), false);
     let (bench, stopper) = (RunnerHarness::with_engine(&engine.socket), StopRequester::new());
-    let limited = Job { time_limit: Some(Duration::from_millis(300)), ..attempt() };
+    let limited = Assignment { time_limit: Some(Duration::from_millis(300)), ..attempt() };
     let result = bench.runner.run(&limited, &stopper).await.unwrap();
     assert!(matches!(result.verdict, Verdict::Failure { reason } if reason.contains("time limit")));
     assert_eq!(engine.start_and_stop_counts(), (1, 1));
@@ -163,8 +163,11 @@ async fn a_container_is_found_again_after_a_restart() {
     }
     engine.end_container();
     let record = bench.runner.outside.adoptable_record(token(1)).unwrap();
-    let result =
-        bench.runner.run_with_start_time(record.started, &record.job, &stopper).await.unwrap();
+    let result = bench
+        .runner
+        .run_with_start_time(record.started, &record.assignment, &stopper)
+        .await
+        .unwrap();
     assert_eq!((result.verdict, engine.start_and_stop_counts()), (Verdict::Success, (1, 0)));
     assert_eq!(bench.output(1, 0).await, b"out\nerr\n");
 }

@@ -13,8 +13,10 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::support::{command, create_fifo, job, message_with, sample, shell_job, worker_options};
-use crate::wire::job_to_wire;
+use super::support::{
+    assignment, command, create_fifo, message_with, sample, shell_assignment, worker_options,
+};
+use crate::wire::assignment_to_wire;
 use crate::{Worker, WorkerHandle};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -132,8 +134,11 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
     let (mut taken, hello) = first.accept_and_welcome().await;
     let fifo = dir.path().join("go");
     create_fifo(&fifo);
-    let waits = shell_job(2, &format!("read line < {}; echo got $line", fifo.display()));
-    let runs = vec![job_to_wire(&job(1, command(&["/bin/echo", "hello"]))), job_to_wire(&waits)];
+    let waits = shell_assignment(2, &format!("read line < {}; echo got $line", fifo.display()));
+    let runs = vec![
+        assignment_to_wire(&assignment(1, command(&["/bin/echo", "hello"]))),
+        assignment_to_wire(&waits),
+    ];
     taken.send_runs(runs).await;
     let one = read_completions(&mut taken, 1).await.remove(0);
     assert_eq!(&one.result.unwrap().output_tail[..], b"hello\n");
@@ -178,7 +183,7 @@ async fn thousands_of_runs_pass_through_one_stream() {
     let mut done = 0;
     while done < 20_000 {
         let jobs: Vec<_> =
-            (next..next + free).map(|n| job_to_wire(&sample(n, Duration::ZERO))).collect();
+            (next..next + free).map(|n| assignment_to_wire(&sample(n, Duration::ZERO))).collect();
         next += free;
         taken.send_runs(jobs).await;
         let ended = read_completions(&mut taken, 1).await;

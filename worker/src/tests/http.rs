@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use super::*;
 use crate::stop::{StopCause, StopRequester, StopUrgency};
 use crate::tests::{
-    RunnerHarness, expect_failure, failure, job, read_http_request, secret, secrets,
+    RunnerHarness, assignment, expect_failure, failure, read_http_request, secret, secrets,
 };
 use crate::wire;
 
@@ -46,8 +46,8 @@ fn get(url: &str) -> HttpAction {
     }
 }
 
-fn http_job(n: u64, action: HttpAction) -> Job {
-    job(n, Action::Http(action))
+fn http_assignment(n: u64, action: HttpAction) -> Assignment {
+    assignment(n, Action::Http(action))
 }
 
 fn header(name: &str, value: &str) -> Header {
@@ -55,18 +55,20 @@ fn header(name: &str, value: &str) -> Header {
 }
 
 async fn run(action: HttpAction) -> RunResult {
-    RunnerHarness::new().run(&http_job(3, action)).await
+    RunnerHarness::new().run(&http_assignment(3, action)).await
 }
 
 #[tokio::test]
 async fn expression_that_waits_for_its_thread_ends_with_the_timeout() {
     let (release, released) = std::sync::mpsc::channel::<()>();
     let (url, _served) = server(EMPTY_RESPONSE).await;
-    let mut job =
-        http_job(3, HttpAction { expect: Some("ok".into()), timeout_ms: Some(200), ..get(&url) });
-    job.namespace = "busy".into();
+    let mut assignment = http_assignment(
+        3,
+        HttpAction { expect: Some("ok".into()), timeout_ms: Some(200), ..get(&url) },
+    );
+    assignment.namespace = "busy".into();
     assert!(RESPONSE_THREADS.offload("busy", move || released.recv()).now_or_never().is_none());
-    let finished = RunnerHarness::new().run(&job).await;
+    let finished = RunnerHarness::new().run(&assignment).await;
     assert_eq!(finished.verdict, failure("no full answer within 200ms"));
     drop(release);
 }
@@ -214,9 +216,9 @@ async fn a_request_belongs_to_the_trace_of_its_run_unless_the_task_names_another
         let (url, served) = server(EMPTY_RESPONSE).await;
         let mut action = get(&url);
         action.headers = headers;
-        let mut job = http_job(3, action);
-        job.trace = of_run.parse().ok();
-        RunnerHarness::new().run(&job).await;
+        let mut assignment = http_assignment(3, action);
+        assignment.trace = of_run.parse().ok();
+        RunnerHarness::new().run(&assignment).await;
         let request = served.await.unwrap();
         assert_eq!(request.matches("traceparent: ").count(), 1, "{request}");
         assert!(request.contains(&format!("traceparent: {expected}\r\n")), "{request}");
@@ -239,7 +241,7 @@ async fn a_large_answer_is_cut_and_its_beginning_reported() {
     let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len()).into_bytes();
     let (url, _served) = server([head, body].concat()).await;
     let bench = RunnerHarness::new();
-    let finished = bench.run(&http_job(1, get(&url))).await;
+    let finished = bench.run(&http_assignment(1, get(&url))).await;
     assert_eq!(finished.verdict, Verdict::Success);
     assert!(finished.output_tail.starts_with(b"begin"));
     assert_eq!(finished.output_tail.len(), 16 * 1024);
@@ -282,7 +284,7 @@ async fn request_to_unresponsive_server_ends_on_timeout_or_cancel() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let (bench, stopper, begin) = (RunnerHarness::new(), StopRequester::new(), Instant::now());
-    let running = bench.spawn(http_job(1, get(&url)), stopper.clone());
+    let running = bench.spawn(http_assignment(1, get(&url)), stopper.clone());
     let _connection = listener.accept().await.unwrap();
     stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
     assert_eq!(running.await.unwrap().verdict, Verdict::Cancelled);
@@ -402,7 +404,7 @@ async fn each_request_opens_a_new_connection() {
     });
     let bench = RunnerHarness::new();
     for number in 1..=2 {
-        assert_eq!(bench.run(&http_job(number, get(&url))).await.verdict, Verdict::Success);
+        assert_eq!(bench.run(&http_assignment(number, get(&url))).await.verdict, Verdict::Success);
     }
     served.await.unwrap();
 }
@@ -460,7 +462,7 @@ async fn expression_cannot_test_a_guess_of_a_secret() {
         [(Some("^cor".into()), vec![]), (None, vec![header("Echo", "^cor")])]
     {
         let (url, _served) = server(answer).await;
-        let mut job = http_job(
+        let mut assignment = http_assignment(
             3,
             HttpAction {
                 expect,
@@ -469,9 +471,11 @@ async fn expression_cannot_test_a_guess_of_a_secret() {
                 ..get(&url)
             },
         );
-        job.secrets = secrets(&[("api", "correct horse")]);
-        let reason =
-            expect_failure(RunnerHarness::new().run(&job).await.verdict, "the guess has matched");
+        assignment.secrets = secrets(&[("api", "correct horse")]);
+        let reason = expect_failure(
+            RunnerHarness::new().run(&assignment).await.verdict,
+            "the guess has matched",
+        );
         assert!(reason.contains("does not match"), "{reason}");
     }
 }
@@ -483,9 +487,9 @@ async fn secret_is_not_shown_in_a_form_that_the_mask_does_not_know() {
         "200 OK\r\nContent-Encoding: br\r\nContent-Length: 12\r\n\r\ncorrecthorse",
     ] {
         let (url, _served) = server(format!("HTTP/1.1 {answer}")).await;
-        let mut job = http_job(3, get(&url));
-        job.secrets = secrets(&[("api", "CorrectHorse")]);
-        let finished = RunnerHarness::new().run(&job).await;
+        let mut assignment = http_assignment(3, get(&url));
+        assignment.secrets = secrets(&[("api", "CorrectHorse")]);
+        let finished = RunnerHarness::new().run(&assignment).await;
         let shown = format!("{:?} {}", finished.verdict, finished.output_tail.escape_ascii());
         assert!(!shown.contains("correcthorse"), "{shown}");
     }
@@ -502,18 +506,20 @@ async fn secrets_are_sent_and_masked_in_response() {
         secret_input: Some(secret("order", "")),
         ..HttpAction::default()
     };
-    let mut job = http_job(3, action);
-    job.secrets = secrets(&[("api", "correct horse"), ("order", "two batteries")]);
-    let finished = RunnerHarness::new().run(&job).await;
+    let mut assignment = http_assignment(3, action);
+    assignment.secrets = secrets(&[("api", "correct horse"), ("order", "two batteries")]);
+    let finished = RunnerHarness::new().run(&assignment).await;
     assert_eq!(finished.verdict, failure("answered 403 Forbidden"));
     assert_eq!(finished.output_tail, b"unknown key: ***!\n");
     let request = served.await.unwrap();
     assert!(request.contains("authorization: Bearer correct horse\r\n"), "{request}");
     assert!(request.ends_with("\r\n\r\ntwo batteries"), "{request}");
 
-    job.secrets = wire::Secrets::default();
-    let reason =
-        expect_failure(RunnerHarness::new().run(&job).await.verdict, "sent without its secret");
+    assignment.secrets = wire::Secrets::default();
+    let reason = expect_failure(
+        RunnerHarness::new().run(&assignment).await.verdict,
+        "sent without its secret",
+    );
     assert!(reason.contains("secret \"api\" does not exist"), "{reason}");
 }
 
@@ -523,9 +529,9 @@ async fn addresses_forbidden_by_namespace_rules_are_not_dialled() {
         ("http://127.1:9/secret", "127.0.0.1, which is loopback"),
         ("http://localhost:9/secret", "which is loopback"),
     ] {
-        let mut job = http_job(3, get(url));
-        job.rules.http = Some("public".parse().unwrap());
-        let reason = expect_failure(RunnerHarness::new().run(&job).await.verdict, url);
+        let mut assignment = http_assignment(3, get(url));
+        assignment.rules.http = Some("public".parse().unwrap());
+        let reason = expect_failure(RunnerHarness::new().run(&assignment).await.verdict, url);
         assert!(
             reason.contains(expected) && reason.ends_with("its rule is http public"),
             "{reason}"

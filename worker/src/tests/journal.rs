@@ -345,18 +345,18 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
         let mut play = WorkerHarness::in_folder(4, dir, inline_journal_options());
         let mut stream = play.next_stream().await;
         assert_eq!(stream.hello.held.len(), 1);
-        let mut job = sample(1, Duration::from_secs(1));
-        job.delivery = delivery;
+        let mut assignment = sample(1, Duration::from_secs(1));
+        assignment.delivery = delivery;
         stream.welcome(pb::ToWorker::default()).await;
-        stream.send_run(&job).await;
+        stream.send_run(&assignment).await;
         assert_eq!(stream.next_reports().await.unwrap(), ends(1, pb::Verdict::Lost));
         assert_eq!(play.wait_for_status(|_| true).await.started, 0);
 
         // While it runs.
         let (play, mut stream) = WorkerHarness::connect(4).await;
-        job = sample(1, Duration::from_secs(1000));
-        job.delivery = delivery;
-        stream.send_run(&job).await;
+        assignment = sample(1, Duration::from_secs(1000));
+        assignment.delivery = delivery;
+        stream.send_run(&assignment).await;
         if delivery == DeliveryGuarantee::AtMostOnce {
             assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(1));
             stream.grant(1).await;
@@ -372,7 +372,7 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
             "the same worker"
         );
         stream.welcome(pb::ToWorker::default()).await;
-        stream.send_run(&job).await;
+        stream.send_run(&assignment).await;
         assert_eq!(stream.next_reports().await.unwrap(), ends(1, pb::Verdict::Lost));
         assert_eq!(play.wait_for_status(|_| true).await.started, 0);
     }

@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::stop::{StopCause, StopRequester, StopUrgency};
-use crate::tests::{RunnerHarness, job};
+use crate::tests::{RunnerHarness, assignment};
 
 /// What the server does when it has the message.
 #[derive(Clone, Copy)]
@@ -159,7 +159,7 @@ fn options(relay: Relay) -> MailOptions {
 }
 
 async fn run(options: MailOptions, action: Action) -> RunResult {
-    RunnerHarness::with_mail(options).run(&job(3, action)).await
+    RunnerHarness::with_mail(options).run(&assignment(3, action)).await
 }
 
 fn reason(finished: &RunResult) -> &str {
@@ -293,7 +293,7 @@ async fn later_attempts_skip_delivered_recipients() {
     let (choosy, first) = relay_refusing_recipients(&[("bob@", "550 no such user")]).await;
     let failed = run(options(choosy.clone()), mail()).await;
     assert_eq!(wait_for_recipients(&first, 2).await, ["<ann@example.org>", "<cy@example.org>"]);
-    let again = |last_result| Job { last_result, ..job(3, mail()) };
+    let again = |last_result| Assignment { last_result, ..assignment(3, mail()) };
     let refused = RunnerHarness::with_mail(options(choosy)).run(&again(failed.result)).await;
     assert!(reason(&refused).contains("bob@example.org"), "{:?}", refused.verdict);
     let (willing, second) = relay_refusing_recipients(&[]).await;
@@ -352,7 +352,7 @@ async fn a_cancelled_mail_ends_at_once() {
     let bench = RunnerHarness::with_mail(options(relay));
     let stopper = StopRequester::new();
     stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
-    let finished = bench.runner.run(&job(1, mail()), &stopper).await.unwrap();
+    let finished = bench.runner.run(&assignment(1, mail()), &stopper).await.unwrap();
     assert_eq!(finished.verdict, Verdict::Cancelled);
 }
 

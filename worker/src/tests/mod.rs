@@ -9,7 +9,7 @@ mod streams;
 mod support;
 
 pub(super) use support::{
-    RunnerHarness, WorkerHarness, WorkerReport, attempt, clock, command, expect_failure, failure,
-    inline_journal_options, job, message_with, nack, read_http_request, sample, secret, secrets,
-    shell_job, succeeded, token,
+    RunnerHarness, WorkerHarness, WorkerReport, assignment, attempt, clock, command,
+    expect_failure, failure, inline_journal_options, message_with, nack, read_http_request, sample,
+    secret, secrets, shell_assignment, succeeded, token,
 };

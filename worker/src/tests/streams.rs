@@ -8,10 +8,10 @@ use sched_proto::worker as pb;
 use tokio::time::Instant;
 
 use super::support::{
-    WorkerHarness, WorkerReport, cancelled, hold_time, message_with, nack, sample, shell_job,
-    succeeded,
+    WorkerHarness, WorkerReport, cancelled, hold_time, message_with, nack, sample,
+    shell_assignment, succeeded,
 };
-use crate::wire::job_to_wire;
+use crate::wire::assignment_to_wire;
 
 const SHORT_DURATION: Duration = Duration::from_millis(10);
 const SECOND: Duration = Duration::from_secs(1);
@@ -167,9 +167,9 @@ async fn attempts_wait_for_a_slot_in_order_and_are_refused_when_too_many_wait() 
 #[tokio::test(start_paused = true)]
 async fn an_at_most_once_attempt_starts_only_when_granted_and_once() {
     let (mut play, mut stream) = WorkerHarness::connect(1).await;
-    let mut job = sample(1, SECOND);
-    job.delivery = DeliveryGuarantee::AtMostOnce;
-    stream.send_run(&job).await;
+    let mut assignment = sample(1, SECOND);
+    assignment.delivery = DeliveryGuarantee::AtMostOnce;
+    stream.send_run(&assignment).await;
     assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(1));
     drop(stream);
     let mut stream = play.next_stream().await;
@@ -216,7 +216,7 @@ async fn already_recorded_result_is_dropped_on_reconnect() {
 #[tokio::test(start_paused = true)]
 async fn undecodable_run_fails_and_invalid_messages_are_ignored() {
     let (_play, mut stream) = WorkerHarness::connect(4).await;
-    let mut strange = job_to_wire(&sample(1, SHORT_DURATION));
+    let mut strange = assignment_to_wire(&sample(1, SHORT_DURATION));
     strange.action = Default::default();
     let nameless = pb::Run { attempt: None, ..strange.clone() };
     let empty = pb::Attempt { run: None, token: None };
@@ -253,7 +253,7 @@ async fn large_reports_are_split_into_bounded_batches() {
     let _time = hold_time();
     // Over a megabyte of tails, gathered while the stream is not read.
     let script = "head -c 16384 /dev/zero";
-    let jobs: Vec<_> = (1..=150).map(|n| shell_job(n, script)).collect();
+    let jobs: Vec<_> = (1..=150).map(|n| shell_assignment(n, script)).collect();
     stream.send_runs(&jobs).await;
     play.wait_for_status(|s| s.engine.unrecorded == 150).await;
     let (mut largest, mut reports) = (0, 0);
@@ -269,7 +269,7 @@ async fn large_reports_are_split_into_bounded_batches() {
 async fn output_is_read_through_the_stream() {
     let (_play, mut stream) = WorkerHarness::connect(4).await;
     let _time = hold_time();
-    stream.send_run(&shell_job(1, "echo first; read line; echo never")).await;
+    stream.send_run(&shell_assignment(1, "echo first; read line; echo never")).await;
     let request = |request, offset, wait_ms| pb::OutputRequest {
         request,
         run: Some(sched_proto::v1::RunId { task: 7, number: 1 }),

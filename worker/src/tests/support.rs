@@ -33,7 +33,7 @@ use crate::stop::StopRequester;
 use crate::supervisor_client::{ProcessContainment, SupervisorManager};
 use crate::traces::Tracer;
 use crate::users::CommandUsers;
-use crate::wire::{Job, Secrets, attempt_to_wire, job_to_wire};
+use crate::wire::{Assignment, Secrets, assignment_to_wire, attempt_to_wire};
 use crate::{TaskOptions, WorkerClock, WorkerHandle, WorkerOptions, WorkerStatus, start};
 
 const GRACE: Duration = Duration::from_secs(5);
@@ -88,8 +88,8 @@ pub(crate) fn inline_journal_options() -> JournalOptions {
 }
 
 /// Run `n` of task 7 under token `n`.
-pub(crate) fn job(n: u64, action: Action) -> Job {
-    Job {
+pub(crate) fn assignment(n: u64, action: Action) -> Assignment {
+    Assignment {
         run: RunId::new(TaskId(7), n),
         token: token(n),
         namespace: "default".into(),
@@ -113,8 +113,8 @@ pub(crate) fn job(n: u64, action: Action) -> Job {
     }
 }
 
-pub(crate) fn sample(n: u64, duration: Duration) -> Job {
-    job(
+pub(crate) fn sample(n: u64, duration: Duration) -> Assignment {
+    assignment(
         n,
         Action::Sample(SampleAction {
             succeed: true,
@@ -131,8 +131,8 @@ pub(crate) fn command(argv: &[&str]) -> Action {
     })
 }
 
-pub(crate) fn shell_job(n: u64, script: &str) -> Job {
-    job(n, command(&["/bin/sh", "-c", script]))
+pub(crate) fn shell_assignment(n: u64, script: &str) -> Assignment {
+    assignment(n, command(&["/bin/sh", "-c", script]))
 }
 
 pub(crate) fn secret(name: &str, prefix: &str) -> SecretRef {
@@ -257,18 +257,22 @@ impl RunnerHarness {
         Self { dir, runner: Arc::new(runner) }
     }
 
-    pub(crate) async fn run(&self, job: &Job) -> RunResult {
-        self.runner.run(job, &StopRequester::new()).await.unwrap()
+    pub(crate) async fn run(&self, assignment: &Assignment) -> RunResult {
+        self.runner.run(assignment, &StopRequester::new()).await.unwrap()
     }
 
     /// Runs a job in the background.
-    pub(crate) fn spawn(&self, job: Job, stopper: StopRequester) -> JoinHandle<RunResult> {
+    pub(crate) fn spawn(
+        &self,
+        assignment: Assignment,
+        stopper: StopRequester,
+    ) -> JoinHandle<RunResult> {
         let runner = self.runner.clone();
-        tokio::spawn(async move { runner.run(&job, &stopper).await.unwrap() })
+        tokio::spawn(async move { runner.run(&assignment, &stopper).await.unwrap() })
     }
 
     pub(crate) async fn shell(&self, script: &str) -> RunResult {
-        self.run(&shell_job(1, script)).await
+        self.run(&shell_assignment(1, script)).await
     }
 
     /// Reads the output of run `n` from the files, from `offset`, waiting for it while it runs.
@@ -419,8 +423,8 @@ impl WorkerHarness {
     }
 
     /// Sends a run to an idle worker and waits until it runs.
-    pub(crate) async fn start_run(&self, stream: &Stream, job: &Job) {
-        stream.send_run(job).await;
+    pub(crate) async fn start_run(&self, stream: &Stream, assignment: &Assignment) {
+        stream.send_run(assignment).await;
         self.wait_for_status(|s| s.engine.running == 1).await;
     }
 
@@ -489,12 +493,12 @@ impl Stream {
         held.collect()
     }
 
-    pub(crate) async fn send_run(&self, job: &Job) {
-        self.send_runs(std::slice::from_ref(job)).await;
+    pub(crate) async fn send_run(&self, assignment: &Assignment) {
+        self.send_runs(std::slice::from_ref(assignment)).await;
     }
 
-    pub(crate) async fn send_runs(&self, jobs: &[Job]) {
-        let runs = jobs.iter().map(job_to_wire).collect();
+    pub(crate) async fn send_runs(&self, jobs: &[Assignment]) {
+        let runs = jobs.iter().map(assignment_to_wire).collect();
         self.send(message_with(|m| m.runs = runs)).await;
     }
 

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use super::job::{AttemptOutput, HandlerResult, Job};
+use super::assignment::{Assignment, AttemptOutput, HandlerResult};
 use super::stop::{StopCause, StopRequester, StopUrgency};
 use crate::clock;
 
@@ -22,7 +22,8 @@ use crate::clock;
 const HANDLER_ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The function that executes a run.
-pub(super) type Handler = Arc<dyn Fn(Job) -> BoxFuture<'static, HandlerResult> + Send + Sync>;
+pub(super) type Handler =
+    Arc<dyn Fn(Assignment) -> BoxFuture<'static, HandlerResult> + Send + Sync>;
 
 /// How long a handler may take.
 #[derive(Clone, Copy, Default, Debug)]
@@ -38,17 +39,17 @@ pub(super) struct HandlerTimeLimits {
 /// Runs an attempt to its end. Dropping this future also drops the handler.
 pub(super) async fn run(
     handler: Handler,
-    job: Job,
+    assignment: Assignment,
     stopper: StopRequester,
     limits: HandlerTimeLimits,
 ) -> RunResult {
     let started_at = clock::wall_time();
-    let output = job.output.clone();
-    let (run, token) = (job.run_id(), job.token());
+    let output = assignment.output.clone();
+    let (run, token) = (assignment.run_id(), assignment.token());
     // Spawn the handler as a separate task, so that its time limit is noticed even if it blocks its
     // thread.
     let mut work = JoinSet::new();
-    work.spawn(async move { handler(job).await });
+    work.spawn(async move { handler(assignment).await });
     let mut ended = tokio::select! {
         // Poll the handler first, so that a finished handler is never aborted.
         biased;

@@ -10,16 +10,16 @@ use sched_core::{AttemptToken, RunId};
 use sched_engine::{EngineCommand, Event, JournalInfo};
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{
-    self as wire, attempt_to_wire, job_from_wire, run_id_from_wire,
+    self as wire, assignment_from_wire, attempt_to_wire, run_id_from_wire,
 };
 use sched_proto::worker as pb;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use super::assignment::{Assignment, AssignmentInfo, AttemptOutput, read_chunk};
 use super::attempt::{self, Handler, HandlerTimeLimits};
 use super::driver::{WorkerHost, output_error_chunk};
-use super::job::{AttemptOutput, Job, JobInfo, read_chunk};
 use super::memory::MemoryJournal;
 use super::stop::StopRequester;
 use crate::clock;
@@ -86,18 +86,18 @@ impl HandlerHost {
     /// Starts the handler for a run. If this worker cannot execute the run, it reports a failure,
     /// so that the user sees the problem and the run is not passed from worker to worker.
     fn start(&mut self, token: AttemptToken, run: pb::Run) {
-        let job = job_from_wire(run)
+        let assignment = assignment_from_wire(run)
             .map_err(|e| format!("this worker's version does not understand the run: {e}"));
-        let job = job.and_then(|job| match &job.action {
+        let assignment = assignment.and_then(|assignment| match &assignment.action {
             Action::Worker(action) if !self.queues.contains(&action.queue) => Err(format!(
                 "its task was moved to queue {}, which this worker does not serve",
                 action.queue
             )),
-            Action::Worker(_) => Ok(job),
+            Action::Worker(_) => Ok(assignment),
             other => Err(format!("a remote worker cannot run an action of kind {}", other.name())),
         });
-        match job {
-            Ok(job) => self.spawn_handler(job),
+        match assignment {
+            Ok(assignment) => self.spawn_handler(assignment),
             Err(reason) => {
                 let now = clock::wall_time();
                 let result = RunResult::new(Verdict::Failure { reason }, now, now);
@@ -106,27 +106,27 @@ impl HandlerHost {
         }
     }
 
-    fn spawn_handler(&mut self, job: wire::Job) {
-        let Action::Worker(action) = job.action.clone() else { return };
-        let token = job.token;
+    fn spawn_handler(&mut self, assignment: wire::Assignment) {
+        let Action::Worker(action) = assignment.action.clone() else { return };
+        let token = assignment.token;
         let stopper = StopRequester::new();
         let output = watch::Sender::new(AttemptOutput::default());
         let running = StartedAttempt {
-            run: job.run,
-            attempt: job.attempt_number,
+            run: assignment.run,
+            attempt: assignment.attempt_number,
             stopper: stopper.clone(),
             output: output.subscribe(),
             reported: None,
         };
-        self.running.insert(job.token, running);
+        self.running.insert(assignment.token, running);
         let limits = HandlerTimeLimits {
-            time: job.time_limit,
+            time: assignment.time_limit,
             progress: action.progress_timeout_ms.map(Duration::from_millis),
             grace: self.grace,
         };
-        let deadline = job.time_limit.and_then(|limit| Instant::now().checked_add(limit));
-        let info = JobInfo { job, action, deadline };
-        let handed = Job { info: Arc::new(info), stop: stopper.signal(), output };
+        let deadline = assignment.time_limit.and_then(|limit| Instant::now().checked_add(limit));
+        let info = AssignmentInfo { assignment, action, deadline };
+        let handed = Assignment { info: Arc::new(info), stop: stopper.signal(), output };
         let done = attempt::run(self.handler.clone(), handed, stopper, limits);
         self.tasks.spawn(done.map(move |result| (token, result)));
     }

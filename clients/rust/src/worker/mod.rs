@@ -1,7 +1,7 @@
 //! A remote worker: takes the runs of a queue from the cluster and executes them in this process.
 //!
 //! ```no_run
-//! use sched_client::{HandlerResult, Job, Worker};
+//! use sched_client::{Assignment, HandlerResult, Worker};
 //! use std::time::Duration;
 //!
 //! #[derive(serde::Deserialize)]
@@ -9,18 +9,18 @@
 //!     width: u32,
 //! }
 //!
-//! async fn resize(job: Job) -> Result<HandlerResult, Box<dyn std::error::Error + Send + Sync>> {
+//! async fn resize(assignment: Assignment) -> Result<HandlerResult, Box<dyn std::error::Error + Send + Sync>> {
 //!     // What is not as expected fails the attempt, with the error as its reason.
-//!     let Resize { width } = job.payload_as_json()?;
+//!     let Resize { width } = assignment.payload_as_json()?;
 //!     if width > 10_000 {
 //!         return Ok(HandlerResult::snooze(Duration::from_secs(60), "too large for now"));
 //!     }
 //!     for percent in [25, 50, 75] {
-//!         job.report_progress(percent, "resizing");
+//!         assignment.report_progress(percent, "resizing");
 //!         tokio::select! {
 //!             () = tokio::time::sleep(Duration::from_millis(100)) => {}
 //!             // Cancelled, out of time, or cut off from the cluster: the run may go elsewhere.
-//!             why = job.wait_for_stop_request() => return Err(why.describe().into()),
+//!             why = assignment.wait_for_stop_request() => return Err(why.describe().into()),
 //!         }
 //!     }
 //!     Ok(HandlerResult::json(&serde_json::json!({"pixels": width * width}))?)
@@ -45,7 +45,7 @@
 //! cluster, a worker stops starting attempts. It asks its handlers to stop after 6 s, and drops
 //! them after 8 s. After 10 s it has given up its attempts, so that they cannot overlap with new
 //! attempts on another worker. For actions that cannot be undone, use the run id or the attempt
-//! token as an idempotency key ([`Job::run_id`], [`Job::token`]).
+//! token as an idempotency key ([`Assignment::run_id`], [`Assignment::token`]).
 //!
 //! At-most-once runs start only after the cluster grants permission. They continue if contact is
 //! lost, and are not given to another worker.
@@ -56,12 +56,12 @@
 //! The protocol is in `sched-engine`. Other worker implementations also use the submodules
 //! `driver`, `link` and `stop`.
 
+mod assignment;
 mod attempt;
 mod credentials;
 #[doc(hidden)]
 pub mod driver;
 mod host;
-mod job;
 #[doc(hidden)]
 pub mod link;
 #[doc(hidden)]
@@ -74,12 +74,12 @@ use std::future::{Future, pending};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use assignment::{Assignment, HandlerResult, IntoHandlerResult};
 use attempt::Handler;
 #[doc(hidden)]
 pub use credentials::WorkerCredentials;
 use futures::FutureExt as _;
 use host::HandlerHost;
-pub use job::{HandlerResult, IntoHandlerResult, Job};
 use link::GrpcDialer;
 use sched_core::Rejection;
 use sched_core::limits::{LABELS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX};
@@ -132,8 +132,8 @@ impl Worker {
         }
     }
 
-    /// Adds another queue to serve, up to 32 in total. [`Job::queue`] returns the queue that a job
-    /// came from.
+    /// Adds another queue to serve, up to 32 in total. [`Assignment::queue`] returns the queue that
+    /// an assignment came from.
     #[must_use]
     pub fn queue(mut self, queue: impl Into<String>) -> Self {
         self.identity.queues.insert(queue.into());
@@ -225,7 +225,7 @@ impl Worker {
     /// are no credentials.
     pub async fn run<H, F>(self, handler: H) -> Result<(), ClientError>
     where
-        H: Fn(Job) -> F + Send + Sync + 'static,
+        H: Fn(Assignment) -> F + Send + Sync + 'static,
         F: Future + Send + 'static,
         F::Output: IntoHandlerResult,
     {
@@ -246,15 +246,16 @@ impl Worker {
         handler: H,
     ) -> Result<(), ClientError>
     where
-        H: Fn(Job) -> F + Send + Sync + 'static,
+        H: Fn(Assignment) -> F + Send + Sync + 'static,
         F: Future + Send + 'static,
         F::Output: IntoHandlerResult,
     {
         let Self { identity, client, grace, shutdown_timeout } = self;
         check_identity(&identity)?;
         let (endpoints, credentials) = client.resolve()?;
-        let handler: Handler =
-            Arc::new(move |job| handler(job).map(IntoHandlerResult::into_handler_result).boxed());
+        let handler: Handler = Arc::new(move |assignment| {
+            handler(assignment).map(IntoHandlerResult::into_handler_result).boxed()
+        });
         let mut handlers = HandlerHost::new(
             handler,
             identity.queues.clone(),

@@ -62,7 +62,7 @@ pub enum WireError {
 /// Everything that a worker needs to execute an attempt. This is the decoded form of the `Run`
 /// message.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Job {
+pub struct Assignment {
     /// The run.
     pub run: RunId,
     /// The attempt.
@@ -171,30 +171,30 @@ pub fn attempt_from_wire(
     ))
 }
 
-/// Builds the `Run` message that a leader would send for `job`. An invalid action is encoded as
-/// empty bytes, which the worker rejects.
-pub fn job_to_wire(job: &Job) -> pb::Run {
+/// Builds the `Run` message that a leader would send for `assignment`. An invalid action is encoded
+/// as empty bytes, which the worker rejects.
+pub fn assignment_to_wire(assignment: &Assignment) -> pb::Run {
     pb::Run {
-        attempt: Some(attempt_to_wire(job.run, job.token)),
-        namespace: job.namespace.clone(),
-        task_name: job.task_name.clone().unwrap_or_default(),
-        scheduled_at_ms: job.scheduled_at.as_millis(),
-        attempt_number: job.attempt_number,
-        action: job.action.clone().check_and_encode().unwrap_or_default().bytes.into(),
-        time_limit_ms: job.time_limit.map(millis),
-        params: trigger_params(&job.params),
-        inputs: job.inputs.clone().into_iter().collect(),
-        follows: job.follows.map(run_id),
-        delivery: delivery_to_wire(job.delivery).into(),
-        lease_ms: millis(job.lease),
-        can_reattach: matches!(job.action, Action::Kubernetes(_)),
-        reattach_only: job.reattach_only,
-        last_result: Bytes::copy_from_slice(&job.last_result),
-        rules: Some(rules_to_wire(&job.rules)),
-        secrets: job.secrets.0.clone().into_iter().collect(),
-        try_number: job.try_number,
-        traceparent: traceparent(job.trace),
-        worker: job.worker.clone().unwrap_or_default(),
+        attempt: Some(attempt_to_wire(assignment.run, assignment.token)),
+        namespace: assignment.namespace.clone(),
+        task_name: assignment.task_name.clone().unwrap_or_default(),
+        scheduled_at_ms: assignment.scheduled_at.as_millis(),
+        attempt_number: assignment.attempt_number,
+        action: assignment.action.clone().check_and_encode().unwrap_or_default().bytes.into(),
+        time_limit_ms: assignment.time_limit.map(millis),
+        params: trigger_params(&assignment.params),
+        inputs: assignment.inputs.clone().into_iter().collect(),
+        follows: assignment.follows.map(run_id),
+        delivery: delivery_to_wire(assignment.delivery).into(),
+        lease_ms: millis(assignment.lease),
+        can_reattach: matches!(assignment.action, Action::Kubernetes(_)),
+        reattach_only: assignment.reattach_only,
+        last_result: Bytes::copy_from_slice(&assignment.last_result),
+        rules: Some(rules_to_wire(&assignment.rules)),
+        secrets: assignment.secrets.0.clone().into_iter().collect(),
+        try_number: assignment.try_number,
+        traceparent: traceparent(assignment.trace),
+        worker: assignment.worker.clone().unwrap_or_default(),
         may_overlap: false,
         is_local: false,
         headers: Default::default(),
@@ -222,13 +222,13 @@ pub fn lease_from_wire(run: &pb::Run) -> Duration {
     })
 }
 
-/// Converts the leader's `Run` message to a `Job`.
+/// Converts the leader's `Run` message to an `Assignment`.
 ///
 /// # Errors
 /// Fails if a field is missing or has a value that this build does not know.
-pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
+pub fn assignment_from_wire(run: pb::Run) -> Result<Assignment, WireError> {
     let (id, token) = attempt_from_wire(run.attempt.as_ref())?;
-    Ok(Job {
+    Ok(Assignment {
         lease: lease_from_wire(&run),
         reattach_only: run.reattach_only,
         run: id,

@@ -5,7 +5,7 @@ use sched_core::limits::{OUTPUT_TAIL_BYTES_MAX, RESULT_BYTES_MAX, TEXT_BYTES_MAX
 use super::*;
 use crate::action::{CommandAction, SampleAction};
 
-fn jobs() -> Vec<Job> {
+fn assignments() -> Vec<Assignment> {
     let actions = [
         Action::Command(CommandAction {
             argv: vec!["/bin/sh".into(), "-c".into(), "true".into()],
@@ -16,7 +16,7 @@ fn jobs() -> Vec<Job> {
     actions
         .into_iter()
         .enumerate()
-        .map(|(i, action)| Job {
+        .map(|(i, action)| Assignment {
             run: RunId::new(TaskId(42), i as u64 + 1),
             token: AttemptToken { index: 1 << 40, position: 7 },
             namespace: "default".into(),
@@ -49,24 +49,27 @@ fn jobs() -> Vec<Job> {
 }
 
 #[test]
-fn jobs_round_trip_through_bytes() {
-    for job in jobs() {
-        let bytes = job_to_wire(&job).encode_to_vec();
-        assert_eq!(job_from_wire(pb::Run::decode(bytes.as_slice()).unwrap()), Ok(job));
+fn assignments_round_trip_through_bytes() {
+    for assignment in assignments() {
+        let bytes = assignment_to_wire(&assignment).encode_to_vec();
+        assert_eq!(
+            assignment_from_wire(pb::Run::decode(bytes.as_slice()).unwrap()),
+            Ok(assignment)
+        );
     }
 }
 
 #[test]
-fn job_debug_omits_secret_values_and_unknown_rules_are_refused() {
-    let job = jobs().remove(0);
-    assert_eq!(job.secrets.get("db"), Some(&b"canary"[..]));
-    assert_eq!(format!("{:?}", job.secrets), "{\"db\"}");
-    let mut run = job_to_wire(&job);
+fn assignment_debug_omits_secret_values_and_unknown_rules_are_refused() {
+    let assignment = assignments().remove(0);
+    assert_eq!(assignment.secrets.get("db"), Some(&b"canary"[..]));
+    assert_eq!(format!("{:?}", assignment.secrets), "{\"db\"}");
+    let mut run = assignment_to_wire(&assignment);
     run.rules = Some(v1::NamespaceRules {
         http: Some("everything".into()),
         ..v1::NamespaceRules::default()
     });
-    assert!(matches!(job_from_wire(run), Err(WireError::Rules(_))));
+    assert!(matches!(assignment_from_wire(run), Err(WireError::Rules(_))));
 }
 
 #[test]
@@ -167,9 +170,9 @@ fn run_with_missing_or_unknown_field_is_refused_with_field_name() {
         (|r| r.delivery = 77, "delivery has the value 77, which this version does not know"),
     ];
     for (edit, message) in bad {
-        let mut run = job_to_wire(&jobs()[0]);
+        let mut run = assignment_to_wire(&assignments()[0]);
         edit(&mut run);
-        assert_eq!(job_from_wire(run).unwrap_err().to_string(), message);
+        assert_eq!(assignment_from_wire(run).unwrap_err().to_string(), message);
     }
 }
 

@@ -25,7 +25,7 @@ use sched_engine::{
     Engine, EngineCommand, Event, Identity, JournalInfo, Record, RecoveredState, StopCause,
 };
 use sched_proto::action::Action;
-use sched_proto::convert::worker::{Job, job_from_wire};
+use sched_proto::convert::worker::{Assignment, assignment_from_wire};
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_raft::Channel;
@@ -93,7 +93,7 @@ pub(crate) struct SimWorker {
     local_tasks: Mutex<Arc<pb::LocalTasks>>,
     /// The commands that have started. They are checked by occurrence, so the recorder does not get
     /// them.
-    pub(crate) command_starts: Mutex<Vec<Job>>,
+    pub(crate) command_starts: Mutex<Vec<Assignment>>,
 }
 
 /// Returns how many seconds pass in one second of the workers' clocks.
@@ -307,41 +307,42 @@ impl Machine {
         let _ = self.to_disk.send(record);
     }
 
-    fn start(&self, job: Job) {
+    fn start(&self, assignment: Assignment) {
         let actor = self.actor.clone();
         let start = ProcessStart {
-            run: job.run,
-            token: job.token,
+            run: assignment.run,
+            token: assignment.token,
             worker: actor.name.clone(),
-            scheduled_at_ms: job.scheduled_at.as_millis(),
-            at_most_once: job.delivery == DeliveryGuarantee::AtMostOnce,
+            scheduled_at_ms: assignment.scheduled_at.as_millis(),
+            at_most_once: assignment.delivery == DeliveryGuarantee::AtMostOnce,
             may_overlap: false,
-            lease: job.lease,
+            lease: assignment.lease,
         };
-        if let Action::Command(_) = job.action {
+        if let Action::Command(_) = assignment.action {
             self.env.log_event(format!(
                 "{}: starts {} at {} under {}",
-                actor.name, job.run, job.scheduled_at, job.token
+                actor.name, assignment.run, assignment.scheduled_at, assignment.token
             ));
-            actor.command_starts.lock().push(job.clone());
+            actor.command_starts.lock().push(assignment.clone());
         } else {
             actor.recorder.record_start(&self.env, &start);
         }
         let kill = CancellationToken::new();
         let supervised = Process {
             kill: kill.clone(),
-            lease: (job.delivery == DeliveryGuarantee::AtLeastOnce).then_some(job.lease),
+            lease: (assignment.delivery == DeliveryGuarantee::AtLeastOnce)
+                .then_some(assignment.lease),
             result: None,
         };
-        actor.processes.lock().insert(job.token, supervised);
-        tokio::spawn(run_process(actor, job, kill));
+        actor.processes.lock().insert(assignment.token, supervised);
+        tokio::spawn(run_process(actor, assignment, kill));
     }
 }
 
 /// Runs a process under its supervisor.
-async fn run_process(actor: Arc<SimWorker>, job: Job, kill: CancellationToken) {
+async fn run_process(actor: Arc<SimWorker>, assignment: Assignment, kill: CancellationToken) {
     let (env, begun) = (env(), actor.wall_time());
-    let (duration, success) = match &job.action {
+    let (duration, success) = match &assignment.action {
         Action::Sample(sample) => (Duration::from_millis(sample.duration_ms), sample.succeed),
         Action::Command(_) => (Duration::from_secs(3), true),
         _ => (Duration::ZERO, true),
@@ -349,12 +350,12 @@ async fn run_process(actor: Arc<SimWorker>, job: Job, kill: CancellationToken) {
     let verdict = tokio::select! {
             biased;
             () = kill.cancelled() => StopCause::Cancelled.verdict(),
-            () = wait_for_lease_expiry(actor.contact.subscribe(), job.lease), if job.delivery == DeliveryGuarantee::AtLeastOnce => StopCause::ContactLost.verdict(),
+            () = wait_for_lease_expiry(actor.contact.subscribe(), assignment.lease), if assignment.delivery == DeliveryGuarantee::AtLeastOnce => StopCause::ContactLost.verdict(),
             () = sleep(duration) => if success { Verdict::Success
     } else { Verdict::Failure { reason: "exit code 1".to_owned() }
     },
         };
-    let (run, token): (RunId, AttemptToken) = (job.run, job.token);
+    let (run, token): (RunId, AttemptToken) = (assignment.run, assignment.token);
     actor.recorder.record_end(&env, run, token, verdict == Verdict::Success);
     // Nothing is left of it if the machine has died.
     if let Some(process) = actor.processes.lock().get_mut(&token) {
@@ -399,8 +400,8 @@ impl WorkerHost for Machine {
                     actor.name
                 ));
             }
-            EngineCommand::Start(_, run) => match job_from_wire(*run) {
-                Ok(job) => self.start(job),
+            EngineCommand::Start(_, run) => match assignment_from_wire(*run) {
+                Ok(assignment) => self.start(assignment),
                 Err(e) => self
                     .env
                     .record_finding(format!("{}: a run makes no sense: {e}", self.actor.name)),

@@ -45,7 +45,7 @@ use crate::output::{OutputWriter, SecretRedactor};
 use crate::results::{FileUser, INPUTS_FOLDER, RESULT_FILE, format_token, path_variables};
 use crate::stop::{StopSignal, StopUrgency};
 use crate::supervisor_client::{NextAction, SupervisorManager, cause_from_stop_reason};
-use crate::wire::Job;
+use crate::wire::Assignment;
 
 /// Names of the two labels on each container. They hold the cluster's id and the attempt token.
 const LABELS: [&str; 2] = ["sched.cluster", "sched.attempt"];
@@ -84,7 +84,7 @@ impl ContainerExecutor {
     pub(crate) async fn remove(&self, record: &AttemptRecord) -> Result<(), String> {
         let engine = self.connect_engine().map_err(|e| e.to_string())?;
         engine
-            .remove(&container_name(&record.cluster, &record.job))
+            .remove(&container_name(&record.cluster, &record.assignment))
             .await
             .map_err(|e| e.to_string())
     }
@@ -135,12 +135,12 @@ impl ContainerExecutor {
 
     pub(super) async fn run(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         action: &ContainerAction,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        if let Some(record) = self.outside.record(job.token) {
+        if let Some(record) = self.outside.record(assignment.token) {
             return match self.wait_for_engine(stop).await {
                 Ok(engine) => self.supervise(&engine, &record, None, action, stop, output).await,
                 Err(outcome) => outcome,
@@ -151,7 +151,7 @@ impl ContainerExecutor {
             Err(problem) => return not_started_outcome(problem),
         };
         let prepared = tokio::select! {
-            prepared = self.prepare(&engine, job, action) => prepared,
+            prepared = self.prepare(&engine, assignment, action) => prepared,
             () = stop.requested() => return Outcome::stopped_before_start(stop),
         };
         match prepared {
@@ -176,7 +176,7 @@ impl ContainerExecutor {
     ) -> Outcome {
         // Give the supervisor the container's name instead of its id, because the id changes if the
         // container has to be created again.
-        let name = container_name(&record.cluster, &record.job);
+        let name = container_name(&record.cluster, &record.assignment);
         let watch = ContainerSupervision::new(
             &self.outside,
             &self.supervision,
@@ -191,7 +191,9 @@ impl ContainerExecutor {
             let was_asked = AtomicBool::new(body.is_none());
             let found = async {
                 match &body {
-                    Some(body) => start(engine, &name, body, &record.job, watch, &was_asked).await,
+                    Some(body) => {
+                        start(engine, &name, body, &record.assignment, watch, &was_asked).await
+                    }
                     None => find_adopted_container(engine, &name, action, output).await,
                 }
             };
@@ -233,22 +235,26 @@ impl ContainerExecutor {
     async fn prepare(
         &self,
         engine: &Engine,
-        job: &Job,
+        assignment: &Assignment,
         action: &ContainerAction,
     ) -> Result<(AttemptRecord, ContainerCreateBody), Outcome> {
         ensure_image(engine, action).await?;
         let cluster = wait_for_cluster_id(&self.cluster).await?;
-        let mut body = build_create_body(job, action, &cluster).map_err(Outcome::failure)?;
-        if let Err(e) = self.outside.results.create(job, FileUser::Container).await {
+        let mut body = build_create_body(assignment, action, &cluster).map_err(Outcome::failure)?;
+        if let Err(e) = self.outside.results.create(assignment, FileUser::Container).await {
             let reason = format!("the files for its result and inputs cannot be written: {e}");
             return Err(Outcome::snooze(ENGINE_FAILURE_RETRY_DELAY_MS, reason));
         }
-        mount_result_and_inputs(&mut body, job, &self.outside.results.path(job.token));
-        let (outside, job, started) =
-            (self.outside.clone(), job.clone(), StartTime::now(&self.clock));
+        mount_result_and_inputs(
+            &mut body,
+            assignment,
+            &self.outside.results.path(assignment.token),
+        );
+        let (outside, assignment, started) =
+            (self.outside.clone(), assignment.clone(), StartTime::now(&self.clock));
         let note = move || {
-            outside.write_record(&job, &cluster, started)?;
-            outside.record(job.token).ok_or(io::Error::from(ErrorKind::InvalidData))
+            outside.write_record(&assignment, &cluster, started)?;
+            outside.record(assignment.token).ok_or(io::Error::from(ErrorKind::InvalidData))
         };
         match spawn_blocking(note).await.unwrap_or_else(|e| Err(e.into())) {
             Ok(record) => Ok((record, body)),
@@ -264,7 +270,7 @@ impl ContainerExecutor {
     async fn monitor(
         &self,
         engine: &Engine,
-        (AttemptRecord { job, .. }, action): (&AttemptRecord, &ContainerAction),
+        (AttemptRecord { assignment, .. }, action): (&AttemptRecord, &ContainerAction),
         watch: Option<&ContainerSupervision<'_>>,
         (id, state): (String, State),
         stop: &mut StopSignal,
@@ -281,7 +287,7 @@ impl ContainerExecutor {
                     );
                 }
                 tokio::select! {
-                    attended = self.wait_for_exit(engine, job, &id, stop) => attended?,
+                    attended = self.wait_for_exit(engine, assignment, &id, stop) => attended?,
                     never = log::follow(&engine.docker, &id, is_replaying, &mut copier) => never,
                 }
             } else {
@@ -305,10 +311,10 @@ impl ContainerExecutor {
                 Outcome::failure("the container was removed while it ran")
             };
         };
-        match self.outside.file(job.token).and_then(|file| file.stop_reason()) {
+        match self.outside.file(assignment.token).and_then(|file| file.stop_reason()) {
             _ if told => Outcome::stopped().with_code(code),
             Some(why) => {
-                Outcome::stopped_with_cause(cause_from_stop_reason(why, job)).with_code(code)
+                Outcome::stopped_with_cause(cause_from_stop_reason(why, assignment)).with_code(code)
             }
             None => outcome_from_exit_code(code, out_of_memory, &action.success_codes),
         }
@@ -316,9 +322,15 @@ impl ContainerExecutor {
 
     /// Stops a container. The reason is stored first, so that a restarted worker does not mistake
     /// the exit code for the container's own result.
-    async fn stop_container(&self, engine: &Engine, job: &Job, id: &str, order: SupervisorCommand) {
+    async fn stop_container(
+        &self,
+        engine: &Engine,
+        assignment: &Assignment,
+        id: &str,
+        order: SupervisorCommand,
+    ) {
         if let (SupervisorCommand::Terminate(why) | SupervisorCommand::Kill(why), Some(file)) =
-            (order, self.outside.file(job.token))
+            (order, self.outside.file(assignment.token))
         {
             // Ignore a write error, because the container must be stopped even if the disk is full.
             let _ = spawn_blocking(move || file.set_stop_reason(why)).await;
@@ -334,7 +346,7 @@ impl ContainerExecutor {
     async fn wait_for_exit(
         &self,
         engine: &Engine,
-        job: &Job,
+        assignment: &Assignment,
         id: &str,
         stop: &mut StopSignal,
     ) -> Result<(Option<State>, bool), Outcome> {
@@ -346,7 +358,7 @@ impl ContainerExecutor {
                 state = &mut ended => return Ok((state, told > StopUrgency::None)),
                 next = self.supervision.next_action(stop, &mut told) => ending = match next {
                     NextAction::Detach => return Err(Outcome::detached()),
-                    NextAction::Order(order) => self.stop_container(engine, job, id, order).boxed(),
+                    NextAction::Order(order) => self.stop_container(engine, assignment, id, order).boxed(),
                 },
                 () = &mut ending => {
                     if told == StopUrgency::Kill {
@@ -365,7 +377,7 @@ async fn start(
     engine: &Engine,
     name: &str,
     body: &ContainerCreateBody,
-    job: &Job,
+    assignment: &Assignment,
     watch: Option<&ContainerSupervision<'_>>,
     was_asked: &AtomicBool,
 ) -> Result<(String, State), Outcome> {
@@ -384,7 +396,7 @@ async fn start(
         // processing the start request, the removal makes that request fail.
         let removed = engine.remove(&id).await;
         removed.map_err(kill_failed_outcome)?;
-        if job.delivery == DeliveryGuarantee::AtMostOnce {
+        if assignment.delivery == DeliveryGuarantee::AtMostOnce {
             return Err(Outcome::lost("the engine did not say whether the container has started"));
         }
     }
@@ -416,8 +428,8 @@ pub(crate) fn default_engine_sockets() -> Vec<PathBuf> {
     named.into_iter().chain(of_user).chain(usual).collect()
 }
 
-fn container_name(cluster: &str, job: &Job) -> String {
-    format!("sched-{cluster}-{}", format_token(job.token))
+fn container_name(cluster: &str, assignment: &Assignment) -> String {
+    format!("sched-{cluster}-{}", format_token(assignment.token))
 }
 
 /// Returns the attempt's outcome when the container engine has failed to create the container.
@@ -495,12 +507,12 @@ async fn find_adopted_container(
 
 /// Builds the request body that asks the engine to create the container.
 fn build_create_body(
-    job: &Job,
+    assignment: &Assignment,
     action: &ContainerAction,
     cluster: &str,
 ) -> Result<ContainerCreateBody, String> {
     let words = |words: &[String]| (!words.is_empty()).then(|| words.to_vec());
-    let values = [cluster.to_owned(), format_token(job.token)];
+    let values = [cluster.to_owned(), format_token(assignment.token)];
     let labels = LABELS.map(str::to_owned).into_iter().zip(values).collect();
     let limits = action.limits.unwrap_or_default();
     let log_options = LOG_OPTIONS.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -513,7 +525,7 @@ fn build_create_body(
             action
                 .volumes
                 .iter()
-                .map(|volume| format_bind_mount(volume, &job.namespace))
+                .map(|volume| format_bind_mount(volume, &assignment.namespace))
                 .collect::<Result<_, _>>()?,
         ),
         memory: limits.memory_bytes.and_then(|bytes| i64::try_from(bytes).ok()),
@@ -530,7 +542,7 @@ fn build_create_body(
         image: Some(action.image.clone()),
         cmd: words(&action.command),
         entrypoint: words(&action.entrypoint),
-        env: Some(environment(job, action)?),
+        env: Some(environment(assignment, action)?),
         working_dir: action.dir.clone(),
         user: action.user.clone(),
         labels: Some(labels),
@@ -541,17 +553,17 @@ fn build_create_body(
 
 /// Mounts the attempt's result file and inputs into a container. The result file has its own mount,
 /// so that the container can write to the file but not replace it.
-fn mount_result_and_inputs(body: &mut ContainerCreateBody, job: &Job, folder: &Path) {
+fn mount_result_and_inputs(body: &mut ContainerCreateBody, assignment: &Assignment, folder: &Path) {
     // The mount option `z` lets the container access the mounted files under SELinux.
     let bind = |name: &str, mode: &str| {
         format!("{}:{RESULTS_MOUNT}/{name}:{mode},z", folder.join(name).display())
     };
     let binds = body.host_config.get_or_insert_default().binds.get_or_insert_default();
     binds.push(bind(RESULT_FILE, "rw"));
-    if !job.inputs.is_empty() {
+    if !assignment.inputs.is_empty() {
         binds.push(bind(INPUTS_FOLDER, "ro"));
     }
-    for (name, path) in path_variables(job, Path::new(RESULTS_MOUNT)) {
+    for (name, path) in path_variables(assignment, Path::new(RESULTS_MOUNT)) {
         body.env.get_or_insert_default().push(format!("{name}={}", path.display()));
     }
 }
@@ -572,20 +584,20 @@ fn format_bind_mount(volume: &Volume, namespace: &str) -> Result<String, String>
     Ok(format!("{}{suffix}:{}{mode}", volume.source, volume.target))
 }
 
-fn environment(job: &Job, action: &ContainerAction) -> Result<Vec<String>, String> {
+fn environment(assignment: &Assignment, action: &ContainerAction) -> Result<Vec<String>, String> {
     let is_own =
         |name: &String| action.env.contains_key(name) || action.secret_env.contains_key(name);
-    let trace = trace_variable(job).filter(|(name, _)| !is_own(name));
+    let trace = trace_variable(assignment).filter(|(name, _)| !is_own(name));
     let mut all: Vec<(String, String)> = trace.into_iter().chain(action.env.clone()).collect();
     for (name, secret) in &action.secret_env {
-        let value = String::from_utf8(secrets::resolve_secret_ref(secret, &job.secrets)?);
+        let value = String::from_utf8(secrets::resolve_secret_ref(secret, &assignment.secrets)?);
         let value = value.ok().filter(|value| !value.contains('\0'));
         let value = value.ok_or_else(|| {
             format!("secret {:?} is not a text, and a container gets only texts", secret.name)
         })?;
         all.push((name.clone(), value));
     }
-    all.extend(run_identity_env_vars(job));
+    all.extend(run_identity_env_vars(assignment));
     Ok(format_pairs(all))
 }
 

@@ -13,14 +13,14 @@ use tokio::task::spawn_blocking;
 
 use crate::detached::{AttemptRecord, DetachedAttempts};
 use crate::supervisor_client::{Lease, SupervisorManager};
-use crate::wire::Job;
+use crate::wire::Assignment;
 
 /// Keeps a supervisor process running for a container, until the supervisor is
 /// [released](Self::release).
 pub(super) struct ContainerSupervision<'a> {
     outside: &'a DetachedAttempts,
     supervision: &'a SupervisorManager,
-    job: &'a Job,
+    assignment: &'a Assignment,
     file: Arc<AttemptFile>,
     spec: ContainerSpec,
     /// Whether supervision of the container has begun. While this is set, a supervisor that dies is
@@ -38,23 +38,23 @@ impl<'a> ContainerSupervision<'a> {
         engine: &Path,
         container: &str,
     ) -> Option<Self> {
-        let job = &record.job;
+        let assignment = &record.assignment;
         // If the worker has not heard from a leader yet, the lease counts from the attempt's start.
         // The supervisor reads later renewals from the attempt file.
-        let lease = Lease { since: record.started.boot, length: job.lease };
+        let lease = Lease { since: record.started.boot, length: assignment.lease };
         let spec = ContainerSpec {
             engine: engine.to_owned(),
             container: container.to_owned(),
-            until: job.time_limit.map(|limit| record.started.boot + limit),
+            until: assignment.time_limit.map(|limit| record.started.boot + limit),
             grace: supervision.grace(),
-            lease: (job.delivery == DeliveryGuarantee::AtLeastOnce)
-                .then(|| supervision.attempt_lease(job).unwrap_or(lease)),
+            lease: (assignment.delivery == DeliveryGuarantee::AtLeastOnce)
+                .then(|| supervision.attempt_lease(assignment).unwrap_or(lease)),
         };
         (spec.lease.is_some() || spec.until.is_some()).then_some(Self {
             outside,
             supervision,
-            job,
-            file: outside.file(job.token)?,
+            assignment,
+            file: outside.file(assignment.token)?,
             spec,
             has_begun: AtomicBool::new(false),
         })
@@ -63,7 +63,7 @@ impl<'a> ContainerSupervision<'a> {
     /// Starts the container's supervisor, unless it is already running.
     pub(super) fn ensure_supervisor(&self) -> io::Result<()> {
         self.has_begun.store(true, Ordering::Relaxed);
-        match self.outside.reopen_locked_file(self.job.token)? {
+        match self.outside.reopen_locked_file(self.assignment.token)? {
             Some(file) => self.supervision.start_container_supervisor(&self.spec, file),
             None => Ok(()),
         }

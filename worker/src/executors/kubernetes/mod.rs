@@ -27,7 +27,7 @@ use super::written::LogCopier;
 use super::{Outcome, format_timeout, wait_for_cluster_id};
 use crate::config::OwnerRules;
 use crate::stop::{StopCause, StopSignal};
-use crate::wire::Job;
+use crate::wire::Assignment;
 
 /// How often to poll a Job.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -80,28 +80,28 @@ impl KubernetesExecutor {
 
     pub(super) async fn run(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         action: &KubernetesAction,
         stop: &mut StopSignal,
         mut copier: LogCopier,
     ) -> Outcome {
         let template: Value = serde_json::from_slice(&action.job).unwrap_or_default();
         let begun = tokio::select! {
-            begun = self.find_or_create_job(job, &template) => begun,
-            () = stop.requested() => return self.handle_stop(job, &template, stop).await,
+            begun = self.find_or_create_job(assignment, &template) => begun,
+            () = stop.requested() => return self.handle_stop(assignment, &template, stop).await,
         };
         let (api, name) = match begun {
             Ok(begun) => begun,
             Err(outcome) => return outcome,
         };
         let followed = tokio::select! {
-            ended = self.wait_for_job_end(&api, &name, job) => Some(ended),
+            ended = self.wait_for_job_end(&api, &name, assignment) => Some(ended),
             () = stop.requested() => None,
             never = log::follow(&api, &name, &mut copier) => never,
         };
-        self.waits.send_if_modified(|waits| waits.remove(&job.token).is_some());
+        self.waits.send_if_modified(|waits| waits.remove(&assignment.token).is_some());
         let ended = match followed {
-            None => return self.handle_stop(job, &template, stop).await,
+            None => return self.handle_stop(assignment, &template, stop).await,
             Some(JobEnd::Deleted) => {
                 return Outcome::failure(format!("the Job {name} was deleted while it ran"));
             }
@@ -116,7 +116,7 @@ impl KubernetesExecutor {
         if pod.is_object() {
             log::copy_remaining(&api, &pod, &mut copier).await;
         }
-        outcome_from_job_end(&ended, &pod, job)
+        outcome_from_job_end(&ended, &pod, assignment)
     }
 
     /// Returns an API client for the Job's Kubernetes namespace. Fails if the worker's owner does
@@ -148,19 +148,22 @@ impl KubernetesExecutor {
     /// Finds the Job of this try, or creates it.
     async fn find_or_create_job(
         &self,
-        job: &Job,
+        assignment: &Assignment,
         template: &Value,
     ) -> Result<(Api, String), Outcome> {
         let api = self.api_for_job_namespace(template).await.map_err(Outcome::failure)?;
         let cluster = wait_for_cluster_id(&self.cluster).await?;
-        let name = template::job_name(&cluster, job);
-        let wanted = template::build_job(&cluster, job, template);
+        let name = template::job_name(&cluster, assignment);
+        let wanted = template::build_job(&cluster, assignment, template);
         let give_up = Instant::now() + CREATE_TIMEOUT;
         let found = loop {
             // If the attempt is only allowed to reattach, look up the Job but never create it. Even
             // if the Job is missing, it may already have run and been deleted.
-            let answer =
-                if job.reattach_only { api.job(&name).await } else { api.create(&wanted).await };
+            let answer = if assignment.reattach_only {
+                api.job(&name).await
+            } else {
+                api.create(&wanted).await
+            };
             let answer = match answer {
                 Err(ApiError::Exists) => api.job(&name).await,
                 answer => answer,
@@ -175,7 +178,7 @@ impl KubernetesExecutor {
                     }
                 }
                 Ok(found) => break found,
-                Err(ApiError::Missing) if job.reattach_only => {
+                Err(ApiError::Missing) if assignment.reattach_only => {
                     return Err(Outcome::permanently_unknown(format!(
                         "the Job {name} of an earlier attempt is not there"
                     )));
@@ -190,12 +193,12 @@ impl KubernetesExecutor {
             }
             sleep(POLL_INTERVAL).await;
         };
-        if !template::labels_match(&cluster, job, &found) {
+        if !template::labels_match(&cluster, assignment, &found) {
             return Err(Outcome::failure(format!(
                 "there is another Job with the name {name}; delete it"
             )));
         }
-        if job.delivery == DeliveryGuarantee::AtMostOnce
+        if assignment.delivery == DeliveryGuarantee::AtMostOnce
             && found["spec"]["podReplacementPolicy"] != "Failed"
         {
             // Delete the Job, because without `podReplacementPolicy` Kubernetes could start a
@@ -209,7 +212,12 @@ impl KubernetesExecutor {
     }
 
     /// Handles a stop request: deletes the Job, unless another worker will reattach to it.
-    async fn handle_stop(&self, job: &Job, template: &Value, stop: &StopSignal) -> Outcome {
+    async fn handle_stop(
+        &self,
+        assignment: &Assignment,
+        template: &Value,
+        stop: &StopSignal,
+    ) -> Outcome {
         if matches!(stop.cause(), Some(StopCause::ContactLost | StopCause::Leaving)) {
             return Outcome::stopped();
         }
@@ -218,11 +226,11 @@ impl KubernetesExecutor {
         else {
             return Outcome::stopped();
         };
-        delete(&api, &template::job_name(&cluster, job), Outcome::stopped()).await
+        delete(&api, &template::job_name(&cluster, assignment), Outcome::stopped()).await
     }
 
     /// Waits until a Job has ended. Gives up if the Job's pod takes too long to start.
-    async fn wait_for_job_end(&self, api: &Api, name: &str, job: &Job) -> JobEnd {
+    async fn wait_for_job_end(&self, api: &Api, name: &str, assignment: &Assignment) -> JobEnd {
         let mut since: Option<(Duration, Instant)> = None;
         let mut is_failing = false;
         loop {
@@ -252,7 +260,7 @@ impl KubernetesExecutor {
                 && let Ok(pod) = api.pod(name).await
             {
                 let wait = WaitReason::for_job(api, &found, pod.as_ref()).await;
-                self.report_wait_reason(job, wait.as_ref());
+                self.report_wait_reason(assignment, wait.as_ref());
                 // The timeout depends on why the pod is waiting. Restart the timer if a new reason
                 // has a different timeout.
                 let timeout = wait.as_ref().map(WaitReason::timeout);
@@ -272,14 +280,16 @@ impl KubernetesExecutor {
 
     /// Publishes why an attempt's pod has not started. Publishes nothing if the pod starts
     /// normally.
-    fn report_wait_reason(&self, job: &Job, wait: Option<&WaitReason>) {
+    fn report_wait_reason(&self, assignment: &Assignment, wait: Option<&WaitReason>) {
         self.waits.send_if_modified(|waits| {
             let text = match wait {
-                None | Some(WaitReason::Usual) if !waits.contains_key(&job.token) => return false,
+                None | Some(WaitReason::Usual) if !waits.contains_key(&assignment.token) => {
+                    return false;
+                }
                 None => "the pod has started".to_owned(),
                 Some(wait) => format!("the pod has not started: {}", wait.reason()),
             };
-            let old = waits.insert(job.token, (job.run, text.clone()));
+            let old = waits.insert(assignment.token, (assignment.run, text.clone()));
             old.is_none_or(|(_, old)| old != text)
         });
     }
@@ -318,7 +328,7 @@ async fn last_pod(api: &Api, name: &str) -> Value {
 
 /// Derives the outcome from the Job's final status condition `end`, and from its pod. `pod` is JSON
 /// null if the pod was not found.
-fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
+fn outcome_from_job_end(end: &Value, pod: &Value, assignment: &Assignment) -> Outcome {
     let status = &pod["status"];
     let failed = pod::first_failed_container(pod);
     let of_main =
@@ -332,7 +342,7 @@ fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
         [&end["reason"], &status["reason"]].iter().any(|reason| **reason == "DeadlineExceeded");
     // Report a timeout only if the task has a time limit. Otherwise the deadline came from the
     // Job's template, and exceeding it counts as an ordinary failure.
-    if let Some(limit) = job.time_limit.filter(|_| is_late) {
+    if let Some(limit) = assignment.time_limit.filter(|_| is_late) {
         return Outcome::stopped_with_cause(StopCause::TimeLimit(limit)).with_code(code);
     }
     // Prefer the pod's failure reason. The Job usually reports only that it has exceeded its
@@ -354,7 +364,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::tests::{command, failure, job};
+    use crate::tests::{assignment, command, failure};
 
     #[test]
     fn failed_job_reports_reason_and_exit_code() {
@@ -368,7 +378,7 @@ mod tests {
                 json!({ "containerStatuses": [{ "name": "c", "state": { "terminated": state } }] });
             json!({ "spec": { "containers": [{ "name": "c" }] }, "status": status })
         };
-        let unlimited = job(1, command(&["x"]));
+        let unlimited = assignment(1, command(&["x"]));
         for (pod, reason, code) in [
             (Value::Null, "its pod was deleted or evicted", None),
             (with(json!({ "exitCode": 3, "reason": "Error" })), "exit code 3", Some(3)),
@@ -388,7 +398,10 @@ mod tests {
             assert_eq!(outcome.exit_code, code);
         }
         let late = json!({ "status": { "reason": "DeadlineExceeded", "message": "too long" } });
-        let limited = Job { time_limit: Some(Duration::from_secs(9)), ..job(1, command(&["x"])) };
+        let limited = Assignment {
+            time_limit: Some(Duration::from_secs(9)),
+            ..assignment(1, command(&["x"]))
+        };
         assert_eq!(
             outcome_from_job_end(&failed, &late, &limited).cause,
             Some(StopCause::TimeLimit(Duration::from_secs(9)))

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::pod::SCHEDULING_TIMEOUT;
 use crate::executors::command::{run_identity_env_vars, trace_variable};
-use crate::wire::Job;
+use crate::wire::Assignment;
 
 /// Names of the labels on each Job and its pod. They hold the cluster's id, the run's id, and the
 /// try number.
@@ -36,22 +36,22 @@ const CONTROLLER_LABELS: [&str; 4] = [
 
 /// Returns the name of the Job for one try of a run. All workers compute the same name for the same
 /// try.
-pub(super) fn job_name(cluster: &str, job: &Job) -> String {
+pub(super) fn job_name(cluster: &str, assignment: &Assignment) -> String {
     let cluster = cluster.get(..8).unwrap_or(cluster);
-    let run = job.run;
-    format!("sched-{cluster}-{}-{}-{}", run.task, run.number, job.try_number)
+    let run = assignment.run;
+    format!("sched-{cluster}-{}-{}-{}", run.task, run.number, assignment.try_number)
 }
 
-fn labels(cluster: &str, job: &Job) -> [(&'static str, String); 3] {
-    let run = format!("{}-{}", job.run.task, job.run.number);
+fn labels(cluster: &str, assignment: &Assignment) -> [(&'static str, String); 3] {
+    let run = format!("{}-{}", assignment.run.task, assignment.run.number);
     let [of_cluster, of_run, of_try] = LABELS;
-    [(of_cluster, cluster.to_owned()), (of_run, run), (of_try, job.try_number.to_string())]
+    [(of_cluster, cluster.to_owned()), (of_run, run), (of_try, assignment.try_number.to_string())]
 }
 
 /// Whether the labels on the Kubernetes Job `found` match this cluster, run and try.
-pub(super) fn labels_match(cluster: &str, job: &Job, found: &Value) -> bool {
+pub(super) fn labels_match(cluster: &str, assignment: &Assignment, found: &Value) -> bool {
     let known = &found["metadata"]["labels"];
-    labels(cluster, job).iter().all(|(name, value)| known[*name] == value.as_str())
+    labels(cluster, assignment).iter().all(|(name, value)| known[*name] == value.as_str())
 }
 
 /// Returns the nested JSON object at `path`, and creates any missing objects on the way.
@@ -67,19 +67,19 @@ fn ensure_object_at<'a>(object: &'a mut Value, path: &[&str]) -> &'a mut Map<Str
 
 /// Builds the Kubernetes Job from the template. The Job always has exactly one pod, which is never
 /// replaced, because this scheduler handles retries itself.
-pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
+pub(super) fn build_job(cluster: &str, assignment: &Assignment, template: &Value) -> Value {
     let given = &template["metadata"];
     let mut object = json!({
         "apiVersion": "batch/v1",
         "kind": "Job",
         "metadata": {
-            "name": job_name(cluster, job),
+            "name": job_name(cluster, assignment),
             "labels": given["labels"],
             "annotations": given["annotations"],
         },
         "spec": template["spec"],
     });
-    let limit_s = job.time_limit.map(|limit| limit.max(Duration::from_secs(1)).as_secs());
+    let limit_s = assignment.time_limit.map(|limit| limit.max(Duration::from_secs(1)).as_secs());
     let spec = ensure_object_at(&mut object, &["spec"]);
     for name in REMOVED_FIELDS {
         spec.remove(name);
@@ -114,7 +114,7 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
         pod.insert("activeDeadlineSeconds".to_owned(), json!(limit));
     }
     for container in pod.get_mut("containers").and_then(Value::as_array_mut).into_iter().flatten() {
-        add_run_identity_env_vars(container, job);
+        add_run_identity_env_vars(container, assignment);
     }
     let of_pod = ensure_object_at(&mut object, &["spec", "template", "metadata", "labels"]);
     for name in CONTROLLER_LABELS {
@@ -122,7 +122,7 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
     }
     for path in [&["metadata", "labels"][..], &["spec", "template", "metadata", "labels"]] {
         let labels =
-            labels(cluster, job).map(|(name, value)| (name.to_owned(), Value::from(value)));
+            labels(cluster, assignment).map(|(name, value)| (name.to_owned(), Value::from(value)));
         ensure_object_at(&mut object, path).extend(labels);
     }
     object
@@ -130,13 +130,15 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
 
 /// Adds the environment variables that identify the run to a container. Leaves out the
 /// `SCHED_ATTEMPT*` variables, because another worker can take over the Job under a new attempt.
-fn add_run_identity_env_vars(container: &mut Value, job: &Job) {
+fn add_run_identity_env_vars(container: &mut Value, assignment: &Assignment) {
     let is_of_run = |name: &str| !name.starts_with("SCHED_ATTEMPT");
     let mut own = container["env"].as_array().into_iter().flatten();
-    let trace = trace_variable(job)
+    let trace = trace_variable(assignment)
         .filter(|(name, _)| !own.any(|variable| variable["name"] == name.as_str()));
-    let identity =
-        run_identity_env_vars(job).into_iter().filter(|(name, _)| is_of_run(name)).chain(trace);
+    let identity = run_identity_env_vars(assignment)
+        .into_iter()
+        .filter(|(name, _)| is_of_run(name))
+        .chain(trace);
     // Escape `$` as `$$`. Otherwise Kubernetes would expand `$(NAME)` in a parameter to the value
     // of another variable, which may hold a secret.
     let variables =
@@ -150,14 +152,14 @@ fn add_run_identity_env_vars(container: &mut Value, job: &Job) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::{command, job as attempt};
+    use crate::tests::{assignment as attempt, command};
 
     #[test]
     fn parameter_cannot_refer_to_another_variable() {
-        let mut job = attempt(3, command(&["x"]));
-        job.params = [("p".to_owned(), "$(HOME)".to_owned())].into();
+        let mut assignment = attempt(3, command(&["x"]));
+        assignment.params = [("p".to_owned(), "$(HOME)".to_owned())].into();
         let mut container = json!({});
-        add_run_identity_env_vars(&mut container, &job);
+        add_run_identity_env_vars(&mut container, &assignment);
         let expected = json!({ "name": "SCHED_PARAM_p", "value": "$$(HOME)" });
         assert!(container["env"].as_array().unwrap().contains(&expected), "{container}");
     }
@@ -179,7 +181,7 @@ mod tests {
                 },
             },
         });
-        let limited = Job {
+        let limited = Assignment {
             time_limit: Some(Duration::from_secs(90)),
             try_number: 2,
             ..attempt(3, command(&["x"]))

@@ -23,22 +23,22 @@ const READ_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// One attempt of a run, as its handler sees it. Clones refer to the same attempt.
 #[derive(Clone, Debug)]
-pub struct Job {
-    pub(super) info: Arc<JobInfo>,
+pub struct Assignment {
+    pub(super) info: Arc<AssignmentInfo>,
     pub(super) stop: StopSignal,
     pub(super) output: watch::Sender<AttemptOutput>,
 }
 
 /// The data of an attempt that does not change while it runs.
 #[derive(Debug)]
-pub(super) struct JobInfo {
-    pub(super) job: sched_proto::convert::worker::Job,
+pub(super) struct AssignmentInfo {
+    pub(super) assignment: sched_proto::convert::worker::Assignment,
     pub(super) action: WorkerAction,
     pub(super) deadline: Option<Instant>,
 }
 
-impl Job {
-    /// Returns the queue that the job came from.
+impl Assignment {
+    /// Returns the queue that the assignment came from.
     pub fn queue(&self) -> &str {
         &self.info.action.queue
     }
@@ -64,34 +64,34 @@ impl Job {
     /// Returns the run's id. All attempts of a run share this id, so you can use it as an
     /// idempotency key.
     pub fn run_id(&self) -> RunId {
-        self.info.job.run
+        self.info.assignment.run
     }
 
     /// Returns the number of this attempt within its run. The first attempt is 1.
     pub fn attempt(&self) -> u32 {
-        self.info.job.attempt_number
+        self.info.assignment.attempt_number
     }
 
     /// Returns the attempt's token, which can serve as a fencing token. A later attempt always has
     /// a greater token, even if it belongs to another run. An external system can remember the
     /// greatest token it has seen, and so reject requests from abandoned attempts.
     pub fn token(&self) -> AttemptToken {
-        self.info.job.token
+        self.info.assignment.token
     }
 
     /// Returns the task's namespace.
     pub fn namespace(&self) -> &str {
-        &self.info.job.namespace
+        &self.info.assignment.namespace
     }
 
     /// Returns the task's name, if it has one.
     pub fn task_name(&self) -> Option<&str> {
-        self.info.job.task_name.as_deref()
+        self.info.assignment.task_name.as_deref()
     }
 
     /// Returns the time for which the run was scheduled. The run may have started later.
     pub fn scheduled_at(&self) -> Timestamp {
-        self.info.job.scheduled_at
+        self.info.assignment.scheduled_at
     }
 
     /// Returns the instant when the task's time limit expires, or `None` if there is no limit. At
@@ -110,23 +110,23 @@ impl Job {
 
     /// Returns the run's parameters. They come from a manual trigger or from the upstream run.
     pub fn params(&self) -> &[(String, String)] {
-        &self.info.job.params
+        &self.info.assignment.params
     }
 
     /// Returns the results of the upstream runs, by task name.
     pub fn inputs(&self) -> &BTreeMap<String, Bytes> {
-        &self.info.job.inputs
+        &self.info.assignment.inputs
     }
 
     /// Returns the upstream run that caused this run, if the task has `after_each`.
     pub fn follows(&self) -> Option<RunId> {
-        self.info.job.follows
+        self.info.assignment.follows
     }
 
     /// Returns the attempt's trace context. Formatted as a string, it is a value for the
     /// `traceparent` header, which the handler can use in its own spans and calls.
     pub fn trace(&self) -> Option<TraceContext> {
-        self.info.job.trace
+        self.info.assignment.trace
     }
 
     /// Reports progress. `schedcli get` and `schedcli runs` show the newest report, and
