@@ -204,7 +204,7 @@ def python(url):
         if body is not None:
             arguments["body"] = model(typing.get_type_hints(function)["body"], body)
         answer = function(client=client, **arguments)
-        is_problem = type(answer.parsed).__name__ == "Problem"
+        is_problem = type(answer.parsed).__name__ == "HttpError"
         if (
             (answer.status_code < 300) != is_ok
             or is_problem == is_ok

@@ -25,7 +25,7 @@ use tonic::body::Body;
 use tonic::{Status, Streaming};
 use tower::Service;
 
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Maximum memory for one request body and the values parsed from it.
 pub(crate) const BODY_MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -144,10 +144,10 @@ pub(crate) async fn run_blocking_with_result<T: Send + 'static>(
     node: &dyn Backend,
     caller: Principal,
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Problem> {
+) -> Result<T, HttpError> {
     let (sender, result) = oneshot::channel();
     node.run_blocking(caller, Box::new(move || drop(sender.send(work())))).await?;
-    result.await.map_err(|_| Problem::internal("the work has no result"))
+    result.await.map_err(|_| HttpError::internal("the work has no result"))
 }
 
 /// Passes gRPC calls to the node that runs in this process. Each call carries the token, trace and
@@ -172,12 +172,12 @@ impl InProcessTransport {
     }
 
     /// Makes a call that has a stream of replies.
-    pub(crate) async fn stream<R: Rpc>(self, message: R) -> Result<Streaming<R::Reply>, Problem> {
+    pub(crate) async fn stream<R: Rpc>(self, message: R) -> Result<Streaming<R::Reply>, HttpError> {
         Ok(Stub::new(self).stream(tonic::Request::new(message)).await?.into_inner())
     }
 
     /// Makes a call, and returns its reply.
-    pub(crate) async fn unary<R: UnaryRpc>(self, message: R) -> Result<R::Reply, Problem> {
+    pub(crate) async fn unary<R: UnaryRpc>(self, message: R) -> Result<R::Reply, HttpError> {
         if !self.node.takes_unencoded(R::METHOD) {
             return Ok(Stub::new(self).unary(tonic::Request::new(message)).await?.into_inner());
         }

@@ -11,8 +11,8 @@
 mod api;
 mod backend;
 mod dashboard;
+mod error;
 mod occurrences;
-mod problem;
 
 use std::sync::Arc;
 

@@ -15,7 +15,7 @@ use sched_proto::convert::from_wire;
 use sched_proto::v1::GetCalendarRequest;
 
 use crate::backend::{InProcessTransport, run_blocking_with_result};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Returns up to `count` occurrences after an instant, and a description of the schedule.
 pub(crate) async fn explain_schedule(
@@ -24,7 +24,7 @@ pub(crate) async fn explain_schedule(
     mut spec: TaskSpec,
     after: Timestamp,
     count: u32,
-) -> Result<ScheduleExplanation, Problem> {
+) -> Result<ScheduleExplanation, HttpError> {
     // Seed the jitter with the task's name. If the task has no name, leave out the jitter, because
     // only the cluster knows the seed.
     spec.bounds.jitter = spec.bounds.jitter.zip(spec.name.as_ref()).map(|(mut jitter, name)| {

@@ -7,7 +7,7 @@ use sched_core::Timestamp;
 use sched_core::schedule::Zones;
 use sched_core::text::{decode_text_with_bom, truncate_for_message};
 
-use super::line::{Line, Problem, decode_line, is_time_property, unfold_lines};
+use super::line::{Line, LineError, decode_line, is_time_property, unfold_lines};
 use super::zone::{Observance, ZoneDefinition};
 
 /// Maximum number of events in a file: enough for a lifetime of meetings.
@@ -78,7 +78,7 @@ pub(super) struct Event {
     /// Whether the event passes the filters and is not cancelled.
     pub(super) counts: bool,
     /// Why the event cannot be read.
-    pub(super) problem: Option<Problem>,
+    pub(super) problem: Option<LineError>,
     cancelled: bool,
     /// Summary, categories and description in lower case, for the filters.
     text: String,
@@ -182,7 +182,7 @@ impl File {
     /// # Errors
     /// Fails if the file is not a calendar, is incomplete, or is too large. Any other problem
     /// affects only the event in which it occurs.
-    pub(super) fn read(bytes: &[u8], options: &Options<'_>) -> Result<Self, Problem> {
+    pub(super) fn read(bytes: &[u8], options: &Options<'_>) -> Result<Self, LineError> {
         let bytes = decode_text_with_bom(bytes);
         let mut file = Self::default();
         let mut open: Vec<(String, usize)> = Vec::new();
@@ -193,7 +193,7 @@ impl File {
                 |line: &Line| line.name == "BEGIN" && line.value.eq_ignore_ascii_case("VCALENDAR");
             if !is_calendar && !line.as_ref().is_some_and(begins) {
                 let found = truncate_for_message(&decode_line(&bytes));
-                return Err(Problem::new(
+                return Err(LineError::new(
                     number,
                     format!("expected BEGIN:VCALENDAR, found {found:?}"),
                 ));
@@ -205,7 +205,7 @@ impl File {
                 if let Some(event) = file.event.as_mut().filter(|_| is_time_property(&bytes)) {
                     let found = truncate_for_message(&decode_line(&bytes));
                     event.problem =
-                        Some(Problem::new(number, format!("{found:?} is not NAME:VALUE")));
+                        Some(LineError::new(number, format!("{found:?} is not NAME:VALUE")));
                 }
                 continue;
             };
@@ -218,14 +218,14 @@ impl File {
                             "there are more than {EVENTS_MAX} events; split the file into \
                              several calendars"
                         );
-                        return Err(Problem::new(number, what));
+                        return Err(LineError::new(number, what));
                     }
                     if open.len() == DEPTH_MAX {
                         let what = format!(
                             "more than {DEPTH_MAX} components are open, at least one END is \
                              missing"
                         );
-                        return Err(Problem::new(number, what));
+                        return Err(LineError::new(number, what));
                     }
                     file.begin_component(&name, number, options);
                     open.push((name, number));
@@ -252,10 +252,10 @@ impl File {
             }
         }
         if let Some((name, number)) = open.first() {
-            return Err(Problem::new(*number, format!("{name} has no END; the file is cut off")));
+            return Err(LineError::new(*number, format!("{name} has no END; the file is cut off")));
         }
         if !is_calendar {
-            return Err(Problem::new(1, "the file is empty; expected BEGIN:VCALENDAR"));
+            return Err(LineError::new(1, "the file is empty; expected BEGIN:VCALENDAR"));
         }
         file.drop_replaced_versions();
         Ok(file)
@@ -287,7 +287,7 @@ impl File {
             "VEVENT" => {
                 let Some(mut event) = self.event.take() else { return };
                 if !is_complete {
-                    event.problem = Some(Problem::new(event.line, "the event has no END:VEVENT"));
+                    event.problem = Some(LineError::new(event.line, "the event has no END:VEVENT"));
                 }
                 event.apply_filters(options);
                 self.events.push(event);

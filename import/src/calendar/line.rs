@@ -20,12 +20,12 @@ const DATE_TIME_BYTES_MAX: usize = 32;
 /// A problem in a file, with its location.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("line {line}: {what}")]
-pub(super) struct Problem {
+pub(super) struct LineError {
     pub(super) line: usize,
     pub(super) what: String,
 }
 
-impl Problem {
+impl LineError {
     pub(super) fn new(line: usize, what: impl Into<String>) -> Self {
         Self { line, what: what.into() }
     }
@@ -99,9 +99,9 @@ impl Line {
         Some(Self { number, name, parameters, value: value.trim().to_owned() })
     }
 
-    /// Creates a `Problem` with this line's number and property name.
-    pub(super) fn problem_at_line(&self, what: impl fmt::Display) -> Problem {
-        Problem::new(self.number, format!("{} {what}", self.name))
+    /// Creates a `LineError` with this line's number and property name.
+    pub(super) fn problem_at_line(&self, what: impl fmt::Display) -> LineError {
+        LineError::new(self.number, format!("{} {what}", self.name))
     }
 
     /// Returns the value of a parameter.
@@ -132,7 +132,7 @@ impl Line {
 
     /// Parses a date or a time that appears in this line. Dates are recognized with and without
     /// `VALUE=DATE`.
-    pub(super) fn parse_date_or_time(&self, text: &str) -> Result<DateOrTime, Problem> {
+    pub(super) fn parse_date_or_time(&self, text: &str) -> Result<DateOrTime, LineError> {
         let bad = || {
             let shown = truncate_for_message(text);
             self.problem_at_line(format!(

@@ -28,7 +28,7 @@ pub use event::{Options, SkippedEntry};
 use jiff::civil::{Date, Time};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Span, Unit};
-use line::{DateOrTimeKind, Line, Problem};
+use line::{DateOrTimeKind, Line, LineError};
 use sched_core::Timestamp;
 use sched_core::schedule::Interval;
 use sched_core::text::truncate_for_message;
@@ -75,7 +75,7 @@ pub fn read(bytes: &[u8], options: &Options<'_>) -> Result<Events, String> {
     read_events(bytes, options).map_err(|problem| problem.to_string())
 }
 
-fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
+fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, LineError> {
     let file = File::read(bytes, options)?;
     let names = ZoneResolver {
         zones: options.zones,
@@ -87,7 +87,8 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
     let (zone, is_unknown) = resolve_calendar_zone(&names, options.zone, file.zone.as_deref())?;
     let clock = options.zones.zone(&zone);
     let mut reader = Reader {
-        clock: clock.ok_or_else(|| Problem::new(1, format!("time zone {zone:?} is not known")))?,
+        clock: clock
+            .ok_or_else(|| LineError::new(1, format!("time zone {zone:?} is not known")))?,
         names,
         replaced: BTreeSet::new(),
         uses_clock: false,
@@ -108,7 +109,7 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
     {
         let texts = options.only.join("\", \"");
         let what = format!("no event has \"{texts}\" in its summary, categories or description");
-        return Err(Problem::new(1, what));
+        return Err(LineError::new(1, what));
     }
     let unread = reader.read(&file.events)?;
     let mut events = reader.events;
@@ -119,7 +120,7 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
     match events.left_out.first() {
         Some(first) if unread > 0 && unread == events.count => {
             let what = format!("{}; the file has no event that can be read", first.reason);
-            Err(Problem::new(first.line, what))
+            Err(LineError::new(first.line, what))
         }
         _ => Ok(events),
     }
@@ -132,7 +133,7 @@ fn resolve_calendar_zone(
     names: &ZoneResolver<'_>,
     given: Option<&str>,
     of_file: Option<&str>,
-) -> Result<(String, bool), Problem> {
+) -> Result<(String, bool), LineError> {
     if let Some(given) = given {
         return Ok((given.to_owned(), false));
     }
@@ -215,7 +216,7 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     /// Reads all events. Returns how many were skipped because they cannot be read.
-    fn read(&mut self, events: &[Event]) -> Result<usize, Problem> {
+    fn read(&mut self, events: &[Event]) -> Result<usize, LineError> {
         let mut unread = 0;
         let mut instances: BTreeMap<&str, Vec<&Event>> = BTreeMap::new();
         for event in events.iter().filter(|event| !event.uid.is_empty() && event.instance.is_some())
@@ -265,7 +266,7 @@ impl Reader<'_> {
         let start = event
             .start
             .as_ref()
-            .ok_or_else(|| Problem::new(event.line, "the event has no DTSTART"))?;
+            .ok_or_else(|| LineError::new(event.line, "the event has no DTSTART"))?;
         let series = self.parse_series(start)?;
         let length = self.parse_length(event, start, &series)?;
         let exceptions = self.collect_exceptions(event, instances, &series)?;
@@ -418,7 +419,7 @@ impl Reader<'_> {
             })
     }
 
-    fn skip_event(&mut self, event: &Event, problem: Problem) {
+    fn skip_event(&mut self, event: &Event, problem: LineError) {
         self.events.left_out.push(SkippedEntry {
             line: problem.line,
             summary: event.summary.clone(),
@@ -586,12 +587,12 @@ fn is_exception(exceptions: &BTreeSet<ExcludedOccurrence>, at: Timestamp, series
         || exceptions.contains(&ExcludedOccurrence::Day(day))
 }
 
-fn out_of_range_error(line: &Line) -> Problem {
+fn out_of_range_error(line: &Line) -> LineError {
     line.problem_at_line("is outside the years 1 to 9999")
 }
 
 /// Returns the length of an all-day event, in days.
-fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventLength, Problem> {
+fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventLength, LineError> {
     let (line, days) = match (&event.end, &event.duration) {
         (Some(line), _) => {
             let end = line.parse_date_or_time(&line.value)?.local;
@@ -621,7 +622,7 @@ fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventL
 }
 
 /// Reads a duration of weeks, days, hours, minutes and seconds.
-fn parse_duration(line: &Line, text: &str) -> Result<Span, Problem> {
+fn parse_duration(line: &Line, text: &str) -> Result<Span, LineError> {
     let text = text.trim_start_matches('+');
     // `Span` also parses years, months and negative durations, which are not valid here.
     let span = text.parse::<Span>().ok().filter(|span| {

@@ -11,7 +11,7 @@ use sched_core::schedule::{
     ScheduleError, SkippedTimePolicy, Zones,
 };
 
-use super::line::{DateOrTime, DateOrTimeKind, Line, Problem};
+use super::line::{DateOrTime, DateOrTimeKind, Line, LineError};
 use crate::clock::from_jiff;
 
 pub(super) const DAY_MS: i64 = 86_400_000;
@@ -29,13 +29,13 @@ const FAILED_SEARCH_STEPS: u64 = 100_000;
 #[derive(Clone, Debug)]
 pub(super) enum Failure {
     /// The event is left out.
-    Event(Problem),
+    Event(LineError),
     /// The file is rejected.
-    File(Problem),
+    File(LineError),
 }
 
-impl From<Problem> for Failure {
-    fn from(problem: Problem) -> Self {
+impl From<LineError> for Failure {
+    fn from(problem: LineError) -> Self {
         Failure::Event(problem)
     }
 }

@@ -10,7 +10,7 @@ use sched_core::schedule::{Zones, to_unix_seconds};
 use sched_core::text::truncate_for_message;
 use windows_timezones::WindowsTimezone;
 
-use super::line::{DateOrTimeKind, Line, Problem};
+use super::line::{DateOrTimeKind, Line, LineError};
 use super::times::{Failure, Series, StepBudget, local_to_instant};
 
 /// Maximum length of a time zone name, in bytes. It is twice the length of the longest Windows zone
@@ -143,7 +143,7 @@ impl ZoneDefinition {
             let what = format!(
                 "time zone {name:?} has no complete definition; expected for example Europe/Zurich"
             );
-            Problem::new(self.line, what)
+            LineError::new(self.line, what)
         };
         let mut changes: Vec<OffsetChange> = Vec::new();
         for observance in &self.observances {
@@ -194,7 +194,7 @@ impl ZoneDefinition {
 }
 
 /// Reads an offset from UTC: `+0100`.
-fn parse_offset(line: &Line) -> Result<Offset, Problem> {
+fn parse_offset(line: &Line) -> Result<Offset, LineError> {
     let read = || {
         let text = line.value.as_str();
         let (sign, digits) = match text.strip_prefix('-') {

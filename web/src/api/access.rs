@@ -12,7 +12,7 @@ use serde::Deserialize;
 use super::call::call;
 use super::response::{Page, json_response, page_response};
 use super::route::{HandlerResult, ParsedRequest, Route, parse_number, route};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Lifetime of a new token if the request does not specify a lifetime.
 const DEFAULT_TOKEN_LIFETIME_MS: u64 = 90 * 86_400_000;
@@ -97,7 +97,7 @@ struct CreateToken {
 async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult {
     let role = body.role;
     let name = body.name.unwrap_or_default();
-    let secret = Secret::generate().map_err(Problem::internal)?;
+    let secret = Secret::generate().map_err(HttpError::internal)?;
     let lifetime = body.expires_in.map(|lifetime| lifetime.ms);
     let request = v1::CreateTokenRequest {
         name: name.clone(),
@@ -136,7 +136,7 @@ struct SecretValue {
 fn secret_request(
     _: &ParsedRequest,
     SecretValue { value }: SecretValue,
-) -> Result<v1::SetSecretRequest, Problem> {
+) -> Result<v1::SetSecretRequest, HttpError> {
     if value.is_empty() {
         return Err(Rejection::invalid("value", "is empty").into());
     }

@@ -23,7 +23,7 @@ use serde::de::DeserializeOwned;
 
 use super::response::{Page, json_response, page_response, with_generation_etag};
 use super::route::{BodyKind, HandlerResult, NAMESPACE_OF_NAMES, ParsedRequest, Route};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Starts to define a plain route, which makes a single gRPC call. In each `field: source` pair,
 /// `source` names the [`PlainRoute`] method that reads the field from the HTTP request.
@@ -61,9 +61,9 @@ impl<R: UnaryRpc, T> Field<R, T> {
 
 /// Creates the initial gRPC request. The route's `Step` functions then fill in the request's
 /// fields.
-type Start<R> = Box<dyn Fn(&ParsedRequest) -> Result<R, Problem> + Send + Sync>;
+type Start<R> = Box<dyn Fn(&ParsedRequest) -> Result<R, HttpError> + Send + Sync>;
 /// Fills in a part of the gRPC request from the HTTP request.
-type Step<R> = Box<dyn Fn(&ParsedRequest, &mut R) -> Result<(), Problem> + Send + Sync>;
+type Step<R> = Box<dyn Fn(&ParsedRequest, &mut R) -> Result<(), HttpError> + Send + Sync>;
 /// Builds the gRPC request for a task from options of type `T`. The command line uses the same
 /// option types.
 type ToMessage<T, R> = fn(&T, &str, &RequestScope<'_>) -> Result<R, Rejection>;
@@ -95,7 +95,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
 
     fn step(
         mut self,
-        step: impl Fn(&ParsedRequest, &mut R) -> Result<(), Problem> + Send + Sync + 'static,
+        step: impl Fn(&ParsedRequest, &mut R) -> Result<(), HttpError> + Send + Sync + 'static,
     ) -> Self {
         self.steps.push(Box::new(step));
         self
@@ -104,7 +104,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
     fn set<T: 'static>(
         self,
         place: fn(&mut R) -> &mut T,
-        read: impl Fn(&ParsedRequest) -> Result<T, Problem> + Send + Sync + 'static,
+        read: impl Fn(&ParsedRequest) -> Result<T, HttpError> + Send + Sync + 'static,
     ) -> Self {
         self.step(move |input, request| read(input).map(|value| *place(request) = value))
     }
@@ -113,7 +113,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
     /// afterwards.
     pub(super) fn request(
         mut self,
-        read: impl Fn(&ParsedRequest) -> Result<R, Problem> + Send + Sync + 'static,
+        read: impl Fn(&ParsedRequest) -> Result<R, HttpError> + Send + Sync + 'static,
     ) -> Self {
         self.start = Box::new(read);
         self
@@ -122,7 +122,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
     /// Creates the gRPC request by parsing the query string as a `T` and passing it to `convert`.
     pub(super) fn query_struct<T: DeserializeOwned + JsonSchema>(
         mut self,
-        convert: impl Fn(&ParsedRequest, T) -> Result<R, Problem> + Send + Sync + 'static,
+        convert: impl Fn(&ParsedRequest, T) -> Result<R, HttpError> + Send + Sync + 'static,
     ) -> Self {
         self.route = self.route.query::<T>();
         self.request(move |input| convert(input, input.query()?))
@@ -131,7 +131,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
     /// Creates the gRPC request by parsing the HTTP body as a `T` and passing it to `convert`.
     pub(super) fn body_struct<T: DeserializeOwned + JsonSchema>(
         mut self,
-        convert: impl Fn(&ParsedRequest, T) -> Result<R, Problem> + Send + Sync + 'static,
+        convert: impl Fn(&ParsedRequest, T) -> Result<R, HttpError> + Send + Sync + 'static,
     ) -> Self {
         self.route = self.route.body::<T>();
         self.request(move |input| convert(input, input.body()?))

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::call::call;
 use super::route::{BodyKind, ParsedRequest, Route, parse_number};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -82,7 +82,7 @@ pub(super) fn routes() -> Vec<Route> {
 fn change_member(
     input: &ParsedRequest,
     change: impl Fn(u64) -> Change,
-) -> Result<v1::ChangeMembersRequest, Problem> {
+) -> Result<v1::ChangeMembersRequest, HttpError> {
     Ok(v1::ChangeMembersRequest { change: Some(change(parse_number("node", &input.subject)?)) })
 }
 
@@ -95,7 +95,7 @@ struct ReplaceNodeRequest {
 fn replace_node(
     input: &ParsedRequest,
     body: ReplaceNodeRequest,
-) -> Result<v1::ChangeMembersRequest, Problem> {
+) -> Result<v1::ChangeMembersRequest, HttpError> {
     let new = parse_number("new", &body.new)?;
     change_member(input, |old| Change::Replace(ReplaceMember { old, new }))
 }
@@ -109,7 +109,7 @@ struct TransferLeadershipRequest {
 fn transfer_leadership(
     _: &ParsedRequest,
     body: TransferLeadershipRequest,
-) -> Result<v1::ChangeMembersRequest, Problem> {
+) -> Result<v1::ChangeMembersRequest, HttpError> {
     let from = parse_number("from", &body.from)?;
     Ok(v1::ChangeMembersRequest { change: Some(Change::HandOver(v1::HandOver { from })) })
 }
@@ -131,7 +131,7 @@ fn setting_param(key: &str, value: &Value) -> Result<v1::Param, Rejection> {
 }
 
 /// Reads the settings from the request body. `null` resets a setting to its built-in value.
-fn config_request(input: &ParsedRequest) -> Result<v1::SetConfigRequest, Problem> {
+fn config_request(input: &ParsedRequest) -> Result<v1::SetConfigRequest, HttpError> {
     let (mut set, mut unset) = (Vec::new(), Vec::new());
     for (key, value) in &input.fields {
         match value {
@@ -235,7 +235,7 @@ impl Calendar {
 fn calendar_request(
     input: &ParsedRequest,
     calendar: Calendar,
-) -> Result<v1::SetCalendarRequest, Problem> {
+) -> Result<v1::SetCalendarRequest, HttpError> {
     Ok(v1::SetCalendarRequest {
         calendar: Some(calendar.into_message(&input.request_scope())?),
         ..Default::default()

@@ -6,7 +6,7 @@ use sched_core::limits::REQUEST_TTL_MS;
 use sched_core::{Rejection, Timestamp};
 use sched_proto::v1::{CallerKey, ClientKey, RequestKey, request_key};
 
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// The header that carries the idempotency key, in both requests and responses.
 pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
@@ -32,7 +32,7 @@ impl IdempotencyKey {
     ///
     /// # Errors
     /// Fails if the header is empty, too long, or has characters other than printable ASCII.
-    pub(super) fn from_headers(headers: &HeaderMap, now: Timestamp) -> Result<Self, Problem> {
+    pub(super) fn from_headers(headers: &HeaderMap, now: Timestamp) -> Result<Self, HttpError> {
         let Some(value) = headers.get(IDEMPOTENCY_KEY) else {
             return Ok(Self::Made {
                 expires_at: now.plus_millis(REQUEST_TTL_MS).as_millis(),

@@ -39,7 +39,7 @@ use sched_core::text::truncate_for_message;
 use sched_proto::v1::FailureKind;
 
 use crate::backend::Backend;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Prefix of all paths.
 pub const PREFIX: &str = "/v1";
@@ -60,7 +60,7 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
 }
 
 /// Rejects a method that the path does not support. The router adds the header `Allow`.
-async fn handle_wrong_method(request: Request) -> Problem {
+async fn handle_wrong_method(request: Request) -> HttpError {
     let path = request.uri().path().strip_prefix(PREFIX).unwrap_or_default();
     // As in the router, a fixed path such as `/runs/retry` takes precedence over a pattern such as
     // `/runs/{run}`.
@@ -70,7 +70,7 @@ async fn handle_wrong_method(request: Request) -> Problem {
     let methods: Vec<&str> = known.map(|route| route.method.as_str()).collect();
     let detail =
         format!("{} is not accepted here; expected {}", request.method(), methods.join(", "));
-    Problem::new(FailureKind::Unsupported, detail).with_status(StatusCode::METHOD_NOT_ALLOWED)
+    HttpError::new(FailureKind::Unsupported, detail).with_status(StatusCode::METHOD_NOT_ALLOWED)
 }
 
 /// Responds to a request for a path that does not exist.
@@ -80,7 +80,7 @@ pub fn handle_unknown_path(request: &Request) -> Response {
         "{:?} is not a path of this API; GET {PREFIX}/openapi.json describes all of them",
         truncate_for_message(path)
     );
-    Problem::new(FailureKind::NotFound, detail).into_response()
+    HttpError::new(FailureKind::NotFound, detail).into_response()
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 use super::key::IDEMPOTENCY_KEY;
 use super::route::{BodyKind, HandlerResult, ParsedRequest, ResponseKind, Route, route};
 use super::table::routes;
-use crate::problem;
+use crate::error;
 
 static OPENAPI_JSON: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", build_document()));
 
@@ -33,12 +33,12 @@ fn build_document() -> Value {
         settings.meta_schema = None;
     });
     let mut generator = settings.into_generator();
-    let problem = generator.subschema_for::<problem::ProblemDocument<'_>>().to_value();
+    let error = generator.subschema_for::<error::HttpErrorBody<'_>>().to_value();
     let mut paths = Map::new();
     for route in routes() {
         let path = paths.entry(route.path).or_insert_with(|| json!({}));
         path[route.method.as_str().to_lowercase()] =
-            describe_operation(route, &mut generator, &problem);
+            describe_operation(route, &mut generator, &error);
     }
     json!({
         "openapi": "3.1.0",
@@ -66,7 +66,7 @@ pub(super) fn operation_id(route: &Route) -> String {
     format!("{}{}", route.method.as_str().to_lowercase(), path.replace(['/', '-'], "_"))
 }
 
-fn describe_operation(route: &Route, generator: &mut SchemaGenerator, problem: &Value) -> Value {
+fn describe_operation(route: &Route, generator: &mut SchemaGenerator, error: &Value) -> Value {
     let names = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let mut parameters: Vec<Value> = names
         .map(|name| {
@@ -103,10 +103,10 @@ fn describe_operation(route: &Route, generator: &mut SchemaGenerator, problem: &
         "summary": route.summary,
         "parameters": parameters,
         "responses": {
-            (success_status(route)): success_response(route, generator, problem),
+            (success_status(route)): success_response(route, generator, error),
             "default": {
                 "description": "Why it failed",
-                "content": { (problem::PROBLEM_JSON): { "schema": problem } },
+                "content": { (error::PROBLEM_JSON): { "schema": error } },
             },
         },
     });
@@ -208,12 +208,12 @@ fn success_status(route: &Route) -> &'static str {
     }
 }
 
-fn success_response(route: &Route, generator: &mut SchemaGenerator, problem: &Value) -> Value {
+fn success_response(route: &Route, generator: &mut SchemaGenerator, error: &Value) -> Value {
     let kind = if let ResponseKind::Text(kind) = route.output { kind } else { "application/json" };
     let schema = match route.output {
         ResponseKind::Text(_) => json!({ "type": "string" }),
         ResponseKind::One(schema) if matches!(route.body, BodyKind::Tasks) => {
-            let result = json!({ "anyOf": [schema(generator), problem] });
+            let result = json!({ "anyOf": [schema(generator), error] });
             let results = json!({
                 "type": "array",
                 "items": result,

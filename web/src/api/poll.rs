@@ -28,7 +28,7 @@ use serde_json::Value;
 use super::raw_json;
 use super::response::encoded_json_response;
 use super::route::{BodyKind, HandlerResult, ParsedRequest, Route, route};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -254,7 +254,7 @@ async fn poll(input: &ParsedRequest, query: PollQuery) -> HandlerResult {
     };
     let response = PollAnswer::from_message(input.call_grpc(request).await?);
     let response =
-        response.map_err(|error| Problem::new(FailureKind::Unsupported, error.to_string()))?;
+        response.map_err(|error| HttpError::new(FailureKind::Unsupported, error.to_string()))?;
     Ok(encoded_json_response(response.into_json()))
 }
 
@@ -316,13 +316,13 @@ impl Poll {
             if ended.outcome != Outcome::Failed
                 && ended.delay.is_some() != (ended.outcome == Outcome::Snoozed)
             {
-                let problem = "expected a duration such as \"30s\" with the outcome snoozed; \
+                let error = "expected a duration such as \"30s\" with the outcome snoozed; \
                                only failed may have one too";
-                return Err(Rejection::invalid(format!("ended[{index}].delay"), problem));
+                return Err(Rejection::invalid(format!("ended[{index}].delay"), error));
             }
             if str::from_utf8(&ended.raw_result).is_err() {
-                let problem = "expected JSON in UTF-8";
-                return Err(Rejection::invalid(format!("ended[{index}].result"), problem));
+                let error = "expected JSON in UTF-8";
+                return Err(Rejection::invalid(format!("ended[{index}].result"), error));
             }
             ended.add_to(&mut request, now);
         }

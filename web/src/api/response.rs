@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::route::{HandlerResult, ParsedRequest, ResponseKind};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Responds with a value as one line of JSON.
 pub(super) fn json_response<T: Serialize>(value: &T) -> Response {
@@ -46,7 +46,7 @@ pub(super) fn page_response<T: Serialize>(
     cursor: &str,
 ) -> HandlerResult {
     let ResponseKind::Page(name, _) = input.route.output else {
-        return Err(Problem::internal("the route has no pages"));
+        return Err(HttpError::internal("the route has no pages"));
     };
     let next = (!cursor.is_empty()).then_some(cursor);
     let page = serde_json::json!({

@@ -33,7 +33,7 @@ use super::schema::Schema;
 use crate::backend::{
     BODY_MEMORY_BYTES_MAX, Backend, InProcessTransport, run_blocking_with_result,
 };
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Upper estimate of the memory for one parsed JSON or YAML value, not counting the contents of
 /// strings.
@@ -45,7 +45,7 @@ const INLINE_PARSE_BYTES_MAX: usize = 4096;
 /// That is much faster, so the limit is higher.
 pub(super) const INLINE_STRUCT_BYTES_MAX: usize = 64 * 1024;
 /// Result of a handler.
-pub(super) type HandlerResult = Result<Response, Problem>;
+pub(super) type HandlerResult = Result<Response, HttpError>;
 /// Produces the response to a parsed request.
 type Handler = Box<dyn Fn(ParsedRequest) -> BoxFuture<'static, HandlerResult> + Send + Sync>;
 /// Returns the schema of a body.
@@ -242,7 +242,7 @@ impl Route {
             .transpose()
         {
             Ok(key) => key,
-            Err(problem) => return problem.into_response(),
+            Err(error) => return error.into_response(),
         };
         let echoed_key = key
             .as_ref()
@@ -250,7 +250,7 @@ impl Route {
             .map(|key| [(IDEMPOTENCY_KEY, key)]);
         let response = match self.parse_request(node.clone(), request, key, now).await {
             Ok(input) => (self.handler)(input).await,
-            Err(problem) => Err(problem),
+            Err(error) => Err(error),
         };
         let leader = node
             .leader_address()
@@ -266,11 +266,11 @@ impl Route {
         request: Request,
         key: Option<IdempotencyKey>,
         now: Timestamp,
-    ) -> Result<ParsedRequest, Problem> {
+    ) -> Result<ParsedRequest, HttpError> {
         let (mut parts, body) = request.into_parts();
         let access = node.authenticate(&parts, self.api_methods).await?;
         let path = RawPathParams::from_request_parts(&mut parts, &()).await;
-        let path = path.map_err(|error| Problem::malformed("path", error.to_string()))?;
+        let path = path.map_err(|error| HttpError::malformed("path", error.to_string()))?;
         let subject = path.iter().next().map(|(_, text)| text.to_owned()).unwrap_or_default();
         let query = self.query.read_query(parts.uri.query().unwrap_or_default())?;
         let condition = Precondition::from_request(&parts, self.compares)?;
@@ -313,7 +313,7 @@ impl Route {
 }
 
 /// Estimates the memory for a body and the values parsed from it.
-fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, Problem> {
+fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, HttpError> {
     // Estimate the number of values by counting the bytes that can come before a value, such as `[`
     // and `,`. In YAML, these bytes also include `-`, `?`, CR, and the last bytes of the Unicode
     // line breaks NEL, LS and PS.
@@ -321,22 +321,22 @@ fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, Problem> {
     let values = body.iter().filter(|byte| marks.contains(byte)).count();
     let memory = 4 * body.len() + PARSED_VALUE_BYTES_MAX * values;
     if memory > BODY_MEMORY_BYTES_MAX {
-        let problem = format!(
+        let error = format!(
             "has about {values} values and lines, which is too many; send several requests"
         );
-        return Err(Problem::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE));
+        return Err(HttpError::malformed("body", error).with_status(StatusCode::PAYLOAD_TOO_LARGE));
     }
     Ok(memory)
 }
 
 /// Reads a request body. The node's server limits how long this may take and how much memory it may
 /// use.
-async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, Problem> {
+async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, HttpError> {
     let too_large = || {
         let problem = format!(
             "is larger than {MESSAGE_BYTES_MAX} bytes; send several requests, or smaller values"
         );
-        Problem::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE)
+        HttpError::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE)
     };
     let length = parts.headers.get(header::CONTENT_LENGTH);
     let length = length.and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
@@ -345,7 +345,7 @@ async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, Problem> {
     }
     to_bytes(body, MESSAGE_BYTES_MAX).await.map_err(|error| match error.source() {
         Some(source) if source.is::<LengthLimitError>() => too_large(),
-        _ => Problem::malformed("body", format!("did not arrive: {error}"))
+        _ => HttpError::malformed("body", format!("did not arrive: {error}"))
             .with_status(StatusCode::REQUEST_TIMEOUT),
     })
 }
@@ -362,51 +362,51 @@ fn is_json(kind: &str) -> bool {
     kind.eq_ignore_ascii_case("application/json") || kind.to_ascii_lowercase().ends_with("+json")
 }
 
-fn content_type_error(kind: &str, expected: &str) -> Problem {
-    let problem = format!(
+fn content_type_error(kind: &str, expected: &str) -> HttpError {
+    let error = format!(
         "{:?} is not accepted; expected {expected}, for example with `curl --json`",
         truncate_for_message(kind)
     );
-    Problem::malformed("Content-Type", problem).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE)
+    HttpError::malformed("Content-Type", error).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE)
 }
 
-fn check_json_type(parts: &Parts) -> Result<(), Problem> {
+fn check_json_type(parts: &Parts) -> Result<(), HttpError> {
     match content_type(parts) {
         kind if is_json(kind) => Ok(()),
         kind => Err(content_type_error(kind, "application/json")),
     }
 }
 
-fn parse_problem(error: sched_document::ParseError) -> Problem {
+fn parse_error(error: sched_document::ParseError) -> HttpError {
     if error.is_malformed {
-        return Problem::malformed("body", format!("is not JSON: {}", error.problem));
+        return HttpError::malformed("body", format!("is not JSON: {}", error.problem));
     }
     let field = if error.field.is_empty() { "body" } else { &error.field };
     Rejection::invalid(field, error.problem).into()
 }
 
-fn parse_json_object(parts: &Parts, bytes: &[u8]) -> Result<Map<String, Value>, Problem> {
+fn parse_json_object(parts: &Parts, bytes: &[u8]) -> Result<Map<String, Value>, HttpError> {
     check_json_type(parts)?;
     match serde_json::from_slice(bytes) {
         Ok(Value::Object(fields)) => Ok(fields),
         Ok(_) => {
             Err(Rejection::invalid("body", "is not a JSON object; expected for example {}").into())
         }
-        Err(error) => Err(Problem::malformed("body", format!("is not JSON: {error}"))),
+        Err(error) => Err(HttpError::malformed("body", format!("is not JSON: {error}"))),
     }
 }
 
 /// Reads task documents, as JSON or YAML.
-fn parse_documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem> {
+fn parse_documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, HttpError> {
     let kind = content_type(parts);
     if is_json(kind) {
-        return sched_document::parse(bytes).map_err(parse_problem);
+        return sched_document::parse(bytes).map_err(parse_error);
     }
     if !["application/yaml", "application/x-yaml", "text/yaml"].contains(&kind) {
         return Err(content_type_error(kind, "application/json or application/yaml"));
     }
     let text = std::str::from_utf8(bytes)
-        .map_err(|error| Problem::malformed("body", error.to_string()))?;
+        .map_err(|error| HttpError::malformed("body", error.to_string()))?;
     sched_document::read_without_aliases("body.yaml", text)
         .map_err(|problem| Rejection::invalid("body", problem).into())
 }
@@ -424,17 +424,17 @@ pub(super) enum Precondition {
 }
 
 impl Precondition {
-    fn from_request(parts: &Parts, is_known: bool) -> Result<Self, Problem> {
+    fn from_request(parts: &Parts, is_known: bool) -> Result<Self, HttpError> {
         let (wanted, unwanted) =
             (parts.headers.get(header::IF_MATCH), parts.headers.get(header::IF_NONE_MATCH));
         if parts.method == Method::GET || (wanted.is_none() && unwanted.is_none()) {
             return Ok(Self::None);
         }
         if !is_known {
-            return Err(Problem::malformed("If-Match", "this request compares no generations"));
+            return Err(HttpError::malformed("If-Match", "this request compares no generations"));
         }
         let text = |value: &HeaderValue| value.to_str().unwrap_or_default().trim().to_owned();
-        let problem = |name: &str, expected: &str| {
+        let error = |name: &str, expected: &str| {
             Err(Rejection::invalid(name, format!("expected {expected}")).into())
         };
         match (wanted.map(text).as_deref(), unwanted.map(text).as_deref()) {
@@ -443,9 +443,9 @@ impl Precondition {
             (Some(tag), None) => match tag.trim_matches('"').parse::<u64>() {
                 // Reject 0, because generations begin at 1.
                 Ok(generation) if generation > 0 => Ok(Self::Generation(generation)),
-                _ => problem("If-Match", "the ETag of an answer, for example \"7\", or *"),
+                _ => error("If-Match", "the ETag of an answer, for example \"7\", or *"),
             },
-            _ => problem("If-None-Match", "*, without If-Match"),
+            _ => error("If-None-Match", "*, without If-Match"),
         }
     }
 
@@ -454,15 +454,15 @@ impl Precondition {
     ///
     /// # Errors
     /// Fails for `If-Match: *`, because that condition cannot be expressed as a generation.
-    pub(super) fn generation(self) -> Result<Option<u64>, Problem> {
+    pub(super) fn generation(self) -> Result<Option<u64>, HttpError> {
         match self {
             Self::None => Ok(None),
             Self::Generation(generation) => Ok(Some(generation)),
             Self::Absent => Ok(Some(0)),
             Self::Exists => {
-                let problem =
+                let error =
                     "* is not accepted here; expected the ETag of an answer, for example \"7\"";
-                Err(Rejection::invalid("If-Match", problem).into())
+                Err(Rejection::invalid("If-Match", error).into())
             }
         }
     }
@@ -495,7 +495,7 @@ pub(super) struct ParsedRequest {
 impl ParsedRequest {
     /// Parses the body into `fields` or `documents`, depending on the kind of body that the route
     /// expects.
-    fn parse_body(&mut self, bytes: &[u8]) -> Result<(), Problem> {
+    fn parse_body(&mut self, bytes: &[u8]) -> Result<(), HttpError> {
         let is_empty = bytes.trim_ascii().is_empty();
         let object = || parse_json_object(&self.parts, bytes);
         match self.route.body {
@@ -506,7 +506,7 @@ impl ParsedRequest {
                     || bytes.iter().filter(|byte| !byte.is_ascii_whitespace()).eq(b"{}") => {}
             BodyKind::Unparsed | BodyKind::UnparsedList => {}
             BodyKind::Nothing => {
-                return Err(Problem::malformed("body", "this request has no body"));
+                return Err(HttpError::malformed("body", "this request has no body"));
             }
             // Treat an empty body as `{}`, so that a client that sets no fields can omit the body.
             BodyKind::Fields => {
@@ -516,7 +516,7 @@ impl ParsedRequest {
             BodyKind::TaskSet if serde_json::from_slice::<[(); 0]>(bytes).is_ok() => {}
             BodyKind::Task if is_json(content_type(&self.parts)) => {
                 self.documents =
-                    vec![sched_document::parse_one(bytes).map_err(parse_problem)?].into();
+                    vec![sched_document::parse_one(bytes).map_err(parse_error)?].into();
             }
             BodyKind::Task | BodyKind::Tasks | BodyKind::TaskSet => {
                 self.documents = parse_documents(&self.parts, bytes)?.into()
@@ -526,11 +526,11 @@ impl ParsedRequest {
         Ok(())
     }
 
-    pub(super) fn query<T: DeserializeOwned>(&self) -> Result<T, Problem> {
+    pub(super) fn query<T: DeserializeOwned>(&self) -> Result<T, HttpError> {
         self.route.query.deserialize(&self.query)
     }
 
-    pub(super) fn body<T: DeserializeOwned>(&self) -> Result<T, Problem> {
+    pub(super) fn body<T: DeserializeOwned>(&self) -> Result<T, HttpError> {
         self.route.fields.deserialize(&self.fields)
     }
 
@@ -538,7 +538,7 @@ impl ParsedRequest {
     pub(super) async fn take_body<T: Send + 'static>(
         &self,
         parse: fn(&[u8]) -> Result<T, sched_document::ParseError>,
-    ) -> Result<T, Problem> {
+    ) -> Result<T, HttpError> {
         check_json_type(&self.parts)?;
         let bytes = std::mem::take(&mut *self.unparsed.lock());
         let parsed = if bytes.len() <= INLINE_STRUCT_BYTES_MAX {
@@ -546,7 +546,7 @@ impl ParsedRequest {
         } else {
             self.offload(move || parse(&bytes)).await?
         };
-        parsed.map_err(parse_problem)
+        parsed.map_err(parse_error)
     }
 
     pub(super) fn take_documents(&self) -> Vec<Document> {
@@ -557,13 +557,13 @@ impl ParsedRequest {
     pub(super) async fn offload<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Problem> {
+    ) -> Result<T, HttpError> {
         run_blocking_with_result(&*self.node, self.principal, work).await
     }
 
     /// Makes a gRPC call. If the message needs a request key for deduplication and does not have
     /// one yet, the HTTP request's idempotency key is used.
-    pub(super) async fn call_grpc<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, Problem> {
+    pub(super) async fn call_grpc<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, HttpError> {
         self.transport().unary(request.with_request_key(|| self.key.to_request_key(""))).await
     }
 
@@ -577,7 +577,7 @@ impl ParsedRequest {
     }
 
     /// Parses the run id in the URL path, for example `42:3`.
-    pub(super) fn path_run(&self) -> Result<v1::RunId, Problem> {
+    pub(super) fn path_run(&self) -> Result<v1::RunId, HttpError> {
         let run = self.subject.parse::<RunId>();
         run.map(to_wire::run_id)
             .map_err(|error| Rejection::invalid("run", error.to_string()).into())
@@ -607,9 +607,9 @@ impl ParsedRequest {
 }
 
 /// Parses a number that was sent as a string.
-pub(super) fn parse_number(name: &str, text: &str) -> Result<u64, Problem> {
-    let problem = || format!("{:?} is not a number, for example 7", truncate_for_message(text));
-    text.parse().map_err(|_| Rejection::invalid(name, problem()).into())
+pub(super) fn parse_number(name: &str, text: &str) -> Result<u64, HttpError> {
+    let error = || format!("{:?} is not a number, for example 7", truncate_for_message(text));
+    text.parse().map_err(|_| Rejection::invalid(name, error()).into())
 }
 
 #[cfg(test)]
@@ -682,10 +682,7 @@ mod tests {
         let repeated = read(Some("application/yaml"), "- &a {action: {sample: ok}}\n- *a");
         assert_eq!(repeated.unwrap_err().status.as_u16(), 422);
         assert_eq!(read(None, "{").unwrap_err().status.as_u16(), 400);
-        let problem = read(None, r#"{"policy":{"tries":"x"}}"#).unwrap_err();
-        assert_eq!(
-            (problem.status.as_u16(), problem.failure.field.as_str()),
-            (422, "policy.tries")
-        );
+        let error = read(None, r#"{"policy":{"tries":"x"}}"#).unwrap_err();
+        assert_eq!((error.status.as_u16(), error.failure.field.as_str()), (422, "policy.tries"));
     }
 }

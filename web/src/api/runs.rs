@@ -15,7 +15,7 @@ use super::route::{
     HandlerResult, INLINE_STRUCT_BYTES_MAX, NAMESPACE_OF_TASKS, ParsedRequest, Route, route,
 };
 use super::wait::WaitQuery;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -57,7 +57,7 @@ pub(super) fn routes() -> Vec<Route> {
 fn list_request(
     input: &ParsedRequest,
     mut filter: ListRuns,
-) -> Result<v1::ListRunsRequest, Problem> {
+) -> Result<v1::ListRunsRequest, HttpError> {
     if !input.subject.is_empty() {
         filter.task = Some(input.subject.clone());
     }
@@ -132,7 +132,7 @@ fn change_matching(route: PlainRoute<v1::ChangeRunsRequest>, change: v1::RunChan
 fn bulk_result(_: &ParsedRequest, reply: v1::ChangeRunsReply) -> BulkChangeResult {
     let skipped = |v1::RejectedRun { run, failure }| SkippedRun {
         run: run.unwrap_or_default(),
-        problem: Problem::from(failure.unwrap_or_default()).to_value(),
+        problem: HttpError::from(failure.unwrap_or_default()).to_value(),
     };
     BulkChangeResult {
         done: reply.changed.len() as u64,

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use serde_path_to_error::Segment;
 
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// The fields that a query string or body may contain, collected from request structs.
 #[derive(Clone, Default, Debug)]
@@ -45,7 +45,7 @@ impl Schema {
     ///
     /// # Errors
     /// Fails if a parameter is unknown or given twice.
-    pub(super) fn read_query(&self, query: &str) -> Result<Map<String, Value>, Problem> {
+    pub(super) fn read_query(&self, query: &str) -> Result<Map<String, Value>, HttpError> {
         let mut values = Map::new();
         for (name, text) in form_urlencoded::parse(query.as_bytes()) {
             let field = self.field(&name)?;
@@ -56,7 +56,7 @@ impl Schema {
                     items.extend(text.split(separators).map(|text| parse_query_value(item, text)));
                 }
             } else if values.insert(name.to_string(), parse_query_value(field, &text)).is_some() {
-                return Err(Problem::malformed(&name, format!("{name} is given twice")));
+                return Err(HttpError::malformed(&name, format!("{name} is given twice")));
             }
         }
         self.check(values)
@@ -69,7 +69,7 @@ impl Schema {
     pub(super) fn check(
         &self,
         mut values: Map<String, Value>,
-    ) -> Result<Map<String, Value>, Problem> {
+    ) -> Result<Map<String, Value>, HttpError> {
         for (name, value) in &values {
             let field = self.field(name)?;
             let is_too_large = value
@@ -90,9 +90,9 @@ impl Schema {
         }
         values.retain(|_, value| !value.is_null());
         if let Some(name) = self.required.iter().find(|name| !values.contains_key(*name)) {
-            let problem =
+            let error =
                 format!("is missing; expected {}", describe_accepted_values(self.field(name)?));
-            return Err(Rejection::invalid(name, problem).into());
+            return Err(Rejection::invalid(name, error).into());
         }
         Ok(values)
     }
@@ -104,7 +104,7 @@ impl Schema {
     pub(super) fn deserialize<T: DeserializeOwned>(
         &self,
         values: &Map<String, Value>,
-    ) -> Result<T, Problem> {
+    ) -> Result<T, HttpError> {
         serde_path_to_error::deserialize(values).map_err(|error| {
             let mut path = error.path().iter();
             let name = path.next().map(ToString::to_string).unwrap_or_default();
@@ -124,12 +124,12 @@ impl Schema {
         &self,
         values: &Map<String, Value>,
         name: &str,
-    ) -> Result<T, Problem> {
+    ) -> Result<T, HttpError> {
         let alone = Map::from_iter(values.get(name).map(|value| (name.to_owned(), value.clone())));
         Ok(self.deserialize::<BTreeMap<String, T>>(&alone)?.remove(name).unwrap_or_default())
     }
 
-    fn field(&self, name: &str) -> Result<&Value, Problem> {
+    fn field(&self, name: &str) -> Result<&Value, HttpError> {
         self.fields.get(name).ok_or_else(|| {
             let name = truncate_for_message(name);
             let names: Vec<&str> = self.fields.keys().map(String::as_str).collect();
@@ -140,7 +140,7 @@ impl Schema {
                     format!("unknown parameter {name:?}; expected {}", names.join(", "))
                 }
             };
-            Problem::malformed(&name, detail)
+            HttpError::malformed(&name, detail)
         })
     }
 }
@@ -191,7 +191,7 @@ fn parse_query_value(field: &Value, text: &str) -> Value {
     }
 }
 
-fn wrong_value_error(name: &str, value: &Value, field: &Value) -> Problem {
+fn wrong_value_error(name: &str, value: &Value, field: &Value) -> HttpError {
     Rejection::invalid(
         name,
         format!(
@@ -240,13 +240,13 @@ mod tests {
         _limit: Option<u32>,
     }
 
-    fn query<T: JsonSchema + DeserializeOwned>(text: &str) -> Result<T, Problem> {
+    fn query<T: JsonSchema + DeserializeOwned>(text: &str) -> Result<T, HttpError> {
         let mut schema = Schema::default();
         schema.add::<T>();
         schema.deserialize(&schema.read_query(text)?)
     }
 
-    fn runs(text: &str) -> Result<ListRunsRequest, Problem> {
+    fn runs(text: &str) -> Result<ListRunsRequest, HttpError> {
         let now = Timestamp::from_millis(100_000_000);
         Ok(query::<ListRuns>(text)?.to_message(&RequestScope {
             namespace: None,
@@ -272,7 +272,7 @@ mod tests {
 
     #[test]
     fn wrong_query_names_the_parameter_and_the_accepted_values() {
-        for (problem, field, status, part) in [
+        for (error, field, status, part) in [
             (runs("tas=x").err(), "tas", 400, "did you mean \"task\"?"),
             (runs("x").err(), "x", 400, "since, state"),
             (runs("task=a&task=b").err(), "task", 400, "twice"),
@@ -288,7 +288,7 @@ mod tests {
             (query::<Limit>("limit=1001").err(), "limit", 422, "up to 1000"),
             (query::<ListTasks>("failing=perhaps").err(), "failing", 422, "true or false"),
         ] {
-            let Problem { status: given, failure, .. } = problem.expect(part);
+            let HttpError { status: given, failure, .. } = error.expect(part);
             assert_eq!((given.as_u16(), failure.field.as_str()), (status, field), "{part}");
             assert!(failure.message.contains(part), "{}", failure.message);
         }
@@ -308,9 +308,9 @@ mod tests {
             (json!({ "from": "a", "to": "b", "at_once": "true" }), "at_once", 422),
             (json!({ "form": "a" }), "form", 400),
         ] {
-            let problem = read(body.clone()).unwrap_err();
+            let error = read(body.clone()).unwrap_err();
             assert_eq!(
-                (problem.failure.field.as_str(), problem.status.as_u16()),
+                (error.failure.field.as_str(), error.status.as_u16()),
                 (field, status),
                 "{body}"
             );

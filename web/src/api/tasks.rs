@@ -33,8 +33,8 @@ use super::route::{
     Route, route,
 };
 use super::wait::WaitQuery;
+use crate::error::HttpError;
 use crate::occurrences::explain_schedule;
-use crate::problem::Problem;
 
 /// Maximum number of times that a task's runs are read. The read is repeated if the task's ledger
 /// (its record of occurrences without a run) changed meanwhile.
@@ -111,7 +111,7 @@ pub(super) fn routes() -> Vec<Route> {
 async fn check_document(
     input: &ParsedRequest,
     document: Document,
-) -> Result<Result<Task, Rejection>, Problem> {
+) -> Result<Result<Task, Rejection>, HttpError> {
     let (zones, now, namespace) =
         (input.node.time_zones(), input.now, input.namespace().to_owned());
     let is_quick = document.is_quick_to_read();
@@ -126,7 +126,7 @@ async fn check_document(
 
 /// Validates and returns the task in the request body, which must contain exactly one task
 /// document.
-async fn read_task(input: &ParsedRequest) -> Result<Task, Problem> {
+async fn read_task(input: &ParsedRequest) -> Result<Task, HttpError> {
     let Ok([document]) = <[Document; 1]>::try_from(input.take_documents()) else {
         return Err(Rejection::invalid(
             "body",
@@ -139,11 +139,14 @@ async fn read_task(input: &ParsedRequest) -> Result<Task, Problem> {
 
 /// Validates and returns the tasks in the request body. If any task document is invalid, the whole
 /// request is rejected.
-async fn read_tasks(input: &ParsedRequest, documents: Vec<Document>) -> Result<Vec<Task>, Problem> {
+async fn read_tasks(
+    input: &ParsedRequest,
+    documents: Vec<Document>,
+) -> Result<Vec<Task>, HttpError> {
     if documents.len() > SUBMIT_MANY_ITEMS_MAX {
-        let problem =
+        let error =
             format!("has {} tasks; expected at most {SUBMIT_MANY_ITEMS_MAX}", documents.len());
-        return Err(Rejection::invalid("body", problem).into());
+        return Err(Rejection::invalid("body", error).into());
     }
     let mut tasks = Vec::with_capacity(documents.len());
     for (index, document) in documents.into_iter().enumerate() {
@@ -208,13 +211,13 @@ async fn submit_batch(input: &ParsedRequest) -> HandlerResult {
         Some(submit_result::Result::Accepted(reply)) => {
             serde_json::to_value(reply).unwrap_or_default()
         }
-        Some(submit_result::Result::Refused(failure)) => Problem::from(failure).to_value(),
-        None => Problem::new(FailureKind::OutcomeUnknown, "the task was not answered").to_value(),
+        Some(submit_result::Result::Refused(failure)) => HttpError::from(failure).to_value(),
+        None => HttpError::new(FailureKind::OutcomeUnknown, "the task was not answered").to_value(),
     });
     Ok(json_response(&serde_json::json!({ "results": results.collect::<Vec<Value>>() })))
 }
 
-async fn fetch_task(input: &ParsedRequest) -> Result<v1::GetTaskReply, Problem> {
+async fn fetch_task(input: &ParsedRequest) -> Result<v1::GetTaskReply, HttpError> {
     input.call_grpc(v1::GetTaskRequest { task: Some(input.path_task()) }).await
 }
 
@@ -232,9 +235,9 @@ async fn put(input: &ParsedRequest) -> HandlerResult {
         TaskRef::Name { name, .. } => {
             let own = task.spec.name.get_or_insert_with(|| name.clone());
             if *own != name {
-                let problem =
+                let error =
                     format!("{own:?} is not {name:?}, as in the path; PATCH renames a task");
-                return Err(Rejection::invalid("name", problem).into());
+                return Err(Rejection::invalid("name", error).into());
             }
             let namespace = task.spec.namespace.clone();
             TaskRef::Name { namespace, name }
@@ -310,7 +313,7 @@ struct TriggerRunRequest {
 fn trigger_request(
     _: &ParsedRequest,
     body: TriggerRunRequest,
-) -> Result<v1::TriggerRequest, Problem> {
+) -> Result<v1::TriggerRequest, HttpError> {
     let params = body.params.into_iter().map(|(key, value)| v1::Param { key, value }).collect();
     Ok(v1::TriggerRequest { params, ..Default::default() })
 }
@@ -372,8 +375,8 @@ struct NextOccurrencesQuery {
 async fn list_next_occurrences(input: &ParsedRequest, next: NextOccurrencesQuery) -> HandlerResult {
     let task = fetch_task(input).await?.task.unwrap_or_default();
     let Some(spec) = decode_task_spec(&task) else {
-        let problem = format!("task {} has a form that this release does not know", task.id);
-        return Err(Problem::new(FailureKind::Unsupported, problem));
+        let error = format!("task {} has a form that this release does not know", task.id);
+        return Err(HttpError::new(FailureKind::Unsupported, error));
     };
     let count = next.count.unwrap_or(OCCURRENCES_DEFAULT);
     let after = Time::optional_unix_ms(&next.after, "after", &input.request_scope())?

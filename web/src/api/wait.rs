@@ -6,13 +6,14 @@ use sched_core::Rejection;
 use sched_document::request;
 use sched_proto::convert::is_retryable;
 use sched_proto::limits::WAIT_MS_MAX;
-use sched_proto::v1::{WaitRequest, wait_request::Subject};
+use sched_proto::v1::WaitRequest;
+use sched_proto::v1::wait_request::Subject;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
 use super::route::ParsedRequest;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Maximum time that one request may wait. Proxies often time out sooner than this.
 const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -33,7 +34,7 @@ impl WaitQuery {
         &self,
         input: &ParsedRequest,
         subject: Subject,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), HttpError> {
         let Some(most) = self.wait.map(|wait| Duration::from_millis(wait.ms)) else {
             return Ok(());
         };
@@ -50,8 +51,8 @@ impl WaitQuery {
             match input.call_grpc(request).await {
                 Ok(reply) if reply.ended || left.is_zero() => return Ok(()),
                 Ok(_) => {}
-                Err(problem) if left.is_zero() || !is_retryable(problem.failure.kind()) => {
-                    return Err(problem);
+                Err(error) if left.is_zero() || !is_retryable(error.failure.kind()) => {
+                    return Err(error);
                 }
                 Err(_) => sleep(RETRY_DELAY.min(left)).await,
             }

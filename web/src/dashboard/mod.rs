@@ -41,7 +41,7 @@ use sched_proto::v1::FailureKind;
 use tokio::sync::watch;
 
 use crate::backend::Backend;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Returns the routes of the dashboard.
 pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
@@ -90,13 +90,13 @@ impl FromRequestParts<DashboardState> for PageRequest {
     async fn from_request_parts(parts: &mut Parts, ui: &DashboardState) -> Result<Self, Response> {
         match Self::authenticate(ui.clone(), parts.clone()).await {
             Ok(request) => Ok(request),
-            Err(problem)
-                if problem.status == StatusCode::UNAUTHORIZED && parts.method == Method::GET =>
+            Err(error)
+                if error.status == StatusCode::UNAUTHORIZED && parts.method == Method::GET =>
             {
                 let up = request::relative_path_to_ui_root(parts.uri.path());
                 Err(redirect(&session::login_link(&parts.uri, &up)))
             }
-            Err(problem) => Err(problem.into_response()),
+            Err(error) => Err(error.into_response()),
         }
     }
 }
@@ -115,7 +115,7 @@ async fn show_page(request: PageRequest) -> Response {
             // The cached error may belong to another viewer, whose access token was rejected. So
             // render the page again with this viewer's token. `Overloaded` is not retried, because
             // a retry would add to the load.
-            Err(problem) if of_token.into_iter().any(|kind| problem.has_kind(kind)) => {
+            Err(error) if of_token.into_iter().any(|kind| error.has_kind(kind)) => {
                 render(&request).await
             }
             rendered => rendered,
@@ -123,7 +123,7 @@ async fn show_page(request: PageRequest) -> Response {
     };
     match rendered {
         Ok(content) => request.respond(&content),
-        Err(problem) => error_page_response(&request, &problem),
+        Err(error) => error_page_response(&request, &error),
     }
 }
 
@@ -136,7 +136,7 @@ async fn show_form(task: Option<Path<String>>, request: PageRequest) -> Response
         _ => edit::show(&request, task.as_deref()).await,
     };
     content.map_or_else(
-        |problem| error_page_response(&request, &problem),
+        |error| error_page_response(&request, &error),
         |content| request.respond(&content),
     )
 }
@@ -153,7 +153,7 @@ async fn submit_form(task: Option<Path<String>>, request: PageRequest, body: Bod
             (_, task) => edit::submit(&request, &form, key, task.as_deref()).await,
         }
     };
-    submit.await.unwrap_or_else(|problem| error_page_response(&request, &problem))
+    submit.await.unwrap_or_else(|error| error_page_response(&request, &error))
 }
 
 #[derive(Template)]
@@ -165,27 +165,27 @@ struct ErrorPage<'a> {
 }
 
 /// Responds with an error page that explains why the requested page is unavailable.
-fn error_page_response(request: &PageRequest, problem: &Problem) -> Response {
-    let heading = match problem.status {
+fn error_page_response(request: &PageRequest, error: &HttpError) -> Response {
+    let heading = match error.status {
         StatusCode::NOT_FOUND => "Not found",
         StatusCode::FORBIDDEN => "Not allowed",
         StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => "Not possible now",
         _ => "This did not work",
     };
     let page =
-        ErrorPage { heading, text: &problem.failure.message, back: format!("{}now", request.up) };
+        ErrorPage { heading, text: &error.failure.message, back: format!("{}now", request.up) };
     match PageContent::new(heading, &page) {
         Ok(content) => request.respond(&PageContent {
-            status: problem.status,
-            retry_after_s: problem.retry_after_s(),
+            status: error.status,
+            retry_after_s: error.retry_after_s(),
             ..content
         }),
-        Err(problem) => problem.into_response(),
+        Err(error) => error.into_response(),
     }
 }
 
 /// Renders the page that a request names.
-async fn render(request: &PageRequest) -> Result<Arc<PageContent>, Problem> {
+async fn render(request: &PageRequest) -> Result<Arc<PageContent>, HttpError> {
     let path = request.parts.uri.path().strip_prefix("/ui/").unwrap_or_default();
     let parts: Vec<String> = path.split('/').map(decode_path_segment).collect();
     let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
@@ -200,7 +200,7 @@ async fn render(request: &PageRequest) -> Result<Arc<PageContent>, Problem> {
         ["workers"] => workers::show(request).await,
         ["timeline"] => timeline::show(request).await,
         ["cluster"] => cluster::show(request).await,
-        _ => Err(Problem::new(FailureKind::NotFound, "There is no such page.")),
+        _ => Err(HttpError::new(FailureKind::NotFound, "There is no such page.")),
     };
     let mut warning = String::new();
     if !request.is_confirmed {

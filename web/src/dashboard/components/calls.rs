@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::items::task_ref_by_id;
 use super::request::PageRequest;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// How long to keep retrying a call while the cluster elects a leader.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -19,14 +19,14 @@ pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Repeats a call while the cluster cannot answer it, up to a deadline.
-pub(crate) async fn retry_until<T, F: Future<Output = Result<T, Problem>>>(
+pub(crate) async fn retry_until<T, F: Future<Output = Result<T, HttpError>>>(
     until: Instant,
     call: impl Fn() -> F,
-) -> Result<T, Problem> {
+) -> Result<T, HttpError> {
     loop {
         match call().await {
-            Err(problem) if is_retryable(problem.failure.kind()) && Instant::now() < until => {
-                let asked = Duration::from_millis(problem.failure.retry_after_ms);
+            Err(error) if is_retryable(error.failure.kind()) && Instant::now() < until => {
+                let asked = Duration::from_millis(error.failure.retry_after_ms);
                 tokio::time::sleep(asked.clamp(RETRY_DELAY / 5, RETRY_DELAY)).await;
             }
             outcome => return outcome,
@@ -37,13 +37,13 @@ pub(crate) async fn retry_until<T, F: Future<Output = Result<T, Problem>>>(
 impl PageRequest {
     /// Fetches a task by id or name. The reply includes the task's ledger, which records events
     /// such as missed starts.
-    pub(crate) async fn fetch_task(&self, task: &str) -> Result<v1::GetTaskReply, Problem> {
+    pub(crate) async fn fetch_task(&self, task: &str) -> Result<v1::GetTaskReply, HttpError> {
         let task = Some(to_wire::task_ref(&TaskRef::parse(task, self.query.get("namespace"))));
         self.read_local(v1::GetTaskRequest { task }).await
     }
 
     /// Explains a task or run, with times in the viewer's zone.
-    pub(crate) async fn explain(&self, subject: Subject) -> Result<Vec<String>, Problem> {
+    pub(crate) async fn explain(&self, subject: Subject) -> Result<Vec<String>, HttpError> {
         let request = v1::ExplainRequest { subject: Some(subject) };
         let lines = self.read_local(request).await?.lines;
         Ok(lines
@@ -58,7 +58,7 @@ impl PageRequest {
         task: Option<u64>,
         states: &[RunState],
         limit: u32,
-    ) -> Result<Vec<v1::Run>, Problem> {
+    ) -> Result<Vec<v1::Run>, HttpError> {
         let request = v1::ListRunsRequest {
             task: task.and_then(task_ref_by_id),
             states: states.iter().copied().map(i32::from).collect(),
@@ -72,7 +72,7 @@ impl PageRequest {
         &self,
         from: i64,
         to: i64,
-    ) -> Result<v1::MinutesReply, Problem> {
+    ) -> Result<v1::MinutesReply, HttpError> {
         self.read_local(v1::MinutesRequest { from_unix_ms: from, to_unix_ms: to }).await
     }
 
@@ -81,7 +81,7 @@ impl PageRequest {
         &self,
         limit: u32,
         cursor: &str,
-    ) -> Result<v1::WorkersReply, Problem> {
+    ) -> Result<v1::WorkersReply, HttpError> {
         self.read_from_leader(v1::WorkersRequest { limit, cursor: cursor.to_owned() }).await
     }
 }

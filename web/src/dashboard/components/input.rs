@@ -37,10 +37,10 @@ impl Input {
     /// in the task document, that path is removed or replaced by the field's label.
     pub(crate) fn set_error(&mut self, failure: &Failure) {
         self.error = match failure.message.strip_prefix(&format!("{}: ", failure.field)) {
-            Some(problem) if problem.starts_with("is ") || problem.starts_with("needs ") => {
-                format!("{} {problem}", self.label)
+            Some(error) if error.starts_with("is ") || error.starts_with("needs ") => {
+                format!("{} {error}", self.label)
             }
-            problem => problem.unwrap_or(&failure.message).to_owned(),
+            error => error.unwrap_or(&failure.message).to_owned(),
         };
     }
 

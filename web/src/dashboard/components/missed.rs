@@ -7,7 +7,7 @@ use sched_proto::v1::{self, TaskOrder};
 use super::charts::DAY_MS;
 use super::items::task_ref_by_id;
 use super::request::PageRequest;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Maximum number of tasks read from each of the two lists: paused tasks, and tasks with missed
 /// starts.
@@ -26,7 +26,7 @@ pub(crate) struct MissedStarts {
 /// from ongoing pauses.
 pub(crate) async fn find_missed_starts(
     request: &PageRequest,
-) -> Result<Vec<MissedStarts>, Problem> {
+) -> Result<Vec<MissedStarts>, HttpError> {
     let (listed, paused) = tokio::try_join!(
         fetch_tasks(request, TaskOrder::Missed),
         fetch_tasks(request, TaskOrder::Paused)
@@ -46,7 +46,7 @@ pub(crate) async fn find_missed_starts(
     Ok(left.map(|(missed, _)| missed).collect())
 }
 
-async fn fetch_tasks(request: &PageRequest, order: TaskOrder) -> Result<Vec<v1::Task>, Problem> {
+async fn fetch_tasks(request: &PageRequest, order: TaskOrder) -> Result<Vec<v1::Task>, HttpError> {
     let call = v1::ListTasksRequest {
         order: order.into(),
         limit: TASKS_MAX,
@@ -60,7 +60,7 @@ async fn fetch_tasks(request: &PageRequest, order: TaskOrder) -> Result<Vec<v1::
 async fn newest_missed_in_ledger(
     request: &PageRequest,
     task: v1::Task,
-) -> Result<Option<MissedStarts>, Problem> {
+) -> Result<Option<MissedStarts>, HttpError> {
     let ledger = request.fetch_task(&task.id.to_string()).await?.ledger;
     let line = ledger.into_iter().find(|line| line.fact() == v1::LedgerFact::Missed);
     let line = line.filter(|line| line.reason_code == "paused").map(|line| v1::LedgerMissed {
@@ -74,7 +74,7 @@ async fn newest_missed_in_ledger(
 
 /// Whether the last missed occurrence has been given a run in the meantime, and that run has
 /// finished or is under way. If so, a backfill would skip the occurrence.
-async fn is_backfilled(request: &PageRequest, missed: &MissedStarts) -> Result<bool, Problem> {
+async fn is_backfilled(request: &PageRequest, missed: &MissedStarts) -> Result<bool, HttpError> {
     let last = missed.starts.last_unix_ms;
     let call = v1::ListRunsRequest {
         task: task_ref_by_id(missed.task.id),

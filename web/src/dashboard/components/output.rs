@@ -19,7 +19,7 @@ use super::fields::Fields;
 use super::format::{ViewerClock, format_count};
 use super::request::{DashboardState, PageRequest};
 use super::text::{AnsiRenderer, Line, split_lines};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Maximum number of bytes of a run's output that one page shows. A line that exceeds this size is
 /// truncated, so that browsers stay fast.
@@ -207,10 +207,10 @@ impl OutputExcerpt {
 }
 
 /// Parses a run id, such as `42:3`.
-pub(crate) fn parse_run_id(text: &str) -> Result<v1::RunId, Problem> {
+pub(crate) fn parse_run_id(text: &str) -> Result<v1::RunId, HttpError> {
     let run: Result<RunId, _> = text.parse();
     let unknown = |_| {
-        Problem::new(
+        HttpError::new(
             FailureKind::NotFound,
             format!("{text:.40?} is not a run; expected for example 42:3"),
         )
@@ -242,7 +242,7 @@ pub(crate) async fn fetch_output_excerpt(
         {
             excerpt.append_chunk(&chunk);
         }
-        Ok::<_, Problem>(())
+        Ok::<_, HttpError>(())
     };
     let is_complete = matches!(timeout(TIMEOUT, read).await, Ok(Ok(())));
     excerpt.has_more |= !is_complete;
@@ -262,7 +262,7 @@ pub(crate) async fn serve_run_output(
     State(ui): State<DashboardState>,
     Path(run): Path<String>,
     parts: Parts,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let request = PageRequest::authenticate(ui, parts).await?;
     let is_html = request.query.has("lines");
     let number = |name: &str| request.query.get(name).parse::<u64>().unwrap_or(0);

@@ -16,7 +16,7 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::format::{Html, format_duration};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// How long a rendered page is served from the cache.
 const CACHED_PAGE_AGE_MAX: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ const PAGES_MAX: usize = 256;
 /// is too busy to render it again.
 const OLD_PAGES_MAX: usize = 32;
 
-type RenderResult = Result<Arc<PageContent>, Problem>;
+type RenderResult = Result<Arc<PageContent>, HttpError>;
 
 /// Rendered pages, keyed by URL, time zone and the viewer's rights.
 #[derive(Default)]
@@ -60,10 +60,10 @@ impl Entry {
     }
 
     /// Returns the last successfully rendered page, with a warning about its age. If there is no
-    /// such page, returns `problem`.
-    fn fall_back_to_stale_page(&self, problem: Problem) -> RenderResult {
+    /// such page, returns `error`.
+    fn fall_back_to_stale_page(&self, error: HttpError) -> RenderResult {
         let Some((began, content)) = &self.last else {
-            return Err(problem);
+            return Err(error);
         };
         let age = format_duration(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX));
         let mut warning = format!("Too many calls at the moment. This page is {age} old.");
@@ -72,7 +72,7 @@ impl Entry {
         }
         Ok(Arc::new(PageContent {
             warning,
-            retry_after_s: problem.retry_after_s(),
+            retry_after_s: error.retry_after_s(),
             ..PageContent::clone(content)
         }))
     }
@@ -93,8 +93,8 @@ impl PageCache {
             let rendered = match render.await {
                 // Do not record the render time of a rejected request. Rejections are fast, and a
                 // short recorded time would make viewers reload more often.
-                Err(problem) if problem.has_kind(FailureKind::Overloaded) => {
-                    return entry.fall_back_to_stale_page(problem);
+                Err(error) if error.has_kind(FailureKind::Overloaded) => {
+                    return entry.fall_back_to_stale_page(error);
                 }
                 rendered => rendered,
             };
@@ -158,7 +158,7 @@ impl PageContent {
     ///
     /// # Errors
     /// Fails if the template cannot be rendered, which should never happen.
-    pub(crate) fn new(title: &str, template: &impl Template) -> Result<Self, Problem> {
+    pub(crate) fn new(title: &str, template: &impl Template) -> Result<Self, HttpError> {
         Ok(Self {
             title: title.to_owned(),
             html: Html(render_template(template)?),
@@ -168,9 +168,9 @@ impl PageContent {
 }
 
 /// Renders a template.
-pub(crate) fn render_template(template: &impl Template) -> Result<String, Problem> {
+pub(crate) fn render_template(template: &impl Template) -> Result<String, HttpError> {
     let error =
-        |error: askama::Error| Problem::internal(format!("a page was not rendered: {error}"));
+        |error: askama::Error| HttpError::internal(format!("a page was not rendered: {error}"));
     template.render().map_err(error)
 }
 
@@ -209,7 +209,7 @@ mod tests {
         let renders = PageCache::default();
         let get =
             |change, rendered| renders.get_or_render("now".to_owned(), change, ready(rendered));
-        let overloaded = || Err(Problem::new(FailureKind::Overloaded, "too many calls"));
+        let overloaded = || Err(HttpError::new(FailureKind::Overloaded, "too many calls"));
         assert!(get(1, overloaded()).await.is_err());
         let good = PageContent { html: Html("rows".to_owned()), ..PageContent::default() };
         get(2, Ok(Arc::new(good))).await.unwrap();

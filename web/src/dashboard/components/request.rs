@@ -24,7 +24,7 @@ use super::format::{ViewerClock, escape, format_duration};
 use super::renders::{PageCache, PageContent, render_template};
 use super::session::{self, CsrfToken, redirect, with_cookie};
 use crate::backend::{Backend, InProcessTransport};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Maximum size of a submitted form. It is large enough for a task document with its files.
 const FORM_BYTES_MAX: usize = 1024 * 1024;
@@ -62,10 +62,11 @@ pub(crate) struct PageRequest {
 }
 
 /// Reads a form.
-pub(crate) async fn read_form(body: Body) -> Result<Fields, Problem> {
+pub(crate) async fn read_form(body: Body) -> Result<Fields, HttpError> {
     let bytes = to_bytes(body, FORM_BYTES_MAX).await;
-    let bytes = bytes
-        .map_err(|error| Problem::malformed("form", format!("the form did not arrive: {error}")))?;
+    let bytes = bytes.map_err(|error| {
+        HttpError::malformed("form", format!("the form did not arrive: {error}"))
+    })?;
     Ok(Fields::parse(&bytes))
 }
 
@@ -103,7 +104,7 @@ impl PageRequest {
     pub(crate) async fn authenticate(
         ui: DashboardState,
         mut parts: Parts,
-    ) -> Result<Self, Problem> {
+    ) -> Result<Self, HttpError> {
         let is_confirmed = confirm_quorum(&*ui.node).await;
         let root = session::base_path(&*ui.node, &parts);
         let is_session = session::set_authorization_from_cookie(&mut parts, &root);
@@ -130,13 +131,13 @@ impl PageRequest {
     }
 
     /// Makes a call with the caller's rights, and returns its reply.
-    pub(crate) async fn send<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
+    pub(crate) async fn send<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, HttpError> {
         self.transport().unary(message).await
     }
 
     /// Reads from this node's own tables without asking a quorum. `authenticate` has already
     /// brought the tables up to date, once for the whole page.
-    pub(crate) async fn read_local<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
+    pub(crate) async fn read_local<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, HttpError> {
         let mut request = tonic::Request::new(message);
         request.metadata_mut().insert(UNCONFIRMED_READ, MetadataValue::from_static("1"));
         set_local_read(request.metadata_mut());
@@ -148,7 +149,7 @@ impl PageRequest {
     pub(crate) async fn read_from_leader<R: UnaryRpc>(
         &self,
         message: R,
-    ) -> Result<R::Reply, Problem> {
+    ) -> Result<R::Reply, HttpError> {
         if self.is_confirmed { self.send(message).await } else { self.read_local(message).await }
     }
 
@@ -160,13 +161,13 @@ impl PageRequest {
         };
         let (node, known) = (status.node, status.state_unix_ms);
         let age = format_duration(self.clock.now.abs_diff(known));
-        let problem = match status.leader {
+        let error = match status.leader {
             Some(_) => "The leader does not answer.",
             None => "There is no leader.",
         };
         let at = self.clock.format_short(known);
         format!(
-            "{problem} This is what node {node} knew at {at}, {age} ago. Changes are not possible."
+            "{error} This is what node {node} knew at {at}, {age} ago. Changes are not possible."
         )
     }
 
@@ -237,7 +238,7 @@ impl PageRequest {
             [hidden("key", &key.key), hidden("proof", &key.proof), hidden("back", back)].concat();
         let page = match render_template(&page) {
             Ok(page) => page.replace(FORM_FIELDS_PLACEHOLDER, &form),
-            Err(problem) => problem.failure.message,
+            Err(error) => error.failure.message,
         };
         let mut response = respond(content.status, &self.parts.headers, HTML_CONTENT_TYPE, page);
         if let Some(seconds) = content.retry_after_s {

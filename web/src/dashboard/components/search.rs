@@ -17,7 +17,7 @@ use super::fields::Fields;
 use super::format::ViewerClock;
 use super::items::last_line_beside_reason;
 use super::sorting::ROWS_PER_PAGE;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Default for how far back failed and cancelled runs are listed. The `since` query parameter
 /// overrides it.
@@ -112,7 +112,7 @@ pub(crate) fn parse_instant(
     field: &str,
     text: &str,
     clock: &ViewerClock,
-) -> Result<Option<i64>, Problem> {
+) -> Result<Option<i64>, HttpError> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -124,9 +124,9 @@ pub(crate) fn parse_instant(
     }
     match sched_document::parse_instant(text, Some(&clock.zone)) {
         Ok(at) => Ok(Some(at.as_millis())),
-        Err(problem) => Err(Problem::malformed(
+        Err(error) => Err(HttpError::malformed(
             field,
-            format!("{field}: {problem}; or how long ago, such as 24h"),
+            format!("{field}: {error}; or how long ago, such as 24h"),
         )),
     }
 }
@@ -135,10 +135,10 @@ pub(crate) fn parse_instant(
 pub(crate) fn build_runs_request(
     fields: &Fields,
     clock: &ViewerClock,
-) -> Result<v1::ListRunsRequest, Problem> {
+) -> Result<v1::ListRunsRequest, HttpError> {
     let search = Search::parse(fields.get("q"));
     if !search.text.is_empty() {
-        return Err(Problem::malformed(
+        return Err(HttpError::malformed(
             "q",
             "Search runs by label=value or worker:name. Put a name in the field Task.",
         ));
@@ -295,7 +295,7 @@ mod tests {
             now: 100_000_000,
         };
         let of = |text: &str| {
-            parse_instant("since", text, &clock).map_err(|problem| problem.status.as_u16())
+            parse_instant("since", text, &clock).map_err(|error| error.status.as_u16())
         };
         assert_eq!(of(""), Ok(None));
         assert_eq!(of("86400000"), Ok(Some(86_400_000)));

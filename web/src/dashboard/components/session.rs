@@ -24,7 +24,7 @@ use sched_trust::Token;
 
 use super::fields::Fields;
 use crate::backend::Backend;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Name of the cookie that holds the session token. The `__Host-` prefix makes browsers send it
 /// only to this host, and only over TLS.
@@ -126,14 +126,14 @@ impl CsrfToken {
     ///
     /// # Errors
     /// Fails if the token is missing or was not issued to this caller.
-    pub(crate) fn from_form(headers: &HeaderMap, form: &Fields) -> Result<Self, Problem> {
+    pub(crate) fn from_form(headers: &HeaderMap, form: &Fields) -> Result<Self, HttpError> {
         let (key, proof) = (form.get("key"), form.get("proof"));
         let bytes = HEXLOWER.decode(proof.as_bytes()).unwrap_or_default();
         if key.is_empty()
             || hmac::verify(&form_signing_key(headers), key.as_bytes(), &bytes).is_err()
         {
-            let problem = "the form was made for another login; reload the page and try again";
-            return Err(Problem::new(FailureKind::Denied, problem));
+            let error = "the form was made for another login; reload the page and try again";
+            return Err(HttpError::new(FailureKind::Denied, error));
         }
         Ok(Self { key: key.to_owned(), proof: proof.to_owned() })
     }

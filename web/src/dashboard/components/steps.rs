@@ -9,7 +9,7 @@ use super::charts::{Range, draw_span};
 use super::format::{Html, ViewerClock, format_duration, link_addresses};
 use super::renders::render_template;
 use super::request::PageRequest;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 #[derive(Template)]
 #[template(path = "steps.html")]
@@ -48,7 +48,7 @@ fn summarize(step: &v1::Step, clock: &ViewerClock) -> String {
 }
 
 /// Renders the section for a run's page. A run without steps gets no section, and costs no call.
-pub(crate) async fn render_steps(request: &PageRequest, run: &v1::Run) -> Result<Html, Problem> {
+pub(crate) async fn render_steps(request: &PageRequest, run: &v1::Run) -> Result<Html, HttpError> {
     if run.steps == 0 {
         return Ok(Html::default());
     }

@@ -11,7 +11,7 @@ use sched_proto::v1;
 use super::fields::Fields;
 use super::format::normalize_line_ends;
 use super::{param_rows, schedule_words};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 const POLICY_REQUIRE: &str = "policy.require";
@@ -183,16 +183,19 @@ fn parse_command(line: &str) -> Vec<String> {
 }
 
 /// Returns the document that describes a task.
-pub(crate) fn to_document(task: &v1::Task) -> Result<Document, Problem> {
+pub(crate) fn to_document(task: &v1::Task) -> Result<Document, HttpError> {
     let unknown = || {
-        Problem::new(v1::FailureKind::Unsupported, "This release does not know this form of task.")
+        HttpError::new(
+            v1::FailureKind::Unsupported,
+            "This release does not know this form of task.",
+        )
     };
     Ok(Document::from_spec(&decode_task_spec(task).ok_or_else(unknown)?))
 }
 
-pub(crate) fn to_yaml(document: &Document) -> Result<String, Problem> {
+pub(crate) fn to_yaml(document: &Document) -> Result<String, HttpError> {
     yaml::to_string(document)
-        .map_err(|error| Problem::new(v1::FailureKind::Unsupported, error.to_string()))
+        .map_err(|error| HttpError::new(v1::FailureKind::Unsupported, error.to_string()))
 }
 
 #[cfg(test)]

@@ -17,18 +17,18 @@ use sched_proto::show::{answer_to_json, format_run_id};
 use sched_proto::v1::{self, CallChange, Resolution, RunChange};
 use tokio::time::Instant;
 
-use crate::dashboard::components::{
-    calls::{RETRY_TIMEOUT, retry_until},
-    fields::Fields,
-    format::{format_count, format_number},
-    items::{task_name, task_ref_by_id},
-    output::parse_run_id,
-    renders::PageContent,
-    request::{PageRequest, ZONE_COOKIE, read_form},
-    search::{build_runs_request, build_tasks_request, group_hash, parse_instant},
-    session::{CsrfToken, redirect, with_cookie},
+use crate::dashboard::components::calls::{RETRY_TIMEOUT, retry_until};
+use crate::dashboard::components::fields::Fields;
+use crate::dashboard::components::format::{format_count, format_number};
+use crate::dashboard::components::items::{task_name, task_ref_by_id};
+use crate::dashboard::components::output::parse_run_id;
+use crate::dashboard::components::renders::PageContent;
+use crate::dashboard::components::request::{PageRequest, ZONE_COOKIE, read_form};
+use crate::dashboard::components::search::{
+    build_runs_request, build_tasks_request, group_hash, parse_instant,
 };
-use crate::problem::Problem;
+use crate::dashboard::components::session::{CsrfToken, redirect, with_cookie};
+use crate::error::HttpError;
 
 /// Maximum number of concurrent changes. Concurrent changes share log entries.
 const CONCURRENT_CHANGES_MAX: usize = 64;
@@ -180,30 +180,29 @@ pub(crate) async fn submit(
     request: &PageRequest,
     form: &Fields,
     key: CsrfToken,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let back = return_path(form);
     let Some(action) = Action::from_form(request, form, key).await? else {
         return Ok(request.redirect(&back, false, "Unknown action."));
     };
     if action.items.is_empty() {
-        let problem = if form.get("do").starts_with("all ") {
+        let error = if form.get("do").starts_with("all ") {
             "Nothing matches any more."
         } else {
             "Select something first."
         };
-        return Ok(request.redirect(&back, false, problem));
+        return Ok(request.redirect(&back, false, error));
     }
     if let Some(question) = action.confirmation_question() {
         return show_confirmation(request, &action, question, &back).await;
     }
     let outcome = match action.spec.kind {
-        ActionKind::Runs(change, resolution) => match action
-            .change_runs(request, change, resolution)
-            .await
-        {
-            Ok(outcome) => outcome,
-            Err(problem) => return Ok(request.redirect(&back, false, &problem.failure.message)),
-        },
+        ActionKind::Runs(change, resolution) => {
+            match action.change_runs(request, change, resolution).await {
+                Ok(outcome) => outcome,
+                Err(error) => return Ok(request.redirect(&back, false, &error.failure.message)),
+            }
+        }
         _ => action.execute(request).await,
     };
     let heading =
@@ -219,8 +218,8 @@ pub(crate) async fn submit(
         let message = if outcome.done == 1 { outcome.last } else { format!("{heading}.") };
         return Ok(request.redirect(&anchor, true, &message));
     }
-    if let ([(item, problem)], 0) = (outcome.skipped.as_slice(), outcome.done) {
-        return Ok(request.redirect(&back, false, &format!("{item}: {problem}")));
+    if let ([(item, error)], 0) = (outcome.skipped.as_slice(), outcome.done) {
+        return Ok(request.redirect(&back, false, &format!("{item}: {error}")));
     }
     let page = ResultPage {
         heading,
@@ -250,7 +249,7 @@ impl Action {
         request: &PageRequest,
         form: &Fields,
         key: CsrfToken,
-    ) -> Result<Option<Self>, Problem> {
+    ) -> Result<Option<Self>, HttpError> {
         let mut words = form.get("do").split_whitespace().peekable();
         let is_all = words.next_if_eq(&"all").is_some();
         let word = words.next().unwrap_or_default();
@@ -303,7 +302,7 @@ impl Action {
         request: &PageRequest,
         change: RunChange,
         resolution: Resolution,
-    ) -> Result<Outcome, Problem> {
+    ) -> Result<Outcome, HttpError> {
         let ActionSpec { name, done, .. } = self.spec;
         let call = v1::ChangeRunsRequest {
             request: self.key.step_request_key(&format!("{name} {}", self.step().0)),
@@ -344,7 +343,7 @@ impl Action {
                     outcome.done += 1;
                     outcome.last = text;
                 }
-                Err(problem) => outcome.skipped.push((item, problem.failure.message)),
+                Err(error) => outcome.skipped.push((item, error.failure.message)),
             }
         }
         outcome.skipped.sort();
@@ -352,7 +351,7 @@ impl Action {
     }
 
     /// Carries out the action for one item. Returns the result message for the user.
-    async fn execute_item(&self, request: &PageRequest, item: &str) -> Result<String, Problem> {
+    async fn execute_item(&self, request: &PageRequest, item: &str) -> Result<String, HttpError> {
         let ActionSpec { kind, name, done, .. } = self.spec;
         // Other input from the same page must not count as a repeat. The field `do` holds the cause
         // or step.
@@ -397,7 +396,7 @@ impl Action {
             }
             ActionKind::Backfill => {
                 let (Some(from_unix_ms), Some(to_unix_ms)) = (at("from")?, at("to")?) else {
-                    return Err(Problem::malformed(
+                    return Err(HttpError::malformed(
                         "from",
                         "Choose the first and the last start to run.",
                     ));
@@ -419,7 +418,7 @@ impl Action {
                 });
             }
             ActionKind::Runs(..) => {
-                return Err(Problem::malformed("do", "Runs are changed together."));
+                return Err(HttpError::malformed("do", "Runs are changed together."));
             }
             ActionKind::Calls(change) => {
                 // The button can name a cause, as in `retry-calls 42 CAUSE`.
@@ -440,7 +439,7 @@ impl Action {
             ActionKind::Answer => {
                 let (name, value) = self.step();
                 let value_json = match (value.as_str(), fields.get("value")) {
-                    ("", "") => return Err(Problem::malformed("value", "Type an answer first.")),
+                    ("", "") => return Err(HttpError::malformed("value", "Type an answer first.")),
                     ("", text) | (text, _) => answer_to_json(text),
                 };
                 let run = Some(parse_run_id(item)?);
@@ -530,7 +529,7 @@ fn split_pair(item: &str) -> (String, String) {
 async fn find_matching_tasks(
     request: &PageRequest,
     form: &Fields,
-) -> Result<(Vec<String>, String), Problem> {
+) -> Result<(Vec<String>, String), HttpError> {
     let filter = Fields::parse(form.get("filter").as_bytes());
     let rendered = filter.get("before").parse().unwrap_or(i64::MAX);
     let call = v1::ListTasksRequest {
@@ -548,7 +547,7 @@ async fn find_matching_tasks(
 async fn find_matching_runs(
     request: &PageRequest,
     form: &Fields,
-) -> Result<(Vec<String>, String), Problem> {
+) -> Result<(Vec<String>, String), HttpError> {
     let filter = Fields::parse(form.get("filter").as_bytes());
     let rendered = parse_instant("until", filter.get("until"), &request.clock)?.unwrap_or(i64::MAX);
     let mut call = build_runs_request(&filter, &request.clock)?;
@@ -591,7 +590,7 @@ async fn show_confirmation(
     action: &Action,
     (question, consequence): (&str, &str),
     back: &str,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let (all, subject) = (action.items.len(), action.spec.target);
     let mut lines = vec![consequence.to_owned()];
     let what = match (action.items.as_slice(), subject) {
@@ -646,7 +645,7 @@ struct ResultPage<'a> {
 }
 
 /// Remembers the viewer's time zone, and returns to the page.
-pub(crate) async fn set_time_zone(body: Body) -> Result<Response, Problem> {
+pub(crate) async fn set_time_zone(body: Body) -> Result<Response, HttpError> {
     let form = read_form(body).await?;
     let back = return_path(&form);
     let (page, query) = back.split_once('?').unwrap_or((&back, ""));

@@ -11,7 +11,7 @@ use crate::dashboard::components::fields::Fields;
 use crate::dashboard::components::renders::PageContent;
 use crate::dashboard::components::request::PageRequest;
 use crate::dashboard::components::session::CsrfToken;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 #[derive(Template)]
 #[template(path = "channels.html")]
@@ -20,7 +20,7 @@ struct Page {
     can_change: bool,
 }
 
-pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
     let channels = request.read_local(v1::ListChannelsRequest {}).await?.channels;
     let can_change = request.is_allowed(ApiMethod::SetChannel);
     PageContent::new("Channels", &Page { channels, can_change })
@@ -28,9 +28,8 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
 
 /// Handles a form that is posted from the channels page.
 pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: &CsrfToken) -> Response {
-    let (is_good, message) = execute(request, key, form)
-        .await
-        .unwrap_or_else(|problem| (false, problem.failure.message));
+    let (is_good, message) =
+        execute(request, key, form).await.unwrap_or_else(|error| (false, error.failure.message));
     request.redirect("channels", is_good, &message)
 }
 
@@ -39,7 +38,7 @@ async fn execute(
     request: &PageRequest,
     key: &CsrfToken,
     form: &Fields,
-) -> Result<(bool, String), Problem> {
+) -> Result<(bool, String), HttpError> {
     let (verb, channel) = form.get("do").split_once(' ').unwrap_or(("set", form.get("name")));
     let name = channel.to_owned();
     let step_key = key.step_request_key(&format!("{verb} {channel}"));
@@ -66,7 +65,7 @@ async fn execute(
                 format!("{channel} {verdict} the test message: {}", test.answer),
             ));
         }
-        _ => return Err(Problem::malformed("do", "Unknown action.")),
+        _ => return Err(HttpError::malformed("do", "Unknown action.")),
     }
     Ok((true, format!("{channel} is saved.")))
 }
@@ -77,7 +76,7 @@ async fn set_default(
     key: &CsrfToken,
     name: &str,
     is_default: bool,
-) -> Result<(), Problem> {
+) -> Result<(), HttpError> {
     let channels = request.read_local(v1::ListChannelsRequest {}).await?.channels;
     let others = channels.iter().filter(|channel| channel.is_default && channel.name != name);
     let names: Vec<&str> =

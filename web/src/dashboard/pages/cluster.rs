@@ -8,7 +8,7 @@ use sched_proto::v1::{self, NodeRole, Severity};
 use crate::dashboard::components::format::{Html, format_count, state_badge};
 use crate::dashboard::components::renders::PageContent;
 use crate::dashboard::components::request::PageRequest;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 #[derive(Template)]
 #[template(path = "cluster.html")]
@@ -21,7 +21,7 @@ struct Page {
     status: v1::StatusReply,
 }
 
-pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
     let (status, check) =
         tokio::try_join!(request.read_from_leader(v1::StatusRequest {}), run_quick_check(request))?;
     let is_shut_down = status.state() == v1::SchedulerState::Shutdown;
@@ -44,7 +44,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     PageContent::new("Cluster", &page)
 }
 
-async fn run_quick_check(request: &PageRequest) -> Result<v1::CheckReply, Problem> {
+async fn run_quick_check(request: &PageRequest) -> Result<v1::CheckReply, HttpError> {
     if !request.is_confirmed {
         return Ok(v1::CheckReply::default());
     }

@@ -24,8 +24,8 @@ use crate::dashboard::components::request::PageRequest;
 use crate::dashboard::components::session::CsrfToken;
 use crate::dashboard::components::task_form::{self, to_document, to_yaml};
 use crate::dashboard::components::{param_rows, schedule_words};
+use crate::error::HttpError;
 use crate::occurrences::explain_schedule;
-use crate::problem::Problem;
 
 /// Number of upcoming starts in the preview.
 const PREVIEW_STARTS_MAX: u32 = 5;
@@ -71,7 +71,7 @@ struct Draft {
 }
 
 impl Draft {
-    fn read_yaml(&self) -> Result<Document, Problem> {
+    fn read_yaml(&self) -> Result<Document, HttpError> {
         // If the user has not changed the YAML, use the stored document, because the conversion to
         // YAML loses binary contents.
         if let Some(stored) = self.stored.as_ref().map(to_document).transpose()?
@@ -79,11 +79,11 @@ impl Draft {
         {
             return Ok(stored);
         }
-        let invalid = |problem: &str| {
-            Problem::new(FailureKind::Invalid, problem.trim_start_matches("task.yaml: "))
+        let invalid = |error: &str| {
+            HttpError::new(FailureKind::Invalid, error.trim_start_matches("task.yaml: "))
         };
         let documents = sched_document::read_without_aliases("task.yaml", &self.yaml)
-            .map_err(|problem| invalid(&problem))?;
+            .map_err(|error| invalid(&error))?;
         let [document] = <[Document; 1]>::try_from(documents).map_err(|all| {
             invalid(&format!("This describes {} tasks; expected one.", all.len()))
         })?;
@@ -95,7 +95,7 @@ impl Draft {
     async fn resolve(
         &self,
         request: &PageRequest,
-    ) -> Result<(Result<Document, Problem>, bool), Problem> {
+    ) -> Result<(Result<Document, HttpError>, bool), HttpError> {
         let (draft, zone) = (self.clone(), request.clock.name.clone());
         let resolve = move || {
             let document = draft.read_yaml();
@@ -116,7 +116,7 @@ impl Draft {
         request: &PageRequest,
         document: &Document,
         tab: &str,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), HttpError> {
         self.yaml = to_yaml(document)?;
         self.form = (tab != "yaml").then(|| task_form::read(document, &request.clock.name));
         Ok(())
@@ -126,7 +126,7 @@ impl Draft {
 async fn fetch_stored_task(
     request: &PageRequest,
     task: Option<&String>,
-) -> Result<Option<v1::Task>, Problem> {
+) -> Result<Option<v1::Task>, HttpError> {
     request.access.check_method(ApiMethod::Submit, None)?;
     let Some(task) = task else {
         return Ok(None);
@@ -135,7 +135,7 @@ async fn fetch_stored_task(
 }
 
 /// Returns the initial document that the editor shows for a new task.
-fn new_document(request: &PageRequest) -> Result<Document, Problem> {
+fn new_document(request: &PageRequest) -> Result<Document, HttpError> {
     let namespace = request.access.rights.namespaces.names().and_then(|names| names.iter().next());
     let form = Fields::default()
         .with("schedule", schedule_words::EXAMPLES[0])
@@ -153,7 +153,7 @@ fn new_document(request: &PageRequest) -> Result<Document, Problem> {
 pub(crate) async fn show(
     request: &PageRequest,
     task: Option<&String>,
-) -> Result<PageContent, Problem> {
+) -> Result<PageContent, HttpError> {
     let stored = fetch_stored_task(request, task).await?;
     let document = stored.as_ref().map_or_else(|| new_document(request), to_document)?;
     let mut draft = Draft {
@@ -172,7 +172,7 @@ pub(crate) async fn submit(
     form: &Fields,
     key: CsrfToken,
     task: Option<&String>,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let mut draft = Draft {
         stored: fetch_stored_task(request, task).await?,
         generation: form.get("generation").parse().unwrap_or(0),
@@ -196,13 +196,12 @@ pub(crate) async fn submit(
     Ok(match carry_out.await {
         Ok(Some(redirection)) => redirection,
         outcome => {
-            let problem = outcome.err();
+            let error = outcome.err();
             // If the outcome of saving is unknown, keep the form's request key, so that saving
             // again is safe. If the task was rejected, generate a new key for the corrected task.
-            let is_refused =
-                problem.as_ref().is_some_and(|problem| problem.status.is_client_error());
+            let is_refused = error.as_ref().is_some_and(|error| error.status.is_client_error());
             let key = if is_refused { CsrfToken::new(&request.parts.headers) } else { key };
-            request.respond_with(&render(request, &draft, problem).await?, &key, form.get("back"))
+            request.respond_with(&render(request, &draft, error).await?, &key, form.get("back"))
         }
     })
 }
@@ -232,7 +231,7 @@ fn lacks_action(document: &Document) -> bool {
     !sched_document::ACTION_FIELDS.iter().any(|kind| document.has(kind))
 }
 
-async fn read_task(request: &PageRequest, document: Document) -> Result<Task, Problem> {
+async fn read_task(request: &PageRequest, document: Document) -> Result<Task, HttpError> {
     let (zones, now) = (request.ui.node.time_zones(), Timestamp::from_millis(request.clock.now));
     let read = move || document.to_task(&Context::for_network_document(&*zones, now, "default"));
     Ok(run_blocking_with_result(&*request.ui.node, request.access.principal, read).await??)
@@ -241,15 +240,15 @@ async fn read_task(request: &PageRequest, document: Document) -> Result<Task, Pr
 async fn render(
     request: &PageRequest,
     draft: &Draft,
-    problem: Option<Problem>,
-) -> Result<PageContent, Problem> {
+    error: Option<HttpError>,
+) -> Result<PageContent, HttpError> {
     let (document, has_command) = draft.resolve(request).await?;
     let mut groups = match &draft.form {
         Some(form) => build_groups(request, form, has_command, draft.stored.is_none()).await,
         None => Vec::new(),
     };
-    let status = problem.as_ref().map_or(StatusCode::OK, |_| StatusCode::UNPROCESSABLE_ENTITY);
-    let failure = problem.map(|problem| problem.failure).unwrap_or_default();
+    let status = error.as_ref().map_or(StatusCode::OK, |_| StatusCode::UNPROCESSABLE_ENTITY);
+    let failure = error.map(|error| error.failure).unwrap_or_default();
     let mut params = draft.form.as_ref().map(param_rows::build_inputs).unwrap_or_default();
     let wrong_param =
         draft.form.as_ref().and_then(|form| param_rows::field_at(form, &failure.field));
@@ -258,7 +257,7 @@ async fn render(
         _ => task_form::field_at(&failure.field).or(wrong_param.as_deref()),
     };
     let mut inputs = groups.iter_mut().flat_map(|(_, inputs)| inputs).chain(&mut params);
-    let problem = match inputs.find(|input| Some(input.name.as_str()) == wrong) {
+    let error = match inputs.find(|input| Some(input.name.as_str()) == wrong) {
         Some(input) => {
             input.set_error(&failure);
             String::new()
@@ -276,7 +275,7 @@ async fn render(
     };
     let preview = async { build_preview(request, document?).await }
         .await
-        .map_err(|problem| problem.failure.message);
+        .map_err(|error| error.failure.message);
     let page = Page {
         heading,
         action: Fields::default().with("tz", &request.clock.name).to_url(&action),
@@ -284,7 +283,7 @@ async fn render(
         draft,
         groups,
         params,
-        problem,
+        problem: error,
         preview,
         zone: &request.clock.name,
     };
@@ -360,7 +359,7 @@ async fn save_task(
     key: &CsrfToken,
     draft: &Draft,
     task: Task,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let redirect_to_task = |id: u64, message: &str, warnings: &[String]| {
         request.redirect(
             &format!("{}tasks/{id}", request.up),
@@ -399,7 +398,10 @@ async fn save_task(
     Ok(redirect_to_task(reply.task.unwrap_or_default().id, message, &reply.warnings))
 }
 
-async fn build_preview(request: &PageRequest, mut document: Document) -> Result<Preview, Problem> {
+async fn build_preview(
+    request: &PageRequest,
+    mut document: Document,
+) -> Result<Preview, HttpError> {
     // Use a placeholder command, so that the preview works before the user has typed a command.
     if lacks_action(&document) {
         task_form::set(&mut document, name::ACTION_COMMAND, vec!["true".to_owned()]);

@@ -11,7 +11,7 @@ use crate::dashboard::components::renders::PageContent;
 use crate::dashboard::components::request::PageRequest;
 use crate::dashboard::components::search::{build_tasks_request, runs_filter};
 use crate::dashboard::components::sorting::{ROWS_PER_PAGE, cursor_link};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 #[derive(Template)]
 #[template(path = "jobs.html")]
@@ -33,7 +33,7 @@ struct Row {
     oldest: String,
 }
 
-pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
     // Both lists have pages. The cursor belongs to the queues if the query has the field `queues`,
     // and otherwise to the jobs.
     let mut jobs = v1::ListTasksRequest { jobs: true, ..build_tasks_request(&request.query) };

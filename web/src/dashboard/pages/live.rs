@@ -16,11 +16,9 @@ use tokio::time::sleep;
 use tokio_stream::wrappers::WatchStream;
 
 use crate::backend::Backend;
-use crate::dashboard::components::{
-    renders::PageCache,
-    request::{DashboardState, PageRequest, confirm_quorum},
-};
-use crate::problem::Problem;
+use crate::dashboard::components::renders::PageCache;
+use crate::dashboard::components::request::{DashboardState, PageRequest, confirm_quorum};
+use crate::error::HttpError;
 
 /// Viewers are notified of changes at most this often.
 const NOTIFY_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -86,7 +84,7 @@ async fn wait_for_quorum_change(node: &dyn Backend, renders: &PageCache, has_quo
 pub(crate) async fn stream_events(
     State(ui): State<DashboardState>,
     parts: Parts,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let request = PageRequest::authenticate(ui.clone(), parts).await?;
     let (node, principal) = (ui.node.clone(), request.access.principal);
     let end = async move {

@@ -19,7 +19,7 @@ use crate::dashboard::components::missed::{MissedStarts, find_missed_starts};
 use crate::dashboard::components::renders::PageContent;
 use crate::dashboard::components::request::PageRequest;
 use crate::dashboard::components::steps::step_target;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Maximum number of rows in each section, unless the viewer asks to see all rows.
 const ROWS_MAX: usize = 10;
@@ -92,7 +92,7 @@ struct Row {
     actions: Html,
 }
 
-pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
     let (status, paused, channels, charts) = tokio::try_join!(
         request.read_from_leader(v1::StatusRequest {}),
         find_missed_starts(request),
@@ -305,7 +305,7 @@ fn format_p99_lateness(lateness: &[v1::LatenessBucket]) -> Option<String> {
 
 /// Draws the charts for the last and the next 24 hours. Returns `None` if the caller is limited to
 /// some namespaces, because the charts count all tasks.
-async fn draw_day_charts(request: &PageRequest) -> Result<Option<DayCharts>, Problem> {
+async fn draw_day_charts(request: &PageRequest) -> Result<Option<DayCharts>, HttpError> {
     if !request.is_allowed(ApiMethod::Minutes) {
         return Ok(None);
     }

@@ -20,7 +20,7 @@ use crate::dashboard::components::output::{
 use crate::dashboard::components::renders::PageContent;
 use crate::dashboard::components::request::PageRequest;
 use crate::dashboard::components::steps::render_steps;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Maximum number of attempts that get a link to their output. A run can have hundreds.
 const ATTEMPTS_MAX: u32 = 10;
@@ -63,7 +63,7 @@ struct Page {
 /// A name with its value.
 type DetailRow = (String, Html);
 
-pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent, HttpError> {
     let id = parse_run_id(run)?;
     let (reply, newest, success, lines) = tokio::try_join!(
         fetch_run(request, id),
@@ -166,7 +166,10 @@ fn run_link(request: &PageRequest, run: v1::RunId) -> String {
 }
 
 /// Returns a row for each child of a run.
-async fn fetch_child_rows(request: &PageRequest, run: &v1::Run) -> Result<Vec<DetailRow>, Problem> {
+async fn fetch_child_rows(
+    request: &PageRequest,
+    run: &v1::Run,
+) -> Result<Vec<DetailRow>, HttpError> {
     let mut call = v1::ListRunsRequest {
         parent: run.id,
         limit: sched_proto::limits::PAGE_ITEMS_MAX,
@@ -192,7 +195,7 @@ async fn fetch_child_rows(request: &PageRequest, run: &v1::Run) -> Result<Vec<De
 
 /// Reads a run from this node's tables. If the run is in progress, also asks the leader and prefers
 /// its reply, because only the leader knows the run's progress.
-async fn fetch_run(request: &PageRequest, run: v1::RunId) -> Result<v1::GetRunReply, Problem> {
+async fn fetch_run(request: &PageRequest, run: v1::RunId) -> Result<v1::GetRunReply, HttpError> {
     let call = v1::GetRunRequest { run: Some(run) };
     let reply = request.read_local(call).await?;
     if reply.run.as_ref().is_some_and(|run| run.state() == RunState::Running)

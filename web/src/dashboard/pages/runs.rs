@@ -20,7 +20,7 @@ use crate::dashboard::components::search::{
     RUN_STATES as FILTER_TABS, build_runs_request, effective_since, group_hash, normalized_reason,
 };
 use crate::dashboard::components::sorting::{ROWS_PER_PAGE, Sorting, cursor_link};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Maximum number of runs shown for each group. The limit does not apply to a group that the viewer
 /// has selected.
@@ -65,7 +65,7 @@ struct RunsWithSameReason {
     more: Html,
 }
 
-pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
     let (fields, clock) = (&request.query, &request.clock);
     let sorting = Sorting::new("runs", fields);
     let mut call = build_runs_request(fields, clock)?;

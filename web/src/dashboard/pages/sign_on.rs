@@ -17,19 +17,17 @@ use sched_trust::{Secret, Token};
 use tokio::time::Instant;
 
 use crate::backend::{InProcessTransport, SignOnGoal};
-use crate::dashboard::components::{
-    assets::{self, respond},
-    calls::{RETRY_TIMEOUT, retry_until},
-    fields::Fields,
-    renders::render_template,
-    request::{DashboardState, confirm_quorum, read_form},
-    session::{
-        self, CsrfToken, base_path, redirect, request_host, safe_redirect_target, secret_cookie,
-        session_cookie_name, set_authorization_from_cookie, set_bearer_token, to_request_key,
-        with_cookie, with_session,
-    },
+use crate::dashboard::components::assets::{self, respond};
+use crate::dashboard::components::calls::{RETRY_TIMEOUT, retry_until};
+use crate::dashboard::components::fields::Fields;
+use crate::dashboard::components::renders::render_template;
+use crate::dashboard::components::request::{DashboardState, confirm_quorum, read_form};
+use crate::dashboard::components::session::{
+    self, CsrfToken, base_path, redirect, request_host, safe_redirect_target, secret_cookie,
+    session_cookie_name, set_authorization_from_cookie, set_bearer_token, to_request_key,
+    with_cookie, with_session,
 };
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Maximum length of the URL to open after the sign-on. It has to fit into a cookie.
 const TARGET_BYTES_MAX: usize = 1024;
@@ -54,10 +52,9 @@ pub(crate) async fn handle(
     } else {
         finish(&ui, &mut parts, &provider, &query).await
     };
-    let response = step.unwrap_or_else(|problem| {
-        let text = format!("The sign-on failed: {}", problem.failure.message);
-        LoginPage { up: "../", ..LoginPage::new(&ui, query.get("to"), &text) }
-            .respond(problem.status)
+    let response = step.unwrap_or_else(|error| {
+        let text = format!("The sign-on failed: {}", error.failure.message);
+        LoginPage { up: "../", ..LoginPage::new(&ui, query.get("to"), &text) }.respond(error.status)
     });
     ([(header::CACHE_CONTROL, "no-store")], response).into_response()
 }
@@ -67,9 +64,9 @@ async fn begin(
     parts: &Parts,
     provider: &str,
     query: &Fields,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let host = request_host(parts)
-        .ok_or_else(|| Problem::malformed("host", "the request names no host"))?;
+        .ok_or_else(|| HttpError::malformed("host", "the request names no host"))?;
     let back = sign_on_url(ui.node.public_url(), host.as_str(), provider);
     // The sign-on cookie must be set on the host to which the identity provider sends the browser
     // back, so redirect to that host first. The query parameter `moved` prevents a redirect loop
@@ -99,7 +96,7 @@ async fn finish(
     parts: &mut Parts,
     provider: &str,
     query: &Fields,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let root = base_path(&*ui.node, parts);
     let ticket =
         session::cookie(&parts.headers, &ticket_cookie_name(&root)).unwrap_or_default().to_owned();
@@ -150,10 +147,10 @@ struct LoginPage<'a> {
 }
 
 impl<'a> LoginPage<'a> {
-    fn new(ui: &DashboardState, to: &'a str, problem: &'a str) -> Self {
+    fn new(ui: &DashboardState, to: &'a str, error: &'a str) -> Self {
         Self {
             up: "",
-            problem,
+            problem: error,
             to: safe_redirect_target(to),
             providers: ui.node.sign_on().providers(),
             command: "",
@@ -183,7 +180,7 @@ pub(crate) async fn log_in(
     State(ui): State<DashboardState>,
     mut parts: Parts,
     body: Body,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let form = read_form(body).await?;
     let to = form.get("to");
     match exchange_login_token_for_session(&ui, &mut parts, form.get("token")).await {
@@ -192,9 +189,7 @@ pub(crate) async fn log_in(
             &base_path(&*ui.node, &parts),
             &token,
         )),
-        Err(problem) => {
-            Ok(LoginPage::new(&ui, to, &problem.failure.message).respond(problem.status))
-        }
+        Err(error) => Ok(LoginPage::new(&ui, to, &error.failure.message).respond(error.status)),
     }
 }
 
@@ -202,13 +197,13 @@ async fn exchange_login_token_for_session(
     ui: &DashboardState,
     parts: &mut Parts,
     given: &str,
-) -> Result<Token, Problem> {
-    let refused = |problem: String| Problem::new(FailureKind::Unauthenticated, problem);
+) -> Result<Token, HttpError> {
+    let refused = |error: String| HttpError::new(FailureKind::Unauthenticated, error);
     let one_time: Token =
-        given.parse().map_err(|problem: sched_trust::TokenError| refused(problem.to_string()))?;
+        given.parse().map_err(|error: sched_trust::TokenError| refused(error.to_string()))?;
     // The text of a token is always valid in a header.
     set_bearer_token(parts, &one_time.to_text());
-    let secret = Secret::generate().map_err(Problem::internal)?;
+    let secret = Secret::generate().map_err(HttpError::internal)?;
     let request = LoginRequest {
         request: to_request_key(format!("login-{:032x}", rand::random::<u128>())),
         secret_sha256: secret.hash().0.to_vec().into(),
@@ -223,7 +218,7 @@ pub(crate) async fn log_out(
     State(ui): State<DashboardState>,
     mut parts: Parts,
     body: Body,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let root = base_path(&*ui.node, &parts);
     // Revoke the access token only if it came from the session cookie. The token that `schedcli ui`
     // uses does not belong to a session, so it stays valid.
@@ -233,11 +228,11 @@ pub(crate) async fn log_out(
     let ended = if is_session { revoke_session(&ui, &parts).await } else { Ok(()) };
     let response = match ended {
         Ok(()) => redirect("login"),
-        Err(problem) => {
+        Err(error) => {
             let text = "You are logged out here, but the session could not be ended for others \
                         who may have its cookie";
-            LoginPage::new(&ui, "", &format!("{text}: {}", problem.failure.message))
-                .respond(problem.status)
+            LoginPage::new(&ui, "", &format!("{text}: {}", error.failure.message))
+                .respond(error.status)
         }
     };
     Ok(with_cookie(response, secret_cookie(session_cookie_name(&root), &root, "", 0)))
@@ -249,7 +244,7 @@ async fn call_with_retries<R: UnaryRpc + Clone>(
     ui: &DashboardState,
     parts: &Parts,
     message: R,
-) -> Result<R::Reply, Problem> {
+) -> Result<R::Reply, HttpError> {
     retry_until(Instant::now() + RETRY_TIMEOUT, || {
         InProcessTransport::new(&ui.node, parts).unary(message.clone())
     })
@@ -257,14 +252,14 @@ async fn call_with_retries<R: UnaryRpc + Clone>(
 }
 
 /// Revokes the token of a session.
-async fn revoke_session(ui: &DashboardState, parts: &Parts) -> Result<(), Problem> {
+async fn revoke_session(ui: &DashboardState, parts: &Parts) -> Result<(), HttpError> {
     let request = LogoutRequest {
         request: to_request_key(format!("logout-{:032x}", rand::random::<u128>())),
     };
     match call_with_retries(ui, parts, request).await {
         // `Unauthenticated` counts as success: the token is already revoked, perhaps by a try whose
         // reply was lost.
-        Err(problem) if !problem.has_kind(FailureKind::Unauthenticated) => Err(problem),
+        Err(error) if !error.has_kind(FailureKind::Unauthenticated) => Err(error),
         _ => Ok(()),
     }
 }

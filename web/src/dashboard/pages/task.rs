@@ -27,7 +27,7 @@ use crate::dashboard::components::run_form::RunForm;
 use crate::dashboard::components::search::{RUN_STATES, build_runs_request};
 use crate::dashboard::components::sorting::cursor_link;
 use crate::dashboard::components::task_form::{shell_script, to_document, to_yaml};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Maximum number of runs in the chart of durations.
 const RUNS_MAX: u32 = 50;
@@ -105,7 +105,7 @@ struct HistoryLine {
     row: RunRow,
 }
 
-pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageContent, HttpError> {
     let reply = request.fetch_task(task).await?;
     let task = reply.task.unwrap_or_default();
     let (id, query, is_job) = (task.id.to_string(), &request.query, task.job.is_some());
@@ -209,7 +209,7 @@ fn format_creation_info(clock: &ViewerClock, task: &v1::Task) -> String {
 }
 
 /// Returns the task's upcoming start times.
-async fn fetch_upcoming(request: &PageRequest, task: &v1::Task) -> Result<Vec<i64>, Problem> {
+async fn fetch_upcoming(request: &PageRequest, task: &v1::Task) -> Result<Vec<i64>, HttpError> {
     let now = request.clock.now;
     let call = v1::TimelineRequest {
         from_unix_ms: now,

@@ -17,7 +17,7 @@ use crate::dashboard::components::renders::PageContent;
 use crate::dashboard::components::request::PageRequest;
 use crate::dashboard::components::search::{Search, build_tasks_request};
 use crate::dashboard::components::sorting::{ROWS_PER_PAGE, Sorting};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Name of the query parameter that holds the selected filter tab.
 const FILTER_FIELD: &str = "show";
@@ -54,7 +54,7 @@ struct Page {
     more: Html,
 }
 
-pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
     let mut fields = request.query.clone();
     let status = request.read_local(v1::StatusRequest {}).await?;
     let at_most = u64::from(PAGE_ITEMS_MAX);

@@ -13,7 +13,7 @@ use crate::dashboard::components::format::{Html, ViewerClock, format_count, link
 use crate::dashboard::components::renders::PageContent;
 use crate::dashboard::components::request::PageRequest;
 use crate::dashboard::components::search::{Search, parse_instant, runs_filter};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 const HOUR_MS: i64 = 3_600_000;
 /// Half the length of the default time range. If the URL specifies no range, the timeline covers
@@ -44,7 +44,7 @@ struct Row {
     chart: String,
 }
 
-pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
     let (fields, clock) = (&request.query, &request.clock);
     let from = parse_instant("from", fields.get("from"), clock)?;
     let to = parse_instant("to", fields.get("to"), clock)?;

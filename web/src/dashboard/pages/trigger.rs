@@ -15,11 +15,11 @@ use crate::dashboard::components::renders::PageContent;
 use crate::dashboard::components::request::PageRequest;
 use crate::dashboard::components::run_form::{FIELD_PREFIX, RunForm};
 use crate::dashboard::components::session::CsrfToken;
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Shows the form. If the query parameter `like` names an earlier run, the form is prefilled with
 /// that run's parameters.
-pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageContent, HttpError> {
     request.access.check_method(ApiMethod::Trigger, None)?;
     let task = request.fetch_task(task).await?.task.unwrap_or_default();
     let earlier = match request.query.get("like") {
@@ -36,7 +36,7 @@ pub(crate) async fn submit(
     fields: &Fields,
     key: &CsrfToken,
     task: &str,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let task = request.fetch_task(task).await?.task.unwrap_or_default();
     let params = read_values(&task, fields);
     let mut form = RunForm::new(request, &task, &params);
@@ -51,7 +51,7 @@ pub(crate) async fn submit(
         Ok(None) => {
             (format!("tasks/{}", task.id), "It runs when the scheduler is started.".to_owned())
         }
-        Err(Problem { status, failure }) => {
+        Err(HttpError { status, failure }) => {
             match form.inputs.iter_mut().find(|input| input.name == failure.field) {
                 Some(input) => input.set_error(&failure),
                 None => form.problem = failure.message,

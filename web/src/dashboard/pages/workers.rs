@@ -12,7 +12,7 @@ use crate::dashboard::components::items::RunRow;
 use crate::dashboard::components::renders::PageContent;
 use crate::dashboard::components::request::PageRequest;
 use crate::dashboard::components::sorting::{ROWS_PER_PAGE, cursor_link};
-use crate::problem::Problem;
+use crate::error::HttpError;
 
 /// Maximum number of runs on a worker's card. A link leads to the rest.
 const RUNS_SHOWN_MAX: usize = 5;
@@ -38,7 +38,7 @@ struct WorkerCard {
     history: String,
 }
 
-pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
     let (mut reply, held) = tokio::try_join!(
         request.fetch_workers(ROWS_PER_PAGE, request.query.get("cursor")),
         request.fetch_newest_runs(None, &[RunState::Assigned, RunState::Running], PAGE_ITEMS_MAX),

@@ -22,15 +22,15 @@ const RETRY_AFTER_S: u64 = 1;
 /// The error of a failed request. The HTTP status is 500 if the node is at fault. Any other status
 /// tells the caller how to react.
 #[derive(Clone, Debug)]
-pub(crate) struct Problem {
+pub(crate) struct HttpError {
     pub(crate) status: StatusCode,
     pub(crate) failure: Failure,
 }
 
 /// Why a request failed, as in RFC 9457. Absent fields are left out.
 #[derive(Serialize, JsonSchema)]
-#[schemars(rename = "Problem")]
-pub(crate) struct ProblemDocument<'a> {
+#[schemars(rename = "HttpError")]
+pub(crate) struct HttpErrorBody<'a> {
     /// The status of the response.
     status: u16,
     /// The HTTP status in words.
@@ -51,7 +51,7 @@ pub(crate) struct ProblemDocument<'a> {
     existing_task: Option<u64>,
 }
 
-impl Problem {
+impl HttpError {
     /// Creates a problem with the default HTTP status for `kind`.
     pub(crate) fn new(kind: FailureKind, detail: impl Into<String>) -> Self {
         convert::failure(kind, detail).into()
@@ -91,7 +91,7 @@ impl Problem {
     pub(crate) fn to_value(&self) -> serde_json::Value {
         let Self { status, failure } = self;
         let code = failure.kind().as_str_name();
-        let document = ProblemDocument {
+        let document = HttpErrorBody {
             status: status.as_u16(),
             title: status.canonical_reason().unwrap_or_default(),
             code: code.trim_start_matches("FAILURE_KIND_").to_ascii_lowercase(),
@@ -105,19 +105,19 @@ impl Problem {
     }
 }
 
-impl From<Failure> for Problem {
+impl From<Failure> for HttpError {
     fn from(failure: Failure) -> Self {
         Self { status: http_status(failure.kind()), failure }
     }
 }
 
-impl From<Rejection> for Problem {
+impl From<Rejection> for HttpError {
     fn from(reject: Rejection) -> Self {
         convert::failure_from_reject(&reject).into()
     }
 }
 
-impl From<Status> for Problem {
+impl From<Status> for HttpError {
     fn from(status: Status) -> Self {
         failure_from_status(&status)
             .unwrap_or_else(|| convert::failure(to_failure_kind(status.code()), status.message()))
@@ -143,7 +143,7 @@ fn to_failure_kind(code: Code) -> FailureKind {
     }
 }
 
-impl IntoResponse for Problem {
+impl IntoResponse for HttpError {
     fn into_response(self) -> Response<Body> {
         let body = format!("{}\n", self.to_value());
         let retry = self.retry_after_s().map(|seconds| [(header::RETRY_AFTER, seconds)]);
@@ -173,9 +173,9 @@ mod tests {
             (FailureKind::OutcomeUnknown, 503, "outcome_unknown"),
             (FailureKind::Internal, 500, "internal"),
         ] {
-            let problem = Problem::new(kind, "text");
-            assert_eq!(problem.to_value()["code"], code);
-            let response = problem.into_response();
+            let error = HttpError::new(kind, "text");
+            assert_eq!(error.to_value()["code"], code);
+            let response = error.into_response();
             assert_eq!(response.status().as_u16(), status, "{kind:?}");
             let headers = response.headers();
             assert_eq!(
@@ -194,14 +194,14 @@ mod tests {
             retry_after_ms: 1200,
             ..convert::failure(FailureKind::Overloaded, "too many")
         };
-        let problem = Problem::from(convert::status_from_failure(&failure));
+        let error = HttpError::from(convert::status_from_failure(&failure));
         let expected = serde_json::json!({
             "status": 429, "title": "Too Many Requests", "code": "overloaded", "detail": "too many",
             "field": "policy.tries", "retry_after_ms": 1200,
         });
-        assert_eq!(problem.to_value(), expected);
-        assert_eq!(problem.into_response().headers()[header::RETRY_AFTER], "2");
-        let foreign = Problem::from(Status::out_of_range("message too large"));
+        assert_eq!(error.to_value(), expected);
+        assert_eq!(error.into_response().headers()[header::RETRY_AFTER], "2");
+        let foreign = HttpError::from(Status::out_of_range("message too large"));
         assert_eq!(foreign.status.as_u16(), 422);
     }
 }
