@@ -33,7 +33,7 @@ RUN groupadd --gid 7400 sched \
     && useradd --uid 7401 --user-group --home-dir /nonexistent --no-create-home --shell /usr/sbin/nologin sched-default \
     && install -d -o sched -g sched -m 0750 /var/lib/sched
 COPY --from=binaries /out/sched* /usr/local/bin/
-# Tasks, heartbeats and traces need them for HTTPS.
+# Tasks, pings and traces need them for HTTPS.
 COPY --from=binaries /out/ca-certificates.crt /etc/ssl/certs/
 # A numeric user id lets Kubernetes verify that it is not root.
 USER 7400:7400

@@ -248,7 +248,7 @@ tests:
       - { series: 'sched_workers_refused_total{job="sched", instance="a"}', values: "0x40" }
       - { series: 'sched_notifications_failed_total{job="sched", instance="a"}', values: "0x20 1x20" }
       - { series: 'sched_notifications_dropped_total{job="sched", instance="a"}', values: "0x40" }
-      - { series: 'sched_heartbeats_failed_total{job="sched", instance="a"}', values: "0x40" }
+      - { series: 'sched_pings_failed_total{job="sched", instance="a"}', values: "0x40" }
       - { series: 'sched_searches_gave_up_total{job="sched", instance="a"}', values: "0x20 1x20" }
     alert_rule_test:
       - eval_time: 30m
@@ -271,7 +271,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: sched, severity: warning }
             exp_annotations:
-              summary: "sched could not deliver notifications or heartbeats"
+              summary: "sched could not deliver notifications or pings"
               runbook: docs/guides/runbook.md#schednotificationsfail
       - eval_time: 30m
         alertname: SchedSearchGaveUp

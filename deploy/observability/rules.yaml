@@ -176,11 +176,11 @@ groups:
       - alert: SchedNotificationsFail
         expr: >-
           sum by (job) (increase(sched_notifications_failed_total[30m]) + increase(sched_notifications_dropped_total[30m])
-          + increase(sched_heartbeats_failed_total[30m])) > 0
+          + increase(sched_pings_failed_total[30m])) > 0
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }} could not deliver notifications or heartbeats"
+          summary: "{{ $labels.job }} could not deliver notifications or pings"
           runbook: docs/guides/runbook.md#schednotificationsfail
 
       - alert: SchedSearchGaveUp

@@ -228,7 +228,7 @@ fn document_with_redacted_values_is_refused() {
             "action.kubernetes",
         ),
         ("action: {sample: ok}\npolicy: {notify: 'end=https://x/hook'}", "policy.notify"),
-        ("action: {sample: ok}\npolicy: {heartbeat_url: 'https://x/ping'}", "policy.heartbeat_url"),
+        ("action: {sample: ok}\npolicy: {ping_url: 'https://x/ping'}", "policy.ping_url"),
     ] {
         let mut shown = to_wire::task_spec(&parse_single_task(text).spec);
         redact(&mut shown);

@@ -137,8 +137,8 @@ counters! {
     overloaded: "requests_overloaded", "Client calls rejected because too many were in progress";
     connections: "connections", "Connections accepted on the client port";
     connections_timed_out: "connections_timed_out", "Connections closed because the first bytes did not arrive in time";
-    heartbeats_sent: "heartbeats_sent", "Heartbeats that monitoring services accepted";
-    heartbeats_failed: "heartbeats_failed", "Heartbeats that were dropped or given up";
+    pings_sent: "pings_sent", "Pings that monitoring services accepted";
+    pings_failed: "pings_failed", "Pings that were dropped or given up";
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use crate::v1;
 
 /// Stands for a hidden value.
 pub const REDACTED_VALUE: &str = "(hidden)";
-/// Placeholder for a webhook or heartbeat URL. It is itself a valid URL, so that the redacted task
+/// Placeholder for a webhook or ping URL. It is itself a valid URL, so that the redacted task
 /// can still be parsed.
 const REDACTED_URL: &str = "https://(hidden)";
 /// Placeholder for a Kubernetes Job template. It has a dummy container, because the redacted task
@@ -26,7 +26,7 @@ const REDACTED_KUBERNETES_JOB: &str =
 const REDACTED_CONTAINER_NAME: &str = r#""name":"(hidden)""#;
 
 /// Hides a task's sensitive values: environment variables, headers, input, payload, the credentials
-/// and query in its URL, and webhook and heartbeat URLs.
+/// and query in its URL, and webhook and ping URLs.
 pub fn redact(task: &mut v1::TaskSpec) {
     task.policy.iter_mut().for_each(redact_address);
     if let Some(action) = task.action.as_mut().and_then(|action| action.kind.as_mut()) {
@@ -34,12 +34,12 @@ pub fn redact(task: &mut v1::TaskSpec) {
     }
 }
 
-/// Hides a webhook or heartbeat URL, because anyone who knows the URL can use it. Mail addresses
+/// Hides a webhook or ping URL, because anyone who knows the URL can use it. Mail addresses
 /// stay visible.
 fn redact_address(policy: &mut v1::Param) {
     let address = match policy.key.as_str() {
         "notify" => policy.value.strip_prefix("end=").unwrap_or(&policy.value),
-        "heartbeat_url" => policy.value.as_str(),
+        "ping_url" => policy.value.as_str(),
         _ => return,
     };
     if is_http_url(address) {
@@ -281,8 +281,8 @@ mod tests {
             ),
             (policy("notify", "https://example.org/hook"), "policy.notify: the address is hidden"),
             (
-                policy("heartbeat_url", "https://example.org/ping"),
-                "policy.heartbeat_url: the address is hidden",
+                policy("ping_url", "https://example.org/ping"),
+                "policy.ping_url: the address is hidden",
             ),
         ] {
             assert_eq!(refusal(&task), None, "{task:?}");

@@ -120,7 +120,7 @@ pub struct Metrics {
     /// Messages to followers with entries, or only with a commit index.
     pub appends_sent: u64,
     /// Heartbeats sent to followers, periodically or for a quorum round.
-    pub heartbeats_sent: u64,
+    pub pings_sent: u64,
     /// Rounds in which this node has asked a quorum to confirm its leadership.
     pub quorum_rounds: u64,
     /// Synced log writes.

@@ -174,7 +174,7 @@ test_tinyproxy() {
     schedcli channel set ops http://chat.test/hook
     schedcli channel test ops
     schedcli calendar import holidays --url http://calendar.test/
-    schedcli enqueue --http http://task.test/ --heartbeat-url http://ping.test/check --wait
+    schedcli enqueue --http http://task.test/ --ping-url http://ping.test/check --wait
     eventually "the ping passes" grep -F 'POST http://ping.test/check?' requests.log
     # The web server has no TLS, so this shows only that a tunnel is requested.
     schedcli channel set tls https://chat.test/hook

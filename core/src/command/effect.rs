@@ -82,7 +82,7 @@ pub enum LeaderHint {
     },
     /// The task's monitoring URL must be pinged, because a run was assigned for the first time or
     /// has ended.
-    Heartbeat {
+    Ping {
         /// Run.
         run: RunId,
         /// Whether the run has ended.

@@ -54,7 +54,7 @@ pub struct Policy {
     pub alert_after: u32,
     /// URL of a monitoring service that is notified when each run starts and ends. The service
     /// raises an alarm when a notification is missing.
-    pub heartbeat_url: Option<String>,
+    pub ping_url: Option<String>,
     /// Maximum number of children that run at once.
     pub parallel: Option<u32>,
     /// A run starts no more child runs after this many of its children have failed or are LOST.
@@ -101,7 +101,7 @@ impl Default for Policy {
             retention: Retention::default(),
             notify: Vec::new(),
             alert_after: 1,
-            heartbeat_url: None,
+            ping_url: None,
             parallel: None,
             stop_after: None,
             needs: Vec::new(),
@@ -217,7 +217,7 @@ pub static POLICIES: &[PolicyField] = &[
         "Send problems to this channel (or none) instead of the default ones, or also to this address (https://…, mailto:…); end=TO gets every run; may be repeated"),
     policy!("alert_after" "N" "3" |policy| PolicyValue::Number(&mut policy.alert_after, 1..=TRIES_MAX),
         "Number of failed or lost runs in a row that opens a problem"),
-    policy!("heartbeat_url" "URL" "https://hc-ping.com/eb095278-f28d-448d-87fb-7b75c171a6aa" |policy| PolicyValue::Url(&mut policy.heartbeat_url),
+    policy!("ping_url" "URL" "https://hc-ping.com/eb095278-f28d-448d-87fb-7b75c171a6aa" |policy| PolicyValue::Url(&mut policy.ping_url),
         "Notify a monitoring service (Healthchecks.io's convention) when runs start and end, so that it notices missing ones"),
 ];
 
@@ -570,7 +570,7 @@ mod tests {
             ("notify", "end=ftp://x", "\"ftp://x\" is not"),
             ("notify", "end=https://x/#a", "secret=NAME"),
             ("notify", "end=https://x/#secret=a,b,c", "secret=NAME"),
-            ("heartbeat_url", "hc-ping.com/1", "is not an http or https address"),
+            ("ping_url", "hc-ping.com/1", "is not an http or https address"),
             ("needs", "42", "names of tasks"),
             ("needs", "a,b,c,d,e,f,g,h,i,j,k,l,m,n,o,p,q", "at most 16"),
             ("trys", "3", "did you mean tries?"),

@@ -91,7 +91,7 @@ fn spec() -> TaskSpec {
         ("prefer", "zone=x"),
         ("notify", "http://x"),
         ("notify", "end=mailto:a@b"),
-        ("heartbeat_url", "https://hc.example.org/ping/5"),
+        ("ping_url", "https://hc.example.org/ping/5"),
     ];
     let action = EncodedAction {
         queue: Some("images".into()),

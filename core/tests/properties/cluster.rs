@@ -118,8 +118,8 @@ pub(crate) struct Effects {
     pub(crate) ended: Vec<(RunKey, bool)>,
     /// Those of them that were cancelled.
     pub(crate) cancelled: Vec<RunKey>,
-    /// Runs that are reported to the address of `--heartbeat-url`.
-    pub(crate) heartbeats: Vec<RunKey>,
+    /// Runs that are reported to the address of `--ping-url`.
+    pub(crate) pings: Vec<RunKey>,
 }
 
 pub(crate) fn take_effects(runner: &mut ScriptRunner) -> Effects {
@@ -135,7 +135,7 @@ pub(crate) fn take_effects(runner: &mut ScriptRunner) -> Effects {
                     effects.ended.push((key(run), state == RunState::Finished));
                     effects.cancelled.extend((state == RunState::Terminated).then_some(key(run)));
                 }
-                LeaderHint::Heartbeat { run, .. } => effects.heartbeats.push(key(run)),
+                LeaderHint::Ping { run, .. } => effects.pings.push(key(run)),
                 _ => {}
             }
         }

@@ -337,7 +337,7 @@ fn backfill_displaces_no_occurrence(trace: &Trace) -> Verdict {
     })
 }
 
-/// The runs of a backfill neither make a task fail nor recover, and send no heartbeat.
+/// The runs of a backfill neither make a task fail nor recover, and send no ping.
 fn backfill_leaves_health_alone(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let is_backfill =
@@ -361,7 +361,7 @@ fn backfill_leaves_health_alone(trace: &Trace) -> Verdict {
                 "a backfill changes whether task {id} is failing"
             );
         }
-        ensure!(!event.effects.heartbeats.iter().any(is_backfill), "a backfill sends a heartbeat");
+        ensure!(!event.effects.pings.iter().any(is_backfill), "a backfill sends a ping");
         Ok(())
     })
 }
@@ -1059,14 +1059,14 @@ fn due_call_starts(trace: &Trace) -> Verdict {
 }
 
 /// The end of a call changes neither the health nor the next time of its job's schedule, and sends
-/// no heartbeat.
+/// no ping.
 fn calls_leave_the_schedule_alone(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for (key, _) in event.before.calls().filter(|(key, _)| event.run() == Some(*key)) {
             let [old, new] = [&event.before, &event.after]
                 .map(|state| state.tasks.get(&key.0).map(|job| (job.failing_since, job.next)));
             ensure!(
-                old == new && event.effects.heartbeats.is_empty(),
+                old == new && event.effects.pings.is_empty(),
                 "call {} acts as an occurrence",
                 run_word(key)
             );

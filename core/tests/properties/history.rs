@@ -49,7 +49,7 @@ pub(crate) const POLICY_VALUES: &[(&str, &[&str])] = &[
     ("keep_for", &["2s", "3u"]),
     ("keep_failed_for", &["2s", "6u"]),
     ("notify", &["http://h/", "none", "end=http://h/"]),
-    ("heartbeat_url", &["http://h/"]),
+    ("ping_url", &["http://h/"]),
     ("needs_all", &["true"]),
     ("needs", &["#0,#3", "#0", "#1", "#0,#1", "#0,#1,#4", "#1,#2,#4"]),
 ];

@@ -729,7 +729,7 @@ pub(crate) mod tests {
         let action =
             EncodedAction { queue: Some("mail".into()), is_job: true, ..EncodedAction::default() };
         let policy =
-            PolicySpec::parse([("priority", "7"), ("heartbeat_url", "https://example.org/canary")])
+            PolicySpec::parse([("priority", "7"), ("ping_url", "https://example.org/canary")])
                 .unwrap();
         let spec = TaskSpec {
             name: Some("shop.send".into()),

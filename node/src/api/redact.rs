@@ -113,7 +113,7 @@ mod tests {
             let policy = [
                 ("notify", "https://hooks.example.org/canary#secret=hook"),
                 ("notify", "end=mailto:ann@example.org"),
-                ("heartbeat_url", "https://hc.example.org/canary"),
+                ("ping_url", "https://hc.example.org/canary"),
             ];
             let spec = v1::TaskSpec {
                 policy: policy.map(|(name, text)| v1::Param::new(name, text)).into(),

@@ -30,7 +30,7 @@ pub(crate) fn check_task(
             check_recipient(rules, address)?;
         }
     }
-    policy.heartbeat_url.iter().try_for_each(|url| check_url(rules, url))
+    policy.ping_url.iter().try_for_each(|url| check_url(rules, url))
 }
 
 /// Checks the recipient of a notification against the namespace rules. For a webhook, the host's IP

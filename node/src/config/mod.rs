@@ -114,10 +114,10 @@ pub struct Config {
     /// See [`CommonSettings::smtp_relay`] and the other mail settings.
     #[serde(flatten)]
     pub mail: MailConfig,
-    /// See [`Settings::heartbeat_url`]; empty if not set. The URL is never printed, because anyone
+    /// See [`Settings::ping_url`]; empty if not set. The URL is never printed, because anyone
     /// who knows it could send fake heartbeats and so silence the alarm.
     #[serde(skip)]
-    pub heartbeat_url: String,
+    pub ping_url: String,
     /// See [`CommonSettings::otlp_endpoint`]; empty if not set.
     pub otlp_endpoint: String,
     /// See [`CommonSettings::log`].
@@ -239,7 +239,7 @@ impl Config {
                 settings.requests_max.unwrap_or(CONCURRENT_REQUESTS_DEFAULT),
             )?,
             mail,
-            heartbeat_url: check_http_url("heartbeat_url", settings.heartbeat_url)?,
+            ping_url: check_http_url("ping_url", settings.ping_url)?,
             otlp_endpoint: check_http_url("otlp_endpoint", common.otlp_endpoint)?,
             log: check_log_filter(common.log.unwrap_or_else(|| LOG_FILTER_DEFAULT.to_owned()))?,
             log_format: common.log_format.unwrap_or_default(),

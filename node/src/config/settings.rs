@@ -155,7 +155,7 @@ sched_worker::define_settings! {
         /// leader and the scheduler works. The service raises an alarm when the pings stop. Give
         /// all nodes the same URL, from Healthchecks.io (`https://hc-ping.com/…`) or a compatible
         /// service.
-        #[arg(long, env = "SCHED_HEARTBEAT_URL", value_name = "URL", hide_env_values = true)]
-        pub heartbeat_url: Option<String>,
+        #[arg(long, env = "SCHED_PING_URL", value_name = "URL", hide_env_values = true)]
+        pub ping_url: Option<String>,
     }
 }

@@ -11,7 +11,8 @@ use sched_core::tables::View;
 use sched_core::{LeaderHint, StorageFault};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker::ToWorker;
-use tokio::sync::broadcast::{Receiver, error::RecvError};
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
 
 use super::LeaderTerm;
 use super::workers::link::Link;
@@ -105,7 +106,7 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
             | LeaderHint::AttemptEnded { .. }
             | LeaderHint::RunChanged { .. }
             | LeaderHint::TaskChanged { .. }
-            | LeaderHint::Heartbeat { .. }
+            | LeaderHint::Ping { .. }
             | LeaderHint::OccurrencesMissed { .. }
             | LeaderHint::Applied { .. } => {}
         }

@@ -282,7 +282,7 @@ fn add_replica_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
         (
             "peer_heartbeats_sent",
             "Heartbeats sent to followers; a quorum round sends one to each",
-            m.heartbeats_sent,
+            m.pings_sent,
         ),
         (
             "quorum_rounds",

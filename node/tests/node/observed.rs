@@ -62,7 +62,7 @@ async fn monitoring_service_is_pinged_at_start_and_end_of_each_run() {
     let one = TestNode::start().await;
     for (script, end) in [("true", "/check?"), ("exit 3", "/check/fail?")] {
         let mut task = shell(now(), script);
-        task.policy = vec![v1::Param::new("heartbeat_url", format!("{url}/check"))];
+        task.policy = vec![v1::Param::new("ping_url", format!("{url}/check"))];
         let id = one.submit(task).await.unwrap().id;
         let (start, _) = next_request(&mut received).await;
         let (path, text) = next_request(&mut received).await;
@@ -79,8 +79,7 @@ async fn monitoring_service_is_pinged_at_start_and_end_of_each_run() {
 async fn monitoring_service_is_pinged_while_the_scheduler_is_healthy() {
     let (url, mut received) = start_http_server().await;
     let one =
-        TestNode::start_with(|settings| settings.heartbeat_url = Some(format!("{url}/cluster")))
-            .await;
+        TestNode::start_with(|settings| settings.ping_url = Some(format!("{url}/cluster"))).await;
     assert_eq!(next_request(&mut received).await.0, "/cluster");
     one.node.stop().await;
 }

@@ -147,7 +147,7 @@ impl RaftClient {
         limit: Duration,
     ) -> Result<wire::StreamAppendResult, RpcError> {
         let (mut peer, route) = self.peer_and_route()?;
-        self.shared.counters.lock().heartbeats_sent += 1;
+        self.shared.counters.lock().pings_sent += 1;
         // A failure or timeout drops the stream, so that a late reply is never taken for that of a
         // newer heartbeat.
         let open = self.stream.lock().take();

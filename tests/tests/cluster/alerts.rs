@@ -354,13 +354,13 @@ fn refused_start_ping_is_not_repeated_and_opens_a_problem() {
             })
         });
         tokio::spawn(async move { axum::serve(listener, monitor).await });
-        cluster.enqueue(&["--heartbeat-url", &url, "--sample", "ok"]).await?;
+        cluster.enqueue(&["--ping-url", &url, "--sample", "ok"]).await?;
         for expected in ["/check/start", "/check"] {
             let path = paths.recv().await;
             ensure!(path.as_deref() == Some(expected), "{path:?}");
         }
         let status = cluster.cli(&["status"]).await?;
-        ensure!(status.stdout.contains("heartbeat URL/start: 404"), "{status}");
+        ensure!(status.stdout.contains("ping URL/start: 404"), "{status}");
         Ok(())
     });
 }

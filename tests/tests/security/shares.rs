@@ -142,14 +142,14 @@ fn alarm_overtakes_waiting_notifications() {
 }
 
 #[test]
-fn heartbeat_is_sent_while_those_of_another_namespace_hang() {
+fn ping_is_sent_while_those_of_another_namespace_hang() {
     const HANGING: usize = 32;
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let server = Server::start().await?;
         for task in 0..HANGING {
-            run_in(cluster, "a", &[&format!("--heartbeat-url={}/hang/{task}", server.url)]).await?;
+            run_in(cluster, "a", &[&format!("--ping-url={}/hang/{task}", server.url)]).await?;
         }
-        run_in(cluster, "b", &[&format!("--heartbeat-url={}/b", server.url)]).await?;
+        run_in(cluster, "b", &[&format!("--ping-url={}/b", server.url)]).await?;
         let before = server.paths_before("/b", EVENT_TIMEOUT).await?;
         // No end overtakes its start.
         ensure!(before.iter().any(|path| path == "/b/start"), "{before:?}");

@@ -15,7 +15,7 @@ const SECRET: &str = "T0-canary";
 fn viewers_do_not_learn_the_addresses_of_webhooks() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let address = format!("http://127.0.0.1:9/{SECRET}?a=b");
-        let line = ["--name", "told", "--notify", &address, "--heartbeat-url", &address];
+        let line = ["--name", "told", "--notify", &address, "--ping-url", &address];
         let action = ["--manual", "--tries", "1", "--sample", "fail"];
         cluster.enqueue(&[&line[..], &action].concat()).await?;
         cluster.cli_ok(&["channel", "set", "ops", &address]).await?;

@@ -163,8 +163,8 @@ pub(crate) fn manual_run_state(
 /// Counts the first start of a run, and pings the task's monitoring URL.
 pub(crate) fn record_first_start(ctx: &mut ApplyContext<'_>, status: &TaskStatus, run: &Run) {
     ctx.meta.minute.started = ctx.meta.minute.started.saturating_add(1);
-    if status.policy.heartbeat_url.is_some() && status.shows_health(run) {
-        ctx.emit_effect(LeaderHint::Heartbeat { run: run.id, ended: false });
+    if status.policy.ping_url.is_some() && status.shows_health(run) {
+        ctx.emit_effect(LeaderHint::Ping { run: run.id, ended: false });
     }
 }
 
@@ -208,8 +208,8 @@ pub(crate) fn end_run(
     }
     ctx.meta.minute.count_run_end(state);
     notify_of_end(ctx, status, &new)?;
-    if status.policy.heartbeat_url.is_some() && shows_health {
-        ctx.emit_effect(LeaderHint::Heartbeat { run: new.id, ended: true });
+    if status.policy.ping_url.is_some() && shows_health {
+        ctx.emit_effect(LeaderHint::Ping { run: new.id, ended: true });
     }
     ctx.emit_effect(LeaderHint::RunClosed { run: new.id, state });
     if status.is_needed && state == RunState::Finished {

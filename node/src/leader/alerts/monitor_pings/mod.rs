@@ -3,7 +3,7 @@
 //!
 //! The requests follow the convention of Healthchecks.io: `URL/start` when a run is first assigned,
 //! `URL` when it has finished, `URL/fail` when it has failed, each with the run's id as `rid`. The
-//! cluster's own URL (the nodes' `--heartbeat-url`) gets only a plain success ping, once a minute.
+//! cluster's own URL (the nodes' `--ping-url`) gets only a plain success ping, once a minute.
 //!
 //! A lost ping can cause a false alarm, but never hides a real failure. Pings are therefore not
 //! stored, and a new leader sends pings only for new events.
@@ -19,7 +19,8 @@ use sched_core::text::format_error_chain;
 use sched_core::{LeaderHint, StorageFault};
 use sched_worker::executors::{egress_client, on_behalf_of};
 use signal::{MonitorPing, ping_for_run};
-use tokio::sync::broadcast::{Receiver, error::RecvError};
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
@@ -52,7 +53,7 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, effects: Receiver<Arc<[LeaderHint
 }
 
 async fn send_cluster_pings(term: &LeaderTerm) {
-    let url = &term.config.heartbeat_url;
+    let url = &term.config.ping_url;
     if url.is_empty() {
         return std::future::pending().await;
     }
@@ -65,7 +66,7 @@ async fn send_cluster_pings(term: &LeaderTerm) {
                 tracing::warn!(
                     reason,
                     term = term.number,
-                    "no heartbeat, because the scheduler does not work"
+                    "no ping, because the scheduler does not work"
                 )
             }
             None => send_with_retry(term, &MonitorPing::for_cluster(url)).await,
@@ -93,7 +94,7 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
                     tracing::warn!(
                         lost,
                         term = term.number,
-                        "effects missed, some heartbeats of runs are lost"
+                        "effects missed, some pings of runs are lost"
                     );
                     false
                 }
@@ -104,7 +105,7 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
                 // An error means that the tokio task sending this ping panicked. Log it and
                 // continue with the other pings.
                 if let Err(error) = sent {
-                    tracing::error!(%error, "heartbeat task failed");
+                    tracing::error!(%error, "ping task failed");
                 }
                 true
             }
@@ -138,7 +139,7 @@ fn enqueue_pings(
 ) -> Result<bool, StorageFault> {
     let mut view = None;
     for effect in batch {
-        let LeaderHint::Heartbeat { run, ended } = effect else {
+        let LeaderHint::Ping { run, ended } = effect else {
             continue;
         };
         let view = view.get_or_insert_with(|| shared.replica.view());
@@ -147,9 +148,9 @@ fn enqueue_pings(
         };
         let route = Route::new(&signal.namespace, &signal.url);
         if let Some((_, dropped)) = outbox.push(route, (QuotaKey::from_name(&signal.url), signal)) {
-            shared.counters.heartbeats_failed.add(1);
+            shared.counters.pings_failed.add(1);
             let (run, event) = (dropped.subject, dropped.event);
-            tracing::warn!(run, event, "heartbeat dropped, because too many are waiting");
+            tracing::warn!(run, event, "ping dropped, because too many are waiting");
         }
     }
     Ok(view.is_some())
@@ -166,7 +167,7 @@ async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
     let (problem, is_lasting) = loop {
         let problem = match on_behalf_of(&signal.namespace, post(signal)).await {
             Ok(status) if status.is_success() => {
-                shared.counters.heartbeats_sent.add(1);
+                shared.counters.pings_sent.add(1);
                 return record_receiver(shared, receiver, None, CALM_MS).await;
             }
             Ok(status) if !is_temporary(status) => break (status.to_string(), true),
@@ -180,12 +181,12 @@ async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
         sleep(FIRST_RETRY_DELAY * 4u32.pow(tries - 1)).await;
         tries += 1;
     };
-    shared.counters.heartbeats_failed.add(1);
+    shared.counters.pings_failed.add(1);
     // Do not log the URL. Anyone who knows it could send fake pings, and so keep the monitoring
     // service from raising an alarm.
-    tracing::warn!(subject = signal.subject, event = signal.event, problem, "heartbeat given up");
+    tracing::warn!(subject = signal.subject, event = signal.event, problem, "ping given up");
     if is_lasting {
-        let failure = Answer::new(format!("heartbeat URL/{}: {problem}", signal.event));
+        let failure = Answer::new(format!("ping URL/{}: {problem}", signal.event));
         record_receiver(shared, receiver, Some(failure), CALM_MS).await;
     }
 }

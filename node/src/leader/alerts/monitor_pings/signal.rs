@@ -66,7 +66,7 @@ pub(super) fn ping_for_run(
     else {
         return Ok(None);
     };
-    let Some(url) = status.policy.heartbeat_url else {
+    let Some(url) = status.policy.ping_url else {
         return Ok(None);
     };
     let event = match run.state {
