@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use sched_core::AttemptToken;
 use sched_core::limits::RESULT_BYTES_MAX;
-use sched_supervisor::{RESULT_VARIABLE, read_result};
+use sched_supervisor::{RESULT_VARIABLE, read_regular_file};
 use tokio::task::spawn_blocking;
 
 use crate::offload::NamespaceThreads;
@@ -118,7 +118,7 @@ impl ResultFolders {
     /// size limit, so that the caller can detect the excess.
     pub(crate) async fn read(&self, token: AttemptToken) -> io::Result<Vec<u8>> {
         let path = self.path(token).join(RESULT_FILE);
-        match spawn_blocking(move || read_result(&path, false, RESULT_BYTES_MAX)).await? {
+        match spawn_blocking(move || read_regular_file(&path, false, RESULT_BYTES_MAX)).await? {
             Ok((_, bytes)) => Ok(bytes),
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(Vec::new()),
             Err(e) => Err(e),

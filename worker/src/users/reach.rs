@@ -142,7 +142,7 @@ fn create_passable_folder(folder: &Path) -> io::Result<()> {
 fn find_relay(relay_root: &Path, worker_dir: &Path) -> io::Result<Option<PathBuf>> {
     // Any user may have put a pipe or a link at the path of a deleted data folder. This call
     // refuses both.
-    match sched_supervisor::read_result(&worker_dir.join(SEED_FILE), false, SEED_BYTES_MAX) {
+    match sched_supervisor::read_regular_file(&worker_dir.join(SEED_FILE), false, SEED_BYTES_MAX) {
         Ok((_, seed)) => Ok(Some(relay_path(relay_root, worker_dir, &seed))),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),

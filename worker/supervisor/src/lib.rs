@@ -61,7 +61,7 @@ pub use order::{StopReason, SupervisorCommand};
 pub use pam::{ACCOUNT_REFUSED_ERRNO, Login, SESSION_FAILED_ERRNO};
 pub use procs::{ProcessStat, processes};
 pub use request::{Files, send_request};
-pub use result::{RESULT_VARIABLE, read_result};
+pub use result::{RESULT_VARIABLE, read_regular_file};
 pub use server::{ForkServer, main, supervisor_program};
 pub use spec::{Credentials, Limits, ProcessSpec};
 pub use tree::kill_processes_of;

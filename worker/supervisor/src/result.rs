@@ -17,13 +17,13 @@ pub const RESULT_VARIABLE: &str = "SCHED_RESULT";
 /// because it exceeds the size limit for results and the worker rejects it.
 const MASKED_BYTES_MAX: usize = 64 * 1024;
 
-/// Opens a result file, and reads at most `bytes_max + 1` bytes.
+/// Opens a file that a command can replace, and reads at most `bytes_max + 1` bytes.
 ///
 /// # Errors
 /// Fails if the file cannot be opened, or is not a regular file. The file type is checked because
 /// the run's command could have replaced the file with a link to another user's file, or with a
 /// pipe that would block.
-pub fn read_result(
+pub fn read_regular_file(
     path: &Path,
     is_writable: bool,
     bytes_max: usize,
@@ -45,7 +45,7 @@ pub(crate) fn mask_result(spec: &ProcessSpec) -> io::Result<()> {
     let Some((_, path)) = variable.filter(|_| !spec.secrets.is_empty()) else {
         return Ok(());
     };
-    let (file, bytes) = read_result(Path::new(path), true, MASKED_BYTES_MAX)?;
+    let (file, bytes) = read_regular_file(Path::new(path), true, MASKED_BYTES_MAX)?;
     let masked = SecretRedactor::new(spec.secrets.iter().map(Vec::as_slice)).redact_other(&bytes);
     if bytes.len() <= MASKED_BYTES_MAX && masked != bytes {
         file.write_all_at(&masked, 0)?;
