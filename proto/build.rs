@@ -66,9 +66,12 @@ fn rpc_impls(pool: &DescriptorPool) -> String {
     let mut code = String::new();
     for service in pool.services().filter(|service| service.package_name() == "sched.v1") {
         for method in service.methods() {
-            let (input, output) = (method.input(), method.output());
-            let (service, call, request, reply) =
-                (service.name(), method.name(), input.name(), output.name());
+            let input = method.input();
+            let output = method.output();
+            let service = service.name();
+            let call = method.name();
+            let request = input.name();
+            let reply = output.name();
             let key = input.fields().find(|field| has_message_type(field, "RequestKey"));
             let key =
                 key.map_or("None".to_owned(), |field| format!("Some(&mut self.{})", field.name()));
@@ -112,7 +115,8 @@ fn json_impl(message: MessageDescriptor) -> Option<String> {
     // Emit properties in the order in which the `.proto` file declares them, not by field number.
     for declared in &message.descriptor_proto().field {
         let field = message.get_field_by_name(declared.name())?;
-        let (options, description) = (field.options(), field_comment(&field));
+        let options = field.options();
+        let description = field_comment(&field);
         let name =
             option(&options, "rename").unwrap_or_else(|| field.name().replace("_unix_ms", ""));
         let form = option(&options, "json").unwrap_or_default();
@@ -157,7 +161,7 @@ fn json_value(field: &FieldDescriptor, place: &str, form: &str) -> String {
         _ => return format!("&{place}"),
     };
     if field.is_list() {
-        format!("Vec::from_iter({place}.iter().copied().map({convert}))")
+        format!("{place}.iter().copied().map({convert}).collect::<Vec<_>>()")
     } else if field.supports_presence() {
         format!("{place}.map({convert})")
     } else {

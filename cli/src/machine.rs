@@ -368,7 +368,8 @@ mod tests {
     #[test]
     fn replaced_file_keeps_its_mode_and_the_link_to_it() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (file, link) = (folder.path().join("file"), folder.path().join("link"));
+        let file = folder.path().join("file");
+        let link = folder.path().join("link");
         replace_file(&file, "old", 0o640).expect("created");
         std::os::unix::fs::symlink(&file, &link).expect("a link");
         replace_file(&link, "new", 0o600).expect("replaced");

@@ -89,7 +89,8 @@ impl Reader<'_> {
             path.symlink_metadata().map_err(CliError::usage_of(path.display()))?;
             return Ok(vec![self.read_file(&self.with_place(path))?]);
         }
-        let (mut found, mut left) = (Vec::new(), ENTRIES_MAX);
+        let mut found = Vec::new();
+        let mut left = ENTRIES_MAX;
         let Err(error) = walk(self.args.system, path, 1, &mut found, &mut left) else {
             return found.iter().map(|path| self.read_file(&self.with_place(path))).collect();
         };
@@ -144,8 +145,8 @@ impl Reader<'_> {
 
     /// Returns the user to whom a file belongs, or `None` for a system file.
     fn find_owner(&self, path: &Path) -> Result<Option<Owner>, CliError> {
-        let (text, author) =
-            (path.to_string_lossy(), find_author(path).filter(|_| self.has_users()));
+        let text = path.to_string_lossy();
+        let author = find_author(path).filter(|_| self.has_users());
         let name = match (&self.args.user, author) {
             (Some(user), _) => Some(user.clone()),
             (None, Some(UNKNOWN_AUTHOR)) => {
@@ -328,7 +329,8 @@ fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<fs::File> {
         };
         // Compare inodes to check that `target` is really the open file. If the file comes from
         // another mount namespace, its path can name a different file in this process's namespace.
-        let (of, here) = (file.metadata()?, target.metadata()?);
+        let of = file.metadata()?;
+        let here = target.metadata()?;
         let is_same = (of.dev(), of.ino()) == (here.dev(), here.ino());
         Ok(is_same && of.mode() & 0o004 != 0 && target.ancestors().skip(1).all(is_open))
     };
@@ -354,7 +356,8 @@ fn walk(
     *left = left.checked_sub(entries.len()).ok_or_else(too_many)?;
     entries.sort_by_key(fs::DirEntry::file_name);
     for entry in entries {
-        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        let path = entry.path();
+        let name = entry.file_name().to_string_lossy().into_owned();
         if entry.file_type()?.is_dir() || (system == SourceSystem::Systemd && path.is_dir()) {
             let is_read = match system {
                 SourceSystem::Crontab => false,
@@ -430,9 +433,12 @@ fn find_cron_refusal(
     opened: &fs::File,
     dialect: Dialect,
 ) -> io::Result<Option<&'static str>> {
-    let (link, file) = (path.symlink_metadata()?, opened.metadata()?);
-    let (root, mode) = (machine::resolve("").metadata()?.uid(), file.mode() & 0o7777);
-    let (is_debian, is_cronie) = (dialect == Dialect::Debian, dialect == Dialect::Cronie);
+    let link = path.symlink_metadata()?;
+    let file = opened.metadata()?;
+    let root = machine::resolve("").metadata()?.uid();
+    let mode = file.mode() & 0o7777;
+    let is_debian = dialect == Dialect::Debian;
+    let is_cronie = dialect == Dialect::Cronie;
     let cronie_refuses_mode =
         (is_cronie && mode & 0o7533 != 0o400, "its mode allows more than 0644, or less than 0400");
     let rules = match CrontabPlace::of(&path.to_string_lossy()) {
@@ -466,7 +472,8 @@ mod tests {
         let command = <Import as clap::Args>::augment_args(clap::Command::new("import"));
         let matches = command.get_matches_from(["import", "crontab"]);
         let mut args = <Import as clap::FromArgMatches>::from_arg_matches(&matches).expect("valid");
-        (args.system, args.paths) = (system, paths.to_vec());
+        args.system = system;
+        args.paths = paths.to_vec();
         super::read(&args, Dialect::Debian)
     }
 

@@ -75,7 +75,8 @@ fn perform(verb: &StepVerb, mut request: v1::WriteStepRequest) -> StepResult<u8>
             for (index, subtask) in step.subtasks.iter().enumerate() {
                 writeln!(io::stdout(), "{}", subtask.result.trim_end_matches('\n'))?;
                 if subtask.state() == StepState::Failed {
-                    let (item, run) = (index + 1, format_run_id(subtask.run.unwrap_or_default()));
+                    let item = index + 1;
+                    let run = format_run_id(subtask.run.unwrap_or_default());
                     output::print_warning(&format!(
                         "item {item} (run {run}) failed: {}",
                         subtask.error
@@ -123,7 +124,8 @@ fn run(mut request: v1::WriteStepRequest, argv: &[OsString], keep_result: bool) 
         Ok((0, value)) => Action::ValueJson(value.clone()),
         Ok((code, _)) => {
             // The end of the output reaches the alert.
-            let (name, run) = (&request.name, std::env::var("SCHED_RUN")?);
+            let name = &request.name;
+            let run = std::env::var("SCHED_RUN")?;
             output::print_warning(&format!(
                 "step {name:?} has failed; `schedcli retry {run}` continues there"
             ));

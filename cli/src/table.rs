@@ -44,8 +44,9 @@ impl Table {
         items: impl IntoIterator<Item = T>,
         row: impl Fn(T) -> [String; N],
     ) -> String {
-        let mut table =
-            Self::new(&Vec::from_iter(header.into_iter().filter(|name| !hidden.contains(name))));
+        let mut table = Self::new(
+            &header.into_iter().filter(|name| !hidden.contains(name)).collect::<Vec<_>>(),
+        );
         for item in items {
             let cells = row(item).into_iter().zip(header);
             table.add_row(cells.filter(|(_, name)| !hidden.contains(name)).map(|(cell, _)| cell));

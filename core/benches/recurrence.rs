@@ -117,7 +117,8 @@ fn main() {
         );
     }
     // The crate `rrule` walks from the start of a rule to the instant in question.
-    let (rule, start) = (RULES[0].0, "20250601T010101Z");
+    let rule = RULES[0].0;
+    let start = "20250601T010101Z";
     let theirs: rrule::RRuleSet = format!("DTSTART:{start}\nRRULE:{rule}").parse().expect("a rule");
     let from = chrono::DateTime::parse_from_rfc3339("2026-11-23T12:34:56Z").expect("an instant");
     let theirs = theirs.after(from.with_timezone(&rrule::Tz::UTC));

@@ -217,7 +217,9 @@ mod tests {
         const MINUTE: i64 = 60;
         let first = SourceStatus::after_success(t(100));
         assert!(!first.is_due(t(100 + 86_399)) && first.is_due(t(100 + 86_400)));
-        let (mut status, mut now, mut delays) = (first.clone(), t(100 + 86_400), Vec::new());
+        let mut status = first.clone();
+        let mut now = t(100 + 86_400);
+        let mut delays = Vec::new();
         for _ in 0..6 {
             status = status.after_failure(now, "no answer");
             delays.push((status.next_at.millis_since(now) / 1000 / MINUTE, status.is_failing()));

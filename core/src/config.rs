@@ -48,8 +48,9 @@ pub fn check_setting_key(key: &str) -> Result<(), Rejection> {
         return Ok(());
     }
     let meant = closest_match(key, &known).map(|meant| format!("; did you mean {meant:?}?"));
-    let (key, meant, known) =
-        (truncate_for_message(key), meant.as_deref().unwrap_or("."), known.join(", "));
+    let key = truncate_for_message(key);
+    let meant = meant.as_deref().unwrap_or(".");
+    let known = known.join(", ");
     Err(Rejection::invalid("config", format!("{key:?} is not a setting{meant} Known are: {known}")))
 }
 

@@ -175,7 +175,8 @@ const SEQUENCE_BYTES_MAX: usize = 64;
 
 /// Returns a line of output without the terminal's colours and other escape sequences.
 pub fn strip_escape_sequences(line: &str) -> String {
-    let (mut rest, mut plain) = (line.as_bytes(), Vec::new());
+    let mut rest = line.as_bytes();
+    let mut plain = Vec::new();
     while let Some(byte) = rest.first() {
         let sequence = parse_escape_sequence(rest);
         plain.extend(sequence.is_none().then_some(byte));

@@ -51,7 +51,8 @@ pub fn parse_interval(text: &str, zone: &TimeZone) -> Result<Interval, String> {
     let instant = |text: &str| {
         parse_instant(text, Some(zone)).map_err(|what| problem(&format!("does not read: {what}")))
     };
-    let (from, to) = (instant(from)?, instant(to)?);
+    let from = instant(from)?;
+    let to = instant(to)?;
     if from >= to {
         return Err(problem("ends before it begins"));
     }

@@ -269,8 +269,8 @@ struct FieldValue<'a> {
 impl Serialize for FieldValue<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let name = &self.field.name;
-        let (items, text) =
-            (self.document.list(name), self.document.text(name).unwrap_or_default());
+        let items = self.document.list(name);
+        let text = self.document.text(name).unwrap_or_default();
         match name.as_str() {
             name::ACTION_SECRET_INPUT => return secret::to_value(text).serialize(serializer),
             name::ACTION_SECRET_HEADER => return serializer.collect_map(secret_entries(items)),

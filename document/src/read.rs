@@ -224,7 +224,8 @@ impl<'de> Visitor<'de> for OneOrMany {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Tasks, A::Error> {
-        let (mut task, mut tasks) = (Document::default(), None);
+        let mut task = Document::default();
+        let mut tasks = None;
         let reading = SectionVisitor { document: &mut task, prefix: "", tasks: Some(&mut tasks) };
         reading.deserialize(MapAccessDeserializer::new(map))?;
         match tasks {

@@ -16,7 +16,8 @@ impl ActionFieldRef<'_> {
     /// Parses the document's field `name`, and stores the value in the action field that `self`
     /// refers to.
     pub(crate) fn read(self, document: &Document, name: &str) -> Result<(), Rejection> {
-        let (text, items) = (document.text(name), document.list(name));
+        let text = document.text(name);
+        let items = document.list(name);
         let invalid = |problem| Rejection::invalid(name, problem);
         match self {
             ActionFieldRef::Text(value) => text.unwrap_or_default().clone_into(value),

@@ -36,7 +36,8 @@ pub(crate) fn next_offset_changes(zone: &TimeZone, after: Timestamp) -> Vec<Offs
     let mut before = i64::from(zone.to_offset(after).seconds());
     let mut found = Vec::new();
     for change in zone.following(after).take(CHANGES_MAX) {
-        let (at, after) = (change.timestamp().as_second(), i64::from(change.offset().seconds()));
+        let at = change.timestamp().as_second();
+        let after = i64::from(change.offset().seconds());
         if after != before {
             found.push(OffsetChange { at, before, after });
         }

@@ -302,8 +302,9 @@ impl<'a> LogComparer<'a> {
                 self.wanted_host
             ));
         }
-        let (from, until, lines_outside_month) =
-            (month.oldest, month.newest, self.lines_read() - month.lines);
+        let from = month.oldest;
+        let until = month.newest;
+        let lines_outside_month = self.lines_read() - month.lines;
         let is_in_month = |at: &Timestamp| (from..=until).contains(at);
         self.downtimes.sort_unstable();
         let take_times = |(key, starts): (String, Starts)| {

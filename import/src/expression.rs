@@ -84,7 +84,7 @@ impl Expression {
                 "its schedules are in different time zones".to_owned(),
             ));
         }
-        let written = Vec::from_iter(parts.iter().map(|part| part.cron.clone()));
+        let written: Vec<_> = parts.iter().map(|part| part.cron.clone()).collect();
         let mut expression = Self::from_schedule(
             cron_schedule(&written, zone, first.clock),
             &Context { zone, ..*context },
@@ -173,10 +173,8 @@ impl Expression {
         let starts = changes.map(|change| from_unix_seconds(change.at - 1));
         let mut told: Vec<String> = Vec::new();
         for start in std::iter::once(now).chain(starts) {
-            let (here, there) = (
-                self.next_runs_after_import(start, COMPARED_RUNS_MAX),
-                self.next_runs_in_source(start, COMPARED_RUNS_MAX),
-            );
+            let here = self.next_runs_after_import(start, COMPARED_RUNS_MAX);
+            let there = self.next_runs_in_source(start, COMPARED_RUNS_MAX);
             // Both lists of runs are truncated, so compare them only over the time range that both
             // cover.
             let end = match (here.last(), there.last()) {

@@ -359,7 +359,8 @@ impl Fields {
     /// Formats the day-of-month field and the weekday field. If either returned string is empty,
     /// the expression matches no day at all.
     fn day_fields(&self) -> (String, String) {
-        let (days, weekdays) = (self.days.write(&MONTH_DAY), self.weekdays.write(&WEEKDAY));
+        let days = self.days.write(&MONTH_DAY);
+        let weekdays = self.weekdays.write(&WEEKDAY);
         let open = "*".to_owned();
         if self.both {
             let restricted = days != open && weekdays != open && !weekdays.is_empty();

@@ -312,8 +312,9 @@ pub(crate) fn check_names(mut jobs: Vec<ImportedJob>, context: &Context<'_>) -> 
         let are_equal = indexes.iter().all(|index| jobs[*index].task == jobs[indexes[0]].task);
         for index in indexes {
             let others = indexes.iter().filter(|other| *other != index).take(NAMED_SOURCES_MAX);
-            let others = others.map(|other| jobs[*other].source.as_str()).collect::<Vec<_>>();
-            let (others, job) = (others.join(", "), &mut jobs[*index]);
+            let others: Vec<_> = others.map(|other| jobs[*other].source.as_str()).collect();
+            let others = others.join(", ");
+            let job = &mut jobs[*index];
             if are_equal {
                 job.differences.push(format!(
                     "shares its task with {others}; it starts once when their times coincide"

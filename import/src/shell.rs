@@ -50,8 +50,10 @@ impl Step {
 /// Splits a shell line into steps at its operators.
 fn split_steps(line: &str) -> Vec<Step> {
     let keywords = ["if", "then", "elif", "else", "while", "do", "!", "{", "}"];
-    let (mut steps, mut step, mut word, mut quote) =
-        (Vec::new(), Step::default(), String::new(), None);
+    let mut steps = Vec::new();
+    let mut step = Step::default();
+    let mut word = String::new();
+    let mut quote = None;
     let mut chars = line.chars().chain([' ']).peekable();
     while let Some(c) = chars.next() {
         let is_redirection = c == '&' && (word.ends_with(['>', '<']) || chars.peek() == Some(&'>'));

@@ -355,7 +355,8 @@ fn include_and_exclude_filters_select_events_by_text() {
         let owned = |texts: &[&str]| -> Vec<String> {
             texts.iter().map(|text| (*text).to_owned()).collect()
         };
-        let (only, except) = (owned(only), owned(except));
+        let only = owned(only);
+        let except = owned(except);
         let options = Options { only: &only, except: &except, ..default_options() };
         calendar::read(text.as_bytes(), &options).map(|events| closed_times(&events).len())
     };
@@ -382,8 +383,8 @@ fn events_as_open_times_close_all_other_time() {
                 END:VCALENDAR\n";
     let events = read_with(text.as_bytes(), |options| {
         options.zone = Some("UTC");
-        (options.from, options.until) =
-            (timestamp("2027-01-01T00:00:00Z"), timestamp("2027-02-01T00:00:00Z"));
+        options.from = timestamp("2027-01-01T00:00:00Z");
+        options.until = timestamp("2027-02-01T00:00:00Z");
     })
     .expect("reads");
     let noon =
@@ -486,7 +487,8 @@ fn hostile_files_are_refused_within_limits() {
                   RRULE:FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=29;BYDAY=MO;INTERVAL=7\n\
                   END:VEVENT\n";
     // Each date would look at all parameters.
-    let (parameters, dates) = (";A=1".repeat(10_000), "20270101,".repeat(10_000));
+    let parameters = ";A=1".repeat(10_000);
+    let dates = "20270101,".repeat(10_000);
     let product = single_event_calendar(&format!("DTSTART:20270101\nEXDATE{parameters}:{dates}"));
     for (text, part) in [
         (many(50_001, "BEGIN:VEVENT\nEND:VEVENT\n"), "more than 50000 events"),
@@ -523,7 +525,8 @@ fn closed_times_of_test_calendars_match_other_libraries() {
         let case = std::fs::read_to_string(path.with_extension("expected.json")).expect("readable");
         let case: serde_json::Value = serde_json::from_str(&case).expect("JSON");
         let instant = |value: &serde_json::Value| timestamp(value.as_str().expect("an instant"));
-        let (from, to) = (instant(&case["from"]), instant(&case["to"]));
+        let from = instant(&case["from"]);
+        let to = instant(&case["to"]);
         let bytes = std::fs::read(&path).expect("readable");
         let options = Options {
             zone: case["zone"].as_str(),

@@ -67,7 +67,8 @@ impl Row {
 
     /// Returns what is wrong with the import.
     fn check(&self) -> Result<(), String> {
-        let (text, after) = (self.expression(), timestamp(&self.after));
+        let text = self.expression();
+        let after = timestamp(&self.after);
         let context = Context { zones: &BundledZones, zone: &self.zone, now: after };
         let read = translate_expression(self.dialect(), &text, &context);
         let expected: Vec<Timestamp> = self.next.iter().map(|at| timestamp(at)).collect();
@@ -83,10 +84,8 @@ impl Row {
             runs.retain(|at| *at <= until);
             runs
         };
-        let (here, there) = (
-            within(read.next_runs_after_import(after, 6)),
-            within(read.next_runs_in_source(after, 6)),
-        );
+        let here = within(read.next_runs_after_import(after, 6));
+        let there = within(read.next_runs_in_source(after, 6));
         if there != expected {
             return Err(format!("{} there {there:?}, expected {expected:?}", read.schedule));
         }
@@ -98,7 +97,8 @@ impl Row {
 }
 
 fn check_all(rows: impl Iterator<Item = Row>) {
-    let (mut checked, mut wrong) = (0, Vec::new());
+    let mut checked = 0;
+    let mut wrong = Vec::new();
     for row in rows {
         checked += 1;
         if let Err(problem) = row.check()

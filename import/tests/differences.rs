@@ -116,7 +116,8 @@ fn units_of_users_do_not_run_as_root() {
         ("copy/home/ann/.config/systemd/user", "", Some(Some("ann"))),
         ("usr/lib/systemd/user", "", None),
     ] {
-        let (timer, service) = (format!("{folder}/a.timer"), format!("{folder}/a.service"));
+        let timer = format!("{folder}/a.timer");
+        let service = format!("{folder}/a.service");
         let jobs = import(&[(&timer, TIMER), (&service, &format!("{SERVICE}{more}"))]);
         let user = jobs[0].task.is_some().then(|| command(&jobs[0]).user);
         assert_eq!(user.as_ref().map(Option::as_deref), expected, "{folder} {more}");
@@ -242,7 +243,8 @@ fn unknown_fields_of_a_cron_job_are_reported() {
 #[test]
 fn tasks_do_not_depend_on_the_time_of_the_import() {
     let with_status = |at: &str| format!("{CRON_JOB}status: {{lastScheduleTime: '{at}'}}");
-    let (early, late) = (with_status("2027-01-01T00:10:00Z"), with_status("2027-02-03T04:10:00Z"));
+    let early = with_status("2027-01-01T00:10:00Z");
+    let late = with_status("2027-02-03T04:10:00Z");
     for (path, first, second) in [("a.yaml", CRON_JOB, CRON_JOB), ("a.yaml", &early, &late)] {
         let task = import(&[(path, first)]).remove(0).task;
         let later = import_at("2027-05-06T07:08:09Z", &[(path, second)]).remove(0).task;

@@ -51,9 +51,11 @@ fn format_plan(jobs: &[ImportedJob]) -> String {
         let _ = writeln!(text, "{} from {}", job.name, job.source);
         let lists = [("differs", &job.differences), ("left out", &job.left_out)];
         for (what, lines) in lists {
-            lines.iter().for_each(|line| {
-                let _ = writeln!(text, "  {what}: {line}");
-            });
+            for line in lines.iter() {
+                {
+                    let _ = writeln!(text, "  {what}: {line}");
+                }
+            }
         }
         let Some(task) = &job.task else { continue };
         let _ = writeln!(text, "  {} = {}", job.words, task.schedule);
@@ -77,9 +79,12 @@ fn format_task(task: &TaskSpec) -> String {
             let argv = command.argv.iter();
             let argv: Vec<&str> =
                 argv.map(|word| word.lines().next().unwrap_or_default()).collect();
-            let (user, dir, env) = (&command.user, &command.dir, &command.env);
+            let user = &command.user;
+            let dir = &command.dir;
+            let env = &command.env;
             let _ = writeln!(text, "  runs {argv:?} as {user:?} in {dir:?} with {env:?}");
-            let (stdin, codes) = (String::from_utf8_lossy(&command.stdin), &command.success_codes);
+            let stdin = String::from_utf8_lossy(&command.stdin);
+            let codes = &command.success_codes;
             if !stdin.is_empty() || !codes.is_empty() {
                 let _ = writeln!(text, "  input {stdin:?}, success {codes:?}");
             }
@@ -162,7 +167,9 @@ fn names_of_jobs_get_a_hash_only_if_they_collide() {
 #[test]
 fn timers_become_tasks() {
     let mut files = read_fixture_files("systemd");
-    files.iter_mut().for_each(|file| file.is_of_system = true);
+    for file in files.iter_mut() {
+        file.is_of_system = true;
+    }
     let jobs = import_systemd(&files, &context()).expect("a known owner");
     check_golden("systemd", &jobs);
 }

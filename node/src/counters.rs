@@ -151,7 +151,8 @@ mod tests {
         for late in [0, 1, 2, 50, 51, 100_000] {
             counters.lateness.observe(late);
         }
-        let (mut page, mut text) = (Registry::default(), String::new());
+        let mut page = Registry::default();
+        let mut text = String::new();
         counters.register(&mut page);
         prometheus_client::encoding::text::encode(&mut text, &page).unwrap();
         for line in [

@@ -269,8 +269,8 @@ fn run_restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
         args.revoke_tokens,
     ));
     let restored = restored.map_err(failed)?;
-    let (folder, key) =
-        (args.data_dir.display(), if restored.has_key { "" } else { " --cluster-key-file FILE" });
+    let folder = args.data_dir.display();
+    let key = if restored.has_key { "" } else { " --cluster-key-file FILE" };
     let mut text = format!(
         "restored {} tasks as of {}, node {}; the scheduler is shut down\n\
          next: schednode run --data-dir {folder}{key} …\n      schedcli start   (once the old \

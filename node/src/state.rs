@@ -74,8 +74,8 @@ pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, Sto
     for (key, value) in &pairs {
         let token: AccessToken = decode_record(Table::Access, key, value)?;
         if !token.is_expired(meta.now) && token.exchange.is_none_or(|terms| terms.uses_left > 0) {
-            let (id, role) =
-                (keys::AccessToken::decode(key).unwrap_or_default(), token.rights.role);
+            let id = keys::AccessToken::decode(key).unwrap_or_default();
+            let role = token.rights.role;
             let AccessToken { name, by, created_at, .. } = token;
             lines.push(format!("token {id} {name:?} ({role}), created by {by} at {created_at}"));
         }
@@ -181,7 +181,8 @@ pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, St
 /// Returns the oldest ready run for each combination of priority and demands (what a run requires
 /// of a worker).
 pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, StorageFault> {
-    let (mut found, mut from) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut from = Vec::new();
     while let Some((key, _)) = view.scan(Table::Ready, &from, &END_KEY, 1)?.pop() {
         let first = keys::Ready::parts(&key)?;
         from = Key::end_of_ready_runs_with_priority(first);

@@ -41,7 +41,9 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
     let timers = &core.timers;
     let draw = |before: u64| stable_hash(&before.to_le_bytes()) >> 8;
     let mut random = draw(core.options.seed);
-    let (mut rounds, mut acked, mut next) = (FuturesUnordered::new(), None, Instant::now());
+    let mut rounds = FuturesUnordered::new();
+    let mut acked = None;
+    let mut next = Instant::now();
     loop {
         tokio::select! {
             biased;
@@ -103,7 +105,8 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
 fn election_status(core: &RaftGroup) -> (ServerState, bool, bool) {
     let metrics = core.raft.server_metrics();
     let metrics = metrics.borrow_watched();
-    let (effective, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
+    let effective = &metrics.membership_config;
+    let committed = &metrics.committed_membership_config;
     let may_lead =
         effective.voter_ids().chain(committed.voter_ids()).any(|voter| voter == core.node);
     (metrics.state, effective.voter_ids().eq([core.node]), may_lead)
@@ -148,7 +151,7 @@ pub(crate) fn answer_pre_vote(
     // The candidate lacks entries, as a spare follower does. Of three voters, only this one can
     // then replace the leader, so it need not wait. With more voters, several would begin at once
     // and split the vote.
-    let voters = Vec::from_iter(core.membership().voter_ids());
+    let voters: Vec<_> = core.membership().voter_ids().collect();
     let was_follower = answer.vote.is_committed() && !core.is_leader();
     if request.last_log_id < answer.last_log_id
         && was_follower

@@ -132,8 +132,10 @@ impl StateMachine {
         let done = match self.try_stage_on_current_thread(&batch) {
             Some(staged) => write_batch(&self.views, staged),
             None => {
-                let (views, members, apply, entries) =
-                    (self.views.clone(), self.members.clone(), self.apply, batch.entries);
+                let views = self.views.clone();
+                let members = self.members.clone();
+                let apply = self.apply;
+                let entries = batch.entries;
                 self.run_blocking(move || {
                     write_batch(
                         &views,
@@ -331,7 +333,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
-        let (snapshots, views) = (self.snapshots.clone(), self.views.clone());
+        let snapshots = self.snapshots.clone();
+        let views = self.views.clone();
         let installed = self.run_blocking(move || {
             let received = match snapshot {
                 SnapshotData::Received(received) => received,

@@ -416,8 +416,8 @@ mod tests {
     }
 
     fn stored_membership(nodes: &[u64], index: u64) -> StoredMembership {
-        let voters = BTreeSet::from_iter(nodes.iter().copied());
-        let nodes = BTreeMap::from_iter(nodes.iter().map(|node| (*node, addresses(*node))));
+        let voters: BTreeSet<_> = nodes.iter().copied().collect();
+        let nodes: BTreeMap<_, _> = nodes.iter().map(|node| (*node, addresses(*node))).collect();
         StoredMembership::new(Some(log_id(1, index)), Membership::new(vec![voters], nodes).unwrap())
     }
 

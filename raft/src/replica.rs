@@ -82,8 +82,9 @@ impl Replica {
         let group = group.map_err(RaftError::stopped)??;
         let (core, rounds) = build_core(data, group, options).await?;
         bootstrap::load(&core)?;
-        let (network, stop, routes) =
-            (core.options.network.clone(), core.stop.clone(), routes(&core));
+        let network = core.options.network.clone();
+        let stop = core.stop.clone();
+        let routes = routes(&core);
         if !bootstrap::has_lost_log(&core) {
             core.tasks.spawn(async move { network.serve(routes, stop).await });
         }
@@ -383,7 +384,8 @@ impl Replica {
         &self,
         has_room: impl Fn() -> bool + Send + 'static,
     ) -> Result<(), RaftError> {
-        let (views, sizes) = (self.core.views.clone(), self.core.log.sizes());
+        let views = self.core.views.clone();
+        let sizes = self.core.log.sizes();
         let used =
             offload(move || views.modify_tables(|| views.state_store().compact(&has_room))).await;
         let used = used.map_err(RaftError::stopped)?.map_err(RaftError::stopped)?;
@@ -539,7 +541,8 @@ async fn build_core(
 }
 
 fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
-    let (step, call_ms) = (options.election_timeout_ms_min, options.election_timeout_ms_max);
+    let step = options.election_timeout_ms_min;
+    let call_ms = options.election_timeout_ms_max;
     let config = Config {
         cluster_name: "sched".to_owned(),
         // Disable openraft's timers, because `election.rs` replaces them. The three durations below

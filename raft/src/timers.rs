@@ -82,7 +82,8 @@ impl State {
 
 impl ElectionTimers {
     pub(crate) fn new(heartbeat_ms: u64, spread_ms: Range<u64>) -> Arc<Self> {
-        let (now, ms) = (Instant::now(), Duration::from_millis);
+        let now = Instant::now();
+        let ms = Duration::from_millis;
         Arc::new(Self {
             heartbeat: ms(heartbeat_ms),
             spread: ms(spread_ms.start)..ms(spread_ms.end),
@@ -221,7 +222,8 @@ impl ElectionTimers {
     /// leader periodically resumes the heartbeats for one lease period, in case no other node can
     /// win an election.
     pub(crate) fn is_withholding_heartbeats(&self) -> bool {
-        let (state, lease) = (self.current_state(), self.spread.end);
+        let state = self.current_state();
+        let lease = self.spread.end;
         let limit = lease * state.factor * LEASES_WITHOUT_QUORUM_MAX;
         let Some(muted) = state.silence.and_then(|silence| silence.checked_sub(limit)) else {
             return false;
@@ -248,7 +250,8 @@ impl ElectionTimers {
     /// node's current term.
     pub(crate) fn record_election_timeout(&self) -> u64 {
         let mut state = self.current_state();
-        let (term, now) = (state.term(), state.counted_at);
+        let term = state.term();
+        let now = state.counted_at;
         state.waited = Duration::ZERO;
         // Count only the first time that the election timeout expires in each term. Further
         // expiries mean that the pre-vote found no quorum, which is no sign that the timeouts are
@@ -362,7 +365,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn old_leader_is_ignored_while_new_vote_is_written() {
-        let (timers, old) = (follower_timers().await, new_vote(1, 1, true));
+        let timers = follower_timers().await;
+        let old = new_vote(1, 1, true);
         assert!(timers.is_following(&old));
         let write = async {
             timers.record_leader_contact(&old);

@@ -139,7 +139,9 @@ pub(crate) async fn disconnect_removed_members(core: Arc<RaftGroup>) {
     let mut removed = core.board.removed.subscribe();
     loop {
         let nodes = removed.borrow_and_update().clone();
-        nodes.into_iter().for_each(|node| core.options.network.disconnect(node));
+        for node in nodes.into_iter() {
+            core.options.network.disconnect(node);
+        }
         if removed.changed().await.is_err() {
             return;
         }
@@ -170,7 +172,8 @@ pub(crate) async fn watch_fatal_error(core: Arc<RaftGroup>) {
 
 /// See [`crate::Replica::release_memory_when_quiet`].
 pub(crate) async fn release_memory_when_quiet(core: Arc<RaftGroup>, has_room: impl Fn() -> bool) {
-    let (mut released, mut previous) = (0, 0);
+    let mut released = 0;
+    let mut previous = 0;
     while core.stop.run_until_cancelled(sleep(QUIET_INTERVAL)).await.is_some() {
         let written = core.log_store.stats().bytes;
         if written - std::mem::replace(&mut previous, written) < QUIET_BYTES_MAX
@@ -178,7 +181,8 @@ pub(crate) async fn release_memory_when_quiet(core: Arc<RaftGroup>, has_room: im
             && has_room()
         {
             released = written;
-            let (log, views) = (core.log_store.clone(), core.views.clone());
+            let log = core.log_store.clone();
+            let views = core.views.clone();
             let release = move || {
                 log.release_memory()
                     .and(views.modify_tables(|| views.state_store().release_memory()))
@@ -197,12 +201,14 @@ pub(crate) async fn release_memory_when_quiet(core: Arc<RaftGroup>, has_room: im
 ///
 /// With this tail, a node that was briefly down can catch up without a snapshot.
 pub(crate) async fn limit_log_size(core: Arc<RaftGroup>) {
-    let (mut applied, metrics) = (core.board.applied.subscribe(), core.raft.data_metrics());
+    let mut applied = core.board.applied.subscribe();
+    let metrics = core.raft.data_metrics();
     let mut snapshots = core.raft.watch_snapshot_progress();
     let sizes = core.log.sizes();
     // `asked` is the applied index at which the last snapshot was requested. Log growth is measured
     // from there, even if that snapshot is not finished yet.
-    let (mut asked, mut purged_for) = (0, 0);
+    let mut asked = 0;
+    let mut purged_for = 0;
     loop {
         let at = applied.borrow_and_update().index;
         let (snapshot, purged) = {

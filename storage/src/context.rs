@@ -22,7 +22,9 @@ impl Drop for Lock {
     fn drop(&mut self) {
         drop(self.file.take());
         let waiting = std::mem::take(self.on_release.get_mut());
-        waiting.into_iter().for_each(|call| call());
+        for call in waiting.into_iter() {
+            call();
+        }
     }
 }
 

@@ -55,8 +55,8 @@ impl Hook {
     pub async fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}/hook", listener.local_addr()?);
-        let ((add, received), (accepts, accepted)) =
-            (watch::channel(Vec::new()), watch::channel(true));
+        let (add, received) = watch::channel(Vec::new());
+        let (accepts, accepted) = watch::channel(true);
         let server = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let accepts = *accepted.borrow();
@@ -128,7 +128,8 @@ impl Drop for Hook {
 }
 
 async fn handle_request(mut stream: TcpStream, accepts: bool) -> Result<Notification> {
-    let (mut key, mut length) = (String::new(), 0);
+    let mut key = String::new();
+    let mut length = 0;
     let mut reader = BufReader::new(&mut stream);
     loop {
         let mut line = String::new();

@@ -190,7 +190,9 @@ impl Cluster {
         metadata["name"] = json!(name);
         metadata["uid"] = json!(format!("uid-{number}"));
         metadata["resourceVersion"] = json!(number.to_string());
-        let (hour, minute, second) = (number / 3600, number / 60 % 60, number % 60);
+        let hour = number / 3600;
+        let minute = number / 60 % 60;
+        let second = number % 60;
         metadata["creationTimestamp"] =
             json!(format!("2027-01-01T{hour:02}:{minute:02}:{second:02}Z"));
         metadata

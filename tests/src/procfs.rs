@@ -106,14 +106,18 @@ pub fn kill_survivors(data: &Path) -> Result<()> {
         let _ = send_signal(pid, signal);
     };
     let supervisors = supervisors(data)?;
-    supervisors.iter().for_each(|pid| signal(*pid, Signal::STOP));
+    for pid in supervisors.iter() {
+        signal(*pid, Signal::STOP);
+    }
     for supervisor in supervisors {
         // Children of a killed process become those of the supervisor.
         let mut is_empty = false;
         while !is_empty {
             let mut alive = children(supervisor)?;
             alive.retain(|pid| state(*pid).is_ok_and(|state| state != 'Z'));
-            alive.iter().for_each(|pid| signal(*pid, Signal::KILL));
+            for pid in alive.iter() {
+                signal(*pid, Signal::KILL);
+            }
             is_empty = alive.is_empty();
         }
         signal(supervisor, Signal::KILL);

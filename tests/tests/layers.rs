@@ -30,7 +30,8 @@ type Graph = BTreeMap<String, BTreeSet<String>>;
 /// Returns the sets of parts that reach each other, the largest first.
 fn circles(graph: &Graph) -> Vec<BTreeSet<&String>> {
     let reachable = |start: &String| {
-        let (mut found, mut open) = (BTreeSet::new(), vec![start.clone()]);
+        let mut found = BTreeSet::new();
+        let mut open = vec![start.clone()];
         while let Some(part) = open.pop() {
             open.extend(
                 graph.get(&part).into_iter().flatten().filter(|used| found.insert(*used)).cloned(),
@@ -77,7 +78,9 @@ fn read_modules(folder: &Path, parent: &str, modules: &mut BTreeMap<String, Stri
 
 /// Returns all paths in code, with the groups of imports written out.
 fn paths(code: &str) -> Vec<String> {
-    let (mut paths, mut prefixes, mut current) = (Vec::new(), vec![String::new()], String::new());
+    let mut paths = Vec::new();
+    let mut prefixes = vec![String::new()];
+    let mut current = String::new();
     for c in code.chars().chain([' ']) {
         if c.is_alphanumeric() || "_:".contains(c) {
             current.push(c);
@@ -149,7 +152,8 @@ fn module_graph(package: &str) -> Graph {
 /// Returns the paths of the project's files, without hidden ones, installed packages and build
 /// output.
 fn project_files() -> Vec<String> {
-    let (mut files, mut folders) = (Vec::new(), vec![String::new()]);
+    let mut files = Vec::new();
+    let mut folders = vec![String::new()];
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(repository().join(&folder)).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();

@@ -358,8 +358,8 @@ mod tests {
     #[test]
     fn subject_may_have_only_usual_kinds_of_parts() {
         for (kind, is_accepted) in [([2, 5, 4, 5], true), ([2, 27, 1, 1], false)] {
-            let (key, mut params) =
-                (KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+            let key = KeyPair::generate().unwrap();
+            let mut params = rcgen::CertificateParams::default();
             params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
             params.distinguished_name.push(rcgen::DnType::CustomDnType(kind.to_vec()), "a");
             let certificate = params.self_signed(&key).unwrap().der().clone();
@@ -389,7 +389,8 @@ mod tests {
 
     #[test]
     fn admin_token_is_valid_only_for_its_cluster_key() {
-        let (key, other) = (ClusterKey::generate().unwrap(), ClusterKey::generate().unwrap());
+        let key = ClusterKey::generate().unwrap();
+        let other = ClusterKey::generate().unwrap();
         let token = |of: &ClusterKey| {
             let mut token = of.admin_token();
             token.cluster = other.fingerprint();

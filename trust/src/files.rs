@@ -71,7 +71,8 @@ fn read_checked(
 /// Checks that only the owner has access. As an exception, a file that root owns may be
 /// group-readable, as is common for mounted secrets.
 fn check_access(path: &Path, meta: &Metadata) -> Result<()> {
-    let (owner, this) = (meta.uid(), rustix::process::geteuid());
+    let owner = meta.uid();
+    let this = rustix::process::geteuid();
     if owner != 0 && owner != this.as_raw() && !this.is_root() {
         let problem = format!(
             "belongs to user {owner}, but this process runs as user {}; change the file's owner",

@@ -137,8 +137,9 @@ impl PendingHandshakes {
             self.remove(task.id());
         }
         self.last += 1;
-        let (network, number, task) =
-            (network_prefix(from.ip()), self.last, self.tasks.spawn(handshake));
+        let network = network_prefix(from.ip());
+        let number = self.last;
+        let task = self.tasks.spawn(handshake);
         self.running.insert(task.id(), (network, number));
         self.update_handshakes_of_network(network, |tasks| drop(tasks.insert(number, task)));
     }
@@ -234,7 +235,9 @@ mod tests {
             let ended = handshakes.tasks.join_next().await.unwrap().unwrap_err();
             assert!(ended.is_cancelled() && ended.id() == ids[expected], "{addresses:?}");
             assert_eq!(handshakes.running.len(), addresses.len());
-            ids.into_iter().for_each(|id| handshakes.remove(id));
+            for id in ids.into_iter() {
+                handshakes.remove(id);
+            }
             assert!(handshakes.by_network.is_empty() && handshakes.surplus.is_empty());
         }
     }

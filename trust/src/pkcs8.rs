@@ -39,7 +39,8 @@ pub(crate) fn parse_pem_blocks(text: &str) -> Result<Vec<Pem>> {
 pub(crate) fn private_key(blocks: &[Pem]) -> Result<KeyPair> {
     let refuse = |problem: &str| Err(TrustError::Key(problem.to_owned()));
     let mut keys = blocks.iter().filter(|block| block.tag().ends_with(PRIVATE_KEY_PEM_LABEL));
-    let (key, another) = (keys.next(), keys.next());
+    let key = keys.next();
+    let another = keys.next();
     let key = match (key, another) {
         (Some(key), None) => key,
         (None, _) => return refuse("contains no private key"),

@@ -116,7 +116,8 @@ impl WebCertificate {
         served: &mut ActiveCertificate,
         now_unix_s: u64,
     ) -> Result<()> {
-        let (certificate, key) = (files::read(&files.certificate)?, files::read(&files.key)?);
+        let certificate = files::read(&files.certificate)?;
+        let key = files::read(&files.key)?;
         let hash = [sha256(certificate.as_bytes()), sha256(key.as_bytes())];
         let expires_at = match *served {
             ActiveCertificate::Files { hash: old, expires_at } if old == hash => expires_at,

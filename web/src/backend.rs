@@ -183,7 +183,8 @@ impl InProcessTransport {
         }
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = Uri::from_static(R::PATH);
-        (*request.headers_mut(), *request.extensions_mut()) = (self.headers, self.extensions);
+        *request.headers_mut() = self.headers;
+        *request.extensions_mut() = self.extensions;
         request.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
         request.extensions_mut().insert(Unencoded(message));
         let mut response = self.node.call(request).await;

@@ -80,8 +80,8 @@ impl AttemptRunner {
         let place = tokio::task::spawn_blocking(move || cron::find_active_original(&action))
             .await
             .ok()??;
-        let (reason, now) =
-            (format!("skipped: {place} runs this job again"), self.clock.wall_clock_time());
+        let reason = format!("skipped: {place} runs this job again");
+        let now = self.clock.wall_clock_time();
         Some(RunResult::new(
             if is_watched { Verdict::Terminated { reason } } else { Verdict::GiveUp { reason } },
             now,
@@ -271,7 +271,8 @@ impl AttemptRunner {
 /// in large numbers.
 pub(crate) fn log_step(assignment: &Assignment, step: &'static str) {
     if !matches!(assignment.action, Action::Sample(_)) {
-        let (name, kind) = (assignment.task_name.as_deref(), assignment.action.name());
+        let name = assignment.task_name.as_deref();
+        let kind = assignment.action.name();
         let command = match &assignment.action {
             Action::Command(command) => Some(command),
             _ => None,
@@ -288,8 +289,11 @@ fn log_end(assignment: &Assignment, result: &RunResult) {
     if matches!(assignment.action, Action::Sample(_)) {
         return;
     }
-    let (run, name, attempt) = (assignment.run, assignment.task_name.as_deref(), assignment.token);
-    let (verdict, exit_code) = (result.verdict.as_str(), result.exit_code);
+    let run = assignment.run;
+    let name = assignment.task_name.as_deref();
+    let attempt = assignment.token;
+    let verdict = result.verdict.as_str();
+    let exit_code = result.exit_code;
     match failure_reason(&result.verdict) {
         Some(reason) => {
             tracing::warn!(%run, name, %attempt, verdict, exit_code, reason, "run ended")

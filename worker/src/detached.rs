@@ -173,7 +173,8 @@ impl DetachedAttempts {
             inputs: Default::default(),
             ..assignment_to_wire(assignment)
         };
-        let (wall_ms, boot_ms) = (started.wall.as_millis(), started.boot.as_millis());
+        let wall_ms = started.wall.as_millis();
+        let boot_ms = started.boot.as_millis();
         let head = format!("{} {cluster} {wall_ms} {boot_ms}\n", self.boot);
         [head.into_bytes(), run.encode_to_vec()].concat()
     }
@@ -288,7 +289,8 @@ fn decode(bytes: &[u8], current_boot: &str) -> Option<AttemptRecord> {
     let end = bytes.iter().position(|byte| *byte == b'\n')?;
     let head = std::str::from_utf8(&bytes[..end]).ok()?;
     let mut words = head.split(' ');
-    let (boot, cluster) = (words.next()?, words.next()?);
+    let boot = words.next()?;
+    let cluster = words.next()?;
     let wall = Timestamp::from_millis(words.next()?.parse().ok()?);
     let boot_ms = words.next()?.parse().ok()?;
     let run = pb::Run::decode(&bytes[end + 1..]).ok()?;

@@ -103,7 +103,8 @@ impl LocalAttemptHost {
     /// explanation, so that the run is not passed from worker to worker.
     fn start(&mut self, token: AttemptToken, run: pb::Run) {
         self.started += 1;
-        let (runner, stopper) = (self.runner.clone(), StopRequester::new());
+        let runner = self.runner.clone();
+        let stopper = StopRequester::new();
         self.stoppers.insert(token, stopper.clone());
         let task = run.attempt.and_then(|attempt| attempt.run).unwrap_or_default().task;
         let is_in_copy = self.local_copy.borrow().1.tasks.iter().any(|local| local.task == task);
@@ -131,7 +132,8 @@ impl LocalAttemptHost {
     pub(crate) fn adopt_attempts(&mut self, attempts: Vec<AttemptRecord>) {
         for AttemptRecord { assignment, started, .. } in attempts {
             log_step(&assignment, "run adopted");
-            let (runner, stopper) = (self.runner.clone(), StopRequester::new());
+            let runner = self.runner.clone();
+            let stopper = StopRequester::new();
             self.stoppers.insert(assignment.token, stopper.clone());
             self.runs.spawn(async move {
                 (assignment.token, runner.run_with_start_time(started, &assignment, &stopper).await)

@@ -309,7 +309,9 @@ fn start(
         // attempts as ended.
         supervision.clear_cgroups(adopted.iter().map(|record| record.assignment.token)).await;
         machine.adopt_attempts(adopted);
-        forgotten.into_iter().for_each(|token| machine.clean_up_attempt(token));
+        for token in forgotten.into_iter() {
+            machine.clean_up_attempt(token);
+        }
         run_worker_loop(engine, &clock, &*dial, &mut machine).await;
         machine.shut_down().await;
     });
@@ -353,7 +355,8 @@ fn find_detached_attempts(
     outside: &DetachedAttempts,
     recovered: &mut RecoveredState,
 ) -> (Vec<detached::AttemptRecord>, Vec<AttemptToken>) {
-    let (mut adopted, mut forgotten) = (Vec::new(), Vec::new());
+    let mut adopted = Vec::new();
+    let mut forgotten = Vec::new();
     for token in outside.attempt_tokens() {
         let is_it = |record: &&Record| match record {
             Record::Started { token: other, .. } | Record::Ended { token: other, .. } => {

@@ -52,8 +52,8 @@ mod tests {
 
     #[tokio::test]
     async fn abandoned_work_keeps_the_thread_of_its_own_namespace() {
-        let (threads, (release, released)) =
-            (NamespaceThreads::new(1), std::sync::mpsc::channel::<()>());
+        let threads = NamespaceThreads::new(1);
+        let (release, released) = std::sync::mpsc::channel::<()>();
         assert!(threads.offload("shop", move || released.recv()).now_or_never().is_none());
         assert_eq!(threads.threads_of("shop").available_permits(), 0);
         assert_eq!(threads.offload("bank", || 1).await, Some(1));

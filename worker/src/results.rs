@@ -88,7 +88,8 @@ impl ResultFolders {
     /// Creates the files of an attempt.
     pub(crate) async fn create(&self, assignment: &Assignment, user: FileUser) -> io::Result<()> {
         self.used.lock().insert(assignment.token);
-        let (folder, inputs) = (self.path(assignment.token), assignment.inputs.clone());
+        let folder = self.path(assignment.token);
+        let inputs = assignment.inputs.clone();
         let create = move || -> io::Result<()> {
             let (owner, folder_mode, inputs_mode, file_mode) = match user {
                 FileUser::Worker => (None, 0o700, 0o700, 0o600),

@@ -77,13 +77,17 @@ impl Service {
     /// this process has no part in it.
     fn worker_config(&self) -> Result<WorkerConfig, Box<dyn Error>> {
         let command = settings_command().no_binary_name(true);
-        let flags = Vec::from_iter(command.get_arguments().filter_map(|flag| {
-            let name = flag.get_long()?;
-            // If no labels are set, the systemd unit supplies the label `host`.
-            let value =
-                self.get(flag.get_env()?.to_str()?).or((name == "labels").then_some("host=HOST"))?;
-            (!value.is_empty()).then(|| format!("--{name}={value}"))
-        }));
+        let flags = command
+            .get_arguments()
+            .filter_map(|flag| {
+                let name = flag.get_long()?;
+                // If no labels are set, the systemd unit supplies the label `host`.
+                let value = self
+                    .get(flag.get_env()?.to_str()?)
+                    .or((name == "labels").then_some("host=HOST"))?;
+                (!value.is_empty()).then(|| format!("--{name}={value}"))
+            })
+            .collect::<Vec<_>>();
         let matches = command.mut_args(|flag| flag.env(None)).try_get_matches_from(flags)?;
         let mut settings = WorkerSettings::from_arg_matches(&matches)?;
         if let Some(file) = self.get("SCHED_CONFIG").filter(|file| !file.is_empty()) {

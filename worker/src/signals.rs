@@ -53,7 +53,8 @@ impl Signals {
 
     async fn next_stop_signal(&mut self) -> &'static str {
         loop {
-            let ([terminate, interrupt, quit], [usr1, usr2]) = (&mut self.stop, &mut self.others);
+            let [terminate, interrupt, quit] = &mut self.stop;
+            let [usr1, usr2] = &mut self.others;
             let name = tokio::select! {
                 _ = terminate.recv() => return "TERM",
                 _ = interrupt.recv() => return SIGINT_NAME,

@@ -180,7 +180,8 @@ async fn export(
     let mut items = Vec::with_capacity(BATCH_MAX);
     while queue.recv_many(&mut items, BATCH_MAX).await > 0 {
         fill_batch(&mut items, &mut queue).await;
-        let (mut spans, mut waiting) = (Vec::with_capacity(items.len()), Vec::new());
+        let mut spans = Vec::with_capacity(items.len());
+        let mut waiting = Vec::new();
         for item in items.drain(..) {
             match item {
                 ExportQueueItem::Span(span) => spans.push(*span),
@@ -253,7 +254,8 @@ fn to_span_data(span: Span) -> SpanData {
 
 fn to_span_context(of: TraceContext, is_remote: bool) -> SpanContext {
     let flags = TraceFlags::default().with_sampled(of.sampled);
-    let (trace, span) = (TraceId::from(of.trace), SpanId::from(of.span));
+    let trace = TraceId::from(of.trace);
+    let span = SpanId::from(of.span);
     SpanContext::new(trace, span, flags, is_remote, TraceState::default())
 }
 

@@ -73,10 +73,12 @@ const VERB_GROUPS: [(&str, &str); 7] = [
 pub(crate) fn command() -> clap::Command {
     let command = Cli::command();
     let styles = command.get_styles();
-    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let header = styles.get_header();
+    let literal = styles.get_literal();
     let mut template = String::from("{about}\n\n{usage-heading} {usage}\n");
     for verb in command.get_subcommands() {
-        let (name, about) = (verb.get_name(), verb.get_about().unwrap_or_default());
+        let name = verb.get_name();
+        let about = verb.get_about().unwrap_or_default();
         if let Some((_, heading)) = VERB_GROUPS.iter().find(|(first, _)| *first == name) {
             template += &format!("\n{header}{heading}:{header:#}\n");
         }

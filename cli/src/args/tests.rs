@@ -116,8 +116,9 @@ fn task_field_table() -> String {
             &format!("--{}", flag_name(&field.name))
         };
         let flag = format!("{dashes} {}", field.value);
-        let (flag, name, help) =
-            (cell(flag.trim()), &field.name, cell(&replace_fields_with_flags(&field.help)));
+        let flag = cell(flag.trim());
+        let name = &field.name;
+        let help = cell(&replace_fields_with_flags(&field.help));
         table.push_str(&format!("| `{flag}` | `{name}` | {help} |\n"));
     }
     table

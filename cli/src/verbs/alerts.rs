@@ -68,8 +68,8 @@ pub(super) async fn dismiss(cluster: &CommandContext, ids: &[String]) -> Result<
 
 fn format_channels(channels: &[v1::Channel]) -> String {
     Table::format(["NAME", "FORMAT", "DESTINATION", "DEFAULT", "PROBLEM"], channels, |channel| {
-        let (default, problem) =
-            (if channel.is_default { "yes" } else { "no" }, or_dash(Some(&channel.problem)));
+        let default = if channel.is_default { "yes" } else { "no" };
+        let problem = or_dash(Some(&channel.problem));
         [&channel.name, &channel.format, &channel.destination, default, &problem].map(str::to_owned)
     })
 }

@@ -117,7 +117,7 @@ pub(super) async fn apply_documents(
     if !args.dry_run {
         // A person may have forgotten a file. In a script, `--prune` itself is the consent.
         if !pruned.is_empty() && std::io::stdin().is_terminal() {
-            let names = Vec::from_iter(pruned.iter().map(v1::TaskReply::name)).join(", ");
+            let names = pruned.iter().map(v1::TaskReply::name).collect::<Vec<_>>().join(", ");
             confirm(
                 &output::escape_controls(&format!("Dequeue {names}?")),
                 "applied; nothing was dequeued",
@@ -319,7 +319,8 @@ async fn dry_run(
     submissions: &[Submission],
     rejections: &mut RejectionPrinter,
 ) -> Result<Vec<AppliedTaskView>, ClientError> {
-    let (mut applied, mut created) = (Vec::new(), BTreeSet::new());
+    let mut applied = Vec::new();
+    let mut created = BTreeSet::new();
     for (index, submission) in submissions.iter().enumerate() {
         let spec = &submission.spec;
         let mut request = v1::ApplyRequest { dry_run: true, ..submission.to_apply_request() };

@@ -23,7 +23,8 @@ pub(super) async fn run_calendar_command(
     cluster: &CommandContext,
     verb: &CalendarVerb,
 ) -> Result<(), CliError> {
-    let (client, namespace) = (&cluster.client, cluster.global.namespace().to_owned());
+    let client = &cluster.client;
+    let namespace = cluster.global.namespace().to_owned();
     match verb {
         CalendarVerb::Set(args) => set(cluster, args).await,
         CalendarVerb::Import(args) => import(cluster, args).await,
@@ -49,7 +50,8 @@ pub(super) async fn run_calendar_command(
 async fn set(cluster: &CommandContext, args: &SetCalendarArgs) -> Result<(), CliError> {
     let name = args.change.tz.as_deref().unwrap_or("UTC");
     let zone = find_zone(name)?;
-    let (mut days, mut intervals) = (Vec::new(), Vec::new());
+    let mut days = Vec::new();
+    let mut intervals = Vec::new();
     for text in &args.day {
         days.extend(parse_day_range(text).map_err(CliError::usage_of("--day"))?);
     }

@@ -50,7 +50,8 @@ pub(super) async fn sweep(
     is_confirmed: bool,
 ) -> Result<bool, CliError> {
     const FLAGS: &str = "--all, --cause, --error or --key";
-    let (client, filter) = (&cluster.client, selection.filter.to_message());
+    let client = &cluster.client;
+    let filter = selection.filter.to_message();
     let cancels_all = selection.all && change == CallChange::Cancel;
     let task =
         match (find_jobs(cluster, words).await?.pop(), selection.all || filter.is_some(), words) {

@@ -112,7 +112,9 @@ async fn add_name_taken_advice(cluster: &CommandContext, error: ClientError) -> 
 /// about it.
 fn name_taken_message(task: &v1::Task) -> String {
     let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
-    let (id, name, state) = (task.id, name.unwrap_or_default(), State(task.state()).to_string());
+    let id = task.id;
+    let name = name.unwrap_or_default();
+    let state = State(task.state()).to_string();
     if task.ended_at_unix_ms.is_some() {
         format!(
             "task {id} {name:?} has {state}; to run it again: schedcli run {name}; to free the \

@@ -33,7 +33,8 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
         output::print_notice(&format!("task {id} is left out: {problem}"));
         is_complete = false;
     };
-    let (mut specs, mut exported) = (Vec::with_capacity(tasks.len()), Vec::new());
+    let mut specs = Vec::with_capacity(tasks.len());
+    let mut exported = Vec::new();
     for task in &tasks {
         let Some(spec) = decode_task_spec(task) else {
             leave_out(task.id, "it has a form that this release does not know");

@@ -126,7 +126,7 @@ pub(super) fn warn_of_overwritten_fields(task: &str, stored: &TaskSpec, imported
         (!one.from.is_empty() || one.field == name::ACTION_LIKE_CRON)
             && one.field != name::NAMESPACE
     });
-    let fields = Vec::from_iter(lost.map(|one| one.field)).join(", ");
+    let fields = lost.map(|one| one.field).collect::<Vec<_>>().join(", ");
     if !fields.is_empty() {
         output::print_warning(&format!(
             "{task}: the import overwrites or removes {fields}; `schedcli revisions` keeps the \
@@ -163,8 +163,8 @@ fn allowed_users_advice(jobs: &[ImportedJob], namespace: &str) -> String {
     if users.is_empty() {
         return String::new();
     }
-    let (namespace, users) =
-        (shell_quote(namespace), shell_quote(&Vec::from_iter(users).join(",")));
+    let namespace = shell_quote(namespace);
+    let users = shell_quote(&Vec::from_iter(users).join(","));
     format!(
         "\n\
          The users of these jobs need two permissions. Both replace the list, so add the users \
@@ -226,7 +226,9 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<ImportedJob>, CliError> {
         }
     }
     if args.take_over || args.paths.is_empty() && args.compare.is_none() {
-        jobs.iter_mut().for_each(|job| leave_alone_if_needed(job, args));
+        for job in jobs.iter_mut() {
+            leave_alone_if_needed(job, args);
+        }
     }
     if jobs.is_empty() && !args.take_over {
         let what = format!("no job of {} in {} files", value_name(args.system), files.len());
@@ -323,7 +325,8 @@ fn daemon_zone_name() -> Result<String, CliError> {
 /// Formats the import plan as human-readable text.
 pub(super) fn format_plan(jobs: &[ImportedJob]) -> String {
     let mut table = Table::new(&["TASK", "SCHEDULE", "NEXT THERE", "NEXT HERE"]);
-    let (mut details, mut names) = (String::new(), BTreeSet::new());
+    let mut details = String::new();
+    let mut names = BTreeSet::new();
     for job in jobs {
         let Some(task) = &job.task else { continue };
         let zone = task.time_zone().unwrap_or_default();
@@ -372,8 +375,8 @@ pub(super) fn format_plan(jobs: &[ImportedJob]) -> String {
                 + "\n"
         })
         .collect();
-    let files =
-        BTreeSet::from_iter(of_packages.iter().filter_map(|job| job.source.split(':').next()));
+    let files: BTreeSet<_> =
+        of_packages.iter().filter_map(|job| job.source.split(':').next()).collect();
     if !files.is_empty() {
         without.push(format!(
             "  {} jobs {OF_PACKAGE}: {}\n",
@@ -416,8 +419,9 @@ fn to_one_line(text: &str) -> String {
 fn format_times(times: &[Timestamp], zone: &str) -> String {
     let clock = |(number, at): (usize, &Timestamp)| {
         // Keep date and time, and drop the weekday and the zone.
-        let text = Vec::from_iter(format_in_zone(*at, zone).split(' ').skip(1).take(2)).join(" ");
+        let text =
+            format_in_zone(*at, zone).split(' ').skip(1).take(2).collect::<Vec<_>>().join(" ");
         if number == 0 { text } else { text[5..].to_owned() }
     };
-    Vec::from_iter(times.iter().enumerate().map(clock)).join(", ")
+    times.iter().enumerate().map(clock).collect::<Vec<_>>().join(", ")
 }

@@ -447,7 +447,8 @@ impl CommandContext {
         requests: impl ExactSizeIterator<Item = (impl ToString, R)>,
     ) -> (Vec<R::Reply>, Result<(), CliError>) {
         let is_single = requests.len() == 1;
-        let (mut replies, mut outcome) = (Vec::new(), Ok(()));
+        let mut replies = Vec::new();
+        let mut outcome = Ok(());
         for (word, request) in requests {
             match self.client.call(request).await {
                 Ok(reply) => replies.push(reply),

@@ -40,7 +40,8 @@ pub(super) fn print_next_occurrences(
     args: &NextOccurrencesArgs,
     calendars: &Calendars,
 ) -> Result<(), CliError> {
-    let (input, context) = (&args.schedule.0, document_context(Path::new(""), "default"));
+    let input = &args.schedule.0;
+    let context = document_context(Path::new(""), "default");
     let tz = input.text(name::SCHEDULE_TZ);
     let zone = tz.unwrap_or("UTC");
     let after = args

@@ -38,7 +38,8 @@ pub(super) fn sort_upstream_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec
         prerequisites(specs[place]).iter().rev().filter_map(place_of).collect()
     };
     let mut order = Vec::with_capacity(specs.len());
-    let (mut is_done, mut is_on_path) = (vec![false; specs.len()], vec![false; specs.len()]);
+    let mut is_done = vec![false; specs.len()];
+    let mut is_on_path = vec![false; specs.len()];
     // Explicit stack for a depth-first search, because recursion could overflow on a long chain.
     // Each entry holds a task and its unvisited upstream tasks.
     let mut path: Vec<(usize, Vec<usize>)> = Vec::new();

@@ -60,7 +60,8 @@ fn format_revision_table(list: &[RevisionView]) -> String {
         ["REVISION", "AT", "BY", "CHANGED"],
         list,
         |RevisionView { revision: one, .. }| {
-            let (by, changed) = (or_dash(Some(&one.by)), or_dash(Some(one.changed.join(", "))));
+            let by = or_dash(Some(&one.by));
+            let changed = or_dash(Some(one.changed.join(", ")));
             [one.number.to_string(), Instant::from(one.at_unix_ms).to_string(), by, changed]
         },
     )

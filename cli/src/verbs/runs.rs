@@ -57,7 +57,8 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
 }
 
 pub(super) async fn retry(cluster: &CommandContext, args: &Retry) -> Result<(), CliError> {
-    let (client, mut words) = (&cluster.client, args.runs.runs.clone());
+    let client = &cluster.client;
+    let mut words = args.runs.runs.clone();
     if calls::sweep(cluster, &words, &args.calls, v1::CallChange::Retry, true).await? {
         return Ok(());
     }
@@ -188,13 +189,15 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
             .build_request(args.zone.tz.as_deref(), |scope| args.request.to_message(task, scope))?;
         requests.push((task, request));
     }
-    let (is_dry_run, has_several) = (args.request.dry_run, requests.len() > 1);
+    let is_dry_run = args.request.dry_run;
+    let has_several = requests.len() > 1;
     // Make a dry run for all tasks first, so that nothing is backfilled if one of them is rejected.
     if has_several && !is_dry_run {
         let check = |(task, request)| (task, v1::BackfillRequest { dry_run: true, ..request });
         cluster.call_for_each(requests.iter().cloned().map(check)).await.1?;
     }
-    let (mut runs, mut outcome) = (Vec::new(), Ok(()));
+    let mut runs = Vec::new();
+    let mut outcome = Ok(());
     for (task, request) in requests {
         let done = match cluster.client.call(request).await {
             Ok(reply) => reply,
@@ -238,7 +241,9 @@ async fn sort_needed_first<'a>(
         words.iter().map(|word| (word, v1::GetTaskRequest { task: cluster.wire_task_ref(word) }));
     let (replies, outcome) = cluster.call_for_each(requests).await;
     outcome?;
-    let (mut seen, mut names, mut specs) = (BTreeSet::new(), Vec::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut names = Vec::new();
+    let mut specs = Vec::new();
     for (word, reply) in words.iter().zip(replies) {
         let task = reply.task.unwrap_or_default();
         if seen.insert(task.id) {
@@ -273,7 +278,8 @@ async fn change_runs(
     for word in words {
         runs.push(to_wire::run_id(cluster.resolve_run(word, change.usual_states()).await?));
     }
-    let (mut changed, mut outcome) = (Vec::new(), Ok(()));
+    let mut changed = Vec::new();
+    let mut outcome = Ok(());
     for page in runs.chunks(PAGE_ITEMS_MAX as usize) {
         let request =
             v1::ChangeRunsRequest { change: change.into(), runs: page.to_vec(), ..options.clone() };

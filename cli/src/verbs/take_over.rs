@@ -96,7 +96,8 @@ impl Record {
     /// dropped, any other take-over or undo on this machine fails. The record must belong to
     /// `cluster`, unless that is empty.
     fn open(cluster: String) -> Result<(Self, File), CliError> {
-        let (folder, path) = (machine::resolve(RECORD_FOLDER), machine::resolve(RECORD_FILE));
+        let folder = machine::resolve(RECORD_FOLDER);
+        let path = machine::resolve(RECORD_FILE);
         // Make the folder private. Otherwise any user could open and lock it, and thus block every
         // take-over.
         let close = |()| std::fs::set_permissions(&folder, Permissions::from_mode(0o700));
@@ -114,7 +115,8 @@ impl Record {
             std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Self>(&bytes)?));
         let record = read.map_err(file_error(&path))?;
         if record.cluster != cluster && !cluster.is_empty() {
-            let (path, other) = (path.display(), &record.cluster);
+            let path = path.display();
+            let other = &record.cluster;
             return Err(refuse(&format!(
                 "{path}: the jobs of this machine are in cluster {other}, not in {cluster}; log \
                  in to that one"
@@ -368,13 +370,16 @@ fn plan_handover(
     } else {
         Vec::new()
     };
-    let (crontab, wanted) = (String::from_utf8_lossy(&crontab), format!("{host}.{}", job.name));
+    let crontab = String::from_utf8_lossy(&crontab);
+    let wanted = format!("{host}.{}", job.name);
     let mut names =
         std::iter::once(wanted.clone()).chain((2..).map(|number| format!("{wanted}-{number}")));
     job.name =
         names.find(|name| existing.iter().all(|task| task.name != *name)).unwrap_or_default();
     let own = existing.iter_mut().find(|task| task.replaces(&origin, &crontab));
-    own.iter().for_each(|own| job.name.clone_from(&own.name));
+    for own in own.iter() {
+        job.name.clone_from(&own.name);
+    }
     let Ok(Action::Command(mut action)) = Action::decode(&task.action.bytes) else {
         return Ok(None);
     };
@@ -452,7 +457,8 @@ async fn check_handovers(
     host: &str,
     workers: &[v1::Worker],
 ) -> Result<Vec<Handover>, CliError> {
-    let (mut passed, mut trials) = (Vec::new(), BTreeMap::new());
+    let mut passed = Vec::new();
+    let mut trials = BTreeMap::new();
     for job in planned {
         machine::check_rights(&job.origin)?;
         let checked = match check_handover(cluster, &job, host, workers).await {
@@ -488,7 +494,8 @@ async fn check_handover(
     let takes_runs = |worker: &v1::Worker| {
         worker.state() == v1::WorkerState::Connected && worker.drain.is_none() && worker.slots > 0
     };
-    let (suitable, labels) = (workers.iter().filter(is_suitable), required.join(" "));
+    let suitable = workers.iter().filter(is_suitable);
+    let labels = required.join(" ");
     if !suitable.clone().any(takes_runs) {
         return Err(CliError::Failed(format!(
             "no worker with {labels} takes runs now; see `schedcli workers`"
@@ -496,7 +503,7 @@ async fn check_handover(
     }
     // Make sure that only one worker matches, because machines in different domains can have the
     // same short host name.
-    let names = BTreeSet::from_iter(suitable.map(|worker| worker.name.as_str()));
+    let names: BTreeSet<_> = suitable.map(|worker| worker.name.as_str()).collect();
     if names.len() > 1 {
         return Err(CliError::Failed(format!(
             "the workers {} all have {labels}, and it could run on each; --require another label \
@@ -677,7 +684,8 @@ async fn move_job(
     let reply = cluster.client.call(submission.to_apply_request()).await?;
     let task = reply.task.unwrap_or_default();
     job.id = Some(task.id);
-    let (first, end) = (job.handled_until.plus_millis(1), schedule_start(cluster, &task).await?);
+    let first = job.handled_until.plus_millis(1);
+    let end = schedule_start(cluster, &task).await?;
     if let Some(latest) = recurrence.latest_in(first, end) {
         let request = v1::BackfillRequest {
             task: Some(to_wire::task_ref(&job.task_ref())),
@@ -734,7 +742,8 @@ pub(super) async fn undo_without_cluster(error: CliError) -> Result<(), CliError
     if matches!(error, CliError::Failed(_)) || !machine::resolve(RECORD_FILE).exists() {
         return Err(error);
     }
-    let ((mut record, _lock), mut names) = (Record::open(String::new())?, String::new());
+    let (mut record, _lock) = Record::open(String::new())?;
+    let mut names = String::new();
     record.prepare_undo()?;
     for job in &record.jobs {
         if machine::exists(&job.origin, &job.name)? {

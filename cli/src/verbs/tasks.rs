@@ -169,7 +169,8 @@ pub(super) async fn get(cluster: &CommandContext, args: &TaskOrRunArg) -> Result
             };
             let mut step_list = Vec::new();
             if details.run.as_ref().is_some_and(|run| run.steps > 0) {
-                let (run, brief) = (Some(to_wire::run_id(run)), cluster.is_human_readable());
+                let run = Some(to_wire::run_id(run));
+                let brief = cluster.is_human_readable();
                 step_list = cluster.client.call(v1::ListStepsRequest { run, brief }).await?.steps;
             }
             cluster.print(&RunWithSteps { details, step_list }, |run| {
@@ -252,7 +253,8 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Resu
 }
 
 pub(super) async fn explain(cluster: &CommandContext, args: &TaskOrRunArg) -> Result<(), CliError> {
-    let (client, format) = (&cluster.client, cluster.global.output);
+    let client = &cluster.client;
+    let format = cluster.global.output;
     let named = cluster.resolve_task_or_run(&args.what).await?;
     let subject = match &named {
         TaskOrRun::Task(task) => Subject::Task(to_wire::task_ref(task)),
@@ -284,7 +286,8 @@ pub(super) async fn show_ledger(
     cluster: &CommandContext,
     args: &LedgerArgs,
 ) -> Result<(), CliError> {
-    let (client, task) = (&cluster.client, cluster.task_ref(&args.task));
+    let client = &cluster.client;
+    let task = cluster.task_ref(&args.task);
     let request = cluster.build_request(args.zone.tz.as_deref(), |scope| {
         args.request.to_message(&args.task, scope)
     })?;
@@ -300,7 +303,8 @@ pub(super) async fn show_ledger(
             "this task has more outcomes than one list reads; --before shows older ones",
         );
     }
-    let (mut lines, mut runs) = (reply.ledger, Vec::new());
+    let mut lines = reply.ledger;
+    let mut runs = Vec::new();
     // Repeat until the ledger stops changing. Ledger lines and runs come from separate calls, so a
     // line that is written between the calls would be missing from the list.
     for _ in 0..LEDGER_READS_MAX {

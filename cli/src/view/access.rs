@@ -184,7 +184,7 @@ pub(crate) fn format_cluster_keys(trust: &v1::TrustReply) -> String {
     let progress = format_key_values(&[
         (
             "nodes without the newest key",
-            Some(Vec::from_iter(trust.waiting_for.iter().map(u64::to_string)).join(", ")),
+            Some(trust.waiting_for.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")),
         ),
         ("secrets to encrypt again", Some(trust.secrets_left.to_string())),
     ]);

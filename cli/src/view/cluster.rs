@@ -24,7 +24,8 @@ fn format_lateness(buckets: &[v1::LatenessBucket]) -> Option<String> {
             None => format!("after more than {last_bound} ms"),
         }
     };
-    let (half, most) = (within(50), within(99));
+    let half = within(50);
+    let most = within(99);
     (all > 0).then(|| format!("half {half}, 99 % {most}, of {all} runs by this leader"))
 }
 
@@ -52,7 +53,8 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
         ("leader", Some(format!("{leader}, term {}", status.term))),
     ];
     for problem in &status.problems {
-        let (id, text) = (&problem.id, localize_instants(&problem.sentence(), &local_zone()));
+        let id = &problem.id;
+        let text = localize_instants(&problem.sentence(), &local_zone());
         let label = if problem.step.is_some() { "APPROVAL" } else { "PROBLEM" };
         rows.push(match problem.namespace.as_str() {
             "" => ("ALARM", Some(text)),

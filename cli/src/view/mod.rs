@@ -43,7 +43,8 @@ pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
         ["ID", "NAME", "STATE", "NEXT RUN", "RESULT"],
         list,
         |AppliedTaskView { task, result, note }| {
-            let (name, next) = (or_dash(task.name.as_deref()), format_next_run(task));
+            let name = or_dash(task.name.as_deref());
+            let next = format_next_run(task);
             let id = if task.id == 0 { "-".to_owned() } else { task.id.to_string() };
             let note = note
                 .as_ref()
@@ -173,7 +174,8 @@ pub(crate) fn format_key_values(pairs: &[(&str, Option<String>)]) -> String {
 /// Shows one task.
 pub(crate) fn task_details(details: &TaskDetails) -> String {
     let task = &details.task;
-    let (handle, spec) = (v1::TaskReply::from(task), task.spec.clone().unwrap_or_default());
+    let handle = v1::TaskReply::from(task);
+    let spec = task.spec.clone().unwrap_or_default();
     let clock = |unix_ms: Option<i64>| time::format_instant(unix_ms, &handle.zone);
     let labels = format_pairs(&spec.labels);
     let pause = task.pause.as_ref().map(|pause| {

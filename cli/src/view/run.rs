@@ -137,14 +137,14 @@ pub(crate) fn format_wide_run_table(runs: &[v1::Run]) -> String {
 /// Formats the steps of a run. The last column has the prompt of a wait, or the first subtasks of a
 /// gather, beginning with failed ones.
 fn format_steps(run: &v1::Run, steps: &[v1::Step]) -> String {
-    let (shown, now) = (select_steps(steps), time::now().as_millis());
+    let shown = select_steps(steps);
+    let now = time::now().as_millis();
     let rest =
         if shown.len() < steps.len() { "-o json also shows the earlier steps\n" } else { "" };
     let table =
         Table::format(["STEP", "KIND", "STATE", "FOR", "DETAILS", "ABOUT"], shown, |step| {
-            let subtasks = Vec::from_iter(
-                step.subtasks.iter().filter_map(|subtask| subtask.run.map(format_run_id)),
-            );
+            let subtasks: Vec<_> =
+                step.subtasks.iter().filter_map(|subtask| subtask.run.map(format_run_id)).collect();
             [
                 step.name.clone(),
                 State(step.kind()).to_string(),
@@ -177,7 +177,7 @@ pub(crate) fn run_details(
         ("run", run.id.map(format_run_id)),
         ("name", run.task_name.clone()),
         ("parent", run.parent.or(run.subtask_of).map(format_run_id)),
-        ("needs", Some(Vec::from_iter(run.needs.iter().copied().map(format_run_id)).join(" "))),
+        ("needs", Some(run.needs.iter().copied().map(format_run_id).collect::<Vec<_>>().join(" "))),
         ("follows", run.follows.map(format_run_id)),
         ("state", Some(format_run_state(run))),
         ("origin", Some(State(run.origin()).to_string())),

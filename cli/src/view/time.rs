@@ -147,7 +147,8 @@ mod tests {
             );
         }
         // The clock is set back: 02:30 is there twice.
-        let (first, second) = ("2026-10-25T00:30:00.000Z", "2026-10-25T01:30:00.000Z");
+        let first = "2026-10-25T00:30:00.000Z";
+        let second = "2026-10-25T01:30:00.000Z";
         assert_eq!(
             format_omitting_same_date(instant(second), instant(first), "Europe/Zurich"),
             "2026-10-25 02:30 CET"

@@ -21,7 +21,8 @@ async fn create_token(cluster: &impl Endpoints, arguments: &str) -> String {
 
 #[tokio::test]
 async fn a_login_gives_a_user_a_token_and_a_context() {
-    let (cluster, ann) = (start_node().await, User::new());
+    let cluster = start_node().await;
+    let ann = User::new();
     ann.assert_fails("status", 2, &["no credentials found", "schedcli login"]).await;
     let endpoint = cluster.endpoints().remove(0);
     let token = create_token(&cluster, "ann --role submitter").await;
@@ -53,7 +54,8 @@ async fn a_login_gives_a_user_a_token_and_a_context() {
 
 #[tokio::test]
 async fn a_user_without_a_token_is_asked_to_log_in() {
-    let (cluster, ann) = (Fixture::start(), User::new());
+    let cluster = Fixture::start();
+    let ann = User::new();
     let ran = ann.run_with_own_key(&cluster.endpoints()[0], "list").await;
     assert!(!ran.stderr.contains("fingerprint"), "{ran:?}");
     ran.expect_failure(
@@ -64,7 +66,8 @@ async fn a_user_without_a_token_is_asked_to_log_in() {
 
 #[tokio::test]
 async fn login_reads_and_validates_token_from_stdin() {
-    let (cluster, ann) = (start_node().await, User::new());
+    let cluster = start_node().await;
+    let ann = User::new();
     let endpoint = cluster.endpoints().remove(0);
     for (input, problem) in
         [("", "the token is empty"), ("password", "a token begins with `sched_`")]
@@ -79,7 +82,8 @@ async fn login_reads_and_validates_token_from_stdin() {
 
 #[tokio::test]
 async fn the_admin_of_a_node_logs_in_with_its_key() {
-    let (cluster, ann) = (start_node().await, User::new());
+    let cluster = start_node().await;
+    let ann = User::new();
     let endpoint = cluster.endpoints().remove(0);
     let other = ClusterKey::generate().expect("random numbers");
     let log_in = async |key: &ClusterKey| {
@@ -97,7 +101,8 @@ async fn the_admin_of_a_node_logs_in_with_its_key() {
 
 #[tokio::test]
 async fn context_of_another_cluster_gets_login_advice() {
-    let (cluster, ann) = (Fixture::start(), User::new());
+    let cluster = Fixture::start();
+    let ann = User::new();
     ann.add_context("work", &ClusterKey::generate().expect("random numbers"));
     let there = ann.run(&cluster.endpoints().remove(0), "list", "").await;
     there.expect_failure(
@@ -277,7 +282,8 @@ async fn secrets_come_from_standard_input() {
 
 #[tokio::test]
 async fn trust_rotate_now_requires_confirmation() {
-    let (cluster, ann) = (start_node().await, User::new());
+    let cluster = start_node().await;
+    let ann = User::new();
     let token = create_token(&cluster, "ann --role admin").await;
     ann.log_in(&cluster.endpoint_list(), &token).await;
     ann.assert_fails("cluster rotate-key --now", 2, &["--yes"]).await;

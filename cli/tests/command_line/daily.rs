@@ -32,8 +32,8 @@ async fn wait_reports_a_failed_try_before_the_run_ends() {
         .await;
     let mut waiting = command(&cluster.endpoint_list(), "run x --wait -o json");
     let mut waiting = waiting.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("starts");
-    let (mut stderr, mut line) =
-        (BufReader::new(waiting.stderr.take().expect("piped")), String::new());
+    let mut stderr = BufReader::new(waiting.stderr.take().expect("piped"));
+    let mut line = String::new();
     let read = tokio::time::timeout(Duration::from_secs(60), stderr.read_line(&mut line));
     read.await.expect("a message").expect("text");
     assert_contains_all(&line, &["try 1 of 2", "exit code 3"]);
@@ -66,7 +66,8 @@ async fn closed_pipe_keeps_the_exit_code_of_a_failed_run() {
 
 #[tokio::test]
 async fn edited_task_is_stored_and_a_refused_text_is_kept() {
-    let (cluster, folder) = (start_node().await, tempfile::tempdir().expect("a folder"));
+    let cluster = start_node().await;
+    let folder = tempfile::tempdir().expect("a folder");
     run_ok(&cluster, "enqueue --name x --cron @daily --owner ann -- true").await;
     let edit = async |script: &str| {
         std::fs::write(folder.path().join("editor"), script).expect("written");

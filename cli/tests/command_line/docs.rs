@@ -151,7 +151,8 @@ fn parse_cells(line: &str) -> Option<Vec<String>> {
 
 /// Reads the tables of a page.
 fn read_table_rows(name: &str) -> Vec<Row> {
-    let (mut rows, mut heads) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut heads = Vec::new();
     for line in read_page(name).lines() {
         match parse_cells(line) {
             None => heads.clear(),

@@ -68,8 +68,9 @@ impl Fixture {
     pub(crate) fn start() -> Self {
         let fixture = Self { fake: FakeCluster::start(1), records: Arc::default() };
         fixture.script(|records, request: v1::SubmitRequest| {
-            let (id, state, next_run) =
-                (records.tasks.len() as u64 + 1, v1::TaskState::Queued.into(), next_run(NOW));
+            let id = records.tasks.len() as u64 + 1;
+            let state = v1::TaskState::Queued.into();
+            let next_run = next_run(NOW);
             let name = request.task.clone().and_then(|task| task.name);
             let task = v1::Task {
                 id,
@@ -332,7 +333,9 @@ fn script_cluster(cluster: &Fixture) {
     let config = to_wire::config(&from_wire::config_change(&set, &[]).expect("settings").0);
     cluster.set_fixed_reply::<v1::GetConfigRequest>(config.clone());
     cluster.set_fixed_reply::<v1::SetConfigRequest>(config);
-    let (zone, generation, changed_at_unix_ms) = ("Europe/Zurich".to_owned(), 11, NOW);
+    let zone = "Europe/Zurich".to_owned();
+    let generation = 11;
+    let changed_at_unix_ms = NOW;
     cluster.set_fixed_reply::<v1::SetCalendarRequest>(v1::SetCalendarReply {
         name: "holidays".into(),
         generation,

@@ -168,7 +168,8 @@ fn key_structure(value: &Value) -> Value {
 /// durations; and YAML has the keys that JSON has.
 #[test]
 fn output_follows_key_instant_and_duration_conventions() {
-    let (json, yaml) = (golden_sections("data.json.txt"), golden_sections("data.yaml.txt"));
+    let json = golden_sections("data.json.txt");
+    let yaml = golden_sections("data.yaml.txt");
     assert!(json.len() > 15 && json.len() == yaml.len(), "{} parts", json.len());
     let mut wrong = Vec::new();
     for ((line, json), (_, yaml)) in json.iter().zip(&yaml) {

@@ -120,7 +120,8 @@ async fn next_explains_expressions_of_other_systems() {
 
 #[tokio::test]
 async fn second_import_names_the_settings_that_it_overwrites() {
-    let (cluster, line) = (start_node().await, format!("{FLAGS} --user ann --apply"));
+    let cluster = start_node().await;
+    let line = format!("{FLAGS} --user ann --apply");
     run_ok(&cluster, "namespace set default --users ann").await;
     run_with_input(&cluster, &line, CRONTAB).await.expect_success();
     run_ok(&cluster, "update ann~nightly --time-limit 1h").await;
@@ -150,7 +151,8 @@ async fn plan_marks_jobs_that_redirect_their_errors() {
 
 #[tokio::test]
 async fn prune_asks_at_a_terminal_and_keeps_paused_tasks() {
-    let (cluster, line) = (start_node().await, format!("{FLAGS} --user ann --apply --prune"));
+    let cluster = start_node().await;
+    let line = format!("{FLAGS} --user ann --apply --prune");
     run_ok(&cluster, "namespace set default --users ann").await;
     let all = b"# Resting\n@yearly a\n\n# Surplus\n@yearly b\n";
     run_with_input(&cluster, &line, all).await.expect_success();

@@ -308,7 +308,8 @@ async fn undo_does_not_repeat_a_run_for_each_worker_that_has_started() {
         return;
     }
     let machine = Machine::start().await;
-    let (cluster, limit) = (&machine.cluster, Duration::from_secs(60));
+    let cluster = &machine.cluster;
+    let limit = Duration::from_secs(60);
     let service = "[Service]\nUser=ann\nExecStart=/bin/false\n";
     machine.write("etc/systemd/system/clean.service", service);
     let second = UNIX_EPOCH.elapsed().expect("after 1970").as_secs();

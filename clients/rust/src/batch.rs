@@ -33,9 +33,8 @@ impl Client {
         submissions: &[Submission],
     ) -> Result<Vec<Result<v1::TaskReply, ClientError>>, ClientError> {
         let mut items = Vec::with_capacity(submissions.len());
-        let checked = Vec::from_iter(
-            submissions.iter().map(|task| task.to_wire().map(|item| items.push(item))),
-        );
+        let checked: Vec<_> =
+            submissions.iter().map(|task| task.to_wire().map(|item| items.push(item))).collect();
         let mut replies = Vec::with_capacity(items.len());
         let mut rest = items.as_slice();
         while !rest.is_empty() {
@@ -67,7 +66,8 @@ impl Client {
         // retries for other items time out.
         let last: Mutex<Option<v1::SubmitManyReply>> = Mutex::default();
         let send = |node: &Connection| {
-            let (reply, last) = (node.stub().unary(tonic::Request::new(request.clone())), &last);
+            let reply = node.stub().unary(tonic::Request::new(request.clone()));
+            let last = &last;
             async move {
                 let reply = reply.await?;
                 *last.lock() = Some(reply.get_ref().clone());
@@ -91,7 +91,8 @@ impl Client {
             }
         };
         if reply.results.len() != batch.len() {
-            let (got, sent) = (reply.results.len(), batch.len());
+            let got = reply.results.len();
+            let sent = batch.len();
             return Err(self.protocol_error(&format!("{got} results for {sent} tasks")));
         }
         Ok(item_results(reply, || self.protocol_error("a result is empty")))

@@ -39,7 +39,8 @@ impl Client {
 
 impl Reader {
     async fn next_chunk(mut self) -> Result<Option<(v1::LogsChunk, Self)>, ClientError> {
-        let (caller, request) = (&self.client.caller, self.request);
+        let caller = &self.client.caller;
+        let request = self.request;
         let mut breaks = 0;
         while !self.done {
             let send = move |node: &Connection| node.stub().stream(tonic::Request::new(request));

@@ -35,7 +35,8 @@ fn client(cluster: &FakeCluster) -> Client {
 /// Starts nodes that number the tasks they get, and refuse a name that they have seen.
 fn accepting_cluster(nodes: usize) -> FakeCluster {
     let cluster = FakeCluster::start(nodes);
-    let (mut id, mut names) = (0, BTreeMap::new());
+    let mut id = 0;
+    let mut names = BTreeMap::new();
     cluster.set_handler(move |request: v1::SubmitRequest| {
         let name = request.task.and_then(|task| task.name);
         if let existing_task @ Some(_) = names.get(&name).copied().filter(|_| name.is_some()) {
@@ -370,7 +371,8 @@ async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
     let cluster = accepting_cluster(2);
     let text = b"0123456789abcdef";
     cluster.set_stream_handler(|v1::LogsRequest { offset, .. }| {
-        let (data, end) = (text[offset as usize..][..8].into(), offset == 8);
+        let data = text[offset as usize..][..8].into();
+        let end = offset == 8;
         let chunk = Ok(v1::LogsChunk { offset, data, attempt: 1, end, ..Default::default() });
         Ok(if end { vec![chunk] } else { vec![chunk, Err(tonic::Status::unavailable("broken"))] })
     });

@@ -204,7 +204,8 @@ async fn attempt_starts_once_and_its_result_is_resent_until_recorded() {
 
 #[tokio::test]
 async fn job_keeps_running_across_a_leader_change() {
-    let (mut old, mut new) = (FakeLeader::start().await, FakeLeader::start().await);
+    let mut old = FakeLeader::start().await;
+    let mut new = FakeLeader::start().await;
     let (go_on, gone_on) = oneshot::channel::<()>();
     let gone_on = Arc::new(tokio::sync::Mutex::new(Some(gone_on)));
     let worker = tokio::spawn(worker(&old).run(move |assignment: Assignment| {

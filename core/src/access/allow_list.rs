@@ -82,7 +82,7 @@ impl fmt::Display for AllowList {
         match &self.0 {
             None => f.write_str("any"),
             Some(names) if names.is_empty() => f.write_str("none"),
-            Some(names) => f.write_str(&Vec::from_iter(names.iter().cloned()).join(", ")),
+            Some(names) => f.write_str(&names.iter().cloned().collect::<Vec<_>>().join(", ")),
         }
     }
 }

@@ -108,7 +108,8 @@ pub fn first_line_since(
     head: &AuditLogPosition,
     at: Timestamp,
 ) -> Result<u64, StorageFault> {
-    let (mut low, mut high) = (head.first, head.next);
+    let mut low = head.first;
+    let mut high = head.next;
     while low < high {
         let middle = low + (high - low) / 2;
         let line: Option<AuditLine> = read_record(view, &Key::Audit(log, middle))?;

@@ -210,8 +210,8 @@ impl Access {
             )));
         }
         let refuse = |reason: String, role: Role| {
-            let (purpose, command) =
-                (method.purpose(), self.token_creation_command(role, needed.everywhere));
+            let purpose = method.purpose();
+            let command = self.token_creation_command(role, needed.everywhere);
             Err(denied_error(format!(
                 "{name:?} cannot {purpose}, because it has {reason}; ask an admin for another \
                  token: `{command}`"
@@ -278,7 +278,8 @@ impl Access {
         if self.rights.reaches(namespace) {
             return Ok(());
         }
-        let (name, namespaces) = (&self.name, self.rights.all_namespaces());
+        let name = &self.name;
+        let namespaces = self.rights.all_namespaces();
         Err(denied_error(format!(
             "{name:?} has no access to namespace {namespace:?}, only to {namespaces}"
         )))
@@ -325,7 +326,8 @@ impl Access {
         queues: &BTreeSet<String>,
     ) -> Result<(), Rejection> {
         let name = &self.name;
-        let (names, allowed) = (&self.rights.workers, &self.rights.queues);
+        let names = &self.rights.workers;
+        let allowed = &self.rights.queues;
         if !names.allows_by_prefix(worker) {
             return Err(denied_error(format!(
                 "the token of {name:?} is for workers whose names begin with {names}, not for \

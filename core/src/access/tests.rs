@@ -82,7 +82,8 @@ fn root_is_allowed_only_by_a_list_that_names_it_and_no_user_is_inherited() {
 
 #[test]
 fn refusal_of_a_user_names_the_command_that_allows_it() {
-    let (none, www) = (AllowList::from_names::<String>([]), AllowList::from_names(["www"]));
+    let none = AllowList::from_names::<String>([]);
+    let www = AllowList::from_names(["www"]);
     for (users, namespace, user, refusal, arguments) in [
         (&none, "shop", "db", "\"db\" or any other", "shop --users db"),
         (&www, "shop", "0", "\"root\", only www", "shop --users www,root"),

@@ -78,7 +78,8 @@ impl Stage {
 impl Notification {
     /// Returns the notification about a stage of a problem.
     pub fn for_problem(to: &NotifyTarget, problem: &Problem, stage: Stage, at: Timestamp) -> Self {
-        let (id, since) = (problem.id.clone(), problem.since);
+        let id = problem.id.clone();
+        let since = problem.since;
         Self {
             to: to.clone(),
             namespace: id.namespace.clone(),

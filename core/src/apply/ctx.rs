@@ -277,7 +277,8 @@ impl<'a> ApplyContext<'a> {
 
     pub(crate) fn put<T: Serialize>(&mut self, key: &Key<'_>, value: &T) {
         self.forget(key);
-        let (table, key) = (key.table(), key.encode());
+        let table = key.table();
+        let key = key.encode();
         // No input can make `expect` panic, because the record kind depends only on which variant
         // of `Key` the calling code has chosen.
         let kind = record_kind(table, &key).expect("the key of a record names its kind");

@@ -96,9 +96,11 @@ pub(crate) fn task_list_sort_times(
 /// A call is also in its job's index of calls. It joins the index of unfinished runs only when it
 /// is admitted, so that a backlog does not bury the runs of other tasks.
 pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 5] {
-    let (stage, (ended, number)) = (run.call_stage(), run.call_position());
+    let stage = run.call_stage();
+    let (ended, number) = run.call_position();
     let call = stage.map(|stage| Key::JobCall(run.id.task, stage, ended, number));
-    let (policy, at) = (&run.policy, run.scheduled_at);
+    let policy = &run.policy;
+    let at = run.scheduled_at;
     // Give backfill runs the lowest priority. They have the oldest due times, so they would
     // otherwise delay all regular runs until the backfill ends.
     let priority = if run.origin.yields() { YIELDING_PRIORITY } else { policy.priority };
@@ -236,7 +238,8 @@ impl ApplyContext<'_> {
         move_keys(self, &needed_before.unwrap_or_default(), &needed.unwrap_or_default());
         let schedule = |status: &TaskStatus| (status.generation, status.next == NextRun::Never);
         if old.is_some_and(|old| old.is_needed) && old.map(schedule) != new.map(schedule) {
-            let (task, at) = (Some(id), None);
+            let task = Some(id);
+            let at = None;
             self.emit_effect(LeaderHint::WakeReleaser { task, at });
         }
         update_task_list_indexes(self, id, old, new);
@@ -370,7 +373,8 @@ fn put_index_key(ctx: &mut ApplyContext<'_>, key: &Key<'_>) {
 /// Wakes the leader's releaser, so that it rechecks the runs that wait for the occurrence of
 /// `task` at the time `at`.
 pub(crate) fn wake_releaser(ctx: &mut ApplyContext<'_>, task: TaskId, at: Timestamp) {
-    let (task, at) = (Some(task), Some(at));
+    let task = Some(task);
+    let at = Some(at);
     ctx.emit_effect(LeaderHint::WakeReleaser { task, at });
 }
 
@@ -383,7 +387,8 @@ fn update_task_list_indexes(
     new: Option<&TaskStatus>,
 ) {
     let times = |status: Option<&TaskStatus>| status.map(task_list_sort_times).unwrap_or_default();
-    let (before, after) = (times(old), times(new));
+    let before = times(old);
+    let after = times(new);
     let Some(status) = new.or(old).filter(|_| before != after) else {
         return;
     };

@@ -38,7 +38,8 @@ pub(crate) fn apply_once<'a>(
             return Err(Rejection::invalid("request.expires_at", problem).into());
         }
     }
-    let (method, content) = (item.command.method(), item.content);
+    let method = item.command.method();
+    let content = item.content;
     // Request keys are scoped to the caller, so the same key from a different caller counts as a
     // different request.
     let owner = item.principal.request_key_owner_id(request);

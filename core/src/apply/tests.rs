@@ -140,7 +140,8 @@ impl State {
 
     /// Adds a task that follows any outcome of `parent`: once, or after each of its runs.
     fn add_dependent(&mut self, parent: TaskId, each: bool) {
-        let (parents, on) = (vec![TaskRef::Id(parent)], RequiredOutcome::Any);
+        let parents = vec![TaskRef::Id(parent)];
+        let on = RequiredOutcome::Any;
         self.submit(Schedule::After { parents, on, each }, Policy::default(), NextRun::Never);
     }
 
@@ -211,7 +212,8 @@ impl State {
 
     /// Returns the command that releases the oldest operations of the spool.
     fn drain_command(&self, items_max: usize, generation: u64) -> Command {
-        let (meta, next) = (self.meta(), NextRun::Never);
+        let meta = self.meta();
+        let next = NextRun::Never;
         let oldest = (meta.spool_head..meta.spool_tail).take(items_max);
         let items = oldest.map(|seq| SpoolReleaseItem { seq, generation, next }).collect();
         Command::Drain { items }
@@ -271,7 +273,8 @@ fn dequeue(task: TaskId) -> Command {
 
 /// Repeats a command until nothing is left. Returns how much was done, and in how many entries.
 fn repeat_until_done(state: &mut State, command: &Command, changes_max: usize) -> (u64, u32) {
-    let (mut done, mut entries) = (0, 0);
+    let mut done = 0;
+    let mut entries = 0;
     loop {
         let (reply, changes) = state.apply_one(command.clone());
         assert_changes_at_most(changes, changes_max);
@@ -445,7 +448,8 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
         CommandWithOrigin::from_leader(Command::Grant { run, token, session, position })
     };
     state.apply(held[..granted].iter().map(grant).collect());
-    let (first, rest) = (RUNS_PER_SESSION_EXPIRY_MAX as u64, (runs.len() - granted) as u64);
+    let first = RUNS_PER_SESSION_EXPIRY_MAX as u64;
+    let rest = (runs.len() - granted) as u64;
     // The leases end between the two parts of the second pass, so a third one follows.
     for (silent_ms, count, more) in [
         (11_000, 0, true),
@@ -522,7 +526,8 @@ fn large_parameters_for_many_followers_are_copied_in_several_entries() {
     assert!(crate::task::validate::validate_trigger_params(&params(5)).is_err());
     let runs: Vec<RunId> = (1..=10).map(|n| RunId::new(task, n)).collect();
     for _ in &runs {
-        let (task, params) = (TaskRef::Id(task), params(4));
+        let task = TaskRef::Id(task);
+        let params = params(4);
         state.apply_one(Command::Trigger { task, params });
     }
     let (session, ..) = state.open_session(&[]);
@@ -635,7 +640,8 @@ fn outcome_bytes(state: &State) -> usize {
 #[test]
 fn outcomes_in_any_order_match_a_plain_map() {
     let mut state = State::new();
-    let (task, session) = (state.add_recurring_task(None), state.open_session(&[]).0);
+    let task = state.add_recurring_task(None);
+    let session = state.open_session(&[]).0;
     let mut expected = std::collections::BTreeMap::new();
     for round in 0..6u64 {
         let pick = |n: u64| {
@@ -664,7 +670,8 @@ fn outcomes_in_any_order_match_a_plain_map() {
 #[test]
 fn outcomes_take_ten_bytes_at_worst_and_stay_for_400_days() {
     let mut state = State::new();
-    let (task, session) = (state.add_recurring_task(None), state.open_session(&[]).0);
+    let task = state.add_recurring_task(None);
+    let session = state.open_session(&[]).0;
     let add_minutes = |state: &mut State, count: i64| {
         let outcome =
             |n: i64| [OccurrenceOutcome::Finished, OccurrenceOutcome::Failed][(n % 2) as usize];
@@ -688,7 +695,8 @@ fn outcomes_take_ten_bytes_at_worst_and_stay_for_400_days() {
 #[test]
 fn kept_runs_and_named_tasks_give_the_janitor_no_work() {
     let mut state = State::new();
-    let (task, session) = (state.add_recurring_task(None), state.open_session(&[]).0);
+    let task = state.add_recurring_task(None);
+    let session = state.open_session(&[]).0;
     let outcomes = [(at_ms(1), OccurrenceOutcome::Finished), (at_ms(2), OccurrenceOutcome::Failed)];
     end_occurrences(&mut state, task, session, &outcomes);
     let spec = TaskSpec {
@@ -722,8 +730,8 @@ fn backlog_behind_a_rate_costs_nothing_while_it_waits() {
     let (session, ..) = state.open_session(&[]);
     let mut spec = Box::new(TaskSpec::new(Schedule::Now, EncodedAction::default()));
     spec.policy = crate::task::PolicySpec::parse([("group", "g"), ("rate", "10/s")]).unwrap();
-    let (policy, first) =
-        (Box::new(spec.resolve_policy(&Policy::default()).unwrap()), NextRun::Never);
+    let policy = Box::new(spec.resolve_policy(&Policy::default()).unwrap());
+    let first = NextRun::Never;
     let submit = CommandWithOrigin::from_leader(Command::Submit { spec, policy, first });
     for _ in 0..100 {
         state.apply(vec![submit.clone(); 1000]);

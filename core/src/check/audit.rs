@@ -15,7 +15,8 @@ pub fn check_audit(view: &impl View) -> Result<Vec<String>, StorageFault> {
     let meta = SchedulerMetadata::read(view)?;
     let mut findings = Vec::new();
     for (log, head) in AuditLogPart::ALL.into_iter().zip(meta.audit) {
-        let (mut number, mut previous) = (head.first, None);
+        let mut number = head.first;
+        let mut previous = None;
         loop {
             let (from, to) =
                 keys::Audit::with(log).starting_at(if number == head.first { 0 } else { number });

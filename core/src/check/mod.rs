@@ -87,7 +87,8 @@ pub fn check(view: &impl View) -> Result<Vec<String>, StorageFault> {
 /// while it fails.
 fn check_problems(view: &impl View) -> Result<Vec<String>, StorageFault> {
     let meta = SchedulerMetadata::read(view)?;
-    let (mut counts, mut findings) = (ProblemKind::ALL.map(|_| 0), Vec::new());
+    let mut counts = ProblemKind::ALL.map(|_| 0);
+    let mut findings = Vec::new();
     for Problem { id, report, .. } in keys::Problem::prefix().values(view, usize::MAX)? {
         counts[id.kind as usize] += 1;
         if let (ProblemKind::Failing | ProblemKind::Missed, Some(task)) = (id.kind, report.task) {
@@ -287,7 +288,9 @@ fn steps_match_their_runs(state: &Checker, findings: &mut Vec<String>) {
     for (id, run, summary) in
         state.runs.iter().filter_map(|(id, run)| Some((*id, run, run.steps.as_ref()?)))
     {
-        let (mut count, mut bytes, mut open) = (0, 0, BTreeMap::new());
+        let mut count = 0;
+        let mut bytes = 0;
+        let mut open = BTreeMap::new();
         for step in state.keys(keys::Step::with(id)).map(|key| &state.steps[key]) {
             let mut expected =
                 Step { total: 0, ended: 0, failed: 0, result_bytes: 0, ..step.clone() };
@@ -305,8 +308,9 @@ fn steps_match_their_runs(state: &Checker, findings: &mut Vec<String>) {
                     .then(|| format!("step {:?} of run {id} miscounts its subtasks", step.name)),
             );
             open.extend(step.suspends().then(|| (step.name.clone(), step.until)));
-            (count, bytes, records) =
-                (count + 1, bytes + step.bytes(), records + 1 + step.total as usize);
+            count += 1;
+            bytes += step.bytes();
+            records += 1 + step.total as usize;
         }
         let oversleeps = run.is_suspended()
             && run.awaited_step().is_none_or(|(_, name)| !open.contains_key(name));
@@ -365,7 +369,8 @@ fn counters_match_records(state: &Checker, findings: &mut Vec<String>) {
 fn tasks_list_their_runs(state: &Checker, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
         let [mut live, mut deferred, mut lost, mut yielding]: [Vec<u64>; 4] = Default::default();
-        let (mut finished, mut failed) = (0, 0);
+        let mut finished = 0;
+        let mut failed = 0;
         for run in state.runs_of(*id) {
             let number = run.id.number;
             match run.state {
@@ -408,8 +413,8 @@ fn parents_count_their_children(state: &Checker, findings: &mut Vec<String>) {
         }
     }
     for (id, run) in &state.runs {
-        let (counted, children) =
-            (run.children.unwrap_or_default(), families.remove(id).unwrap_or_default());
+        let counted = run.children.unwrap_or_default();
+        let children = families.remove(id).unwrap_or_default();
         let mut actual = Children {
             first: counted.first,
             total: children.len() as u32,
@@ -674,7 +679,8 @@ fn namespaces_count_their_usage(state: &Checker, findings: &mut Vec<String>) {
 
 /// Checks the counters of calls: by stage, by lane and by cause of failure.
 fn jobs_count_their_calls(state: &Checker, findings: &mut Vec<String>) {
-    let (mut stages, mut causes) = (BTreeMap::new(), BTreeMap::new());
+    let mut stages = BTreeMap::new();
+    let mut causes = BTreeMap::new();
     let mut lanes = BTreeMap::<_, Lane>::new();
     for (run, stage) in state.calls() {
         let task = run.id.task;

@@ -78,7 +78,8 @@ impl PairingInputs<'_> {
         own: (&Task, &TaskStatus),
         at: Timestamp,
     ) -> Result<Option<String>, StorageFault> {
-        let (mut pairs, at) = (Vec::new(), self.time_before_jitter(own, at)?);
+        let mut pairs = Vec::new();
+        let at = self.time_before_jitter(own, at)?;
         for name in &own.1.policy.needs {
             let task = read_record(view, &Key::Name(&own.1.namespace, name))?;
             pairs.push(match self.find_occurrence(view, None, at, task.unwrap_or(TaskId(0)))?.at {
@@ -150,7 +151,8 @@ impl PairingInputs<'_> {
             None => outcome_at(view, task, at)
                 .map(|found| found.map(|end| end == OccurrenceOutcome::Finished)),
         };
-        let (mut newest, mut next) = (None, self.find_latest(&needed, &status, until)?);
+        let mut newest = None;
+        let mut next = self.find_latest(&needed, &status, until)?;
         for _ in 0..=OCCURRENCES_MAX {
             let Some((mut time, plain)) = next else { return item(newest, false) };
             next = self.find_latest(&needed, &status, plain.plus_millis(-1))?;
@@ -195,7 +197,8 @@ pub fn plan_release(
     let Some((run, (task, status))) = run.zip(read_task(view, id.task)?) else {
         return Ok(None);
     };
-    let (mut needed, mut is_new) = (Vec::new(), false);
+    let mut needed = Vec::new();
+    let mut is_new = false;
     let time_before_jitter = match run.time_before_jitter {
         None => inputs.time_before_jitter((&task, &status), run.scheduled_at)?,
         known => known,
@@ -340,7 +343,8 @@ impl NeedState<'_> {
     /// Returns the `schedcli` commands that a user can run to satisfy this dependency, if waiting
     /// alone will not satisfy it.
     fn repair(&self) -> Option<String> {
-        let (status, at) = (self.status.as_ref().filter(|_| !self.is_met())?, self.need.at?);
+        let status = self.status.as_ref().filter(|_| !self.is_met())?;
+        let at = self.need.at?;
         // Refer to the task by id if its name would need shell quotes or a namespace option.
         let is_plain = self.name.starts_with(char::is_alphanumeric)
             && self.name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));

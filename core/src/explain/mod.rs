@@ -225,7 +225,8 @@ fn explain_blockers(
     if !status.waits_for.is_empty() {
         let upstreams: Vec<String> = status.waits_for.iter().map(TaskId::to_string).collect();
         let tasks = if upstreams.len() == 1 { "task" } else { "tasks" };
-        let (upstreams, on) = (upstreams.join(", "), status.waits_on.as_str());
+        let upstreams = upstreams.join(", ");
+        let on = status.waits_on.as_str();
         lines.push(match status.kind {
             ScheduleKind::Chained => {
                 format!("It runs after each run of {tasks} {upstreams} (on {on}).")
@@ -313,7 +314,8 @@ fn explain_next_occurrence(
 
 /// Adds the effect of the task's calendars on its next occurrence.
 fn explain_calendars(status: &TaskStatus, ahead: &NextOccurrenceFacts, lines: &mut Vec<String>) {
-    let (names, recurs) = (&status.bounds.calendars, status.kind == ScheduleKind::Periodic);
+    let names = &status.bounds.calendars;
+    let recurs = status.kind == ScheduleKind::Periodic;
     if names.is_empty() {
         return;
     }
@@ -367,7 +369,8 @@ fn explain_history(
             lines.push(format!("To catch up: {}", backfill_command(id, range.first, range.last)));
         }
     }
-    let (finished, failed) = (status.finished, status.failed);
+    let finished = status.finished;
+    let failed = status.failed;
     if finished + failed > 0 {
         lines.push(format!("Runs so far: {finished} finished, {failed} failed or cancelled."));
     }
@@ -519,8 +522,9 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         RunState::Pending(Needing { .. }) => {}
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => {
             if let Some(attempt) = run.attempts.last() {
-                let (worker, at, number) =
-                    (&attempt.worker, attempt.assigned_at, run.attempts_count);
+                let worker = &attempt.worker;
+                let at = attempt.assigned_at;
+                let number = run.attempts_count;
                 lines.push(format!(
                     "It was assigned to worker {worker} at {at} (attempt {number})."
                 ));
@@ -613,7 +617,8 @@ fn explain_children(
             (RunState::Pending(Absent { .. }), Some(absence)) => absence.to_string(),
             _ => child.reason.to_string(),
         };
-        let (worker, state) = (child.required_worker().unwrap_or_default(), child.state.as_str());
+        let worker = child.required_worker().unwrap_or_default();
+        let state = child.state.as_str();
         let separator = if reason.is_empty() { "" } else { ": " };
         lines.push(format!("Run {} for worker {worker} is {state}{separator}{reason}.", child.id));
     }
@@ -647,7 +652,7 @@ fn explain_steps(view: &impl View, run: &Run, lines: &mut Vec<String>) -> Result
             .map(|link| format!("It is a subtask of step {:?} of run {}.", link.step, link.parent)),
     );
     let steps = Step::read_all(view, run)?;
-    let others = Vec::from_iter(steps.iter().filter(|step| step.state != StepState::Finished));
+    let others: Vec<_> = steps.iter().filter(|step| step.state != StepState::Finished).collect();
     if !steps.is_empty() {
         lines.push(format!(
             "{} of its {} steps so far have finished, and do not run again.",
@@ -730,7 +735,9 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
         };
         return Ok(format!("no connected worker matches{dedicated}"));
     }
-    let (mut all, mut free, mut drained) = (0, 0, Vec::new());
+    let mut all = 0;
+    let mut free = 0;
+    let mut drained = Vec::new();
     for (key, session) in fit {
         all += 1;
         if read_record::<DrainedWorker>(view, &Key::Drained(&session.worker))?.is_some() {

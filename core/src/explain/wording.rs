@@ -65,7 +65,7 @@ impl Display for RunReason {
                 write!(f, "waited in vain for runs that finished too late")
             }
             NeedsUnmet(needs) => {
-                let needs = Vec::from_iter(needs.iter().map(NeedSummary::to_string));
+                let needs: Vec<_> = needs.iter().map(NeedSummary::to_string).collect();
                 write!(f, "waited in vain for {}", needs.join(", and "))
             }
             InputsTooLarge(bytes) => write!(
@@ -536,7 +536,8 @@ mod tests {
 
     #[test]
     fn missed_starts_get_a_backfill_command_that_front_ends_leave_alone() {
-        let (first, last) = (Timestamp::EPOCH, Timestamp::from_millis(1000));
+        let first = Timestamp::EPOCH;
+        let last = Timestamp::from_millis(1000);
         let range =
             MissedRange { last, count: 2, ..MissedRange::single(first, NoRunReason::BeyondGrace) };
         let advice = |can_backfill| {

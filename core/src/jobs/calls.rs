@@ -85,7 +85,8 @@ impl NewCall {
     /// # Errors
     /// The error names the invalid field, and says what is accepted.
     pub fn validate(&self) -> Result<(), Rejection> {
-        let (options, bytes) = (&self.options, self.arguments.len());
+        let options = &self.options;
+        let bytes = self.arguments.len();
         validate_name("job", &self.job)?;
         for (field, name) in
             [("key", &options.key), ("group_key", &options.group_key), ("queue", &options.queue)]

@@ -27,7 +27,8 @@ fn format_decisions(item: &FireItem) -> Vec<String> {
         lines.push(format!("missed {first}..{last}/{count}"));
     }
     if let Some(closed) = &item.closed {
-        let (first, last) = (s(closed.first), s(closed.last));
+        let first = s(closed.first);
+        let last = s(closed.last);
         lines.push(format!("closed {} {first}..{last}/{}", closed.calendar, closed.count));
     }
     lines.extend(seconds(&item.runs).iter().map(|at| format!("run {at}")));

@@ -241,7 +241,8 @@ fn missed_before(
     };
     let newest = due.latest_in(first, to)?;
     let left = status.bounds.count.map(|count| count.saturating_sub(status.occurrences));
-    let (mut last, mut count) = (first, 1);
+    let mut last = first;
+    let mut count = 1;
     while last < newest && count < left.unwrap_or(MISSED_COUNT_MAX) {
         let Some(at) = due.next_after(last).at() else { break };
         last = at;
@@ -510,7 +511,8 @@ fn plan_calendar_skipped_range(
     now: Timestamp,
 ) -> Option<FireItem> {
     let cursor = next_run_time_if_due(status, now)?;
-    let (mut last, mut count) = (cursor, 1);
+    let mut last = cursor;
+    let mut count = 1;
     let next = loop {
         match due.next_after(last) {
             NextOccurrence::At(at)
@@ -558,7 +560,8 @@ fn plan_open_range(
     // searches above need.
     if let Some(missed) = &mut missed {
         let (count, is_exact) = due.count_in(cursor, missed.last.plus_millis(1), MISSED_COUNT_MAX);
-        (missed.count, missed.is_count_exact) = (count.max(1), is_exact);
+        missed.count = count.max(1);
+        missed.is_count_exact = is_exact;
     }
     Some(FireItem {
         runs,

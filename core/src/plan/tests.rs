@@ -208,8 +208,11 @@ fn count_includes_occurrences_that_do_not_run() {
 fn jitter_is_repeatable_and_keeps_the_order() {
     for (ms, seed) in [(1, 1), (2_000, 2), (9_999, 3), (10_000, 4), (600_000, 5)] {
         let bounds = Bounds { jitter: Some(Jitter { ms, seed }), ..Bounds::default() };
-        let (plain, put_off) = (every(10).1, every(10).1.with_bounds(&bounds));
-        let (mut at, mut nominal, mut delays) = (t(-1), t(-1), std::collections::BTreeSet::new());
+        let plain = every(10).1;
+        let put_off = every(10).1.with_bounds(&bounds);
+        let mut at = t(-1);
+        let mut nominal = t(-1);
+        let mut delays = std::collections::BTreeSet::new();
         for _ in 0..200 {
             (at, nominal) = match (put_off.next_after(at), plain.next_after(nominal)) {
                 (NextOccurrence::At(at), NextOccurrence::At(nominal)) => (at, nominal),
@@ -291,7 +294,8 @@ fn backfill_covers_its_range() {
 fn large_count_is_used_up_exactly_by_a_long_pause() {
     let mut status = status(ScheduleKind::Periodic, t(0), Policy::default());
     status.pause = Some(crate::task::Pause { note: String::new(), until: None, since: t(0) });
-    let (recurrence, none) = (every(1).1, Calendars::default());
+    let recurrence = every(1).1;
+    let none = Calendars::default();
     for (count, expected) in [
         (Some(20_000), (t(14_999), 15_000, "paused")),
         (Some(12_000), (t(11_999), 12_000, "paused")),
@@ -317,7 +321,8 @@ fn long_outage_does_not_end_a_task_with_a_large_count() {
 #[test]
 fn occurrence_at_the_instant_of_a_reschedule_belongs_to_one_schedule() {
     let status = status(ScheduleKind::Periodic, t(100), Policy::default());
-    let (recurrence, none) = (every(10).1, Calendars::default());
+    let recurrence = every(10).1;
+    let none = Calendars::default();
     let due = |next, now| {
         let due = due_before_reschedule(
             &status,
@@ -335,7 +340,8 @@ fn occurrence_at_the_instant_of_a_reschedule_belongs_to_one_schedule() {
 #[test]
 fn due_cursor_is_kept_only_with_the_same_end_in_the_past() {
     let status = status(ScheduleKind::Periodic, t(100), Policy::default());
-    let (recurrence, none) = (every(10).1, Calendars::default());
+    let recurrence = every(10).1;
+    let none = Calendars::default();
     let spec = |until: Option<i64>| {
         let mut spec = TaskSpec::new(Schedule::Manual, EncodedAction::default());
         spec.bounds.until = until.map(t);

@@ -155,10 +155,12 @@ mod tests {
 
     #[test]
     fn clock_that_is_set_back_keeps_the_starts_within_a_window() {
-        let (rate, day_ms) = (Rate::parse("1/31d").unwrap(), 86_400_000);
+        let rate = Rate::parse("1/31d").unwrap();
+        let day_ms = 86_400_000;
         let started_at = Timestamp::from_millis(1000 * day_ms);
         for (back_ms, is_blocked) in [(1, true), (30 * day_ms, true), (365 * day_ms, false)] {
-            let (mut log, now) = (StartLog::default(), started_at.plus_millis(-back_ms));
+            let mut log = StartLog::default();
+            let now = started_at.plus_millis(-back_ms);
             log.add(rate, started_at);
             log.advance_to(now);
             assert_eq!(log.next_start(rate, 0) > Some(now), is_blocked, "{back_ms}");
@@ -168,9 +170,11 @@ mod tests {
     #[test]
     fn backlog_keeps_the_rate_in_every_window_and_nearly_reaches_it() {
         for text in ["1/s", "2/10ms", "10/s", "500/m"] {
-            let (rate, mut log, mut now) =
-                (Rate::parse(text).unwrap(), StartLog::default(), Timestamp::EPOCH);
-            let (count, mut times) = (rate.starts as usize, Vec::new());
+            let rate = Rate::parse(text).unwrap();
+            let mut log = StartLog::default();
+            let mut now = Timestamp::EPOCH;
+            let count = rate.starts as usize;
+            let mut times = Vec::new();
             for step in 0..5000 {
                 let pause_ms = splitmix64_finalize(step) % (rate.window_ms as u64 / count as u64);
                 now = now.plus_millis(pause_ms as i64).max(log.next_start(rate, 0).unwrap());

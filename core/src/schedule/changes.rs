@@ -83,10 +83,12 @@ impl Recurrence {
 
 /// Returns the effect of a clock change, if it has any.
 fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<ClockChange> {
-    let (before, after) = (set.zone.offset_at(change - 1), set.zone.offset_at(change));
+    let before = set.zone.offset_at(change - 1);
+    let after = set.zone.offset_at(change);
     let gap = after > before;
     // The local times that are skipped or repeated.
-    let (first, end) = (change + before.min(after), change + before.max(after));
+    let first = change + before.min(after);
+    let end = change + before.max(after);
     let mut readings = Vec::new();
     for (rule, instants) in set.wall_clock_rules() {
         let steps = &mut RemainingSearchSteps::default();
@@ -109,7 +111,8 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
     readings.retain(|reading| !runs_at(*reading).is_some_and(|at| set.is_excluded(at)));
     let shown: Vec<String> =
         readings.iter().take(LISTED_TIMES_MAX).map(|at| words::format_time(*at)).collect();
-    let (date, runs_at) = (words::format_date(*readings.first()?), runs_at(readings[0]));
+    let date = words::format_date(*readings.first()?);
+    let runs_at = runs_at(readings[0]);
     let times = if readings.len() > shown.len() {
         format!("{} and more", shown.join(", "))
     } else {
@@ -141,7 +144,8 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
             RepeatedTimePolicy::Second => "the second time only",
             RepeatedTimePolicy::Both => "both times",
         };
-        let (happen, run) = (say("happens", "happen"), say("runs", "run"));
+        let happen = say("happens", "happen");
+        let run = say("runs", "run");
         format!("{times} {happen} twice in {zone}; {run} {passes}")
     };
     Some(ClockChange {

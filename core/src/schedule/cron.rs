@@ -326,7 +326,8 @@ fn parse_years(text: &str) -> Result<Option<Years>, ScheduleError> {
             None if range.len() == item.len() => (year(range), year(range)),
             None => (year(range), Some(LAST_YEAR)),
         };
-        let (first, last) = (first.ok_or_else(bad)?, last.ok_or_else(bad)?);
+        let first = first.ok_or_else(bad)?;
+        let last = last.ok_or_else(bad)?;
         let step = parse_small_number(step).filter(|step| *step > 0).ok_or_else(bad)?;
         if first > last {
             return Err(bad());
@@ -497,7 +498,8 @@ impl DayRule {
             let starts = civil::month_starts(kind.leap);
             let mut days = DaySet::default();
             for month in (1..=12usize).filter(|month| self.months & (1 << month) != 0) {
-                let (first, end) = (i64::from(starts[month - 1]), i64::from(starts[month]));
+                let first = i64::from(starts[month - 1]);
+                let end = i64::from(starts[month]);
                 let of_length = by_shape[(end - first - 28) as usize];
                 days.insert_month(first, of_length[usize::from(kind.weekday(first))]);
             }

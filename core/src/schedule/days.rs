@@ -23,7 +23,8 @@ impl DaySet {
     /// Adds the days of one month. `first` is the day of the year on which the month begins, and
     /// bit 0 of `days` stands for that day.
     pub(super) fn insert_month(&mut self, first: i64, days: u32) {
-        let (word, shifted) = (first as usize / 64, u128::from(days) << (first % 64));
+        let word = first as usize / 64;
+        let shifted = u128::from(days) << (first % 64);
         self.0[word] |= shifted as u64;
         if let Some(next) = self.0.get_mut(word + 1) {
             *next |= (shifted >> 64) as u64;

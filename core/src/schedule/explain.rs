@@ -275,7 +275,8 @@ fn describe_wall_clock_frequency(parts: &RruleParts, local: i64) -> String {
 /// the rule takes its minutes or seconds from its start time instead of specifying them.
 fn describe_absolute_frequency(parts: &RruleParts) -> (String, bool) {
     let mut text = format_interval(parts.interval, unit_name(parts.freq));
-    let (minutes, seconds) = (parts.minutes != 0, parts.seconds != 0);
+    let minutes = parts.minutes != 0;
+    let seconds = parts.seconds != 0;
     let at = |unit: &str, mask: u64| format_unit_values(unit, mask);
     // Collect the rule parts whose unit is smaller than the frequency, such as BYMINUTE in an
     // HOURLY rule. These parts select the times within each period.

@@ -127,8 +127,8 @@ impl Recurrence {
             Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } => {
                 let zone = Zone::find(zone, zones)?;
                 let rules = compile_rules(rules, *dtstart, &zone, *dst)?;
-                let (rdates, exdates) =
-                    (dates_to_seconds("RDATE", rdates)?, dates_to_seconds("EXDATE", exdates)?);
+                let rdates = dates_to_seconds("RDATE", rdates)?;
+                let exdates = dates_to_seconds("EXDATE", exdates)?;
                 RecurrenceKind::Rules(Arc::new(RuleSet { rules, rdates, exdates, zone, dst: *dst }))
             }
         };

@@ -335,8 +335,10 @@ impl SlotGrid {
 
 /// Returns the modular inverse of `number`; `number` and `modulus` are coprime.
 fn modular_inverse(number: i64, modulus: i64) -> i64 {
-    let (mut old, mut rest) = (number % modulus, modulus);
-    let (mut factor, mut next) = (1, 0);
+    let mut old = number % modulus;
+    let mut rest = modulus;
+    let mut factor = 1;
+    let mut next = 0;
     while rest != 0 {
         let quotient = old / rest;
         (old, rest) = (rest, old - quotient * rest);

@@ -116,7 +116,8 @@ impl<'a> Occurrences<'a> {
 
     /// Returns the time that the occurrence `at` had before jitter was added.
     pub fn time_before_jitter(&self, at: Timestamp) -> Timestamp {
-        let (from, to) = (at.plus_millis(1 - self.jitter_ms()), at.plus_millis(1));
+        let from = at.plus_millis(1 - self.jitter_ms());
+        let to = at.plus_millis(1);
         let next = |after| {
             self.flag_if_incomplete(self.recurrence.next_on_open_day_after(after, &self.budget), to)
         };

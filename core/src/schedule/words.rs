@@ -167,7 +167,9 @@ pub(super) fn format_date(local: i64) -> String {
 /// if they are 0.
 pub(super) fn format_time(local: i64) -> String {
     let second = local.rem_euclid(DAY_S);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
+    let hour = second / 3600;
+    let minute = second / 60 % 60;
+    let second = second % 60;
     match second {
         0 => format!("{hour:02}:{minute:02}"),
         _ => format!("{hour:02}:{minute:02}:{second:02}"),

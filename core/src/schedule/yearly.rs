@@ -22,11 +22,13 @@ pub(super) fn matching_days(parts: &RruleParts, kind: YearKind) -> DaySet {
     // The ordinal of a BYDAY value, such as `2MO`, counts within the month, or within the year for
     // a YEARLY rule without BYMONTH.
     let counts_in_year = parts.freq == Frequency::Yearly && parts.months == 0;
-    let (starts, year_end) = (civil::month_starts(kind.leap), kind.day_count());
+    let starts = civil::month_starts(kind.leap);
+    let year_end = kind.day_count();
     let mut days = DaySet::default();
     for month in (1..=12usize).filter(|month| parts.months == 0 || parts.months & (1 << month) != 0)
     {
-        let (first, end) = (i64::from(starts[month - 1]), i64::from(starts[month]));
+        let first = i64::from(starts[month - 1]);
+        let end = i64::from(starts[month]);
         let (from, to) = if counts_in_year { (0, year_end) } else { (first, end) };
         for day in first..end {
             let by_month_day = (parts.month_days | parts.month_days_back) == 0

@@ -129,8 +129,8 @@ impl Zone {
             return stretch;
         };
         for change in zone.following(to_jiff_timestamp(from)) {
-            let (at, offset) =
-                (change.timestamp().as_second(), i64::from(change.offset().seconds()));
+            let at = change.timestamp().as_second();
+            let offset = i64::from(change.offset().seconds());
             if at > instant {
                 stretch.end = Some((at, offset));
                 break;
@@ -154,8 +154,8 @@ impl Zone {
         };
         let mut offset = self.offset_at(local - OFFSET_MAX);
         for change in zone.following(to_jiff_timestamp(local - OFFSET_MAX)) {
-            let (instant, next) =
-                (change.timestamp().as_second(), i64::from(change.offset().seconds()));
+            let instant = change.timestamp().as_second();
+            let next = i64::from(change.offset().seconds());
             if local < instant + offset {
                 let is_second_pass = local >= instant + next
                     && dst.repeated_time_policy() == RepeatedTimePolicy::Second;

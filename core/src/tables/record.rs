@@ -19,7 +19,8 @@ pub fn read_record<T: DeserializeOwned>(
     view: &impl View,
     key: &Key<'_>,
 ) -> Result<Option<T>, StorageFault> {
-    let (table, bytes) = (key.table(), key.encode());
+    let table = key.table();
+    let bytes = key.encode();
     view.get(table, &bytes)?.map(|value| decode_record(table, &bytes, &value)).transpose()
 }
 
@@ -96,7 +97,8 @@ impl<Last: for<'a> KeyPart<'a>> KeyPrefix<(Last, ())> {
     /// # Errors
     /// Fails if the table cannot be read, or is damaged.
     pub fn ids(self, view: &impl View, limit: usize) -> Result<Vec<Last>, StorageFault> {
-        let (table, start) = (self.table, self.bytes.len());
+        let table = self.table;
+        let start = self.bytes.len();
         let decode =
             |(key, _): Pair| Last::read(&mut &key[start..]).ok_or_else(|| table.invalid_key());
         self.scan(view, limit)?.into_iter().map(decode).collect()

@@ -608,7 +608,8 @@ mod tests {
 
     #[test]
     fn follower_queues_all_runs_only_while_it_is_one() {
-        let (mut follower, defaults) = (task(&[("each_worker", "true")]), Policy::default());
+        let mut follower = task(&[("each_worker", "true")]);
+        let defaults = Policy::default();
         follower.schedule =
             Schedule::After { parents: Vec::new(), on: Default::default(), each: true };
         let settled = follower.resolve_policy(&defaults).unwrap();
@@ -627,12 +628,11 @@ mod tests {
             cluster.tries.max = tries_of_cluster;
             task.resolve_policy(&cluster).map(|policy| policy.delivery.unwrap())
         };
-        let (once, again) = (DeliveryGuarantee::AtMostOnce, DeliveryGuarantee::AtLeastOnce);
-        let (command, mail, get) = (
-            (once, ExecutionLocation::Machine),
-            (once, ExecutionLocation::Worker),
-            (again, ExecutionLocation::Worker),
-        );
+        let once = DeliveryGuarantee::AtMostOnce;
+        let again = DeliveryGuarantee::AtLeastOnce;
+        let command = (once, ExecutionLocation::Machine);
+        let mail = (once, ExecutionLocation::Worker);
+        let get = (again, ExecutionLocation::Worker);
         assert_eq!(settled(command, &[], 1), Ok(once));
         assert_eq!(settled(command, &[("tries", "2")], 1), Ok(again));
         assert_eq!(settled(command, &[], 3), Ok(again));

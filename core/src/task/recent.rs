@@ -158,7 +158,9 @@ mod tests {
 
     fn strip(marks: &[OccurrenceOutcome]) -> OutcomeHistory {
         let mut strip = OutcomeHistory::default();
-        marks.iter().for_each(|mark| strip.push(*mark));
+        for mark in marks.iter() {
+            strip.push(*mark);
+        }
         strip
     }
 

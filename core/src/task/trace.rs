@@ -27,7 +27,8 @@ impl TraceContext {
     /// computes the same ids.
     pub fn new(seed: &[u8], sampled: bool) -> Self {
         let hash: [u8; 32] = Sha256::digest(seed).into();
-        let (mut trace, mut span) = ([0; 16], [0; 8]);
+        let mut trace = [0; 16];
+        let mut span = [0; 8];
         trace.copy_from_slice(&hash[..16]);
         span.copy_from_slice(&hash[16..24]);
         Self {
@@ -74,8 +75,9 @@ impl FromStr for TraceContext {
         };
         let mut parts = text.split('-');
         let version = hex(parts.next(), 2)?;
-        let (trace, span, flags) =
-            (hex(parts.next(), 32)?, hex(parts.next(), 16)?, hex(parts.next(), 2)?);
+        let trace = hex(parts.next(), 32)?;
+        let span = hex(parts.next(), 16)?;
+        let flags = hex(parts.next(), 2)?;
         // Versions after 0 may have more fields at the end. Version 255 is invalid.
         let is_known = version != 0xff && (version != 0 || parts.next().is_none());
         let span = u64::try_from(span).map_err(|_| ParseTraceContextError)?;

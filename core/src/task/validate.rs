@@ -164,7 +164,8 @@ fn validate_calendar_names(calendars: &[String]) -> Result<(), Rejection> {
 pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
     validate_text("description", &calendar.description)?;
     validate_name("zone", &calendar.zone)?;
-    let (given, most) = (calendar.entry_count(), limits::CALENDAR_ENTRIES_MAX);
+    let given = calendar.entry_count();
+    let most = limits::CALENDAR_ENTRIES_MAX;
     reject_if(
         given > most,
         "entries",
@@ -200,7 +201,8 @@ pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
 /// Fails if a field is invalid. The error names the invalid field, and says what is wrong and what
 /// would be accepted.
 pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection> {
-    let (url, most) = (&source.url, limits::NOTIFY_URL_BYTES_MAX);
+    let url = &source.url;
+    let most = limits::NOTIFY_URL_BYTES_MAX;
     if url.len() > most || url.chars().any(char::is_control) || !is_http_url(url) {
         let problem = format!(
             "{:?} is not the address of a calendar; expected https:// or http://, and at most \

@@ -172,7 +172,8 @@ impl PolicyValue<'_> {
                 );
             }
             PolicyValue::Group(group) if is_valid_name(text) && !text.contains([':', ',']) => {
-                let (name, limit) = (text.to_owned(), ConcurrencyGroup::UNLIMITED);
+                let name = text.to_owned();
+                let limit = ConcurrencyGroup::UNLIMITED;
                 *group = Some(ConcurrencyGroup { name, limit });
             }
             PolicyValue::Group(group) => {
@@ -242,7 +243,8 @@ fn parse_in_range<T: FromStr + PartialOrd + std::fmt::Display>(
 ) -> Result<T, String> {
     let number = text.parse().ok().filter(|number| range.contains(number));
     number.ok_or_else(|| {
-        let (from, to) = (range.start(), range.end());
+        let from = range.start();
+        let to = range.end();
         format!("{:?} is not a whole number from {from} to {to}", truncate_for_message(text))
     })
 }

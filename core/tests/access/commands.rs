@@ -31,7 +31,8 @@ pub(super) fn submit(namespace: &str) -> Command {
 pub(super) fn command(method: ApiMethod, namespace: &str, id: u64) -> Option<Command> {
     let task = TaskRef::Id(TaskId(id));
     let run = RunId::new(TaskId(id), 1);
-    let (namespace, name) = (namespace.to_owned(), "x".to_owned());
+    let namespace = namespace.to_owned();
+    let name = "x".to_owned();
     let next = NextRun::Never;
     let access = |change| Command::Access(Box::new(change));
     Some(match method {

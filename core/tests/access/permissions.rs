@@ -61,7 +61,7 @@ fn each_call_of_the_proto_files_has_a_permission() {
     }
     let others = ApiMethod::ALL.iter().copied().filter(|method| !served.contains(method));
     assert_eq!(
-        BTreeSet::from_iter(others),
+        others.collect::<BTreeSet<_>>(),
         BTreeSet::from(METHODS_WITHOUT_SERVICE),
         "calls without a service"
     );

@@ -74,8 +74,8 @@ fn a_role_does_not_spread_to_the_namespaces_of_another_rule() {
         for command in [Some(submit(namespace)), command(ApiMethod::Trigger, namespace, 1)] {
             assert!(state.apply_one(CLUSTER_KEY, command.expect("a change")).is_ok());
         }
-        let (both, only_shop) =
-            (state.sign_on("ann", &["staff", "shop"]), state.sign_on("bob", &["shop"]));
+        let both = state.sign_on("ann", &["staff", "shop"]);
+        let only_shop = state.sign_on("bob", &["shop"]);
         for method in ApiMethod::ALL {
             let Some(command) = command(*method, namespace, 1) else {
                 continue;
@@ -124,7 +124,8 @@ fn a_sign_on_that_revokes_a_token_announces_it() {
 #[test]
 fn tokens_end_with_their_rule_their_time_or_too_many_newer_ones() {
     let mut state = State::with_provider();
-    let (ann, bob) = (state.sign_on("ann", &["staff", "shop"]), state.sign_on("bob", &["staff"]));
+    let ann = state.sign_on("ann", &["staff", "shop"]);
+    let bob = state.sign_on("bob", &["staff"]);
     let many: Vec<_> =
         (0..=limits::PERSON_TOKENS_MAX).map(|_| state.sign_on("an", &["staff"])).collect();
     assert_eq!([ann, many[0], many[1]].map(|token| state.is_valid(token)), [true, false, true]);

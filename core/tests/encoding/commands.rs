@@ -208,7 +208,8 @@ pub(super) fn commands() -> Vec<Command> {
 }
 
 fn changes() -> Vec<AccessChange> {
-    let (namespace, name) = (String::from("shop"), String::from("db"));
+    let namespace = String::from("shop");
+    let name = String::from("db");
     vec![
         AccessChange::CreateToken(NewToken {
             name: "ann".into(),

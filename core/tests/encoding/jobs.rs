@@ -41,7 +41,8 @@ pub(super) fn status() -> JobStatus {
         changed: 5,
         skipped: 2,
     };
-    let (counts, oldest) = ([1, 2, 3, 4, 5, 6, 7], [Some(t(1)), None, Some(t(2))]);
+    let counts = [1, 2, 3, 4, 5, 6, 7];
+    let oldest = [Some(t(1)), None, Some(t(2))];
     JobStatus { releases: vec![release()], counts, oldest, sweeps: vec![sweep] }
 }
 
@@ -67,7 +68,8 @@ pub(super) fn call() -> CallDetails {
 }
 
 pub(super) fn commands() -> [Command; 5] {
-    let (CallDetails { options, arguments, .. }, task) = (call(), TaskRef::Id(RUN.task));
+    let CallDetails { options, arguments, .. } = call();
+    let task = TaskRef::Id(RUN.task);
     let calls = vec![NewCall {
         job: "shop.send".into(),
         arguments,
@@ -97,7 +99,8 @@ pub(super) fn commands() -> [Command; 5] {
 }
 
 pub(super) fn steps() -> RunSteps {
-    let (open, unhandled) = ([("a".into(), Some(t(4)))].into(), [("c".into(), t(5))].into());
+    let open = [("a".into(), Some(t(4)))].into();
+    let unhandled = [("c".into(), t(5))].into();
     RunSteps { count: 1, last_number: 2, bytes: 3, open, awaited: ["b".into()].into(), unhandled }
 }
 

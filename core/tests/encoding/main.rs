@@ -195,7 +195,9 @@ fn status() -> TaskStatus {
 
 fn recent_activity() -> RecentActivity {
     let mut strip = OutcomeHistory::default();
-    OccurrenceOutcome::ALL.into_iter().for_each(|mark| strip.push(mark));
+    for mark in OccurrenceOutcome::ALL.into_iter() {
+        strip.push(mark);
+    }
     RecentActivity {
         is_flapping: true,
         strip,

@@ -231,7 +231,8 @@ impl Records {
     fn show_task(&self, id: u64) -> state::Task {
         let task: Task = self.get(&Key::Task(TaskId(id))).expect("a task");
         let status: TaskStatus = self.get(&Key::Status(TaskId(id))).expect("a task");
-        let (revision, spec) = (task.last_change().revision, task.spec);
+        let revision = task.last_change().revision;
+        let spec = task.spec;
         let is_counted_out = status.next == NextRun::Never && spec.bounds.count.is_some();
         let lines = self.all::<LedgerLine>(
             Table::Ledger,
@@ -325,7 +326,8 @@ impl Records {
 
     fn first_run(&self, spec: &TaskSpec, now: i64) -> Option<NextRun> {
         let policy = validate_task_spec(spec, &Policy::default()).ok()?;
-        let (recurrence, calendars) = (compile_schedule(spec, &Utc).ok()?, self.calendars(spec));
+        let recurrence = compile_schedule(spec, &Utc).ok()?;
+        let calendars = self.calendars(spec);
         let occurrences = Occurrences::new(&recurrence, &calendars);
         plan::first_run(&spec.schedule, &occurrences, &policy, false, time(now)).ok()
     }
@@ -340,7 +342,8 @@ impl Records {
     pub(crate) fn plan_move(&self, id: u64, words: &str, now: i64) -> Option<String> {
         let (stored, status) = self.task(id)?;
         let next = self.first_run(&ScriptRunner::parse_spec(words), now)?;
-        let (recurrence, calendars) = (compile(&stored), self.calendars(&stored));
+        let recurrence = compile(&stored);
+        let calendars = self.calendars(&stored);
         let due = plan::due_before_reschedule(
             &status,
             &mut Occurrences::new(&recurrence, &calendars),
@@ -350,20 +353,23 @@ impl Records {
         let words = |due: DueOccurrences| {
             format!(" due={} handled={}", missed_word(&due.range), due.handled)
         };
-        let (generation, due) = (status.generation, due.map(words).unwrap_or_default());
+        let generation = status.generation;
+        let due = due.map(words).unwrap_or_default();
         Some(format!("gen={generation} next={}{due}", next_word(next)))
     }
 
     /// Returns the last words of an `update` to this definition, or `None` if the API refuses it.
     pub(crate) fn plan_update(&self, id: u64, words: &str, now: i64) -> Option<String> {
-        let ((stored, status), spec) = (self.task(id)?, ScriptRunner::parse_spec(words));
+        let (stored, status) = self.task(id)?;
+        let spec = ScriptRunner::parse_spec(words);
         validate_task_spec(&spec, &Policy::default()).ok()?;
         let is_renamed = spec.name != stored.name && matches!(spec.schedule, Schedule::Cron { .. });
         if !is_renamed && (&spec.schedule, &spec.bounds) == (&stored.schedule, &stored.bounds) {
             return Some(format!("gen={}", status.generation));
         }
         let planned = self.plan_move(id, words, now)?;
-        let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
+        let recurrence = compile(&spec);
+        let calendars = self.calendars(&spec);
         if plan::keeps_due_cursor(
             &status,
             (&stored, &spec),
@@ -377,21 +383,25 @@ impl Records {
 
     pub(crate) fn plan_resume(&self, id: u64, now: i64) -> Option<String> {
         let (spec, status) = self.task(id)?;
-        let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
+        let recurrence = compile(&spec);
+        let calendars = self.calendars(&spec);
         let mut due = Occurrences::new(&recurrence, &calendars);
         let next = next_word(plan::run_time_on_resume(&due, time(now)));
         let missed = plan::missed_during_pause(&status, &mut due, time(now));
         let missed = missed.map(|range| format!(" paused={}", missed_word(&range)));
-        let (generation, missed) = (status.generation, missed.unwrap_or_default());
+        let generation = status.generation;
+        let missed = missed.unwrap_or_default();
         Some(format!("resume {id} gen={generation} next={next}{missed}"))
     }
 
     pub(crate) fn plan_backfill(&self, id: u64, from: i64, to: i64, now: i64) -> Option<String> {
         let (spec, status) = self.task(id)?;
-        let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
+        let recurrence = compile(&spec);
+        let calendars = self.calendars(&spec);
         let occurrences = Occurrences::new(&recurrence, &calendars);
         let times = plan::plan_backfill(&occurrences, time(from), time(to), time(now)).ok()?;
-        let (generation, times) = (status.generation, times_word(&times));
+        let generation = status.generation;
+        let times = times_word(&times);
         Some(format!("backfill {id} gen={generation} times={times}"))
     }
 
@@ -427,7 +437,8 @@ impl Records {
                 _ => None,
             };
             let (next, generation) = task.map_or((NextRun::Never, 0), |(spec, status)| {
-                let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
+                let recurrence = compile(&spec);
+                let calendars = self.calendars(&spec);
                 let next =
                     plan::run_time_on_resume(&Occurrences::new(&recurrence, &calendars), time(now));
                 (next, status.generation)
@@ -451,7 +462,8 @@ impl Records {
         if status.pause.is_some() {
             return self.plan_resume(id.0, now).expect("a task");
         }
-        let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
+        let recurrence = compile(&spec);
+        let calendars = self.calendars(&spec);
         let mut due = Occurrences::new(&recurrence, &calendars);
         if let NextRun::GaveUp { searched_until, .. } = status.next {
             let next =
@@ -475,7 +487,8 @@ impl Records {
 
     pub(crate) fn explain(&self, id: u64) -> Option<String> {
         let (spec, status) = self.task(id)?;
-        let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
+        let recurrence = compile(&spec);
+        let calendars = self.calendars(&spec);
         let ahead =
             NextOccurrenceFacts::compute(&status, &mut Occurrences::new(&recurrence, &calendars));
         Some(
@@ -488,7 +501,8 @@ impl Records {
     /// Submits the stored definitions of tasks to an empty cluster, each as soon as it is accepted,
     /// and without calendars.
     pub(crate) fn export_to_empty_cluster(&self, mut ids: Vec<u64>, now: i64) -> State {
-        let (mut empty, mut index) = (MemTables::new(), 0);
+        let mut empty = MemTables::new();
+        let mut index = 0;
         for _ in 0..ids.len() {
             ids.retain(|id| {
                 let (mut spec, mut status) = self.task(*id).expect("a task");
@@ -498,11 +512,13 @@ impl Records {
                     .policy
                     .needs
                     .retain(|name| self.get::<TaskId>(&Key::Name(&spec.namespace, name)).is_some());
-                let (spec, policy, first) =
-                    (Box::new(spec), Box::new(status.policy), NextRun::At(time(now + 1)));
+                let spec = Box::new(spec);
+                let policy = Box::new(status.policy);
+                let first = NextRun::At(time(now + 1));
                 let items =
                     vec![CommandWithOrigin::from_leader(Command::Submit { spec, policy, first })];
-                let (term, now) = (1, time(now));
+                let term = 1;
+                let now = time(now);
                 index += 1;
                 let mut staged = StagedView::new(&empty);
                 let outcomes = apply_entry(
@@ -612,12 +628,14 @@ fn show_line(line: LedgerLineContent) -> Option<Outcome> {
         LedgerLineContent::Skipped { scheduled_at: at, .. } => (at, at, 1, OutcomeKind::Skipped),
         _ => return None,
     };
-    let (first, last) = (first.as_millis(), last.as_millis());
+    let first = first.as_millis();
+    let last = last.as_millis();
     Some(Outcome { first, last, count, kind })
 }
 
 fn fire_line(item: &FireItem, leader_since: i64) -> String {
-    let (cursor, next) = (item.cursor.as_millis(), next_word(item.next));
+    let cursor = item.cursor.as_millis();
+    let next = next_word(item.next);
     let mut line =
         format!("fire {} gen={} cursor={cursor} next={next}", item.task, item.generation);
     if !item.runs.is_empty() {
@@ -627,7 +645,8 @@ fn fire_line(item: &FireItem, leader_since: i64) -> String {
         line += &format!(" missed={}", missed_word(range));
     }
     if let Some(range) = &item.closed {
-        let (first, last) = (range.first.as_millis(), range.last.as_millis());
+        let first = range.first.as_millis();
+        let last = range.last.as_millis();
         line += &format!(" closed={}:{first}..{last}/{}", range.calendar, range.count);
     }
     if item.calendars > 0 {

@@ -119,7 +119,9 @@ impl Coverage {
                     life.iter().chain(&policies).for_each(|b| _ = self.missing.remove(&pair(a, b)));
                 }
                 for a in changed {
-                    policies.iter().for_each(|b| _ = self.missing.remove(&pair(a, b)));
+                    for b in policies.iter() {
+                        _ = self.missing.remove(&pair(a, b))
+                    }
                 }
             }
         }

@@ -149,7 +149,8 @@ fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let now = event.after.now;
         for (id, new) in &event.after.tasks {
-            let (account, old) = (accounts.entry(*id).or_default(), event.before.tasks.get(id));
+            let account = accounts.entry(*id).or_default();
+            let old = event.before.tasks.get(id);
             let old = old.filter(|old| recurs(old));
             if let Some(old) = old
                 .filter(|old| now > event.before.now && old.count.is_none_or(|n| account.count < n))
@@ -665,7 +666,8 @@ fn run_keeps_its_time_before_jitter(trace: &Trace) -> Verdict {
 /// Retention keeps a finished run while another run waits for it.
 fn needed_run_is_kept(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        let (old, new) = (&event.before, &event.after);
+        let old = &event.before;
+        let new = &event.after;
         if event.verb == "delete-history" || old.runs.keys().all(|key| new.runs.contains_key(key)) {
             return Ok(());
         }
@@ -700,7 +702,8 @@ fn has_started(run: &Run) -> bool {
 fn outcomes_are_remembered(trace: &Trace) -> Verdict {
     let mut known: BTreeMap<(u64, i64), &str> = BTreeMap::new();
     for_each_event(trace, |event| {
-        let (state, mut touched) = (&event.after, Vec::new());
+        let state = &event.after;
+        let mut touched = Vec::new();
         for (id, old, _) in event.tasks().filter(|(_, old, _)| old.kind == Kind::Recurring) {
             let mut without_start = Vec::new();
             for (key, is_finished) in event.effects.ended.iter().filter(|(key, _)| key.0 == id) {
@@ -749,7 +752,8 @@ fn outcomes_are_remembered(trace: &Trace) -> Verdict {
             .into_iter()
             .filter(|(id, at)| state.tasks.contains_key(id) && state.now - at < REMEMBERED_MS)
         {
-            let (found, expected) = (state.records.outcome(id, at), known.get(&(id, at)).copied());
+            let found = state.records.outcome(id, at);
+            let expected = known.get(&(id, at)).copied();
             ensure!(found == expected, "task {id} remembers {found:?} for {at}, not {expected:?}");
         }
         Ok(())
@@ -946,7 +950,8 @@ fn group_members(state: &State, of: RunKey, phase: Phase) -> impl Iterator<Item 
 fn group_keeps_its_limit(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for (key, run) in event.started_runs() {
-            let (word, stated) = (run_word(key), &event.after.tasks[&key.0].group);
+            let word = run_word(key);
+            let stated = &event.after.tasks[&key.0].group;
             ensure!(
                 run.parent.is_some() || run.group == *stated,
                 "run {word} starts in {:?}, not {stated:?}",
@@ -1111,7 +1116,8 @@ fn group_with_capacity_blocks_nothing(trace: &Trace) -> Verdict {
 /// The capacity that an attempt frees does not go to a backfill while a regular run waits for it.
 fn group_serves_regular_runs_first(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        let (state, before) = (&event.after, &event.before);
+        let state = &event.after;
+        let before = &event.before;
         let was_blocked =
             |key: &RunKey| before.runs.get(key).is_some_and(|run| run.phase == Phase::Blocked);
         for (key, run) in state.runs.iter().filter(|_| event.command() == "complete") {
@@ -1170,8 +1176,8 @@ fn tries_keep_the_present_limit(trace: &Trace) -> Verdict {
             }
         }
         for (key, _) in event.started_runs() {
-            let (failed, tries) =
-                (failures.get(&key).copied().unwrap_or(0), event.after.tasks[&key.0].tries);
+            let failed = failures.get(&key).copied().unwrap_or(0);
+            let tries = event.after.tasks[&key.0].tries;
             ensure!(
                 !begun.insert((key, failed)) || failed < tries,
                 "run {} starts after {failed} of {tries} tries",

@@ -232,7 +232,8 @@ pub(crate) fn generate(seed: u64) -> History {
     let mut steps =
         Vec::from(["worker-comes", "submit", "submit"].map(|verb| generator.step(verb)));
     if generator.is_about_needs {
-        (steps[1].slot, steps[2].slot) = (0, 1);
+        steps[1].slot = 0;
+        steps[2].slot = 1;
     }
     for _ in 0..generator.rng.one_of([30, 60, 100]) {
         // Needs are met only where work is done.

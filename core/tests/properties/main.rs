@@ -80,12 +80,16 @@ fn properties_hold_for_all_pairs_of_features() {
     let mut properties = expectations::PROPERTIES.to_vec();
     properties.retain(|(name, _)| only.as_ref().is_none_or(|only| only == name));
     assert!(!properties.is_empty(), "{only:?} is not a property");
-    let (first, duration) = (number("SEED"), number("PROPERTY_SECONDS").map(Duration::from_secs));
+    let first = number("SEED");
+    let duration = number("PROPERTY_SECONDS").map(Duration::from_secs);
     let is_replay = first.is_some() && duration.is_none();
     let is_short = !is_replay && duration.is_none() && std::env::var_os("PROVE").is_none();
     let keeps_going = number("KEEP_GOING").is_some();
-    let (began, mut coverage) = (Instant::now(), coverage::Coverage::new());
-    let (mut failures, mut histories, mut lines) = (BTreeSet::new(), 0, 0);
+    let began = Instant::now();
+    let mut coverage = coverage::Coverage::new();
+    let mut failures = BTreeSet::new();
+    let mut histories = 0;
+    let mut lines = 0;
     let mut released = 0;
     let mut candidates = (first.unwrap_or(1)..).map(|seed| (seed, history::generate(seed)));
     let mut played = VecDeque::new();
@@ -115,7 +119,8 @@ fn properties_hold_for_all_pairs_of_features() {
                     })
             })
             .count();
-        (histories, lines) = (histories + 1, lines + trace.events.len());
+        histories += 1;
+        lines += trace.events.len();
         for property @ (name, check) in &properties {
             let Err(violation) = check(&trace) else { continue };
             let command = shrink::failing_command(&trace, &violation);
@@ -136,7 +141,8 @@ fn properties_hold_for_all_pairs_of_features() {
             break;
         }
     }
-    let (possible, missing) = (coverage.possible, coverage.missing);
+    let possible = coverage.possible;
+    let missing = coverage.missing;
     println!(
         "properties: {} on {histories} histories with {lines} lines and {released} met needs; {} \
          of {possible} pairs of features; {} s",

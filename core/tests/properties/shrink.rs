@@ -21,7 +21,8 @@ pub(crate) fn shrink(mut history: History, (_, check): Property, command: &str) 
         let before = history.steps.clone();
         let mut end = history.steps.len();
         while end > 0 {
-            let (start, mut shorter) = (end.saturating_sub(size), history.clone());
+            let start = end.saturating_sub(size);
+            let mut shorter = history.clone();
             shorter.steps.drain(start..end);
             if fails(&shorter) {
                 history = shorter;

@@ -247,7 +247,8 @@ impl World {
     fn step(&mut self, step: &Step) {
         self.timing = step.timing;
         let worker = WORKERS[step.choice % WORKERS.len()];
-        let (name, verb) = (worker_name(worker), step.verb);
+        let name = worker_name(worker);
+        let verb = step.verb;
         let contact = self.state.workers.get(name).copied();
         let line = match verb {
             "dispatch" => return self.dispatch(verb),
@@ -272,7 +273,8 @@ impl World {
             "wait" => return self.wait(step),
             "leader-change" => {
                 self.now += step.duration_ms;
-                (self.term, self.leader_since) = (self.term + 1, self.now);
+                self.term += 1;
+                self.leader_since = self.now;
                 self.apply(verb, None, format!("term {}", self.term));
                 Some("new-releaser".to_owned())
             }
@@ -352,7 +354,8 @@ impl World {
     /// changes it. Returns `None` if the step has no object, or if the API refuses it before the
     /// log.
     fn plan_call(&self, step: &Step) -> Option<(Option<u64>, String, Option<File>)> {
-        let (now, namespace) = (self.now, namespace_of(step.slot));
+        let now = self.now;
+        let namespace = namespace_of(step.slot);
         let worker = worker_name(WORKERS[step.choice % WORKERS.len()]);
         let line = match step.verb {
             "submit" => {
@@ -401,7 +404,8 @@ impl World {
     }
 
     fn plan_task_call(&self, step: &Step) -> Option<(Option<u64>, String, Option<File>)> {
-        let (records, now) = (&self.state.records, self.now);
+        let records = &self.state.records;
+        let now = self.now;
         let mut file = self.read_file(step.slot)?;
         let id = file.id;
         if step.verb == "submit-again" && (file.name == "-" || file.is_dequeued) {
@@ -773,7 +777,8 @@ impl World {
             let line = self.state.records.plan_resume(*id, self.now).expect("a task");
             self.apply("", Some(*id), line);
         }
-        let (mut idle_rounds, mut has_stalled) = (0, false);
+        let mut idle_rounds = 0;
+        let mut has_stalled = false;
         for _ in 0..ENDING_ROUNDS_MAX {
             let before = self.state.clone();
             let waiting = || {
@@ -829,7 +834,8 @@ impl World {
                 // which its backfill yields.
                 self.work_off();
             }
-            (self.now, has_stalled) = (end, true);
+            self.now = end;
+            has_stalled = true;
             // Catch-up runs that wait one after the other are no standstill: a backfill waits for
             // all of them.
             let is_paced = |run: &Run| {

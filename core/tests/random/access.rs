@@ -59,8 +59,8 @@ impl World {
     }
 
     pub(super) fn access(&mut self) -> Command {
-        let (namespace, name) =
-            (["default", "shop"][self.rng.below(2) as usize].to_owned(), "s".to_owned());
+        let namespace = ["default", "shop"][self.rng.below(2) as usize].to_owned();
+        let name = "s".to_owned();
         let version = 1 + self.rng.below(3);
         let value = EncryptedValue { epoch: self.epoch(), salt: [0; 16], ciphertext: vec![0; 4] };
         let change = match self.rng.below(16) {

@@ -15,7 +15,8 @@ impl World {
     }
 
     pub(super) fn calendar(&mut self) -> Command {
-        let (namespace, name) = ("default".to_owned(), format!("c{}", self.rng.below(4)));
+        let namespace = "default".to_owned();
+        let name = format!("c{}", self.rng.below(4));
         let generation = self.rng.one_in(3).then(|| self.calendar_generation());
         if self.rng.one_in(3) {
             return Command::DeleteCalendar { namespace, name, generation };

@@ -86,7 +86,7 @@ impl World {
     }
 
     fn pick_run(&mut self, wanted: impl Fn(&Run) -> bool) -> Option<Run> {
-        self.rng.pick(&Vec::from_iter(self.runs.values().filter(|run| wanted(run)))).cloned()
+        self.rng.pick(&self.runs.values().filter(|run| wanted(run)).collect::<Vec<_>>()).cloned()
     }
 
     fn spec(&mut self, name: &str) -> TaskSpec {
@@ -115,7 +115,8 @@ impl World {
     }
 
     fn call(&mut self) -> NewCall {
-        let (rng, now) = (&mut self.rng, self.now);
+        let rng = &mut self.rng;
+        let now = self.now;
         let key = rng.one_in(2).then(|| format!("k{}", rng.below(3)));
         let replaces = key.is_some() && rng.one_in(2);
         NewCall {
@@ -203,8 +204,9 @@ impl World {
     }
 
     fn update(&self, job: TaskId, spec: TaskSpec) -> Option<Command> {
-        let (task, generation, policy) =
-            (TaskRef::Id(job), self.status(job)?.generation, default_resolved_policy(&spec));
+        let task = TaskRef::Id(job);
+        let generation = self.status(job)?.generation;
+        let policy = default_resolved_policy(&spec);
         Some(Command::Update {
             task,
             generation,
@@ -226,7 +228,7 @@ impl World {
     }
 
     fn retain(&self) -> Command {
-        let jobs = Vec::from_iter(self.jobs.iter().copied());
+        let jobs: Vec<_> = self.jobs.iter().copied().collect();
         Command::Retain { expired: jobs.clone(), oldest: jobs, requests_until: Timestamp::EPOCH }
     }
 
@@ -251,7 +253,8 @@ impl World {
     /// Returns a command of an operator, a deployment or retention. It must come first in its
     /// entry, where the model knows what it covers.
     fn steer(&mut self) -> Option<Command> {
-        let (name, version) = (self.rng.one_of(["a", "b"]), self.rng.one_of(VERSIONS));
+        let name = self.rng.one_of(["a", "b"]);
+        let version = self.rng.one_of(VERSIONS);
         let job = self.find_job(name)?;
         let task = TaskRef::Id(job);
         let key = self.rng.one_in(3).then(|| "k0".to_owned());
@@ -353,7 +356,8 @@ impl World {
         let run = self
             .pick_run(|run| if is_late { !run.state.is_terminal() } else { is_on_worker(run) })?;
         let last = run.attempts.last()?;
-        let (token, (session, _)) = (last.token, self.sessions[&last.worker]);
+        let token = last.token;
+        let (session, _) = self.sessions[&last.worker];
         let reason = format!("Error{}: text", self.rng.below(40));
         let verdict = match self.rng.below(10) {
             0 => return Some(Command::Nack { run: run.id, token, session, reason }),
@@ -380,7 +384,8 @@ impl World {
     }
 
     fn step(&mut self) -> Option<Command> {
-        let (name, value) = (self.rng.one_of(STEP_NAMES).to_owned(), self.rng.below(9).to_string());
+        let name = self.rng.one_of(STEP_NAMES).to_owned();
+        let value = self.rng.below(9).to_string();
         if self.rng.one_in(6) {
             return Some(Command::Answer {
                 run: self.pick_run(|run| run.steps.is_some() && is_unfinished(run))?.id,
@@ -432,8 +437,8 @@ impl World {
         }
         let mut items = Vec::new();
         for _ in 0..self.rng.below(5) {
-            let ((session, _), prefetch) =
-                (self.sessions[self.rng.one_of(VERSIONS)], self.rng.one_in(4));
+            let (session, _) = self.sessions[self.rng.one_of(VERSIONS)];
+            let prefetch = self.rng.one_in(4);
             let is_stale = self.rng.one_in(5);
             let run =
                 self.pick_run(|run| run.state.is_ready() || is_stale && run.state.is_pending());
@@ -451,8 +456,8 @@ impl World {
         self.index += 1;
         self.now = self.now.plus_millis(1 + self.rng.below(300) as i64);
         let items = commands.into_iter().map(CommandWithOrigin::from_leader).collect();
-        let (entry, mut staged) =
-            (Entry { term: 1, now: self.now, items }, StagedView::new(&self.tables));
+        let entry = Entry { term: 1, now: self.now, items };
+        let mut staged = StagedView::new(&self.tables);
         let outcomes = apply_entry(&mut staged, LogPosition { index: self.index, term: 1 }, &entry)
             .expect("no fault");
         let changes = staged.into_changes();
@@ -485,7 +490,8 @@ impl World {
                 }
                 Change::Delete { table: Table::Runs, key } => {
                     let id = decode_run(key).expect("a key");
-                    let (run, call) = (self.runs.remove(&id), self.promised.remove(&id));
+                    let run = self.runs.remove(&id);
+                    let call = self.promised.remove(&id);
                     assert!(
                         call.is_none() || run.is_some_and(|run| !is_unfinished(&run)),
                         "call {id} is lost"
@@ -504,8 +510,12 @@ impl World {
             self.promised.keys().all(|id| self.runs.contains_key(id)),
             "an acknowledged call is not stored"
         );
-        started.into_iter().for_each(|id| self.check_start(id));
-        written.into_iter().for_each(|id| self.check_method(id));
+        for id in started.into_iter() {
+            self.check_start(id);
+        }
+        for id in written.into_iter() {
+            self.check_method(id);
+        }
     }
 
     fn record_promise(&mut self, command: &Command, reply: Reply) {
@@ -586,7 +596,8 @@ impl World {
     }
 
     fn check_start(&self, id: RunId) {
-        let (run, status) = (&self.runs[&id], self.status(id.task).expect("a job"));
+        let run = &self.runs[&id];
+        let status = self.status(id.task).expect("a job");
         let attempt = run.attempts.last().expect("an attempt");
         assert!(
             status.pause.is_none() && status.state != TaskState::Terminated,
@@ -671,7 +682,9 @@ impl World {
         if let Some(job) = self.find_job("a") {
             // This job may have the large batch, which would take too many rounds under a limit.
             let mut spec = self.spec("a");
-            ["group", "rate"].into_iter().for_each(|name| spec.policy.unset(name));
+            for name in ["group", "rate"].into_iter() {
+                spec.policy.unset(name);
+            }
             self.apply(self.update(job, spec));
         }
         let mut idle_rounds = 0;
@@ -729,7 +742,8 @@ impl World {
 
 #[test]
 fn random_calls_keep_their_promises() {
-    let (seeds, mut seen) = (seeds(), BTreeSet::new());
+    let seeds = seeds();
+    let mut seen = BTreeSet::new();
     for seed in &seeds {
         println!("seed {seed}");
         let mut world = World {

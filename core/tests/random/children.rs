@@ -59,7 +59,8 @@ impl World {
         let mut spec = stored.expect("a task with a status").spec;
         for _ in 0..4 {
             let other = self.spec();
-            (spec.policy, spec.action) = (other.policy, other.action);
+            spec.policy = other.policy;
+            spec.action = other.action;
             if default_resolved_policy(&spec).run.each_worker {
                 break;
             }

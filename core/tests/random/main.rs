@@ -237,7 +237,8 @@ impl World {
                 && let Some(item) = items.last_mut()
             {
                 // Skipped instead; must be rejected for a task without calendars.
-                (item.runs, item.missed) = (Vec::new(), None);
+                item.runs = Vec::new();
+                item.missed = None;
                 item.closed = Some(CalendarSkippedRange {
                     first: cursor,
                     last: cursor,
@@ -302,7 +303,8 @@ impl World {
     }
 
     fn update(&mut self) -> Command {
-        let (spec, tasks) = (self.spec(), self.tasks());
+        let spec = self.spec();
+        let tasks = self.tasks();
         let (task, generation) = match self.rng.pick(&tasks) {
             Some((id, status)) if !self.rng.one_in(5) => (TaskRef::Id(id), status.generation),
             _ => (self.task_ref(), 1 + self.rng.below(4)),
@@ -418,8 +420,9 @@ impl World {
             }
             29 => {
                 let (run, token, holder) = self.attempt();
-                let (session, position, reason) =
-                    (self.reporting_session(holder), self.position(), "no".into());
+                let session = self.reporting_session(holder);
+                let position = self.position();
+                let reason = "no".into();
                 if self.rng.one_in(2) {
                     Command::Nack { run, token, session, reason }
                 } else {
@@ -524,10 +527,12 @@ fn run_seed(seed: u64, steps: u64) -> (usize, usize, usize) {
         revoked: BTreeSet::new(),
     };
     let mut checker = Checker::default();
-    let (mut batching, mut batching_checker) = (MemTables::new(), Checker::default());
+    let mut batching = MemTables::new();
+    let mut batching_checker = Checker::default();
     let mut batch = Vec::new();
     let mut children = BTreeSet::new();
-    let (mut groups, mut regrouped) = (BTreeMap::new(), 0);
+    let mut groups = BTreeMap::new();
+    let mut regrouped = 0;
     for _ in 0..steps {
         world.now += world.rng.below(400) as i64;
         world.index += 1;
@@ -611,12 +616,15 @@ fn seeds() -> Vec<u64> {
 #[test]
 fn random_commands_keep_every_invariant() {
     let seeds = seeds();
-    let (mut revoked, mut children, mut regrouped) = (0, 0, 0);
+    let mut revoked = 0;
+    let mut children = 0;
+    let mut regrouped = 0;
     for seed in &seeds {
         println!("seed {seed}");
         let counts = run_seed(*seed, 400);
-        (revoked, children, regrouped) =
-            (revoked + counts.0, children + counts.1, regrouped + counts.2);
+        revoked += counts.0;
+        children += counts.1;
+        regrouped += counts.2;
     }
     assert!(revoked > 0 || seeds.len() == 1, "no token was revoked");
     assert!(children > 0 || seeds.len() == 1, "no child was started");

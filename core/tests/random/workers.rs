@@ -99,7 +99,8 @@ impl World {
 
 /// Drains, undrains or forgets a worker, which may not exist.
 pub(crate) fn drain_or_undrain_command(rng: &mut Rng) -> Command {
-    let (worker, note) = (format!("w{}", rng.below(4)), String::new());
+    let worker = format!("w{}", rng.below(4));
+    let note = String::new();
     if rng.one_in(5) {
         Command::ForgetWorker { worker }
     } else if rng.one_in(3) {

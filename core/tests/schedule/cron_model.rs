@@ -77,10 +77,11 @@ fn random_plain_item(rng: &mut Rng, kind: &FieldKind) -> (Item, String) {
     let last = if kind.most == 7 { 6 } else { kind.most };
     let stepped =
         |from: i64, to: i64, step: i64| Item::Numbers((from..=to).step_by(step as usize).collect());
-    let (from, step) = (rng.in_range(kind.least, kind.most), rng.in_range(1, kind.most));
+    let from = rng.in_range(kind.least, kind.most);
+    let step = rng.in_range(1, kind.most);
     let to = rng.in_range(from, kind.most);
-    let (first, second) =
-        (format_number_or_name(rng, kind, from), format_number_or_name(rng, kind, to));
+    let first = format_number_or_name(rng, kind, from);
+    let second = format_number_or_name(rng, kind, to);
     match rng.in_range(0, 7) {
         0 => (stepped(kind.least, last, step), format!("*/{step}")),
         1 => (stepped(from, from.max(last), step), format!("{first}/{step}")),
@@ -216,7 +217,8 @@ impl Model {
     /// Whether a day matches. One day field is enough, unless the other allows all days.
     fn has_date(&self, date: NaiveDate) -> bool {
         let [_, _, _, days, months, weekdays] = &self.0;
-        let (day, weekday) = (days.has_day(date), weekdays.has_weekday(date));
+        let day = days.has_day(date);
+        let weekday = weekdays.has_weekday(date);
         months.has(date.month())
             && if self.1 || days.is_wildcard() || weekdays.is_wildcard() {
                 day && weekday
@@ -314,7 +316,8 @@ fn hash_field_equals_one_fixed_number_in_its_range() {
         for (around, numbers) in &fields {
             for _ in 0..10 {
                 let key = format!("task {}", rng.next());
-                let (least, most) = (*numbers.start(), *numbers.end());
+                let least = *numbers.start();
+                let most = *numbers.end();
                 let from = rng.in_range(least, most);
                 let to = rng.in_range(from, most);
                 let step = rng.in_range(1, most - least);
@@ -369,8 +372,9 @@ fn every_alias_occurs_at_multiples_of_its_duration() {
     for seed in seeds("every_alias_occurs_at_multiples_of_its_duration") {
         let mut rng = Rng(seed);
         for _ in 0..2000 {
-            let (hours, minutes, seconds) =
-                (rng.in_range(0, 99), rng.in_range(0, 59), rng.in_range(1, 59));
+            let hours = rng.in_range(0, 99);
+            let minutes = rng.in_range(0, 59);
+            let seconds = rng.in_range(1, 59);
             let length = hours * 3600 + minutes * 60 + seconds;
             let zone = *rng.pick(&["UTC", "Europe/Zurich", "Australia/Lord_Howe"]);
             let expr = format!("@every {hours}h{minutes}m{seconds}s");

@@ -353,7 +353,8 @@ fn expected_instants(
         }
     }
     for pair in clock.windows(2) {
-        let ((_, last), (instant, local)) = (pair[0], pair[1]);
+        let (_, last) = pair[0];
+        let (instant, local) = pair[1];
         for skipped in
             (last + 1..local).filter(|local| times.has(*local) && !shown.contains_key(local))
         {
@@ -423,7 +424,8 @@ fn compile_wall_clock_rule(rule: &str, zone: &str, dst: DstPolicy) -> Recurrence
 // Tier: ci.
 #[test]
 fn occurrences_around_clock_changes_match_the_model() {
-    let (mut compared, mut number) = (0, 0);
+    let mut compared = 0;
+    let mut number = 0;
     for name in ZONES {
         let zone = bundled_zone(name);
         let mut wall = Vec::new();
@@ -449,7 +451,8 @@ fn occurrences_around_clock_changes_match_the_model() {
             let Some(clock) = minutes_around_change(&zone, change) else {
                 continue;
             };
-            let (from, to) = (clock[0].0, clock[clock.len() - 1].0);
+            let from = clock[0].0;
+            let to = clock[clock.len() - 1].0;
             let place = format!("{name} at {}", from_unix_second(change));
             // The instants at which the clock shows each time.
             let mut shown: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
@@ -489,7 +492,8 @@ fn daily_cron_occurs_once_per_day_from_1970_to_2100() {
     for name in ZONES.into_iter().step_by(stride()) {
         let zone = bundled_zone(name);
         let recurrence = compile_valid(&cron_in("30 2 * * *", name, DstPolicy::Shift));
-        let (mut days, mut shifted) = (0, 0);
+        let mut days = 0;
+        let mut shifted = 0;
         let mut at = from_unix_second(0);
         while let NextOccurrence::At(next) = recurrence.next_after(at)
             && to_unix_second(next) < 4_102_444_800
@@ -517,7 +521,8 @@ fn daily_time_inside_any_gap_or_fold_occurs_once() {
         let Some(zone) = zones.zone(&name) else { continue };
         for change in changes(&zone).into_iter().filter(|at| *at < 2_145_916_800) {
             let offset = |at: i64| i64::from(zone.to_offset(jiff_instant(at)).seconds());
-            let (before, after) = (offset(change - 1), offset(change));
+            let before = offset(change - 1);
+            let after = offset(change);
             let middle = (change + (before + after) / 2).div_euclid(60) * 60;
             let size = (before - after).abs();
             // Changes of less than two minutes have no minute in the middle; changes of a day
@@ -573,7 +578,8 @@ fn search_from_any_instant_matches_sequential_iteration() {
     for seed in seeds("search_from_any_instant_matches_sequential_iteration") {
         let mut rng = Rng(seed);
         for _ in 0..400 {
-            let (zone, rule) = (*rng.pick(&ZONES), *rng.pick(&RULES));
+            let zone = *rng.pick(&ZONES);
+            let rule = *rng.pick(&RULES);
             let dst = *rng.pick(&[DstPolicy::Shift, DstPolicy::Skip]);
             let start = from_unix_second(rng.in_range(0, 3_000_000_000));
             let recurrence = compile_valid(&rrule_in(rule, &start.to_string(), zone, dst));

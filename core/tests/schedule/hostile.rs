@@ -147,8 +147,10 @@ fn comma_separated(numbers: impl Iterator<Item = i64>) -> String {
 /// Returns rules with complete lists of a part's values, close to the maximum length.
 fn long_rules() -> Vec<String> {
     let list = |least: i64, most: i64| comma_separated((least..=most).filter(|n| *n != 0));
-    let (hours, minutes) = (format!("0,{}", list(1, 23)), format!("0,{}", list(1, 59)));
-    let (year_days, positions) = (list(-366, 366), list(-300, 300));
+    let hours = format!("0,{}", list(1, 23));
+    let minutes = format!("0,{}", list(1, 59));
+    let year_days = list(-366, 366);
+    let positions = list(-300, 300);
     let days: Vec<String> = (1..=53)
         .flat_map(|n| ["MO", "TU", "WE", "TH", "FR", "SA", "SU"].map(|day| format!("{n}{day}")))
         .collect();
@@ -294,7 +296,8 @@ fn occurrences_are_found_in_first_and_last_supported_years() {
             let next_after = |start, after| {
                 compile_valid(&rrule_in(rule, start, zone, DstPolicy::Shift)).next_after(after)
             };
-            let (early, late) = ("0001-01-03T00:00:00Z", "9999-12-20T00:00:00Z");
+            let early = "0001-01-03T00:00:00Z";
+            let late = "9999-12-20T00:00:00Z";
             for (start, after, expected) in [
                 (late, Timestamp::MAX, NextOccurrence::Exhausted),
                 (late, Timestamp::MIN, NextOccurrence::At(t(late))),

@@ -135,8 +135,11 @@ fn format_rule(rule: &Rule) -> String {
 
 /// Easter by Butcher's algorithm.
 fn easter(year: i32) -> NaiveDate {
-    let (a, b, c) = (year % 19, year / 100, year % 100);
-    let (d, e) = (b / 4, b % 4);
+    let a = year % 19;
+    let b = year / 100;
+    let c = year % 100;
+    let d = b / 4;
+    let e = b % 4;
     let g = (b - (b + 8) / 25 + 1) / 3;
     let h = (19 * a + b - d - g + 15) % 30;
     let l = (32 + 2 * e + 2 * (c / 4) - h - c % 4) % 7;

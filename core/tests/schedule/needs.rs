@@ -30,8 +30,8 @@ fn pairs_of_random_schedules_match_python_dateutil() {
             "no Python with dateutil (scripts/setup.sh dateutil installs it into .tools/)",
         );
     };
-    let (seed, count) =
-        (fresh_seed("pairs_of_random_schedules_match_python_dateutil"), CASE_COUNT / stride());
+    let seed = fresh_seed("pairs_of_random_schedules_match_python_dateutil");
+    let count = CASE_COUNT / stride();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/needs_oracle.py");
     let output = Command::new(python)
         .args([script, &seed.to_string(), &count.to_string()])
@@ -50,8 +50,8 @@ fn pairs_of_random_schedules_match_python_dateutil() {
         let calendar =
             CalendarSpec::new(String::new(), "UTC".into(), Vec::new(), vec![Interval { from, to }]);
         let closed = ClosedTimes::compile(&calendar, &BundledZones::new()).expect("valid");
-        let (open, closed) =
-            (Calendars::default(), Calendars::new(vec![("c".into(), Arc::new(closed))], 0));
+        let open = Calendars::default();
+        let closed = Calendars::new(vec![("c".into(), Arc::new(closed))], 0);
         for expected in case["pairs"].as_array().expect("a list") {
             let at = time(&expected[0]).expect("a time");
             let found = pair(
@@ -77,11 +77,13 @@ fn jitter_of_either_task_changes_no_pair() {
     // night before.
     for ms in [3_600_000, 3 * 86_400_000] {
         for (needed, nights_back) in [("0 0 * * *", 0), ("1 0 * * *", 1)] {
-            let (own, needed) = (jittered("0 0 * * *", ms, 1), jittered(needed, ms, 2));
+            let own = jittered("0 0 * * *", ms, 1);
+            let needed = jittered(needed, ms, 2);
             let night = |recurrence, offset_ms| {
                 occurrences_after(recurrence, start.plus_millis(offset_ms - 1), 20)
             };
-            let (runs, occurrences) = (night(&own, 0), night(&needed, 60_000 * nights_back as i64));
+            let runs = night(&own, 0);
+            let occurrences = night(&needed, 60_000 * nights_back as i64);
             for (run, expected) in runs[nights_back..].iter().zip(occurrences) {
                 let found = pair(
                     Occurrences::new(&own, &open).time_before_jitter(*run),

@@ -169,7 +169,8 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
     }
     for (key, value) in scan(keys::Namespace::all()) {
         let namespace: Namespace = decode(Kind::Namespace, &value).expect("a namespace");
-        let (name, rules) = (keys::Namespace::decode(&key).expect("a name"), namespace.rules);
+        let name = keys::Namespace::decode(&key).expect("a name");
+        let rules = namespace.rules;
         let _ = writeln!(
             out,
             "  namespace {name} gen={} actions={} http={} tasks_max={:?}",
@@ -182,7 +183,9 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
     for (key, value) in scan(keys::Secret::all()) {
         let (namespace, name) = keys::Secret::decode(&key).expect("a name");
         let secret: Secret = decode(Kind::Secret, &value).expect("a secret");
-        let (version, key, by) = (secret.version, secret.value.epoch, secret.by);
+        let version = secret.version;
+        let key = secret.value.epoch;
+        let by = secret.by;
         let _ = writeln!(out, "  secret {namespace}/{name} version={version} key={key} by {by}");
     }
     let trust: Option<ClusterKeyRecord> = read_record(tables, &Key::Trust).expect("readable");

@@ -152,7 +152,8 @@ impl ScriptRunner {
     /// Lets many workers with journals come and go under a token, without output:
     /// `come-and-go PREFIX count=N as=TOKEN`.
     fn open_and_close_sessions(&mut self, line: &Line<'_>) {
-        let (prefix, token) = (line.plain[0], line.number("as").expect("as="));
+        let prefix = line.plain[0];
+        let token = line.number("as").expect("as=");
         let numbers = 0..line.number("count").expect("count=");
         // One entry for each verb, because the invariants are checked after each entry.
         for verb in ["open", "close"] {
@@ -175,7 +176,8 @@ impl ScriptRunner {
         };
         let inputs: Vec<String> = run.inputs.iter().map(text).collect();
         let follows = run.upstream_run().map_or("-".to_owned(), |run| run.to_string());
-        let (time, params) = (run.occurrence_time().as_millis(), &run.params);
+        let time = run.occurrence_time().as_millis();
+        let params = &run.params;
         let _ =
             writeln!(out, "  follows={follows} time={time} params={params:?} inputs={inputs:?}");
     }
@@ -347,7 +349,8 @@ impl ScriptRunner {
                 from: line.plain.get(1).map(|name| (*name).into()),
             },
             "step" => {
-                let (run, action) = (run_id(word(0)), steps::parse_action(line));
+                let run = run_id(word(0));
+                let action = steps::parse_action(line);
                 Command::Step {
                     run,
                     token: self.attempt_token(line, run),
@@ -579,7 +582,8 @@ impl ScriptRunner {
     fn assign_item(&self, word: &str) -> AssignItem {
         let (run, worker) = word.split_once('>').expect("RUN>WORKER");
         // `RUN>>WORKER` prefetches.
-        let (prefetch, worker) = (worker.starts_with('>'), worker.trim_start_matches('>'));
+        let prefetch = worker.starts_with('>');
+        let worker = worker.trim_start_matches('>');
         AssignItem { prefetch, ..AssignItem::new(run_id(run), self.session(worker)) }
     }
 
@@ -590,7 +594,8 @@ impl ScriptRunner {
         {
             let (_, name) = keys::SourceStatus::decode(&key).expect("a calendar");
             let status: SourceStatus = decode(Kind::SourceStatus, &value).expect("status");
-            let (read, next) = (status.read_at.as_millis(), status.next_at.as_millis());
+            let read = status.read_at.as_millis();
+            let next = status.next_at.as_millis();
             let line = format!(
                 "  {name} read={read} next={next} failures={} {}",
                 status.failures, status.problem
@@ -739,8 +744,10 @@ impl ScriptRunner {
             .expect("readable");
         for task in std::iter::once(task).chain(earlier.into_iter().map(|(task, _)| task)) {
             let change = task.last_change();
-            let (at, since) = (change.at.as_millis(), change.schedule_set_at.as_millis());
-            let (number, schedule) = (change.revision, task.spec.schedule);
+            let at = change.at.as_millis();
+            let since = change.schedule_set_at.as_millis();
+            let number = change.revision;
+            let schedule = task.spec.schedule;
             let _ = writeln!(out, "  {number} at={at} by={} {schedule} since={since}", change.by);
         }
     }

@@ -54,7 +54,8 @@ impl ScriptRunner {
             "plan-release" => self.plan_releases(),
             "needs" => self.show_needs(out, line.plain[0]),
             "work" => {
-                let (run, verdict) = (line.plain[0], line.plain[1]);
+                let run = line.plain[0];
+                let verdict = line.plain[1];
                 let options: Vec<String> =
                     line.options.iter().map(|(key, value)| format!("{key}={value}")).collect();
                 let said = self.run(&format!(

@@ -55,8 +55,9 @@ pub(super) fn show_outcomes(tables: &MemTables, out: &mut String, task: &str) {
         .expect("readable");
     for (kind, spans) in [("span", list.spans), ("range", list.ranges)] {
         for span in spans {
-            let (first, last, outcome) =
-                (span.first.as_millis(), span.last.as_millis(), span.outcome.as_str());
+            let first = span.first.as_millis();
+            let last = span.last.as_millis();
+            let outcome = span.outcome.as_str();
             let _ = writeln!(out, "  {kind} {first}..{last}/{} {outcome}", span.count);
         }
     }

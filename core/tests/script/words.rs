@@ -23,7 +23,8 @@ impl<'a> Line<'a> {
     pub(super) fn parse(line: &'a str) -> Self {
         let mut words = line.split_whitespace();
         let verb = words.next().expect("a line has a verb");
-        let (mut plain, mut options) = (Vec::new(), BTreeMap::new());
+        let mut plain = Vec::new();
+        let mut options = BTreeMap::new();
         for word in words {
             match word.split_once('=') {
                 Some((key, value)) if key.chars().all(|c| c.is_ascii_lowercase() || c == '_') => {

@@ -94,7 +94,8 @@ fn unlisted_parts(span: &v1::OutcomeSpan, is_range: bool, listed: &[OccurrenceVi
     });
     let mut parts = Vec::new();
     for view in listed {
-        let (first, last) = (view.scheduled_at.0, view.last.unwrap_or(view.scheduled_at).0);
+        let first = view.scheduled_at.0;
+        let last = view.last.unwrap_or(view.scheduled_at).0;
         let Some(open) = rest.filter(|open| first <= open.last && last >= open.first) else {
             continue;
         };

@@ -58,7 +58,8 @@ impl Events {
             |days: &[i32]| day_bounds(days, &self.zone, zones).map_err(|error| error.to_string());
         // A range of days is stored as an interval if `effect` is `Open` or the range is long. A
         // single day is stored as an interval if it overlaps an interval in `open`.
-        let (mut days, mut edges) = (Vec::new(), Vec::new());
+        let mut days = Vec::new();
+        let mut edges = Vec::new();
         for (first, end) in self.day_ranges() {
             if effect == EventEffect::Open || end - first > CONSECUTIVE_DAYS_MAX {
                 edges.extend([first, end - 1]);

@@ -186,7 +186,8 @@ impl File {
         let bytes = decode_text_with_bom(bytes);
         let mut file = Self::default();
         let mut open: Vec<(String, usize)> = Vec::new();
-        let (mut is_calendar, mut events) = (false, 0);
+        let mut is_calendar = false;
+        let mut events = 0;
         for (number, bytes) in unfold_lines(&bytes) {
             let line = Line::new(number, &bytes);
             let begins =

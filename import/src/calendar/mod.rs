@@ -277,8 +277,8 @@ impl Reader<'_> {
             // Expand the series over a wider range than requested. An occurrence that begins before
             // `from` can end after `from`, and a rescheduled occurrence can enter the range from
             // either side.
-            let (mut reach, mut ahead) =
-                (length.end_time(series.first, &series).millis_since(series.first), 0);
+            let mut reach = length.end_time(series.first, &series).millis_since(series.first);
+            let mut ahead = 0;
             for (at, moved) in moves.iter().filter_map(|(at, moved)| Some((*at, moved.as_ref()?))) {
                 reach = reach
                     .max(moved.length.end_time(moved.series.first, &moved.series).millis_since(at));

@@ -230,7 +230,8 @@ impl StepBudget {
             Some(_) => series.first,
             None => series.first.max(from),
         };
-        let (mut after, mut taken) = (begin.plus_millis(-1), 0);
+        let mut after = begin.plus_millis(-1);
+        let mut taken = 0;
         for _ in 0..rule.count.unwrap_or(u64::MAX) {
             let next = occurrences.next_after(after);
             let steps = occurrences.steps_taken();

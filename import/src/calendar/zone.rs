@@ -152,7 +152,8 @@ impl ZoneDefinition {
             else {
                 return Err(incomplete().into());
             };
-            let (before, after) = (parse_offset(before)?, parse_offset(after)?);
+            let before = parse_offset(before)?;
+            let after = parse_offset(after)?;
             let clock = TimeZone::fixed(before);
             let read = |line: &Line, text: &str| -> Result<Timestamp, Failure> {
                 let moment = line.parse_date_or_time(text)?;
@@ -250,7 +251,8 @@ fn zone_from_changes(changes: &[OffsetChange]) -> Option<TimeZone> {
     // Append the TZif footer, a POSIX TZ string with the offset that applies after the last change.
     // Without the footer, jiff repeats the last change forever. The sign is inverted, because POSIX
     // counts offsets westwards.
-    let (sign, size) = (if last > 0 { '-' } else { '+' }, last.abs());
+    let sign = if last > 0 { '-' } else { '+' };
+    let size = last.abs();
     let rest = format!("\nLCL{sign}{}:{:02}:{:02}\n", size / 3600, size / 60 % 60, size % 60);
     data.extend(rest.as_bytes());
     TimeZone::tzif("file", &data).ok()

@@ -18,7 +18,8 @@ const DAY_MINUTES: u32 = 24 * 60;
 const OFFSET_READ_AT: jiff::Timestamp = jiff::Timestamp::constant(1_767_225_600, 0);
 
 pub(super) fn read_jobs(file: &File, user: &str, context: &Context<'_>) -> Vec<ImportedJob> {
-    let (mut jobs, mut variables) = (Vec::new(), Variables::new());
+    let mut jobs = Vec::new();
+    let mut variables = Variables::new();
     let mut lines = file.text.lines().enumerate();
     while let Some((index, line)) = lines.next() {
         let mut line = line.trim_start().to_owned();

@@ -111,7 +111,9 @@ pub fn import_crontabs(
 /// Whether a user's crontab has too many jobs or variables. Such a crontab would slow down the
 /// import for all users.
 fn has_too_many_jobs(text: &str) -> bool {
-    let (mut jobs, mut variables_bytes, mut copied_bytes) = (0, 0, 0_usize);
+    let mut jobs = 0;
+    let mut variables_bytes = 0;
+    let mut copied_bytes = 0_usize;
     for line in text.lines().map(str::trim_start) {
         if line.is_empty() || line.starts_with('#') {
             continue;
@@ -147,8 +149,9 @@ struct Line<'a> {
 }
 
 fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
-    let (mut lines, mut variables, mut comment) =
-        (Vec::new(), Rc::new(Variables::new()), Vec::new());
+    let mut lines = Vec::new();
+    let mut variables = Rc::new(Variables::new());
+    let mut comment = Vec::new();
     for (index, line) in text.lines().map(str::trim_start).enumerate() {
         if let Some(text) = line.strip_prefix('#') {
             // Crontab comments become task descriptions, which users with the viewer role can read.
@@ -275,8 +278,11 @@ impl<'a> Crontab<'a> {
             by_identity.entry(line.identity(self.owner)).or_default().push(line);
         }
         let name = |lines: &[&Line<'_>]| lines[0].name(self.owner, self.file.name());
-        let (mut jobs, mut uses) = (BTreeMap::new(), BTreeMap::new());
-        by_identity.values().for_each(|lines| *uses.entry(name(lines)).or_insert(0) += 1);
+        let mut jobs = BTreeMap::new();
+        let mut uses = BTreeMap::new();
+        for lines in by_identity.values() {
+            *uses.entry(name(lines)).or_insert(0) += 1;
+        }
         for (identity, lines) in &by_identity {
             let name = name(lines);
             let name =
@@ -416,7 +422,8 @@ impl<'a> Crontab<'a> {
 /// Reads `NAME=value`, with or without quotes and blanks.
 fn parse_variable(line: &str, dialect: Dialect) -> Option<(&str, &str)> {
     let (name, value) = line.split_once('=')?;
-    let (name, value) = (strip_quotes(name.trim()), value.trim());
+    let name = strip_quotes(name.trim());
+    let value = value.trim();
     if name.is_empty() || name.contains(char::is_whitespace) {
         return None;
     }
@@ -445,7 +452,8 @@ fn split_command_and_stdin(text: &str, dialect: Dialect) -> (String, String) {
     if dialect == Dialect::Busybox {
         return (text.to_owned(), String::new());
     }
-    let (mut command, mut chars) = (String::new(), text.chars());
+    let mut command = String::new();
+    let mut chars = text.chars();
     while let Some(c) = chars.next().filter(|c| *c != '%') {
         match (c, if c == '\\' { chars.next() } else { None }) {
             (_, Some('%')) => command.push('%'),
@@ -453,7 +461,8 @@ fn split_command_and_stdin(text: &str, dialect: Dialect) -> (String, String) {
             (c, next) => command.extend([c].into_iter().chain(next)),
         }
     }
-    let (mut input, mut chars) = (String::new(), chars.peekable());
+    let mut input = String::new();
+    let mut chars = chars.peekable();
     while let Some(c) = chars.next() {
         input.push(match c {
             '\\' if chars.next_if_eq(&'%').is_some() => '%',

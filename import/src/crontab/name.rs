@@ -17,7 +17,7 @@ impl Line<'_> {
     /// Returns the user and the command, without differences in whitespace. `owner` is the user of
     /// a personal crontab.
     pub(super) fn identity(&self, owner: Option<&str>) -> String {
-        Vec::from_iter(owner.into_iter().chain(self.rest.split_whitespace())).join(" ")
+        owner.into_iter().chain(self.rest.split_whitespace()).collect::<Vec<_>>().join(" ")
     }
 
     fn fingerprint(&self) -> String {

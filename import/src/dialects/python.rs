@@ -198,7 +198,8 @@ fn parse_croniter_list_item(
     // lowest value.
     let before = range_bits(first, unit.most, step);
     let highest = 63 - before.leading_zeros() as u8;
-    let (left, size) = (unit.most - highest, unit.most - unit.least + 1);
+    let left = unit.most - highest;
+    let size = unit.most - unit.least + 1;
     let skipped = if (highest - unit.least).saturating_add(step) > size && left < step {
         step - left - 1
     } else {

@@ -108,7 +108,8 @@ fn read_weekdays(text: &str) -> Result<Field, TranslationError> {
     let mut days = 0;
     for item in text.split(',').filter(|item| !item.is_empty()) {
         let (first, last) = item.split_once("..").or(item.split_once('-')).unwrap_or((item, item));
-        let (first, last) = (number(first)?, number(last)?);
+        let first = number(first)?;
+        let last = number(last)?;
         if first > last {
             return Err(WEEKDAY.invalid_value_error(item));
         }
@@ -151,7 +152,8 @@ fn parse_days_from_month_end(text: &str) -> Result<Field, TranslationError> {
     for item in text.replace("..", "-").split(',') {
         days |= match item.split_once('/') {
             Some((first, step)) if !first.contains('-') => {
-                let (first, step) = (back.parse_number(first)?, back.parse_step(step, item)?);
+                let first = back.parse_number(first)?;
+                let step = back.parse_step(step, item)?;
                 if step >= first {
                     return Err(back.invalid_value_error(item));
                 }

@@ -60,7 +60,8 @@ fn parse_vixie_list_item(
         let number = |text: &str, omitted: u8| {
             if text.is_empty() { Ok(omitted) } else { unit.parse_number(text) }
         };
-        let (first, last) = (number(first, unit.least)?, number(last, unit.end)?);
+        let first = number(first, unit.least)?;
+        let last = number(last, unit.end)?;
         return Ok(Field::from_special_forms(format!("H({first}-{last})")));
     }
     // Debian's cron ignores trailing text after a number, unless that text starts a range or a

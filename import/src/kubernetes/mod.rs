@@ -115,8 +115,8 @@ fn convert_cron_job(
     context: &Context<'_>,
 ) -> ImportedJob {
     let metadata = &object["metadata"];
-    let (name, namespace) =
-        (metadata["name"].as_str().unwrap_or_default(), metadata["namespace"].as_str());
+    let name = metadata["name"].as_str().unwrap_or_default();
+    let namespace = metadata["namespace"].as_str();
     let mut draft = ImportedJob {
         source: format!("{}: {}/{name}", file.path, namespace.unwrap_or("default")),
         name: name.to_owned(),
@@ -202,7 +202,8 @@ fn convert_cron_job(
 
 /// Reports unknown fields of a CronJob outside `jobTemplate.spec`.
 fn report_other_fields(object: &Value, spec: &Spec, draft: &mut ImportedJob) {
-    let (metadata, template) = (&object["metadata"], &spec.job_template);
+    let metadata = &object["metadata"];
+    let template = &spec.job_template;
     let levels: [(&str, &Value, &[&str]); 7] = [
         ("", object, &["apiVersion", "kind", "metadata", "spec", "status"]),
         ("metadata.", metadata, &KNOWN_METADATA),

@@ -282,7 +282,9 @@ pub(super) struct Unit {
 
 impl Unit {
     pub(super) fn read(file: &File) -> Self {
-        let (mut section, mut lines, mut others) = (String::new(), Vec::new(), Vec::new());
+        let mut section = String::new();
+        let mut lines = Vec::new();
+        let mut others = Vec::new();
         for line in join_continued_lines(&file.text).iter().map(|line| line.trim()) {
             if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
                 section = name.to_owned();
@@ -377,7 +379,8 @@ fn parse_flag(text: &str) -> Option<bool> {
 /// Returns the lines of a unit file without comments. A line that ends with a backslash is joined
 /// with the next line that is not a comment.
 fn join_continued_lines(text: &str) -> Vec<String> {
-    let (mut lines, mut begun) = (Vec::new(), String::new());
+    let mut lines = Vec::new();
+    let mut begun = String::new();
     // Keep the indentation of continuation lines, because whitespace matters inside quotes.
     for line in text.lines().filter(|line| !line.trim_start().starts_with(['#', ';'])) {
         let backslashes = line.len() - line.trim_end_matches('\\').len();

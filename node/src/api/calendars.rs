@@ -41,7 +41,8 @@ pub(crate) async fn set(
     let context = api.take_request_key(&mut request)?;
     api.check_disk_space(context.key.as_ref())?;
     let (namespace, name) = from_wire::calendar_name(request.namespace, request.name)?;
-    let (mut calendar, mut warnings) = (from_wire::calendar(request.calendar)?, Vec::new());
+    let mut calendar = from_wire::calendar(request.calendar)?;
+    let mut warnings = Vec::new();
     validate::validate_calendar(&calendar)?;
     let repeated =
         context.reply_for_repeated_request(&api.replica.view(), ApiMethod::SetCalendar)?;

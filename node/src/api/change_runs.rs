@@ -65,7 +65,8 @@ pub(crate) async fn change_runs(
     }
     let change_one = |id| {
         let request = key.clone().map(|key| key.for_step(&format_run_id(id)));
-        let (run, from) = (Some(id), from.clone());
+        let run = Some(id);
+        let from = from.clone();
         async move {
             let outcome = match change {
                 RunChange::Retry => {

@@ -121,8 +121,8 @@ impl GrpcServices {
         mut request: Request<Body>,
     ) -> Response<Body> {
         let admitted = |request: Request<Body>| async move {
-            let (is_stream, headers) =
-                (request.extensions().get() == Some(&ApiMethod::Connect), request.headers());
+            let is_stream = request.extensions().get() == Some(&ApiMethod::Connect);
+            let headers = request.headers();
             if is_stream && !headers.contains_key(WORKER_RELAY_KEY) {
                 // The worker did not ask to be relayed to the leader, so this node answers the
                 // stream itself, with a redirect if necessary.

@@ -395,7 +395,7 @@ const JOB_SECTIONS: [(&[CallStage], &[RunState]); 6] = [
 
 /// Returns the section in which a job's list continues, and the last position that was read there.
 fn parse_job_cursor(cursor: &str) -> Option<(usize, CallPosition)> {
-    match Vec::from_iter(cursor.split('.'))[..] {
+    match cursor.split('.').collect::<Vec<_>>()[..] {
         [""] => Some((0, ALL_POSITIONS.end)),
         [section, ms, number] => Some((
             section.parse().ok()?,
@@ -419,9 +419,8 @@ fn leading_runs(
         let runs = calls.key.as_ref().map(|key| calls_with_key(view, task, key)).transpose()?;
         return Ok(runs.iter().flatten().map(|run| run.id.number).collect());
     }
-    let mut numbers = BTreeSet::from_iter(
-        status.live.iter().chain(&status.deferred).chain(&status.lost).copied(),
-    );
+    let mut numbers: BTreeSet<_> =
+        status.live.iter().chain(&status.deferred).chain(&status.lost).copied().collect();
     for (outcome, states) in [
         (RunOutcome::Finished, &[RunState::Finished][..]),
         (RunOutcome::Failed, &[RunState::Failed, RunState::Terminated]),
@@ -526,7 +525,9 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
         job @ (task, _): (TaskId, &TaskStatus),
         (mut section, mut below): (usize, CallPosition),
     ) -> Result<ListRunsReply, StorageFault> {
-        let (view, filter, limit) = (self.view, self.filter, self.page.limit);
+        let view = self.view;
+        let filter = self.filter;
+        let limit = self.page.limit;
         if task_info(view, task, &filter.tasks)?.is_none() {
             return Ok(ListRunsReply::default());
         }
@@ -573,7 +574,8 @@ impl<'a, V: View, F: Fn(&Run, &RunTaskInfo) -> Option<v1::Run>> RunLister<'a, V,
                 }
             }
             if found.len() <= limit {
-                (section, below) = (section + 1, ALL_POSITIONS.end);
+                section += 1;
+                below = ALL_POSITIONS.end;
             }
         }
         Ok(self.into_reply(String::new()))
@@ -746,7 +748,8 @@ pub(crate) mod tests {
             },
             ..NewCall::default()
         };
-        let (task, run) = (|| TaskRef::Id(TaskId(1)), |number| RunId::new(TaskId(1), number));
+        let task = || TaskRef::Id(TaskId(1));
+        let run = |number| RunId::new(TaskId(1), number);
         let calls = (1..=300).map(call).collect();
         let commands = [
             submit(spec),
@@ -798,7 +801,8 @@ pub(crate) mod tests {
             (calls(None, None, cause), vec![2, 1]),
         ] {
             for limit in [1, 2, 1000] {
-                let (mut numbers, mut cursor) = (Vec::new(), Some(String::new()));
+                let mut numbers = Vec::new();
+                let mut cursor = Some(String::new());
                 while let Some(from) = cursor.map(|text| parse_job_cursor(&text).unwrap()) {
                     let page = RunLister::new(&tables, &filter, limit, show_unredacted)
                         .list_job_runs((TaskId(1), &status), from)
@@ -888,7 +892,8 @@ pub(crate) mod tests {
         states: &[RunState],
         cancel: Option<u64>,
     ) -> Vec<u64> {
-        let (mut below, mut tasks) = (Position::new(), Vec::new());
+        let mut below = Position::new();
+        let mut tasks = Vec::new();
         loop {
             let page = RunLister::new(&*tables, &state_filter(states), 1, show_unredacted)
                 .list_all_runs(below)
@@ -913,7 +918,8 @@ pub(crate) mod tests {
             apply(&mut tables, task, 1, submit(spec));
         }
         for (second, task) in [(10, 4), (20, 2), (30, 5), (40, 1), (50, 3)] {
-            let (task, params) = (TaskRef::Id(TaskId(task)), Vec::new());
+            let task = TaskRef::Id(TaskId(task));
+            let params = Vec::new();
             apply(&mut tables, second, second as i64, Command::Trigger { task, params });
         }
         apply(&mut tables, 55, 55, Command::Cancel { run: first_run_id(5) });
@@ -956,7 +962,8 @@ pub(crate) mod tests {
         }
         apply(&mut tables, 5, 2, Command::Shutdown { message: String::new() });
         for id in 1..=4 {
-            let (task, params) = (TaskRef::Id(TaskId(id)), Vec::new());
+            let task = TaskRef::Id(TaskId(id));
+            let params = Vec::new();
             apply(&mut tables, 5 + id, 3, Command::Trigger { task, params });
         }
         for (namespaces, expected) in [

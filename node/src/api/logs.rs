@@ -172,7 +172,9 @@ impl Reader {
     /// reports no size, the whole output is read. Reading it all is cheap, because workers that
     /// report no size keep little output.
     async fn send_tail(&self, attempt: u32, bytes: u64) -> Result<(), Status> {
-        let (mut offset, mut kept, mut ended) = (0, VecDeque::new(), attempt == 0);
+        let mut offset = 0;
+        let mut kept = VecDeque::new();
+        let mut ended = attempt == 0;
         let mut first_size = None;
         while !ended {
             match self.read(attempt, offset, false).await? {

@@ -135,7 +135,9 @@ async fn cached_expected_starts(
     {
         return Ok(kept.ahead.clone());
     }
-    let (view, zones, clock) = (api.replica.view(), api.zones.clone(), api.clock.clone());
+    let view = api.replica.view();
+    let zones = api.zones.clone();
+    let clock = api.clock.clone();
     let ahead =
         offload(move || compute_expected_starts(&view, &zones, &clock, (now, to)).or_stop())
             .await?;
@@ -153,7 +155,9 @@ fn compute_expected_starts(
     let all = state::read_counters_and_flags(view)?.tasks;
     let tasks = sample_tasks(view, all)?;
     let mut calendars = CalendarCache::default();
-    let (mut starts, mut seen, mut counted) = (BTreeMap::new(), 0u64, 0);
+    let mut starts = BTreeMap::new();
+    let mut seen = 0u64;
+    let mut counted = 0;
     for pass in 0..SAMPLE_PASSES {
         for (id, status) in tasks.iter().skip(pass).step_by(SAMPLE_PASSES) {
             if (all > FULL_SCAN_TASKS_MAX || counted >= COUNTED_STARTS_MIN)

@@ -28,7 +28,8 @@ pub(crate) async fn list(
     api: &CallerApi,
     request: ListQueuesRequest,
 ) -> Result<ListQueuesReply, Status> {
-    let (limit, (_, after)) = (page_size(request.limit)?, decode_cursor(&request.cursor)?);
+    let limit = page_size(request.limit)?;
+    let (_, after) = decode_cursor(&request.cursor)?;
     let filter = Filter::new(request.namespace, BTreeMap::new(), "")?;
     let (view, access) = api.read(ApiMethod::ListQueues).await?;
     filter.check_access(&access, ApiMethod::ListQueues)?;
@@ -47,7 +48,8 @@ fn read_page(
     after: &[u8],
     limit: usize,
 ) -> Result<ListQueuesReply, StorageFault> {
-    let (workers, oldest) = (available_workers(view)?, oldest_due_times(view)?);
+    let workers = available_workers(view)?;
+    let oldest = oldest_due_times(view)?;
     let mut found: BTreeMap<Vec<u8>, QueueCounts> = BTreeMap::new();
     for namespace in namespaces {
         let (first, to) = keys::Queue::matching(namespace.as_deref());
@@ -139,7 +141,8 @@ mod tests {
         ];
         for (second, (namespace, queue, priority)) in (1..).zip(jobs) {
             let mut spec = TaskSpec::new(Schedule::Now, EncodedAction::default());
-            (spec.namespace, spec.action.queue) = (namespace.to_owned(), Some(queue.to_owned()));
+            spec.namespace = namespace.to_owned();
+            spec.action.queue = Some(queue.to_owned());
             spec.policy.set("priority", priority).unwrap();
             apply(&mut tables, second as u64, second, submit(spec));
         }

@@ -275,7 +275,8 @@ pub(crate) fn read_task_with_next_occurrence(
 }
 
 async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextOccurrenceFacts, Status> {
-    let (view, zones) = (api.replica.view(), api.zones.clone());
+    let view = api.replica.view();
+    let zones = api.zones.clone();
     let (task, status) = task_and_status(&view, id)?;
     offload(move || {
         compute_next_occurrence(&view, &zones, &mut CalendarCache::default(), &task, &status)
@@ -301,7 +302,8 @@ pub(crate) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFact
 /// Adds details to the reply for a call that changed a task: the task's time zone, and how a pause
 /// or a calendar affects its next run.
 pub(crate) async fn complete_task_reply(api: &CallerApi, reply: v1::TaskReply) -> v1::TaskReply {
-    let (api, id) = (api.clone(), TaskId(reply.id));
+    let api = api.clone();
+    let id = TaskId(reply.id);
     // If the task has been deleted meanwhile, return the reply as it is, because the change itself
     // succeeded.
     let Ok(Ok(task)) =

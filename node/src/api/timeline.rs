@@ -46,8 +46,8 @@ pub(crate) fn parse_range(
     from_unix_ms: i64,
     to_unix_ms: i64,
 ) -> Result<(Timestamp, Timestamp), ApiError> {
-    let (from, to) =
-        (from_wire::instant("from", from_unix_ms)?, from_wire::instant("to", to_unix_ms)?);
+    let from = from_wire::instant("from", from_unix_ms)?;
+    let to = from_wire::instant("to", to_unix_ms)?;
     match to.millis_since(from) {
         1..=RANGE_MS_MAX => Ok((from, to)),
         _ => Err(status::invalid_field(
@@ -147,7 +147,9 @@ impl TimelineRows {
             (RunState::Finished, Table::Ended, keys::Ended::with(RunOutcome::Finished).all()),
         ] {
             let at = |at: Timestamp| [prefix.as_slice(), &position_at(at)].concat();
-            let (first, mut below, mut read) = (at(from), at(to), 0);
+            let first = at(from);
+            let mut below = at(to);
+            let mut read = 0;
             loop {
                 let keys = view.scan_back(table, &first, &below, INDEX_PAGE_SIZE)?;
                 read += keys.len();
@@ -355,8 +357,9 @@ mod tests {
         range: (Timestamp, Timestamp),
         limit: usize,
     ) -> TimelineReply {
-        let (zones, access, search) =
-            (SystemZones::open(), access(AllowList::ANY), expired_search_limit());
+        let zones = SystemZones::open();
+        let access = access(AllowList::ANY);
+        let search = expired_search_limit();
         build_reply(tables, &zones, past, (&access, filter), range, limit, &search).unwrap()
     }
 
@@ -436,7 +439,8 @@ mod tests {
             };
             apply(&mut tables, id, 5, submit(spec));
         }
-        let (access, range) = (access(AllowList::ANY), (at_second(50), at_second(1000)));
+        let access = access(AllowList::ANY);
+        let range = (at_second(50), at_second(1000));
         let filter = Filter::new(None, BTreeMap::new(), "report").unwrap();
         let past = TimelineRows::read_all(&tables, range, &expired_search_limit()).unwrap();
         let past = past.with_due_tasks(&tables, range.1).unwrap();

@@ -81,8 +81,8 @@ impl AllowedHosts {
         }
         if is_cross_site(&request.headers, host.as_ref()) && !is_page_navigation(request) {
             let origin = request.headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
-            let (origin, host) =
-                (origin.unwrap_or("missing"), host.as_ref().map_or("missing", Authority::as_str));
+            let origin = origin.unwrap_or("missing");
+            let host = host.as_ref().map_or("missing", Authority::as_str);
             let text = format!(
                 "the request comes from a page of another site: Origin is {origin:.200}, Host is \
                  {host:.200}; a reverse proxy must keep Host with its port"

@@ -78,7 +78,8 @@ impl WorkLimiter {
         items: Vec<I>,
         mut work: impl FnMut(I) -> T + Send + 'static,
     ) -> Result<Vec<T>, Status> {
-        let (mut done, mut items) = (Vec::with_capacity(items.len()), items.into_iter());
+        let mut done = Vec::with_capacity(items.len());
+        let mut items = items.into_iter();
         while items.len() > 0 {
             let turn = move || {
                 let until = Instant::now() + TIME_SLICE;
@@ -129,7 +130,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn cancelled_call_holds_its_thread_permit_until_the_work_ends() {
-        let (effort, caller) = (WorkLimiter::default(), Principal::Token(1));
+        let effort = WorkLimiter::default();
+        let caller = Principal::Token(1);
         let mut ends = Vec::new();
         for _ in 0..THREADS_MAX {
             let (end, ended) = std::sync::mpsc::channel::<()>();

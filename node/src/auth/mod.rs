@@ -279,8 +279,8 @@ fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Princ
         let problem = "the admin token belongs to another cluster key; use the newest one";
         return Err(unauthenticated(problem));
     };
-    let (trust, fingerprint) =
-        (state::read_cluster_key_record(view).or_stop(), key.fingerprint().0);
+    let trust = state::read_cluster_key_record(view).or_stop();
+    let fingerprint = key.fingerprint().0;
     match trust.find_epoch(&fingerprint) {
         Some(epoch) => Ok(Principal::Key { epoch }),
         // The first leader has not recorded the key yet.

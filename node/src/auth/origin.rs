@@ -215,7 +215,8 @@ mod tests {
     #[test]
     fn a_flood_on_one_connection_leaves_permits_for_others() {
         let calls = Arc::new(Semaphore::new(100));
-        let (flood, other) = (connection(1), connection(2));
+        let flood = connection(1);
+        let other = connection(2);
         let admit = |of: &Arc<Connection>| RequestSource::Here(of.clone()).admit(&calls);
         let mut held: Vec<_> = (0..200).filter_map(|_| admit(&flood).ok()).collect();
         assert_eq!(held.len(), 50);

@@ -180,7 +180,9 @@ fn stream_chunks(preamble: Bytes, reader: Arc<dyn SnapshotReader>, end: BackupEn
                 (reader, pace, None),
             )));
         };
-        let (owned, name, size) = (reader.clone(), file.name.clone(), file.size);
+        let owned = reader.clone();
+        let name = file.name.clone();
+        let size = file.size;
         let data =
             offload(move || owned.read(&name, offset, CHUNK_BYTES)).await?.map_err(backup_error)?;
         let offset = offset + data.len() as u64;
@@ -215,7 +217,8 @@ async fn export_keys(
     if request.without_key {
         return Ok(StoredKeys::None);
     }
-    let (keys, passphrase) = (shared.keys.clone(), request.passphrase.clone());
+    let keys = shared.keys.clone();
+    let passphrase = request.passphrase.clone();
     let stored = offload(move || {
         let texts = serde_json::to_vec(&keys.to_pem()).map_err(|e| e.to_string())?;
         if passphrase.is_empty() {

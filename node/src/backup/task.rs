@@ -95,7 +95,8 @@ async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result
         without_key: order.without_key,
         passphrase: read_passphrase(order.passphrase_file.as_deref()).await?.into(),
     };
-    let (to, cluster) = (order.backup.clone(), shared.cluster_id());
+    let to = order.backup.clone();
+    let cluster = shared.cluster_id();
     // Open the store on another thread, because the call blocks if the folder is on an unresponsive
     // file server.
     let store = offload(move || Store::open(&to, &cluster)).await;

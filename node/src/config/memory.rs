@@ -19,7 +19,8 @@ const MIB_MAX: u64 = 1 << 20;
 /// # Errors
 /// Fails if the value is not a size, or is too small or too large.
 pub(super) fn resolve_memory_bytes(value: Option<String>) -> Result<u64, ConfigError> {
-    let (least, most) = (StorageOptions::MEMORY_BYTES_MIN, StorageOptions::MEMORY_BYTES_DEFAULT);
+    let least = StorageOptions::MEMORY_BYTES_MIN;
+    let most = StorageOptions::MEMORY_BYTES_DEFAULT;
     let Some(value) = value.filter(|value| !value.is_empty()) else {
         let share = available_memory().map_or(most, |bytes| bytes / DEFAULT_SHARE_DIVISOR);
         return Ok(round_down_to_mib(share.clamp(least, most)));

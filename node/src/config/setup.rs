@@ -56,12 +56,13 @@ pub struct SetupArgs {
 /// Fails if a flag is invalid, the machine already has a node of another cluster, a service does
 /// not start, or the node gets no vote.
 pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
-    let (mut node, mut worker) = (Service::open("schednode")?, Service::open("schedworker")?);
+    let mut node = Service::open("schednode")?;
+    let mut worker = Service::open("schedworker")?;
     let data_dir = PathBuf::from(
         node.get("SCHED_DATA_DIR").ok_or("the settings of schednode have no SCHED_DATA_DIR")?,
     );
-    let (stored_file, key_file) =
-        (paths::cluster_key_path(&data_dir), Path::new(SETTINGS_DIR).join("cluster.key"));
+    let stored_file = paths::cluster_key_path(&data_dir);
+    let key_file = Path::new(SETTINGS_DIR).join("cluster.key");
     let stored = ClusterKey::read(&stored_file)?;
     let known = node.get("SCHED_INITIAL_CLUSTER").filter(|_| stored.is_some()).unwrap_or(LOOPBACK);
     let known: Vec<String> =
@@ -110,7 +111,8 @@ pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
     SavedClusterLogins::read(&contexts)?;
     let node_user = std::fs::metadata(NODE_HOME).map_err(|e| format!("{NODE_HOME}: {e}"))?.uid();
 
-    let (host, listen) = (&members[own], if *members == [LOOPBACK] { LOOPBACK } else { "0.0.0.0" });
+    let host = &members[own];
+    let listen = if *members == [LOOPBACK] { LOOPBACK } else { "0.0.0.0" };
     node.set("SCHED_LISTEN", &format!("{listen}:{CLIENT_PORT}"));
     node.set("SCHED_PEER_LISTEN", &format!("{listen}:{PEER_PORT}"));
     node.set("SCHED_ADVERTISE", &format!("{host}:{CLIENT_PORT}"));
@@ -149,7 +151,8 @@ pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
     let mut text =
         format!("Node and worker are running, and root is logged in. The node {outcome}.\n");
     if args.members.len() > 1 && own == 0 && !args.read_key {
-        let (key, all) = (BASE64.encode(key.to_pem().as_bytes()), members.join(","));
+        let key = BASE64.encode(key.to_pem().as_bytes());
+        let all = members.join(",");
         let users = if users.is_empty() { users } else { format!(" --allow-users {users}") };
         text += &format!(
             "Paste this on {}. It contains the cluster key, and anyone who has that is an \

@@ -124,7 +124,8 @@ fn examine_scheduler(snapshot: &Snapshot, found: &mut Vec<Finding>) {
 
 /// Returns the faults of one member.
 pub(crate) fn examine_member(health: &MemberHealth) -> Vec<Finding> {
-    let (member, name) = (&health.member, health.name());
+    let member = &health.member;
+    let name = health.name();
     let node = format!("node {name} at {}", member.peer_address);
     let mut found = Vec::new();
     let mut add = |kind, text, advice| {

@@ -105,7 +105,8 @@ async fn from_members(
     let has_other_source = config.token.is_some() || config.is_local();
     let mut round = 0;
     loop {
-        let (mut unavailable, mut refused) = (None, None);
+        let mut unavailable = None;
+        let mut refused = None;
         for (address, key) in &members {
             match enroll(address, TrustAnchor::Node(*key), itself, "").await {
                 Ok(keys) => return Ok(Some(parse_pem_keys(&keys)?)),
@@ -132,7 +133,8 @@ async fn from_join_token(
     token: &Token,
     itself: &NodeCertificate,
 ) -> Result<KeysByEpoch, KeyError> {
-    let (trusted, text) = (TrustAnchor::Cluster(token.cluster), token.to_text());
+    let trusted = TrustAnchor::Cluster(token.cluster);
+    let text = token.to_text();
     let mut round = 0;
     loop {
         for address in &config.join {

@@ -125,7 +125,8 @@ mod tests {
     #[test]
     fn only_recorded_keys_are_used() {
         let [old, new] = [(); 2].map(|()| ClusterKey::generate().unwrap());
-        let (old_is, new_is) = (old.fingerprint(), new.fingerprint());
+        let old_is = old.fingerprint();
+        let new_is = new.fingerprint();
         let keys = Keys::in_memory(old, NodeId(1)).unwrap();
         let mut trust = ClusterKeyRecord::default();
         assert!(newest_key(&keys, &trust).is_err(), "the first key is not recorded yet");
@@ -139,7 +140,8 @@ mod tests {
 
     #[test]
     fn secret_decrypts_only_with_its_key_namespace_name_and_version() {
-        let (cluster, other) = (ClusterKey::generate().unwrap(), ClusterKey::generate().unwrap());
+        let cluster = ClusterKey::generate().unwrap();
+        let other = ClusterKey::generate().unwrap();
         let place = SecretId { namespace: "shop", name: "db", version: 1 };
         let sealed = encrypt((3, &cluster), place, b"canary").unwrap();
         assert_eq!(sealed.epoch, 3);

@@ -48,7 +48,8 @@ fn epochs(keys: &Keys) -> Vec<(u32, Fingerprint)> {
 
 #[tokio::test]
 async fn key_file_is_read_once() {
-    let (dir, first) = (tempfile::tempdir().unwrap(), key());
+    let dir = tempfile::tempdir().unwrap();
+    let first = key();
     let config = config(&dir, &first);
     let keys = Keys::load(&config, NODE, false).await.unwrap();
     let own = keys.own.hash();
@@ -88,7 +89,9 @@ async fn non_local_node_does_not_start_without_a_key() {
 
 #[tokio::test]
 async fn replaced_keys_stay_until_they_are_invalid() {
-    let (dir, old, new) = (tempfile::tempdir().unwrap(), key(), key());
+    let dir = tempfile::tempdir().unwrap();
+    let old = key();
+    let new = key();
     let config = config(&dir, &old);
     let keys = Keys::load(&config, NODE, false).await.unwrap();
     keys.add(1, copy(&new)).unwrap();
@@ -111,7 +114,8 @@ async fn replaced_keys_stay_until_they_are_invalid() {
 
 #[test]
 fn old_key_signs_node_certificate_until_it_is_invalid() {
-    let (old, new) = (key(), key());
+    let old = key();
+    let new = key();
     let keys = Keys::in_memory(copy(&old), NODE).unwrap();
     keys.add(1, copy(&new)).unwrap();
     assert_eq!(keys.issuer().fingerprint(), old.fingerprint());
@@ -153,7 +157,9 @@ fn keys_are_synced_with_the_trust_record() {
 
 #[test]
 fn interrupted_replacement_leaves_usable_keys() {
-    let (dir, old, new) = (tempfile::tempdir().unwrap(), key(), key());
+    let dir = tempfile::tempdir().unwrap();
+    let old = key();
+    let new = key();
     let folder = KeyFolder::new(dir.path());
     folder.node_key().unwrap();
     folder.store(&KeysByEpoch::from([(0, Arc::new(copy(&old)))])).unwrap();

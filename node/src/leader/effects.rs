@@ -52,7 +52,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[Leader
 
 fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), StorageFault> {
     let mut messages: BTreeMap<SessionId, ToWorker> = BTreeMap::new();
-    let (mut view, last) = (None, LastTask::default());
+    let mut view = None;
+    let last = LastTask::default();
     for effect in batch {
         match effect {
             LeaderHint::Due { priority, at } => term.ticker.notify_due(*priority, *at),
@@ -123,7 +124,8 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
 /// that each message stays far below the size limit.
 pub(crate) fn send_in_parts(link: &Link, message: ToWorker) {
     let ToWorker { runs, kills, recalls, .. } = message;
-    let (mut part, mut bytes) = (ToWorker::default(), 0);
+    let mut part = ToWorker::default();
+    let mut bytes = 0;
     for run in runs {
         let size = run.encoded_len();
         if bytes > 0 && bytes + size > MESSAGE_PART_BYTES_MAX {
@@ -162,7 +164,8 @@ pub(crate) fn assigned_runs_message(
     session: SessionId,
     knows: impl Fn(RunId, AttemptToken) -> bool,
 ) -> Result<ToWorker, StorageFault> {
-    let (mut message, last) = (ToWorker::default(), LastTask::default());
+    let mut message = ToWorker::default();
+    let last = LastTask::default();
     for id in state::runs_held_by(view, session)? {
         let Some(run) = state::read_run(view, id)? else {
             continue;

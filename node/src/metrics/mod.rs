@@ -191,7 +191,8 @@ fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
 
 fn add_problem_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let view = shared.replica.view();
-    let (mut counts, mut open) = (Vec::new(), Vec::new());
+    let mut counts = Vec::new();
+    let mut open = Vec::new();
     for (kind, count) in
         ProblemKind::ALL.into_iter().zip(state::read_counters_and_flags(&view).or_stop().problems)
     {

@@ -45,7 +45,8 @@ impl TextFormat {
 /// and `TYPE` lines of a counter include the suffix `_total`, and there are no info metrics and no
 /// units.
 fn to_prometheus_text(open: &str) -> String {
-    let (mut text, mut help) = (String::with_capacity(open.len()), "");
+    let mut text = String::with_capacity(open.len());
+    let mut help = "";
     for line in open.lines() {
         if let Some(described) = line.strip_prefix("# HELP ") {
             help = described.split_once(' ').map_or("", |(_, help)| help);

@@ -33,9 +33,11 @@ pub(crate) async fn maintain_keys(
     plain: PlaintextHandler,
 ) {
     let mut changes = shared.watchers.access_changes();
-    let (mut web_from, mut fetch_from) = (Instant::now(), Instant::now());
-    let (mut web_problem, mut key_problem, mut members) =
-        (LogOnce::default(), LogOnce::default(), Vec::new());
+    let mut web_from = Instant::now();
+    let mut fetch_from = Instant::now();
+    let mut web_problem = LogOnce::default();
+    let mut key_problem = LogOnce::default();
+    let mut members = Vec::new();
     let mut in_use = (shared.keys.trusted_servers(), shared.keys.issuer().fingerprint());
     loop {
         // Mark the notification as seen before reading the tables, so that no change is missed.
@@ -47,7 +49,8 @@ pub(crate) async fn maintain_keys(
             web_problem.log_if_new("the certificate for browsers is not up to date", refreshed);
         }
         members = store_members_if_changed(&shared, members).await;
-        let (keys, valid) = (shared.keys.clone(), shared.key_record());
+        let keys = shared.keys.clone();
+        let valid = shared.key_record();
         let synced = offload(move || keys.sync_with_valid_keys_record(&valid)).await;
         let lacks_newest = key_problem.log_if_new("cluster keys not stored", synced);
         if lacks_newest == Some(true) && Instant::now() >= fetch_from {
@@ -130,7 +133,8 @@ async fn store_members_if_changed(
     if members.is_empty() || members == known {
         return known;
     }
-    let (owner, new) = (shared.clone(), members.clone());
+    let owner = shared.clone();
+    let new = members.clone();
     let stored = offload(move || match &owner.keys.folder {
         Some(folder) => folder.store_members(&new),
         None => Ok(()),

@@ -141,10 +141,8 @@ impl Listeners {
         let address = |setting, listener: &TcpListener, address| {
             listener.local_addr().map_err(|source| StartError::Bind { setting, address, source })
         };
-        let (bound, peers_bound) = (
-            address("listen", &client, config.listen)?,
-            address("peer_listen", &peers, config.peer_listen)?,
-        );
+        let bound = address("listen", &client, config.listen)?;
+        let peers_bound = address("peer_listen", &peers, config.peer_listen)?;
         config.set_bound_addresses(bound, peers_bound);
         Ok(Self { client, peers })
     }
@@ -266,7 +264,8 @@ impl Node {
             tokio::spawn(wait_caught_up_and_ensure_key_secret(shared.clone())),
         ];
         let server = tokio::spawn({
-            let (api, stop) = (services.api.clone(), server_stop.clone());
+            let api = services.api.clone();
+            let stop = server_stop.clone();
             async move {
                 if let Err(e) = server::serve(api, listener, stop.cancelled_owned()).await {
                     tracing::error!(error = %e, "client port failed");

@@ -277,7 +277,8 @@ impl Backup {
             }
             read => read.map_err(failed),
         };
-        let (head, manifest) = (next()?, next()?);
+        let head = next()?;
+        let manifest = next()?;
         let head: BackupHeader =
             codec::decode(Kind::Backup, &head).map_err(|error| match error {
                 DecodeError::Version(found) => {
@@ -295,7 +296,8 @@ impl Backup {
         let manifest =
             Manifest::decode(&manifest).map_err(|e| bad(format!("its list of files: {e}")))?;
         let files_at = file.stream_position().map_err(failed)?;
-        let (expected, found) = (files_at.saturating_add(manifest.total_bytes()), about.len());
+        let expected = files_at.saturating_add(manifest.total_bytes());
+        let found = about.len();
         if found != expected {
             let what = if found < expected { "cut off" } else { "damaged" };
             return Err(bad(format!("{what}: it has {found} bytes instead of {expected}")));
@@ -305,7 +307,8 @@ impl Backup {
 
     /// Checks each file in the backup against its hash in the manifest.
     fn verify(&mut self) -> Result<(), RestoreError> {
-        let (path, mut hash) = (self.path.clone(), Context::new(&SHA256));
+        let path = self.path.clone();
+        let mut hash = Context::new(&SHA256);
         self.for_each_chunk(|file, offset, bytes| {
             hash.update(bytes);
             if offset + (bytes.len() as u64) < file.size {

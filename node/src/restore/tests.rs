@@ -132,7 +132,8 @@ async fn restore_never_reuses_earlier_attempt_tokens() {
 async fn restore_of_a_damaged_or_foreign_file_writes_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let (file, _) = make_backup(folder.path(), StoredKeys::None);
-    let (whole, new) = (fs::read(&file).unwrap(), folder.path().join("new"));
+    let whole = fs::read(&file).unwrap();
+    let new = folder.path().join("new");
     let step = whole.len() / 60 + 1;
     let flipped = (0..whole.len()).step_by(step).map(|at| {
         let mut bytes = whole.clone();
@@ -155,7 +156,8 @@ async fn restore_of_a_damaged_or_foreign_file_writes_nothing() {
 #[tokio::test]
 async fn backup_of_the_unpublished_format_is_rejected_with_advice() {
     let folder = tempfile::tempdir().unwrap();
-    let (file, new) = (folder.path().join("backup"), folder.path().join("new"));
+    let file = folder.path().join("backup");
+    let new = folder.path().join("new");
     let head =
         b"\x28\x03\x051.0.0\x01\xfd\x00\xa0\xb8\x30\x46\x03\x00\x00\x02ab\x00\x8b\x0e\xa4\x91";
     fs::write(&file, [MAGIC, &[26, 0, 0, 0], head, &[0; 4]].concat()).unwrap();

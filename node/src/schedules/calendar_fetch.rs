@@ -118,8 +118,8 @@ fn parse_calendar(
     zones: &SystemZones,
     now: Timestamp,
 ) -> Result<FetchedCalendar, String> {
-    let (from, until) =
-        (rounded_time_range_bound(now, -RETENTION_MS), rounded_time_range_bound(now, HORIZON_MS));
+    let from = rounded_time_range_bound(now, -RETENTION_MS);
+    let until = rounded_time_range_bound(now, HORIZON_MS);
     let options = Options {
         zones,
         zone: Some(source.zone.as_str()).filter(|zone| !zone.is_empty()),

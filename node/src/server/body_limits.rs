@@ -111,7 +111,8 @@ impl Framing {
     /// Consumes `bytes`. Returns whether they completed a message, and how many trailing bytes
     /// belong to a message that is still incomplete.
     fn consume(&mut self, mut bytes: &[u8]) -> (bool, usize) {
-        let (mut completed, mut incomplete) = (false, 0);
+        let mut completed = false;
+        let mut incomplete = 0;
         while !bytes.is_empty() {
             let wanted = match self.missing {
                 0 => PREFIX_BYTES - self.prefix_bytes,
@@ -132,7 +133,8 @@ impl Framing {
             }
             if self.prefix_bytes == PREFIX_BYTES && self.missing == 0 {
                 self.prefix_bytes = 0;
-                (completed, incomplete) = (true, 0);
+                completed = true;
+                incomplete = 0;
             }
         }
         (completed, incomplete)

@@ -66,7 +66,9 @@ pub(super) fn accept(
     let permits = Arc::new(Semaphore::new(shared.config.connections_max as usize));
     let open = Arc::new(OpenConnections::default());
     futures::stream::unfold(listener, move |mut listener| {
-        let (shared, permits, open) = (shared.clone(), permits.clone(), open.clone());
+        let shared = shared.clone();
+        let permits = permits.clone();
+        let open = open.clone();
         async move {
             let (io, from) = listener.accept().await?;
             let permit = loop {

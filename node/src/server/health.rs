@@ -51,7 +51,8 @@ async fn certificates(State(api): State<Arc<ApiContext>>) -> String {
 
 /// Returns the handler for clients that connect without TLS.
 pub(crate) fn plaintext_responder(shared: &Arc<SharedNodeState>) -> PlaintextHandler {
-    let (issuer, shared) = (shared.keys.issuer(), shared.clone());
+    let issuer = shared.keys.issuer();
+    let shared = shared.clone();
     PlaintextHandler::new(&issuer, move || readiness(&shared))
 }
 

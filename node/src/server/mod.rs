@@ -65,7 +65,8 @@ impl ClientPort {
         } else {
             LimitedBody::new_non_grpc(body, self.memory.clone())
         };
-        let (version, is_read) = (parts.version, body.fully_read_flag());
+        let version = parts.version;
+        let is_read = body.fully_read_flag();
         let mut response =
             match (self.names.rejection_response(&parts), Service::from_path(parts.uri.path())) {
                 (Some(refused), _) => refused.map(Body::new),

@@ -277,6 +277,7 @@ fn describe_unmatched(mut identity: Identity) -> String {
     identity.notes.dedup();
     let claims: Vec<String> =
         identity.claims.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let (claims, notes) = (shortened_to(&claims.join(", "), 2000), identity.notes.join(" "));
+    let claims = shortened_to(&claims.join(", "), 2000);
+    let notes = identity.notes.join(" ");
     format!("no rule lets you in. {notes} Show an admin the claims that arrived: {claims}")
 }

@@ -127,7 +127,8 @@ pub(crate) async fn reclaim_space(
             continue;
         }
         disk.tight_rounds.fetch_add(1, Ordering::Relaxed);
-        let (path, least) = (folder.clone(), disk.reserve_bytes / 2);
+        let path = folder.clone();
+        let least = disk.reserve_bytes / 2;
         if let Err(e) =
             replica.reclaim_space(move || measure(&path).is_ok_and(|[free, _]| free > least)).await
         {
@@ -158,7 +159,8 @@ pub(crate) async fn monitor_free_space(clock: Arc<Clock>, disk: Arc<Disk>, folde
 }
 
 fn record_and_log_free_space(disk: &Disk, free_bytes: u64, folder: &Path) {
-    let (free_mib, reserve_mib) = (free_bytes >> 20, disk.reserve_bytes >> 20);
+    let free_mib = free_bytes >> 20;
+    let reserve_mib = disk.reserve_bytes >> 20;
     let folder = folder.display();
     match disk.record_free_bytes(free_bytes) {
         Some(true) => {

@@ -120,7 +120,8 @@ mod tests {
 
     #[test]
     fn change_of_a_call_wakes_only_its_own_watchers_and_those_of_the_task() {
-        let (watchers, run) = (Arc::new(Watchers::default()), RunId::new(TaskId(1), 7));
+        let watchers = Arc::new(Watchers::default());
+        let run = RunId::new(TaskId(1), 7);
         let other = watchers.watch(run.task, Some(8));
         assert!(!watchers.is_watched(run));
         let own = watchers.watch(run.task, Some(7));

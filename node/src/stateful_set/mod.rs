@@ -52,7 +52,8 @@ impl StatefulSet {
         else {
             return Ok(None);
         };
-        let (name, api) = (config.stateful_set.clone(), Api::in_cluster()?);
+        let name = config.stateful_set.clone();
+        let api = Api::in_cluster()?;
         Ok(Some(Arc::new(Self { name, ordinal, api })))
     }
 

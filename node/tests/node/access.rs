@@ -103,7 +103,8 @@ fn rpc_paths() -> BTreeSet<String> {
     let mut paths = BTreeSet::new();
     for file in ["scheduler.proto", "access.proto", "maintenance.proto", "worker.proto"] {
         let text = std::fs::read_to_string(folder.join(file)).unwrap();
-        let (mut package, mut service) = (String::new(), String::new());
+        let mut package = String::new();
+        let mut service = String::new();
         for line in text.lines().map(str::trim) {
             if let Some(rest) = line.strip_prefix("package ") {
                 package = rest.trim_end_matches(';').to_owned();
@@ -122,8 +123,8 @@ fn rpc_paths() -> BTreeSet<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_call_needs_a_valid_token() {
     let cluster = Cluster::start().await;
-    let (revoked, expired) =
-        (cluster.create_token("viewer", None).await, cluster.create_token("viewer", Some(1)).await);
+    let revoked = cluster.create_token("viewer", None).await;
+    let expired = cluster.create_token("viewer", Some(1)).await;
     // The lifetime of the other one.
     tokio::time::sleep(Duration::from_millis(2)).await;
     cluster.revoke(&revoked).await;

@@ -211,7 +211,8 @@ fn start_dev_node(
     data_dir: &str,
     output: impl Fn() -> Stdio,
 ) -> (Child, SocketAddr) {
-    let (listen, peers) = (free_address(), free_address());
+    let listen = free_address();
+    let peers = free_address();
     command.args(["dev", "--data-dir", data_dir]);
     command.args(["--listen", &listen.to_string(), "--peer-listen", &peers.to_string()]);
     command.stdin(Stdio::null()).stdout(output()).stderr(output());

@@ -52,7 +52,9 @@ async fn defaults_are_resolved_when_a_task_is_accepted() {
     own.policy = vec![v1::Param::new("priority", "0"), v1::Param::new("time_limit", "none")];
     let own = one.submit(own).await.unwrap().id;
     one.set_config(&[], &["tries", "priority"]).await.unwrap();
-    let (before, after, own) = (one.task(before).await, one.task(after).await, one.task(own).await);
+    let before = one.task(before).await;
+    let after = one.task(after).await;
+    let own = one.task(own).await;
     assert_eq!(
         [&before, &after, &own].map(|task| policy_default(task, "tries")),
         [Some("1"), Some("3"), Some("3")],

@@ -88,7 +88,9 @@ async fn start_mail_relay() -> (String, UnboundedReceiver<Vec<String>>) {
             let (stream, _) = listener.accept().await.unwrap();
             let mut stream = BufReader::new(stream);
             stream.write_all(b"220 relay.test ESMTP\r\n").await.unwrap();
-            let (mut received, mut in_data, mut line) = (Vec::new(), false, String::new());
+            let mut received = Vec::new();
+            let mut in_data = false;
+            let mut line = String::new();
             while stream.read_line(&mut line).await.unwrap_or(0) > 0 {
                 let text = std::mem::take(&mut line).trim_end().to_owned();
                 received.push(text.clone());

@@ -260,7 +260,8 @@ async fn a_task_runs_when_due_and_is_listed_afterwards() {
         };
         one.wait_task(accepted.id).await;
     }
-    let (mut cursor, mut seen) = (String::new(), Vec::new());
+    let mut cursor = String::new();
+    let mut seen = Vec::new();
     loop {
         let request = v1::ListRunsRequest { limit: 7, cursor, ..v1::ListRunsRequest::default() };
         let page = one.client.list_runs(request).await.unwrap().into_inner();
@@ -328,7 +329,8 @@ async fn tasks_are_moved_paused_triggered_and_cancelled() {
     assert_eq!(again.state(), v1::TaskState::Queued, "a repeated call gets the first reply");
 
     // An alarm keeps its distance to a moved event.
-    let (event, before_ms) = (4_000_000_000_000, 900_000);
+    let event = 4_000_000_000_000;
+    let before_ms = 900_000;
     let form = Form::Before(v1::BeforeSchedule { event_unix_ms: event, before_ms });
     let alarm = one.submit(sample(form)).await.unwrap();
     let due = |at: i64| v1::NextRun { next: Some(v1::next_run::Next::AtUnixMs(at - 900_000)) };
@@ -472,7 +474,8 @@ async fn queued_tasks_survive_a_restart() {
 async fn accepted_requests_can_be_repeated_while_the_disk_is_full() {
     let dir = tempfile::tempdir().unwrap();
     let (node, address) = start_in(&dir, |_| {}).await;
-    let (submit, trigger) = (submit_request(sample(manual())), trigger_request(1, Vec::new()));
+    let submit = submit_request(sample(manual()));
+    let trigger = trigger_request(1, Vec::new());
     let calls =
         vec![v1::NewCall { job: "shop.send".into(), args: "{}".into(), ..Default::default() }];
     let enqueue =
@@ -487,7 +490,8 @@ async fn accepted_requests_can_be_repeated_while_the_disk_is_full() {
     node.stop().await;
     let (node, address) =
         start_in(&dir, |settings| settings.disk_reserve = Some("900000000M".into())).await;
-    let (mut client, until) = (connect(&address).await, Instant::now() + WAIT_TIMEOUT);
+    let mut client = connect(&address).await;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while !client.status(v1::StatusRequest {}).await.unwrap().into_inner().refuses_work {
         assert!(Instant::now() < until, "new work is still accepted");
     }

@@ -77,7 +77,8 @@ impl Action {
     /// # Errors
     /// Fails if the encoded action is too large.
     pub fn encode_unchecked(self) -> Result<EncodedAction, Rejection> {
-        let (once, again) = (DeliveryGuarantee::AtMostOnce, DeliveryGuarantee::AtLeastOnce);
+        let once = DeliveryGuarantee::AtMostOnce;
+        let again = DeliveryGuarantee::AtLeastOnce;
         let (queue, delivery, site) = match &self {
             Action::Worker(action) => {
                 (Some(action.queue.clone()), again, ExecutionLocation::Worker)
@@ -311,7 +312,8 @@ fn check_http(action: &mut HttpAction) -> Result<(), Rejection> {
         action.method = "GET".to_owned();
     }
     if !METHODS.contains(&action.method.as_str()) {
-        let (method, known) = (truncate_for_message(&action.method), METHODS.join(", "));
+        let method = truncate_for_message(&action.method);
+        let known = METHODS.join(", ");
         return Err(Rejection::invalid("action.http", format!("{method:?} is not one of {known}")));
     }
     if !is_http_url(&action.url) {
@@ -410,7 +412,8 @@ fn check_mail(action: &mut MailAction) -> Result<(), Rejection> {
             return Err(Rejection::invalid(format!("action.mail.{field}"), problem));
         }
     }
-    let (subject, most) = (&action.subject, limits::MAIL_SUBJECT_BYTES_MAX);
+    let subject = &action.subject;
+    let most = limits::MAIL_SUBJECT_BYTES_MAX;
     if subject.trim().is_empty() || subject.len() > most || subject.chars().any(char::is_control) {
         let subject = truncate_for_message(subject);
         let problem = format!(
@@ -477,7 +480,8 @@ mod tests {
     fn secret_names_are_collected_from_env_headers_and_input() {
         let command = check_command(|command| {
             let env = ["A", "B"].map(|name| (name.to_owned(), secret("db")));
-            (command.secret_env, command.secret_input) = (env.into(), Some(secret("input")));
+            command.secret_env = env.into();
+            command.secret_input = Some(secret("input"));
         });
         let http = check_http(|http| {
             drop(http.secret_headers.insert("Authorization".to_owned(), secret("api")))
@@ -573,7 +577,8 @@ mod tests {
             ),
             (
                 check_command(|command| {
-                    (command.stdin, command.secret_input) = (vec![0].into(), Some(secret("a")));
+                    command.stdin = vec![0].into();
+                    command.secret_input = Some(secret("a"));
                 }),
                 "action.secret_input",
             ),

@@ -14,7 +14,8 @@ use crate::v1;
 
 impl v1::Task {
     pub(super) fn add_computed(&self, out: &mut impl Properties) {
-        let (empty, decoded) = (v1::TaskSpec::default(), decode_task_spec(self));
+        let empty = v1::TaskSpec::default();
+        let decoded = decode_task_spec(self);
         let spec = self.spec.as_ref().unwrap_or(&empty);
         out.add("name", "Its name, which is unique in the namespace.", &spec.name);
         out.add("namespace", "Its namespace.", &spec.namespace);
@@ -145,7 +146,7 @@ impl v1::Calendar {
         out.add(
             "days",
             "Closed days, such as `2027-12-24`.",
-            Vec::from_iter(self.days.iter().copied().map(format_epoch_day)),
+            self.days.iter().copied().map(format_epoch_day).collect::<Vec<_>>(),
         );
     }
 }

@@ -428,7 +428,8 @@ mod tests {
             key: vec![7; 32].into(),
             ..HelloReply::default()
         };
-        let (a, b) = ("a:1".to_owned(), "b:1".to_owned());
+        let a = "a:1".to_owned();
+        let b = "b:1".to_owned();
         let good = build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(2, &[]))]).unwrap();
         let again =
             build_agreement(2, &[(&a, reply(1, &good.cluster_id())), (&b, reply(2, &[]))]).unwrap();

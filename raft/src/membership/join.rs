@@ -186,7 +186,8 @@ async fn admit_member(
     sender: &Peer,
     request: &JoinRequest,
 ) -> Result<MemberStatus, RaftError> {
-    let (node, address) = (sender.node, &request.peer_address);
+    let node = sender.node;
+    let address = &request.peer_address;
     check_address("peer_address", address)?;
     // Also check `core.is_removed`, which detects a removal that is committed but not applied yet.
     let is_removed = core.was_removed(node) || (request.was_member && core.is_removed(node));

@@ -103,7 +103,8 @@ where
     T: Fn(Duration) -> RpcError + Send + Sync + 's,
 {
     let (outbound, requests) = mpsc::channel(IN_FLIGHT_MAX);
-    let (first, follower) = (input.next().await, route.to);
+    let first = input.next().await;
+    let follower = route.to;
     let sent = first.as_ref().map(InFlightAppend::from_request);
     if let Some(request) = &first {
         // Cannot fail: the channel is new and has room.
@@ -312,8 +313,10 @@ mod tests {
 
     impl Fixture {
         fn new() -> Self {
-            let ((openraft, input), (outbound, sent)) = (mpsc::channel(8), mpsc::channel(8));
-            let ((follower, inbound), (log_end, end)) = (mpsc::channel(8), watch::channel(1));
+            let (openraft, input) = mpsc::channel(8);
+            let (outbound, sent) = mpsc::channel(8);
+            let (follower, inbound) = mpsc::channel(8);
+            let (log_end, end) = watch::channel(1);
             let first = Some(InFlightAppend::from_request(&append(0, 1)));
             Self {
                 exchange: AppendStream::new(
@@ -382,7 +385,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn steady_load_extends_delay_of_commit_only_append() {
-        let (mut scene, last) = (Fixture::new(), 1 + u64::from(APPENDS_FOR_STEADY_LOAD_MIN));
+        let mut scene = Fixture::new();
+        let last = 1 + u64::from(APPENDS_FOR_STEADY_LOAD_MIN);
         for index in 2..=last {
             scene.openraft.try_send(append(index - 1, index)).unwrap();
             scene.log_end.send_replace(index);

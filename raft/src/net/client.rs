@@ -240,7 +240,8 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
                 // Remember the term from the outgoing appends, to check the replies. A single value
                 // is enough, because all appends on a stream come from the same leader.
                 let term = Arc::new(AtomicU64::new(0));
-                let (seen, counters) = (term.clone(), self.shared.counters.clone());
+                let seen = term.clone();
+                let counters = self.shared.counters.clone();
                 let input = input.inspect(move |request: &AppendEntriesRequest<TypeConfig>| {
                     counters.lock().appends_sent += 1;
                     seen.store(request.vote.leader_id().term, Ordering::Relaxed);
@@ -255,7 +256,8 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
                 );
                 let opened = self.shared.stop.run_until_cancelled(open).await;
                 let exchange = opened.ok_or_else(|| unreachable_error("this node stops"))??;
-                let (peers, target) = (self.shared.peers.clone(), self.target);
+                let peers = self.shared.peers.clone();
+                let target = self.target;
                 let replies = exchange.map(move |reply| {
                     peers.check_append_result(target, term.load(Ordering::Relaxed), reply?)
                 });

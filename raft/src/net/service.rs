@@ -66,7 +66,8 @@ impl Service {
         request: Request<T>,
         route: fn(&T) -> &Option<Route>,
     ) -> Result<(Arc<RaftGroup>, T), Status> {
-        let (core, remote) = (self.core()?, request_remote(&request)?);
+        let core = self.core()?;
+        let remote = request_remote(&request)?;
         check_route_and_sender(&core, &remote, route(request.get_ref()).as_ref())?;
         Ok((core, request.into_inner()))
     }
@@ -171,7 +172,8 @@ impl peer::peer_server::Peer for Service {
         &self,
         request: Request<Streaming<AppendRequest>>,
     ) -> Result<Response<Replies>, Status> {
-        let (core, remote) = (self.core()?, request_remote(&request)?);
+        let core = self.core()?;
+        let remote = request_remote(&request)?;
         Ok(Response::new(append_stream(core, remote, request.into_inner()).await))
     }
 
@@ -181,7 +183,8 @@ impl peer::peer_server::Peer for Service {
         &self,
         request: Request<Streaming<AppendRequest>>,
     ) -> Result<Response<Replies>, Status> {
-        let (core, remote) = (self.core()?, request_remote(&request)?);
+        let core = self.core()?;
+        let remote = request_remote(&request)?;
         let mut inbound = request.into_inner();
         let first =
             timeout(CALL_TIMEOUT, inbound.message()).await.unwrap_or(Ok(None))?.unwrap_or_default();
@@ -243,7 +246,8 @@ impl peer::peer_server::Peer for Service {
         &self,
         request: Request<Streaming<SnapshotPart>>,
     ) -> Result<Response<SnapshotReply>, Status> {
-        let (core, remote) = (self.core()?, request_remote(&request)?);
+        let core = self.core()?;
+        let remote = request_remote(&request)?;
         let Ok(_one) = self.receiving.clone().try_acquire_owned() else {
             return Err(Status::resource_exhausted("another snapshot is being received"));
         };
@@ -285,7 +289,8 @@ impl peer::peer_server::Peer for Service {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        let (core, remote) = (self.core()?, request_remote(&request)?);
+        let core = self.core()?;
+        let remote = request_remote(&request)?;
         let request = request.into_inner();
         let route = check_receiver(&core, request.route.as_ref())?;
         // The sender need not be a member, because a removed node uses this call to ask whether it
@@ -313,8 +318,9 @@ impl HeartbeatStream {
         let append = wire::decode_append_request(request)?;
         core.leader_contacts.fetch_add(1, Ordering::Relaxed);
         core.timers.record_leader_contact(&append.vote);
-        let (leader, known, is_heartbeat) =
-            (append.vote, append.prev_log_id, append.entries.is_empty());
+        let leader = append.vote;
+        let known = append.prev_log_id;
+        let is_heartbeat = append.entries.is_empty();
         let content = is_heartbeat.then_some((leader, known, append.leader_commit));
         // An idle leader repeats the same heartbeat, which tells openraft nothing new.
         if is_heartbeat && content == self.accepted && core.timers.is_following(&leader) {
@@ -353,10 +359,13 @@ async fn append_stream(
 ) -> Replies {
     let bad = Arc::new(Mutex::new(None));
     let appends = {
-        let (core, bad) = (Arc::downgrade(&core), bad.clone());
+        let core = Arc::downgrade(&core);
+        let bad = bad.clone();
         let start = (inbound, None);
         stream::unfold(start, move |(mut inbound, mut sender)| {
-            let (core, remote, bad) = (core.clone(), remote.clone(), bad.clone());
+            let core = core.clone();
+            let remote = remote.clone();
+            let bad = bad.clone();
             async move {
                 match next_append(&core, &remote, &mut inbound, &mut sender).await {
                     Ok(append) => append.map(|append| (append, (inbound, sender))),
@@ -409,7 +418,8 @@ async fn next_append(
 /// Uncommitted entries do not count, because committing them may require this node to process the
 /// next append request first.
 async fn wait_for_apply(core: &RaftGroup) -> Result<(), Status> {
-    let (sizes, mut applied) = (core.log.sizes(), core.board.applied.subscribe());
+    let sizes = core.log.sizes();
+    let mut applied = core.board.applied.subscribe();
     let committed = core.log_store.committed().map_or(0, |at| at.index);
     let has_room = applied.wait_for(|at| {
         sizes.bytes_after(at.index) <= sizes.bytes_after(committed) + UNAPPLIED_BYTES_MAX

@@ -93,7 +93,8 @@ async fn send_parts(
     for (number, file) in (0u32..).zip(files) {
         let mut offset = 0;
         while offset < file.size {
-            let (reader, name) = (reader.clone(), file.name.clone());
+            let reader = reader.clone();
+            let name = file.name.clone();
             let read = offload(move || reader.read(&name, offset, CHUNK_BYTES)).await;
             let data = read
                 .map_err(|e| SendPartsError::Read(e.to_string()))?

@@ -72,8 +72,8 @@ impl SpareFollowers {
         sent_at: Instant,
         mut log_end: watch::Receiver<u64>,
     ) {
-        let (mut suspended, mut committed) =
-            (self.suspended_until.subscribe(), self.committed.subscribe());
+        let mut suspended = self.suspended_until.subscribe();
+        let mut committed = self.committed.subscribe();
         let is_needed = async {
             while self.sizes.bytes_after(sent) < BATCH_BYTES_MAX && self.sizes.covers(sent) {
                 let end = *log_end.borrow_and_update();
@@ -106,7 +106,11 @@ mod tests {
             followers.set_voters(1..=others);
             let is_spare =
                 |member: &u64| followers.record_acknowledgement(*member, Some(log_id(1, 7)));
-            assert_eq!(Vec::from_iter((0..=5).filter(is_spare)), spare, "{others} other voters");
+            assert_eq!(
+                (0..=5).filter(is_spare).collect::<Vec<_>>(),
+                spare,
+                "{others} other voters"
+            );
             assert!(
                 !followers.record_acknowledgement(others, Some(log_id(1, 8))),
                 "it has overtaken the others"
@@ -131,7 +135,8 @@ mod tests {
             if is_suspended {
                 followers.suspend();
             }
-            let (began, log_end) = (Instant::now(), watch::Sender::new(8));
+            let began = Instant::now();
+            let log_end = watch::Sender::new(8);
             followers.wait_for_batch(sent, began, log_end.subscribe()).await;
             assert_eq!(began.elapsed(), wait, "{case}");
             assert_eq!(

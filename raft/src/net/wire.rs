@@ -296,7 +296,8 @@ mod tests {
                 last: Some(peer::Position { term, index }),
             })),
         };
-        let (previous, last) = (Some(log_id(1, 4)), Some(log_id(1, 6)));
+        let previous = Some(log_id(1, 4));
+        let last = Some(log_id(1, 6));
         assert!(decode_append_reply(accepted(1, 6), previous, last).unwrap().is_ok());
         assert!(decode_append_reply(accepted(1, 7), previous, last).is_err());
         let conflict = |index| peer::AppendReply {

@@ -263,7 +263,8 @@ mod tests {
         (0..=MANY).for_each(|flow| {
             queue.push(flow, cost(flow), flow);
         });
-        let (mut in_flight, mut served) = (Vec::new(), vec![0; MANY + 1]);
+        let mut in_flight = Vec::new();
+        let mut served = vec![0; MANY + 1];
         for step in 0..STEPS {
             let flow = queue.pop().unwrap();
             served[flow] = step;

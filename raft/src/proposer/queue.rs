@@ -118,7 +118,8 @@ impl Queue {
             return Err(ProposeError::Stopped);
         }
         let (queue, client) = lanes.lane_mut(lane);
-        let (items, bytes) = (queue.items + proposal.items.len(), queue.bytes + proposal.bytes);
+        let items = queue.items + proposal.items.len();
+        let bytes = queue.bytes + proposal.bytes;
         let full = items > self.items_max || bytes > self.bytes_max;
         // Compute how much room the queue would have left after this proposal. If this client
         // already occupies more than that, reject the proposal. This rule always leaves room for
@@ -565,7 +566,8 @@ mod tests {
             (0..200).filter_map(|_| push(&queue, CLIENT, 1, 10).ok()).collect();
         assert!((50..=51).contains(&waiting.len()), "{}", waiting.len());
         waiting.push(push(&queue, ProposalSource::Client(CommandOrigin(2)), 1, 10).unwrap());
-        let (second, reply) = (queue.take_group(), waiting.pop().unwrap());
+        let second = queue.take_group();
+        let reply = waiting.pop().unwrap();
         assert_eq!(second.items.len(), waiting.len() + 1);
         drop(reply);
     }

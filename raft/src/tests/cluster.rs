@@ -152,7 +152,8 @@ async fn node_without_quorum_begins_no_term() {
     cluster.stop_all().await;
     let shortest_timeouts = |options: &mut crate::Options| {
         options.heartbeat_ms = 1;
-        (options.election_timeout_ms_min, options.election_timeout_ms_max) = (3, 4);
+        options.election_timeout_ms_min = 3;
+        options.election_timeout_ms_max = 4;
     };
     let alone = cluster.nodes[leader].start(shortest_timeouts).await;
     let mut roles = alone.core().roles.subscribe();
@@ -168,7 +169,8 @@ async fn node_without_quorum_begins_no_term() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_transfer_needs_no_election_timeout() {
     let mut cluster = Cluster::start_and_bootstrap(3, |options| {
-        (options.election_timeout_ms_min, options.election_timeout_ms_max) = (600_000, 700_000);
+        options.election_timeout_ms_min = 600_000;
+        options.election_timeout_ms_max = 700_000;
     })
     .await;
     for _ in 0..3 {
@@ -205,7 +207,8 @@ async fn lagging_node_catches_up_by_snapshot_under_load() {
     let done = Arc::new(AtomicUsize::new(0));
     let load: Vec<_> = (0..8)
         .map(|_| {
-            let (replica, done) = (replica.clone(), done.clone());
+            let replica = replica.clone();
+            let done = done.clone();
             tokio::spawn(async move {
                 for _ in 0..100 {
                     submit_one(&replica).await.unwrap();

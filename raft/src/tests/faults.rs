@@ -124,7 +124,8 @@ async fn unreadable_entry_stops_the_node_with_advice() {
     let fatal = cluster.nodes[0].fatal.subscribe();
     let told = wait_for_value("the fatal hook", fatal, |told| !told.is_empty()).await;
     assert_eq!(told.len(), 1);
-    let (error, folder) = (&told[0], cluster.nodes[0].dir.path().display().to_string());
+    let error = &told[0];
+    let folder = cluster.nodes[0].dir.path().display().to_string();
     assert!(error.problem.contains("cannot be read by this release"), "{error}");
     assert!(error.to_string().contains(&folder), "{error}");
     assert!(submit_one(&replica).await.is_err());
@@ -146,7 +147,8 @@ async fn follower_with_restored_log_does_not_affect_others() {
     let replica = cluster.start(follower).await;
     submit_many(cluster.replica(leader), 20).await;
     // The leader detects the loss only of entries whose acknowledgement it has received.
-    let (leads, lags) = (cluster.replica(leader).clone(), replica.node());
+    let leads = cluster.replica(leader).clone();
+    let lags = replica.node();
     let acknowledged = || {
         let mut members = leads.members().into_iter();
         members.any(|member| member.node == lags && member.lag_entries == Some(0))

@@ -121,7 +121,8 @@ async fn restarted_node_knows_whether_members_have_its_new_address() {
     cluster.stop_all().await;
     let (listener, address) = bind();
     let node = &mut cluster.nodes[0];
-    (node.address, node.listener) = (address, Some(listener));
+    node.address = address;
+    node.listener = Some(listener);
     let moved = cluster.start(0).await;
     wait_until("the old address from the log; alone, it can tell no leader", || {
         !moved.is_own_address_published()
@@ -179,10 +180,12 @@ impl Network for GatedLogNetwork {
         address: &str,
         key: Option<KeyHash>,
     ) -> Result<Channel, tonic::transport::Error> {
-        let (channel, is_open) = (self.inner.connect(address, key)?, self.is_open.clone());
+        let channel = self.inner.connect(address, key)?;
+        let is_open = self.is_open.clone();
         Ok(Channel::new(tower::service_fn(move |request: Request<_>| {
             let is_log = request.uri().path().ends_with("/AppendStream");
-            let (call, is_open) = (channel.clone().oneshot(request), is_open.clone());
+            let call = channel.clone().oneshot(request);
+            let is_open = is_open.clone();
             async move {
                 wait_for_value("the gate to open", is_open, |is_open| *is_open || !is_log).await;
                 call.await
@@ -203,12 +206,14 @@ impl Network for GatedLogNetwork {
 async fn new_leader_changes_members_only_after_its_first_commit() {
     let (gate, is_open) = watch::channel(true);
     let mut cluster = Cluster::start_and_bootstrap(2, move |options| {
-        let (inner, is_open) = (options.network.clone(), is_open.clone());
+        let inner = options.network.clone();
+        let is_open = is_open.clone();
         options.network = Arc::new(GatedLogNetwork { inner, is_open });
     })
     .await;
     let leader = cluster.leader().await;
-    let (old, new) = (cluster.replica(leader), cluster.replica(cluster.follower(leader)));
+    let old = cluster.replica(leader);
+    let new = cluster.replica(cluster.follower(leader));
     wait_for_task(new, submit_one(old).await.unwrap()).await;
     gate.send_replace(false);
     old.transfer_leadership(TEST_TIMEOUT).await.unwrap();

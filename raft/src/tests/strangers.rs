@@ -88,7 +88,8 @@ fn consensus_state(replica: &Replica) -> (u64, u64, Vec<(u64, String)>) {
 async fn messages_from_unauthenticated_peers_are_refused() {
     let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
-    let (member, posed_as) = ((leader + 1) % 3, (leader + 2) % 3);
+    let member = (leader + 1) % 3;
+    let posed_as = (leader + 2) % 3;
     let replica = cluster.replica(leader).clone();
     let number = |node: usize| cluster.replica(node).node().0;
     let key = node_key(cluster.nodes[member].dir.path());
@@ -206,13 +207,15 @@ async fn members_agree_on_their_keys() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_refuses_server_with_another_cluster_key() {
     let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
-    let (key, other) = (NodeKey::generate().unwrap(), ClusterKey::generate().unwrap());
+    let key = NodeKey::generate().unwrap();
+    let other = ClusterKey::generate().unwrap();
     let certificate = Arc::new(other.issue_node_certificate(&key, 5).unwrap());
     let identity =
         crate::Identity::new(key.hash(), certificate, &other, other.fingerprint()).unwrap();
     let mut client = client_with_identity(identity, cluster.nodes[0].address);
     let refused = client.hello(HelloRequest::default()).await.unwrap_err();
-    let (theirs, own) = (CLUSTER_KEY.fingerprint(), other.fingerprint());
+    let theirs = CLUSTER_KEY.fingerprint();
+    let own = other.fingerprint();
     let expected =
         format!("has another cluster key: its fingerprint is {theirs}, that of this node {own}");
     assert_eq!(refused.code(), Code::FailedPrecondition);
@@ -315,7 +318,8 @@ async fn removed_member_that_still_answers_is_not_added_again() {
     let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
     let leaves = cluster.follower(leader);
-    let (replica, removed) = (cluster.replica(leader), cluster.replica(leaves).node());
+    let replica = cluster.replica(leader);
+    let removed = cluster.replica(leaves).node();
     replica.remove(removed).await.unwrap();
     let refused =
         replica.add_learner(removed, cluster.nodes[leaves].address.to_string()).await.unwrap_err();

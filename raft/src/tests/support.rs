@@ -206,7 +206,8 @@ impl Cluster {
     }
 
     pub(super) async fn start(&mut self, node: usize) -> Replica {
-        let (list, change) = (self.list.clone(), self.change.clone());
+        let list = self.list.clone();
+        let change = self.change.clone();
         let start = |options: &mut Options| {
             options.initial_cluster = list;
             change(options);

@@ -118,7 +118,8 @@ fn restrict_permissions(path: &Path, meta: &Metadata, exempt: &[PathBuf]) -> Res
 }
 
 fn wrong_owner_error(path: &Path, meta: &Metadata) -> AccessError {
-    let (owner, this) = (meta.uid(), geteuid().as_raw());
+    let owner = meta.uid();
+    let this = geteuid().as_raw();
     let problem = format!(
         "belongs to user {owner}, but this process runs as user {this}; run it as user {owner}, \
          or change the file's owner"
@@ -139,8 +140,9 @@ mod tests {
     #[test]
     fn only_the_owner_has_access() {
         let dir = tempfile::tempdir().unwrap();
-        let (inner, file, work) =
-            (dir.path().join("a"), dir.path().join("a/b"), dir.path().join("work"));
+        let inner = dir.path().join("a");
+        let file = dir.path().join("a/b");
+        let work = dir.path().join("work");
         for folder in [&inner, &work] {
             fs::create_dir(folder).unwrap();
         }

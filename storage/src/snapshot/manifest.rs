@@ -132,8 +132,9 @@ fn is_plain_name(name: &str) -> bool {
 /// processors without instructions for SHA.
 fn hash(path: &Path) -> Result<(u64, [u8; 32])> {
     let mut file = File::open(path).context(path, "open")?;
-    let (mut sha, mut size, mut buffer) =
-        (digest::Context::new(&digest::SHA256), 0, vec![0; 256 << 10]);
+    let mut sha = digest::Context::new(&digest::SHA256);
+    let mut size = 0;
+    let mut buffer = vec![0; 256 << 10];
     while let count @ 1.. = file.read(&mut buffer).context(path, "read")? {
         sha.update(&buffer[..count]);
         size += count as u64;

@@ -103,7 +103,8 @@ impl RocksSnapshots {
         let id = self.new_snapshot_id(&applied)?;
         let before = self.stored.newest();
         let (files, hashed) = run_at_low_priority(scratch.path(), || {
-            let (mut files, mut hashed) = (Vec::new(), Vec::new());
+            let mut files = Vec::new();
+            let mut hashed = Vec::new();
             for name in files::list_names(scratch.path())? {
                 let path = scratch.path().join(&name);
                 if let Some(file) =
@@ -120,7 +121,9 @@ impl RocksSnapshots {
         })?;
         let manifest = Manifest { id, applied, files };
         let stored = self.stored.store(scratch, manifest)?;
-        hashed.iter().for_each(|name| stored.mark_verified(name));
+        for name in hashed.iter() {
+            stored.mark_verified(name);
+        }
         self.stored.prune();
         Ok(stored)
     }

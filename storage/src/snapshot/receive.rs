@@ -109,7 +109,8 @@ impl SnapshotWriter for IncomingSnapshot {
 
     fn finish(mut self: Box<Self>) -> Result<Box<dyn ReceivedSnapshot>> {
         self.open = None;
-        let (manifest, folder) = (&self.manifest, self.scratch.path());
+        let manifest = &self.manifest;
+        let folder = self.scratch.path();
         run_at_low_priority(folder, || {
             for file in &manifest.files {
                 let path = folder.join(&file.name);

@@ -106,7 +106,8 @@ impl StoredSnapshots {
 
 impl StoredSnapshot {
     fn new(ctx: &GroupContext, folder: PathBuf, manifest: Manifest) -> Self {
-        let (verified, replaced) = (Mutex::new(BTreeSet::new()), AtomicBool::new(false));
+        let verified = Mutex::new(BTreeSet::new());
+        let replaced = AtomicBool::new(false);
         Self { folder, tmp: ctx.tmp.clone(), manifest, verified, replaced }
     }
 
@@ -162,7 +163,8 @@ impl StoredSnapshot {
     /// because RocksDB never changes `.sst` files.
     pub(super) fn find_hard_linked_file(&self, path: &Path, name: &str) -> Option<&ManifestFile> {
         let file = self.manifest.file(name).filter(|_| name.ends_with(".sst"))?;
-        let (own, other) = (fs::metadata(self.folder.join(name)).ok()?, fs::metadata(path).ok()?);
+        let own = fs::metadata(self.folder.join(name)).ok()?;
+        let other = fs::metadata(path).ok()?;
         (own.dev() == other.dev() && own.ino() == other.ino()).then_some(file)
     }
 
@@ -179,7 +181,8 @@ impl StoredSnapshot {
     /// RocksDB never changes them.
     pub(crate) fn copy_to(&self, folder: &Path) -> Result<()> {
         for file in &self.manifest.files {
-            let (from, to) = (self.folder.join(&file.name), folder.join(&file.name));
+            let from = self.folder.join(&file.name);
+            let to = folder.join(&file.name);
             let linked = file.name.ends_with(".sst") && fs::hard_link(&from, &to).is_ok();
             if !linked {
                 fs::copy(&from, &to).context(&to, "copy to")?;

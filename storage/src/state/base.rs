@@ -182,7 +182,8 @@ impl DatabaseSnapshotLayer {
             options.set_max_skippable_internal_keys(TOMBSTONE_SKIPS_MAX);
             Ok(self.scan_with(options, query, &|_| false)?.pop().map(|(key, _)| key))
         };
-        let (before, next) = (nearest(&[], key, true)?, nearest(key, &KEY_UPPER_BOUND, false)?);
+        let before = nearest(&[], key, true)?;
+        let next = nearest(key, &KEY_UPPER_BOUND, false)?;
         Ok(before.map_or_else(Vec::new, |before| successor_key(&before))
             ..next.unwrap_or_else(|| KEY_UPPER_BOUND.to_vec()))
     }
@@ -262,7 +263,8 @@ impl Scan<'_> {
             });
             let key = self.iterator.key();
             if should_cache_empty_range(skipped, jump.is_some()) {
-                let (from, to) = (at, key.unwrap_or(self.query.to).to_vec());
+                let from = at;
+                let to = key.unwrap_or(self.query.to).to_vec();
                 self.found.push(FoundEmptyRange { from, to, skipped });
             }
             let Some(key) = key else { break };
@@ -289,8 +291,8 @@ impl Scan<'_> {
             });
             let key = self.iterator.key();
             if should_cache_empty_range(skipped, jump.is_some()) {
-                let (from, to) =
-                    (key.map_or_else(|| self.query.from.to_vec(), successor_key), before);
+                let from = key.map_or_else(|| self.query.from.to_vec(), successor_key);
+                let to = before;
                 self.found.push(FoundEmptyRange { from, to, skipped });
             }
             let Some(key) = key else { break };

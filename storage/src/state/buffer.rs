@@ -144,7 +144,9 @@ impl Buffer {
                     let inside =
                         self.keys[table as usize].range(InlineKey::new(&from)..InlineKey::new(&to));
                     let inside: Vec<Vec<u8>> = inside.map(|(key, _)| key.to_vec()).collect();
-                    inside.iter().for_each(|key| self.set(table, key, None));
+                    for key in inside.iter() {
+                        self.set(table, key, None);
+                    }
                     let batch = self.batches;
                     self.ranges.push(DeletedRange { batch, table, from, to });
                 }
@@ -246,7 +248,8 @@ impl Buffer {
         let mut deleted: Vec<&DeletedRange> =
             self.deleted_ranges_at_batch(query.table, batch).collect();
         deleted.sort_by_key(|range| &range.from);
-        let (mut parts, mut from) = (Vec::new(), query.from);
+        let mut parts = Vec::new();
+        let mut from = query.from;
         for range in deleted {
             parts.push(from.to_vec()..query.to.min(&range.from).to_vec());
             from = from.max(&range.to);
@@ -309,7 +312,8 @@ mod tests {
     const TABLE: Table = Table::Ready;
 
     fn change(key: u8, value: Option<u8>) -> Change {
-        let (table, key) = (TABLE, vec![key]);
+        let table = TABLE;
+        let key = vec![key];
         match value {
             Some(value) => Change::Put { table, key, value: vec![value] },
             None => Change::Delete { table, key },

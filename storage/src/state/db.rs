@@ -74,7 +74,8 @@ impl StateDb {
         let scratch = ScratchDir::new(folder.clone())?;
         from.copy_to(&folder)?;
         let db = Self::open(ctx, folder, remedy)?;
-        let (found, wanted) = (db.applied()?, &from.manifest().applied);
+        let found = db.applied()?;
+        let wanted = &from.manifest().applied;
         if found != *wanted {
             let problem = format!(
                 "the tables end at {:?}, but the manifest says {:?}",
@@ -158,14 +159,15 @@ impl StateDb {
 
     /// See [`StateStore::compact`](crate::StateStore::compact).
     pub(super) fn compact(&self, has_room: &dyn Fn() -> bool) -> Result<Vec<String>> {
-        let (db, failed) = (self.db()?, |e| self.convert_error("compact the tables", &e));
+        let db = self.db()?;
+        let failed = |e| self.convert_error("compact the tables", &e);
         let mut all = db.live_files().map_err(failed)?;
         // Go file by file, and begin with the oldest files, whose key ranges are narrow. Each step
         // then needs little extra space.
         all.sort_by_key(|file| -file.level);
         for name in Table::ALL.map(Table::name) {
-            let (cf, files) =
-                (self.cf(name)?, || all.iter().filter(|file| file.column_family_name == name));
+            let cf = self.cf(name)?;
+            let files = || all.iter().filter(|file| file.column_family_name == name);
             let buffered = db
                 .property_int_value_cf(cf, "rocksdb.num-deletes-active-mem-table")
                 .map_err(failed)?;

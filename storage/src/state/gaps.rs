@@ -97,7 +97,9 @@ impl EmptyKeyRanges {
     ) -> Self {
         let mut rest = Self::default();
         for (start, (end, saves)) in &self.ranges {
-            let (mut keys, mut from, mut saves) = (put_in(start, end), start.clone(), *saves);
+            let mut keys = put_in(start, end);
+            let mut from = start.clone();
+            let mut saves = *saves;
             for (number, key) in keys.by_ref().take(SPLIT_KEYS_MAX).enumerate() {
                 // The new keys split the range into parts. Assume that half of the range's
                 // tombstones lie before the first new key, and half after the last. This is a good
@@ -135,7 +137,9 @@ mod tests {
 
     fn gaps_from_ranges(of: &[(u64, u64)]) -> EmptyKeyRanges {
         let mut known = EmptyKeyRanges::default();
-        of.iter().for_each(|(from, to)| known.insert(key(*from), key(*to), 10));
+        for (from, to) in of.iter() {
+            known.insert(key(*from), key(*to), 10);
+        }
         known
     }
 
@@ -187,7 +191,8 @@ mod tests {
     #[test]
     fn cached_empty_ranges_are_limited_and_hold_no_key() {
         let mut rng = StdRng::seed_from_u64(1);
-        let (mut gaps, mut live) = (EmptyKeyRanges::default(), BTreeSet::<Vec<u8>>::new());
+        let mut gaps = EmptyKeyRanges::default();
+        let mut live = BTreeSet::<Vec<u8>>::new();
         for _ in 0..2000 {
             for _ in 0..3 {
                 let from = key(rng.random_range(0..2000));

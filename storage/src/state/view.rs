@@ -78,7 +78,8 @@ impl LayeredView {
             return self.layers.base.scan(query, is_hidden, self.reach);
         };
         let mut pairs = buffer.read().scan(query, batch, is_hidden);
-        let (table, limit) = (query.table, query.limit);
+        let table = query.table;
+        let limit = query.limit;
         let mut rest = query;
         if let Some((last, _)) = pairs.get(limit - 1) {
             // The buffer already supplies `limit` pairs, so the scan of the lower layers can stop
@@ -89,7 +90,8 @@ impl LayeredView {
         let is_hidden =
             |key: &[u8]| is_hidden(key) || buffer.read().get(table, key, batch).is_some();
         for part in &parts {
-            let (from, to) = (part.start.as_slice(), part.end.as_slice());
+            let from = part.start.as_slice();
+            let to = part.end.as_slice();
             let below = self.merge_layers(older, ScanQuery { from, to, ..query }, &is_hidden)?;
             query.limit -= below.len();
             pairs.extend(below);

@@ -155,7 +155,8 @@ fn scans_keep_order_bounds_and_limit(mut store: impl Store) -> Result<(), Storag
         ("d", "b", 9, "", ""),
         ("f", "z", 9, "", ""),
     ] {
-        let (from, to) = (from.as_bytes(), to.as_bytes());
+        let from = from.as_bytes();
+        let to = to.as_bytes();
         let case = format!("{from:?}..{to:?}, {limit}");
         assert_eq!(keys(view.scan(TABLE, from, to, limit)?), up, "scan {case}");
         assert_eq!(keys(view.scan_back(TABLE, from, to, limit)?), down, "scan back {case}");
@@ -261,8 +262,10 @@ fn assert_same(
         assert_eq!(dump(view, table)?, model.dump(table), "{case}: {table:?}");
     }
     for _ in 0..6 {
-        let (table, from, to, limit) =
-            (dice.table(), dice.key(), dice.key(), dice.random_below(20) as usize);
+        let table = dice.table();
+        let from = dice.key();
+        let to = dice.key();
+        let limit = dice.random_below(20) as usize;
         assert_eq!(
             view.scan(table, &from, &to, limit)?,
             model.scan(table, &from, &to, limit)?,
@@ -279,7 +282,8 @@ fn assert_same(
 }
 
 fn random_batches_match_the_model(mut store: impl Store, seed: u64) -> Result<(), StorageFault> {
-    let (mut model, mut dice) = (MemTables::new(), TestRng(seed));
+    let mut model = MemTables::new();
+    let mut dice = TestRng(seed);
     for _ in 0..40 {
         let size = dice.random_below(25);
         let batch: Changes = (0..size).map(|_| dice.change()).collect();
@@ -294,7 +298,8 @@ fn staged_reads_match_the_written_state(
     mut store: impl Store,
     seed: u64,
 ) -> Result<(), StorageFault> {
-    let (mut model, mut dice) = (MemTables::new(), TestRng(seed));
+    let mut model = MemTables::new();
+    let mut dice = TestRng(seed);
     for _ in 0..20 {
         let mut staged = StagedView::new(store.view()?);
         for _ in 0..dice.random_below(6) {

@@ -106,7 +106,8 @@ impl Model {
 /// Reads the log on disk.
 fn read_model(group: &RaftGroupStorage) -> Model {
     let entries: VecDeque<_> = group.log.read(0, u64::MAX, usize::MAX).unwrap().into();
-    let (vote, purged) = (group.log.vote(), group.log.last_purged_position());
+    let vote = group.log.vote();
+    let purged = group.log.last_purged_position();
     Model { entries, vote, purged, ..Model::default() }
 }
 
@@ -152,7 +153,8 @@ fn child() {
     // Apply again what was applied before the crash but is not in the tables.
     catch_up(&group, model.applied);
     while model.ops < OPS_MAX {
-        let (number, op) = (model.ops, model.next_op(seed));
+        let number = model.ops;
+        let op = model.next_op(seed);
         match op.clone() {
             Op::Append(entries) => {
                 let done = move |result: Result<(), _>| {

@@ -149,7 +149,8 @@ fn damage_is_reported_or_repaired() {
     let seed = choose_seed();
     let mut rng = StdRng::seed_from_u64(seed);
     let tmp = temp_folder();
-    let (whole, copy) = (tmp.path().join("whole"), tmp.path().join("copy"));
+    let whole = tmp.path().join("whole");
+    let copy = tmp.path().join("copy");
     populate_folder(&whole);
     copy_tree(&whole, &copy);
     open_and_verify(&copy).unwrap();

@@ -199,7 +199,8 @@ fn readers_never_see_mixed_entries_during_truncation() {
     let log = dir.open_raft_group().unwrap().log;
     let text = |round: u64, i: u64| (i, Bytes::from(format!("{round:06} {i}")));
     append_and_wait(&log, (0..100).map(|i| text(0, i)).collect());
-    let (rounds, readers) = (150, 3);
+    let rounds = 150;
+    let readers = 3;
     let start = Arc::new(Barrier::new(readers + 1));
     let read = |log: Arc<dyn sched_storage::LogStore>, start: Arc<Barrier>| {
         move || {
@@ -228,7 +229,9 @@ fn readers_never_see_mixed_entries_during_truncation() {
         append_and_wait(&log, (40..100).map(|i| text(round, i)).collect());
         block_on(cut).unwrap();
     }
-    threads.into_iter().for_each(|t| t.join().unwrap());
+    for t in threads.into_iter() {
+        t.join().unwrap();
+    }
 }
 
 #[test]

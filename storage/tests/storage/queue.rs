@@ -35,9 +35,11 @@ fn assert_matches_model(view: &impl View, model: &MemTables, rng: &mut StdRng, k
         _ => key(rng.random_range(0..keys)),
     };
     for _ in 0..4 {
-        let (from, to, limit) = (edge(rng), edge(rng), rng.random_range(0..40));
-        let (up, down) =
-            (view.scan(TABLE, &from, &to, limit), view.scan_back(TABLE, &from, &to, limit));
+        let from = edge(rng);
+        let to = edge(rng);
+        let limit = rng.random_range(0..40);
+        let up = view.scan(TABLE, &from, &to, limit);
+        let down = view.scan_back(TABLE, &from, &to, limit);
         assert!(up == model.scan(TABLE, &from, &to, limit), "{from:?}..{to:?}, {limit}");
         assert!(
             down == model.scan_back(TABLE, &from, &to, limit),
@@ -75,7 +77,8 @@ fn old_and_new_views_stay_consistent() {
     let mut rng = StdRng::seed_from_u64(seed);
     let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
-    let (state, mut model) = (&group.state, MemTables::new());
+    let state = &group.state;
+    let mut model = MemTables::new();
     let mut older: VecDeque<(StateView, MemTables)> = VecDeque::new();
     // Each step reads more deleted keys than the one before. `make prove` sets `PROVE`, and has an
     // optimised RocksDB.

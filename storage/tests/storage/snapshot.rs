@@ -71,7 +71,8 @@ fn list_names(path: &Path) -> Vec<String> {
 
 #[test]
 fn an_installed_snapshot_replaces_the_tables_without_affecting_readers() {
-    let (a, b) = (temp_folder(), temp_folder());
+    let a = temp_folder();
+    let b = temp_folder();
     let (_dir_a, from) = open(a.path()).unwrap();
     apply(&from.state, 1..=2000);
     let info = build(&from);
@@ -109,8 +110,10 @@ fn an_installed_snapshot_replaces_the_tables_without_affecting_readers() {
 
 #[test]
 fn a_snapshot_of_empty_tables_can_be_installed() {
-    let (a, b) = (temp_folder(), temp_folder());
-    let ((_da, from), (_db, to)) = (open(a.path()).unwrap(), open(b.path()).unwrap());
+    let a = temp_folder();
+    let b = temp_folder();
+    let (_da, from) = open(a.path()).unwrap();
+    let (_db, to) = open(b.path()).unwrap();
     let info = build(&from);
     apply(&to.state, 1..=5);
     send(&from, &to, &info).unwrap().install().unwrap();
@@ -122,8 +125,10 @@ fn a_snapshot_of_empty_tables_can_be_installed() {
 
 #[test]
 fn a_snapshot_taken_during_writes_matches_its_log_position() {
-    let (a, b) = (temp_folder(), temp_folder());
-    let ((_da, from), (_db, to)) = (open(a.path()).unwrap(), open(b.path()).unwrap());
+    let a = temp_folder();
+    let b = temp_folder();
+    let (_da, from) = open(a.path()).unwrap();
+    let (_db, to) = open(b.path()).unwrap();
     let readers = std::thread::scope(|scope| {
         let build = |_| {
             let before = from.state.applied_state().unwrap();
@@ -151,8 +156,10 @@ fn a_snapshot_taken_during_writes_matches_its_log_position() {
 /// it is stored.
 #[test]
 fn snapshot_outdated_on_creation_is_still_readable() {
-    let (a, b) = (temp_folder(), temp_folder());
-    let ((_da, leader), (_db, follower)) = (open(a.path()).unwrap(), open(b.path()).unwrap());
+    let a = temp_folder();
+    let b = temp_folder();
+    let (_da, leader) = open(a.path()).unwrap();
+    let (_db, follower) = open(b.path()).unwrap();
     for last in [100, 200] {
         apply(&leader.state, last - 99..=last);
         send(&leader, &follower, &build(&leader)).unwrap().install().unwrap();
@@ -201,8 +208,10 @@ fn dropped_transfers_are_removed() {
 
 #[test]
 fn invalid_data_from_a_peer_is_refused() {
-    let (a, b) = (temp_folder(), temp_folder());
-    let ((_da, from), (_db, to)) = (open(a.path()).unwrap(), open(b.path()).unwrap());
+    let a = temp_folder();
+    let b = temp_folder();
+    let (_da, from) = open(a.path()).unwrap();
+    let (_db, to) = open(b.path()).unwrap();
     apply(&from.state, 1..=100);
     let info = build(&from);
     let reader = snapshot_reader(&from, &info.id);
@@ -374,11 +383,13 @@ fn lost_tables_are_rebuilt_from_the_snapshot_and_the_purged_log() {
 
 #[test]
 fn an_interrupted_install_leaves_the_old_or_the_new_tables() {
-    let (a, b) = (temp_folder(), temp_folder());
+    let a = temp_folder();
+    let b = temp_folder();
     let snap = b.path().join("groups/0/snap");
     let state = b.path().join("groups/0/state");
     let info = {
-        let ((_da, from), (_db, to)) = (open(a.path()).unwrap(), open(b.path()).unwrap());
+        let (_da, from) = open(a.path()).unwrap();
+        let (_db, to) = open(b.path()).unwrap();
         apply(&from.state, 1..=300);
         apply(&to.state, 1..=10);
         build(&from)
@@ -408,7 +419,8 @@ fn an_interrupted_install_leaves_the_old_or_the_new_tables() {
     let kept = temp_folder();
     copy_tree(&old, &kept.path().join("1"));
     {
-        let ((_da, from), (_db, to)) = (open(a.path()).unwrap(), open(b.path()).unwrap());
+        let (_da, from) = open(a.path()).unwrap();
+        let (_db, to) = open(b.path()).unwrap();
         send(&from, &to, &info).unwrap().install().unwrap();
     }
     copy_tree(&kept.path().join("1"), &old);

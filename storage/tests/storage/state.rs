@@ -129,7 +129,7 @@ fn compaction_frees_the_space_of_a_few_large_records_if_the_disk_has_room() {
     let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     let table = Table::Payloads;
-    let value = Vec::from_iter((0..1 << 14).flat_map(|_| rand::random::<u128>().to_be_bytes()));
+    let value: Vec<_> = (0..1 << 14).flat_map(|_| rand::random::<u128>().to_be_bytes()).collect();
     let puts = (0..8).map(|key| Change::Put { table, key: vec![key], value: value.clone() });
     group.state.write(puts.collect(), &applied_at(1)).unwrap();
     let full = group.snapshots.build().unwrap().manifest().total_bytes();

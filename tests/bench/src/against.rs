@@ -59,7 +59,8 @@ pub async fn compare(
     rounds: usize,
 ) -> Result<Vec<Comparison>> {
     let parts: &[&str] = if parts.is_empty() { &DEFAULT_PARTS } else { parts };
-    let (other, this) = (Build::from_folder(folder)?, Build::current()?);
+    let other = Build::from_folder(folder)?;
+    let this = Build::current()?;
     let mut all: Vec<Comparison> = Vec::new();
     for round in 0..rounds.max(1) {
         eprintln!("bench: round {} of {rounds}", round + 1);
@@ -160,12 +161,14 @@ fn parse_figures(results: &Value) -> Option<Vec<(FigureName, f64)>> {
     let mut all = Vec::new();
     for row in results["rows"].as_array()? {
         for figure in row["figures"].as_array()? {
-            let (name, unit) = (figure["name"].as_str()?, figure["unit"].as_str()?.trim());
+            let name = figure["name"].as_str()?;
+            let unit = figure["unit"].as_str()?.trim();
             let figure_name = match unit {
                 "" => name.to_owned(),
                 unit => format!("{name}, {unit}"),
             };
-            let (what, setting) = (row["what"].as_str()?, row["setting"].as_str()?);
+            let what = row["what"].as_str()?;
+            let setting = row["setting"].as_str()?;
             // JSON has null for values that are not finite, such as a division by zero.
             if let Some(value) = figure["value"].as_f64() {
                 all.push(([what.to_owned(), setting.to_owned(), figure_name], value));
@@ -193,7 +196,8 @@ impl Comparison {
             Some((ratio, low, high)) => format!("{ratio:.2}× | {low:.2} to {high:.2}×"),
             None => "- | -".to_owned(),
         };
-        let (before, now) = (middle(&self.before), middle(&self.now));
+        let before = middle(&self.before);
+        let now = middle(&self.now);
         format!("| {} | {before} | {now} | {ratios} |", self.name.join(" | "))
     }
 }

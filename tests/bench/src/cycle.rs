@@ -120,7 +120,8 @@ async fn measure_cycle(
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let begin = Instant::now();
     let mut measured = None;
-    let (mut submitted, mut done) = (0, 0);
+    let mut submitted = 0;
+    let mut done = 0;
     while begin.elapsed() < WARM_UP + duration {
         looks.tick().await;
         done = count_finished_runs(&mut api).await? - before;
@@ -189,7 +190,8 @@ impl TaskFeed {
     fn start(api: SchedulerClient<Link>, make: ActionFactory) -> Self {
         let (more, mut received) = mpsc::channel(4096);
         let answers = tokio::spawn(async move {
-            let (mut wanted, mut calls) = (Vec::new(), JoinSet::new());
+            let mut wanted = Vec::new();
+            let mut calls = JoinSet::new();
             while received.recv_many(&mut wanted, BATCH_TASKS).await > 0 {
                 let specs =
                     wanted.drain(..).map(|()| tasks::task(Form::Now(v1::NowSchedule {}), make()));

@@ -76,7 +76,8 @@ async fn submit_recurring_tasks(cluster: &Cluster, count: usize, every: Duration
 async fn measure_recurring(cluster: &Cluster, duration: Duration) -> Result<(Report, Vec<Figure>)> {
     let mut api = cluster.nodes[cluster.leader().await?].api();
     let pids = cluster.pids();
-    let (begin, meter) = (Instant::now(), Meter::start(&pids)?);
+    let begin = Instant::now();
+    let meter = Meter::start(&pids)?;
     let before = api.status(v1::StatusRequest {}).await?.into_inner();
     sleep_until(begin + duration).await;
     let after = api.status(v1::StatusRequest {}).await?.into_inner();

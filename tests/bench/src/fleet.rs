@@ -26,7 +26,8 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
     sleep(LEASE_EXPIRY_WAIT).await;
     fleet.wait_until_connected(TIMEOUT).await?;
     fleet.take_stats();
-    let (old, killed) = (cluster.leader().await?, Instant::now());
+    let old = cluster.leader().await?;
+    let killed = Instant::now();
     cluster.kill9(old).await?;
     let new = promptly("another leader", TIMEOUT, async || cluster.leader().await).await?;
     fleet.wait_until_connected(TIMEOUT).await?;

@@ -64,7 +64,9 @@ impl SteadyLoad {
         let mut callers = JoinSet::new();
         let step = Duration::from_secs_f64(CALLERS as f64 / RATE);
         for _ in 0..CALLERS {
-            let (client, at, stop) = (client.clone(), Arc::clone(&at), stop.clone());
+            let client = client.clone();
+            let at = Arc::clone(&at);
+            let stop = stop.clone();
             callers.spawn(async move {
                 let mut failed = 0;
                 let mut next = tokio::time::Instant::now();

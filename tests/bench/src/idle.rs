@@ -45,7 +45,8 @@ pub(super) async fn measure(folder: &Path, duration: Duration) -> Result<IdleUsa
     let ports = ports::free(2 * NODES)?;
     let addresses: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let (clients, peers) = addresses.split_at(NODES);
-    let (mut nodes, mut pids) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut pids = Vec::new();
     for (number, (client, peer)) in clients.iter().zip(peers).enumerate() {
         let name = format!("idle{number}");
         let mut command = Command::new(folder.join("schednode"));
@@ -75,7 +76,8 @@ pub(super) async fn measure(folder: &Path, duration: Duration) -> Result<IdleUsa
     })
     .await?;
     sleep_until(Instant::now() + WARM_UP).await;
-    let (begin, before) = (Instant::now(), procfs::total_cpu_seconds(&pids));
+    let begin = Instant::now();
+    let before = procfs::total_cpu_seconds(&pids);
     sleep_until(begin + duration).await;
     let used = procfs::total_cpu_seconds(&pids) - before;
     let resident = pids.iter().map(|pid| procfs::resident_mib(*pid));

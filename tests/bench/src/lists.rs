@@ -17,11 +17,14 @@ const PAGE_SIZE: u32 = 100;
 
 pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Vec<Row>> {
     let filled = long.get_or_fill_with_runs(settings).await?;
-    let (cluster, count) = (&filled.cluster, filled.count);
+    let cluster = &filled.cluster;
+    let count = filled.count;
     let mut api = cluster.nodes[cluster.leader().await?].api();
-    let (mut lists, mut runs, mut states) =
-        (Samples::default(), Samples::default(), Samples::default());
-    let (mut tasks_cursor, mut runs_cursor) = (String::new(), String::new());
+    let mut lists = Samples::default();
+    let mut runs = Samples::default();
+    let mut states = Samples::default();
+    let mut tasks_cursor = String::new();
+    let mut runs_cursor = String::new();
     for _ in 0..PAGES_PER_LIST {
         let start = Instant::now();
         let request = v1::ListTasksRequest {

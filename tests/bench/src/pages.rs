@@ -146,7 +146,8 @@ async fn measure_viewer_cpu(cluster: &Cluster, node: usize, duration: Duration) 
 /// Returns the processor time of all nodes while these viewers watch, in percent of a core.
 async fn measure_cpu(cluster: &Cluster, viewers: Vec<Browser>, duration: Duration) -> Result<f64> {
     let pids = cluster.pids();
-    let (end, before) = (Instant::now() + duration, procfs::total_cpu_seconds(&pids));
+    let end = Instant::now() + duration;
+    let before = procfs::total_cpu_seconds(&pids);
     let mut watching: JoinSet<_> = viewers.into_iter().map(|viewer| viewer.watch(end)).collect();
     tokio::time::sleep_until(end).await;
     while let Some(loads) = watching.join_next().await {
@@ -239,7 +240,8 @@ impl Browser {
             eprintln!("{path}: {summary}");
             let p99_ms = summary.p99_ms;
             if p99_ms > all.p99_ms {
-                (all.p99_ms, all.slowest) = (p99_ms, (*path).to_owned());
+                all.p99_ms = p99_ms;
+                all.slowest = (*path).to_owned();
             }
         }
         Ok(all)

@@ -19,15 +19,15 @@ const MIB: f64 = 1024.0 * 1024.0;
 
 pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Vec<Row>> {
     let filled = long.get_or_fill(settings).await?;
-    let (cluster, count, rate) = (&mut filled.cluster, filled.count, filled.rate);
+    let cluster = &mut filled.cluster;
+    let count = filled.count;
+    let rate = filled.rate;
     let resident: Vec<f64> =
         cluster.pids().iter().filter_map(|pid| procfs::resident_mib(*pid).ok()).collect();
     let largest = resident.iter().copied().fold(0.0, f64::max);
     // The size of the log is bounded by its settings. The size of the tables is the cost per task.
-    let (tables, all) = (
-        disk_bytes(&cluster.nodes[0].data.join("groups/0/state"))?,
-        disk_bytes(&cluster.nodes[0].data)? - filled.empty,
-    );
+    let tables = disk_bytes(&cluster.nodes[0].data.join("groups/0/state"))?;
+    let all = disk_bytes(&cluster.nodes[0].data)? - filled.empty;
     let each = tables / count as f64 - PAYLOAD_BYTES as f64;
     let setting = format!("{count} queued tasks, {PAYLOAD_BYTES} B each");
     let mut rows = vec![
@@ -85,7 +85,8 @@ async fn measure_snapshot_install(cluster: &mut Cluster, setting: &str) -> Resul
     let seconds = begin.elapsed().as_secs_f64();
     stop.cancel();
     let report = load.await??;
-    let (before, during) = (quiet.latency.p99_ms, report.latency.p99_ms);
+    let before = quiet.latency.p99_ms;
+    let during = report.latency.p99_ms;
     let id = cluster.nodes[new].status().await?.node;
     cluster.json(&["cluster", "remove", &id.to_string()]).await?;
     cluster.kill9(new).await?;
@@ -103,7 +104,8 @@ async fn measure_snapshot_install(cluster: &mut Cluster, setting: &str) -> Resul
 /// Makes backups beside enqueues, and restores one.
 async fn measure_backup(cluster: &Cluster, setting: &str) -> Result<Row> {
     let done = figures::measure_backup(cluster).await?;
-    let (before, during) = (done.before_p99_ms, done.during_p99_ms);
+    let before = done.before_p99_ms;
+    let during = done.during_p99_ms;
     let figures = vec![
         Figure::new("backup", done.backup_seconds, " s").at_most(10.0),
         Figure::new("restore", done.restore_seconds, " s").at_most(30.0),

@@ -76,7 +76,9 @@ pub fn run(name: &str, seeds: &[Vec<u8>], words: &[&str], target: impl Fn(&[u8])
         generated += 1;
     }
     if std::env::var_os("FUZZ_SHOW").is_some() {
-        outcomes.iter().for_each(|outcome| println!("fuzz: {name}: {outcome}"));
+        for outcome in outcomes.iter() {
+            println!("fuzz: {name}: {outcome}");
+        }
     }
     println!(
         "fuzz: {name}: {kept} saved and {generated} generated inputs, {} outcomes; SEED={seed}",

@@ -181,7 +181,8 @@ impl Host {
         options.log_keep_entries = self.setup.log_keep_entries;
         options.seed = env().with_rng(SeededRng::next_u64);
         options.apply = apply;
-        let (host, life) = (Arc::downgrade(self), port.life.clone());
+        let host = Arc::downgrade(self);
+        let life = port.life.clone();
         options.on_fatal = Arc::new(move |fatal| {
             // A crashed process finds its disk gone, which means nothing.
             if life.is_cancelled() {
@@ -229,7 +230,8 @@ async fn watch_role_and_bootstrap(
     replica: Replica,
     life: CancellationToken,
 ) {
-    let (mut roles, mut bootstrap) = (replica.watch_role(), replica.watch_bootstrap_state());
+    let mut roles = replica.watch_role();
+    let mut bootstrap = replica.watch_bootstrap_state();
     loop {
         {
             let role = roles.borrow_and_update().clone();

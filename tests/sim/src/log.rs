@@ -217,7 +217,8 @@ impl LogStore for Log {
 
     fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<(u64, Bytes)>> {
         let now = self.lock_state();
-        let (mut found, mut budget) = (Vec::new(), max_bytes);
+        let mut found = Vec::new();
+        let mut budget = max_bytes;
         if from < to {
             for (index, bytes) in now.image.entries.range(from..to) {
                 if !found.is_empty() && bytes.len() > budget {
@@ -286,7 +287,9 @@ async fn run_writer(log: Arc<Log>, env: Arc<Environment>) {
             now.stats.syncs += 1;
             now.stats.entries += entries;
         }
-        batch.into_iter().for_each(|write| (write.done)(Ok(())));
+        for write in batch.into_iter() {
+            (write.done)(Ok(()));
+        }
     }
 }
 
@@ -297,11 +300,14 @@ fn acknowledge_without_sync(log: &Arc<Log>, env: &Arc<Environment>, batch: Vec<W
         (write.done)(Ok(()));
         late.push(Write { done: Box::new(|_| ()), ..write });
     }
-    let (log, env) = (log.clone(), env.clone());
+    let log = log.clone();
+    let env = env.clone();
     tokio::spawn(async move {
         tokio::time::sleep(UNSYNCED_WRITE_DELAY).await;
         if log.dir.is_alive() {
-            late.iter().for_each(|write| log.persist_write(&env, write));
+            for write in late.iter() {
+                log.persist_write(&env, write);
+            }
         }
     });
 }

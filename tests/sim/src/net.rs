@@ -283,7 +283,9 @@ impl Connection {
             let repeat_permille = env.net.inner().weather.repeat_permille;
             if env.with_rng(|chance| chance.chance_permille(repeat_permille)) {
                 let again = Request::from_parts(parts.clone(), Body::new(Full::new(bytes.clone())));
-                let (env, port, handler) = (env.clone(), port.clone(), handler.clone());
+                let env = env.clone();
+                let port = port.clone();
+                let handler = handler.clone();
                 tokio::spawn(async move {
                     tokio::time::sleep(env.random_delay() * 10).await;
                     drop(run_handler(&port, &handler, again).await);
@@ -325,7 +327,8 @@ async fn run_handler(
     request: Request<Body>,
 ) -> Option<Response<Body>> {
     let (sender, answer) = oneshot::channel();
-    let (life, response) = (port.life.clone(), handler(request));
+    let life = port.life.clone();
+    let response = handler(request);
     tokio::spawn(async move {
         tokio::select! {
             biased;

@@ -48,11 +48,9 @@ fn main() -> Result<ExitCode> {
 
 /// Runs one scenario and writes its outcome to a file.
 fn run_inside_sandbox(flags: &Flags) -> Result<ExitCode> {
-    let (mixes, seed, folder) = (
-        select_mixes(&flags.mixes)?,
-        flags.seed.context("inside, --seed is given")?,
-        output_folder()?,
-    );
+    let mixes = select_mixes(&flags.mixes)?;
+    let seed = flags.seed.context("inside, --seed is given")?;
+    let folder = output_folder()?;
     let [mix] = mixes.as_slice() else {
         bail!("inside, one scenario is given");
     };
@@ -73,8 +71,10 @@ fn outcome_file(folder: &Path, mix: &Mix, seed: u64) -> PathBuf {
 /// the given time. None is repeated after one could not run, because a fault of the set-up would
 /// come back at once.
 fn run_scenarios(flags: &Flags) -> Result<bool> {
-    let (mixes, folder) = (select_mixes(&flags.mixes)?, output_folder()?);
-    let (start, limit) = (Instant::now(), Duration::from_secs(60 * flags.minutes));
+    let mixes = select_mixes(&flags.mixes)?;
+    let folder = output_folder()?;
+    let start = Instant::now();
+    let limit = Duration::from_secs(60 * flags.minutes);
     let first_seed = flags.seed.unwrap_or_else(|| rand::random::<u32>().into());
     let mut figures = Figures::default();
     let mut broken = Vec::new();
@@ -83,7 +83,8 @@ fn run_scenarios(flags: &Flags) -> Result<bool> {
         if index >= mixes.len() && (!broken.is_empty() || start.elapsed() + longest > limit) {
             break;
         }
-        let (seed, begun) = (first_seed.wrapping_add((index / mixes.len()) as u64), Instant::now());
+        let seed = first_seed.wrapping_add((index / mixes.len()) as u64);
+        let begun = Instant::now();
         eprintln!("{}: {} (seed {seed})", mix.name, mix.about);
         match run_in_new_sandbox(mix, seed, flags.seconds, &folder) {
             Ok(outcome) => {
@@ -102,7 +103,9 @@ fn run_scenarios(flags: &Flags) -> Result<bool> {
     std::fs::write(&file, serde_json::to_string_pretty(&figures)?)
         .with_context(|| file.display().to_string())?;
     println!("\n{}", figures.table());
-    broken.iter().for_each(|broken| println!("BROKEN: {broken}"));
+    for broken in broken.iter() {
+        println!("BROKEN: {broken}");
+    }
     eprintln!("written: {}", file.display());
     Ok(broken.is_empty() && figures.all_passed())
 }

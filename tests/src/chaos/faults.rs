@@ -224,7 +224,8 @@ impl World {
             format!("{} by {ahead_ms} ms", self.node_names(&[node])),
         );
         self.shims[node].set_clock(ahead_ms)?;
-        let (shim, running) = (&self.shims[node], self.cluster.nodes[node].api_as_member()?);
+        let shim = &self.shims[node];
+        let running = self.cluster.nodes[node].api_as_member()?;
         let (reads, says) =
             eventually("the node reads the other clock", EVIDENCE_TIMEOUT, async || {
                 let reads = shim.clock_reads()? - before;

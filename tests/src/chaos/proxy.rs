@@ -110,7 +110,8 @@ async fn connect(near: TcpStream, target: SocketAddr, orders: Arc<DelayControl>)
     if near.set_nodelay(true).and_then(|()| far.set_nodelay(true)).is_err() {
         return;
     }
-    let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
+    let (near_in, near_out) = near.into_split();
+    let (far_in, far_out) = far.into_split();
     tokio::select! {
         () = copy_with_delay(near_in, far_out, &orders) => {}
         () = copy_with_delay(far_in, near_out, &orders) => {}
@@ -124,8 +125,8 @@ async fn copy_with_delay(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, orders
         while let Ok(count) = from.read(&mut buffer).await
             && count > 0
         {
-            let (delay, jitter) =
-                (orders.delay_ms.load(Ordering::Relaxed), orders.jitter_ms.load(Ordering::Relaxed));
+            let delay = orders.delay_ms.load(Ordering::Relaxed);
+            let jitter = orders.jitter_ms.load(Ordering::Relaxed);
             let wait = delay + rand::rng().random_range(0..=jitter);
             if wait > 0 {
                 orders.held_bytes.fetch_add(count as u64, Ordering::Relaxed);

@@ -199,7 +199,8 @@ fn record_start(line: &str, heard: &RecorderState) -> Result<usize> {
 fn record_end(line: &str, heard: &RecorderState, place: usize) -> Result<()> {
     let fields: Vec<&str> = line.split(' ').collect();
     ensure!(fields.len() == 3 && fields[0] == "E", "expected an end of three fields");
-    let (code, boot_us) = (fields[1].parse()?, fields[2].parse::<i64>()? / 1000);
+    let code = fields[1].parse()?;
+    let boot_us = fields[2].parse::<i64>()? / 1000;
     let ended = heard.clock.boot_to_wall_us(boot_us).div_euclid(1000);
     let process = &mut lock(&heard.processes)[place];
     process.exit_code = Some(code);

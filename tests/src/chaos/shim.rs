@@ -28,7 +28,8 @@ impl Tools {
     /// # Errors
     /// There is no C compiler, or no static C library.
     pub(super) fn compile(folder: &Path) -> Result<Self> {
-        let (shim, witness) = (compile_library(folder)?, folder.join("witness"));
+        let shim = compile_library(folder)?;
+        let witness = folder.join("witness");
         compile(folder, WITNESS_SOURCE, &witness, &["-static"])?;
         Ok(Self { shim, witness })
     }

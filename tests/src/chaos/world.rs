@@ -277,7 +277,8 @@ impl World {
         let leader = self.cluster.leader().await?;
         let ended = eventually("everything due has ended", RUNS_END_TIMEOUT, async || {
             let status = self.cluster.nodes[leader].status().await?;
-            let (ready, running) = (status.ready, status.running);
+            let ready = status.ready;
+            let running = status.running;
             ensure!(ready + running == 0, "{ready} ready, {running} running");
             Ok(())
         });
@@ -350,7 +351,8 @@ pub(super) fn restart_delays(
     for process in processes.iter().filter(|process| !process.key.starts_with(LONG_LEASE_PREFIX)) {
         by_run.entry(&process.run).or_default().push(process);
     }
-    let (mut alone, mut with_leader) = (Vec::new(), Vec::new());
+    let mut alone = Vec::new();
+    let mut with_leader = Vec::new();
     for attempts in by_run.values_mut() {
         attempts.sort_by_key(|process| process.started_at_ms);
         for pair in attempts.windows(2) {

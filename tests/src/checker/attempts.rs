@@ -35,7 +35,8 @@ fn succeeded(case: &TaskCase<'_>, process: &Process) -> bool {
 /// if its policy allows more tries.
 fn check_double_start(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Report) {
     for pair in seen.processes.windows(2) {
-        let (first, second) = (pair[0], pair[1]);
+        let first = pair[0];
+        let second = pair[1];
         let failed = first.exit_code.is_some() && !succeeded(case, first);
         let over = first.ended_at_ms.is_some_and(|ended| {
             ended <= second.started_at_ms.saturating_add(case.history.bounds.overlap_ms_max)

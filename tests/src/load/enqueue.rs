@@ -193,7 +193,9 @@ impl Enqueue {
         client: SchedulerClient<Link>,
         course: Arc<LoadContext>,
     ) -> impl Future<Output = CallerStats> + use<> {
-        let (way, arrival, callers) = (self.way, self.arrival, self.callers);
+        let way = self.way;
+        let arrival = self.arrival;
+        let callers = self.callers;
         async move {
             match (way, arrival) {
                 (SubmitMode::Unary, Arrival::Open(rate)) => {

@@ -161,7 +161,8 @@ pub async fn measure_backup(cluster: &Cluster) -> Result<BackupFigures> {
     // The files stay until the cluster's folder goes: deleting one delays the syncs of the nodes
     // more than making it.
     let mut files = Vec::new();
-    let (mut before_p99_ms, mut during_p99_ms) = ([0.0; BACKUP_ROUNDS], [0.0; BACKUP_ROUNDS]);
+    let mut before_p99_ms = [0.0; BACKUP_ROUNDS];
+    let mut during_p99_ms = [0.0; BACKUP_ROUNDS];
     let mut backup_seconds = 0.0_f64;
     for round in 0..BACKUP_ROUNDS {
         let before =
@@ -252,7 +253,8 @@ pub async fn submit_all(
     let api = cluster.nodes[cluster.leader().await?].api();
     let mut callers = JoinSet::new();
     for first in 0..BATCH_CALLERS.min(count) {
-        let (api, make) = (api.clone(), make.clone());
+        let api = api.clone();
+        let make = make.clone();
         callers.spawn(async move {
             let numbers: Vec<_> = (first..count).step_by(BATCH_CALLERS).collect();
             let mut last = 0;

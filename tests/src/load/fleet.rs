@@ -120,7 +120,8 @@ struct ThrottledDialer(GrpcDialer, Arc<Semaphore>);
 
 impl Dialer for ThrottledDialer {
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>> {
-        let (connection, turns) = (self.0.dial(address), self.1.clone());
+        let connection = self.0.dial(address);
+        let turns = self.1.clone();
         async move {
             let _turn = turns.acquire().await;
             connection.await

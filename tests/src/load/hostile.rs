@@ -54,7 +54,8 @@ pub async fn send_all(cluster: &Cluster, node: usize) -> Result<()> {
         120,
     );
     let values = |count| format!(r#"{{"a": {}}}"#, repeated_json_list(r#"{"a": 1}"#, count));
-    let (submit, configure) = (("POST", "/v1/batch"), ("PATCH", "/v1/config"));
+    let submit = ("POST", "/v1/batch");
+    let configure = ("PATCH", "/v1/config");
     for (token, target, kind, body, expected) in [
         (&submitter, submit, JSON, expressions, 200),
         (&submitter, submit, JSON, many, 200),

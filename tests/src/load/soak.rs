@@ -92,7 +92,8 @@ impl SoakResult {
         let looks = self.samples_after_warm_up();
         let count = looks.len() as f64;
         let mean = |of: &dyn Fn(&ResourceSample) -> f64| looks.iter().map(of).sum::<f64>() / count;
-        let (time, level) = (mean(&|look| look.at_s), mean(&value));
+        let time = mean(&|look| look.at_s);
+        let level = mean(&value);
         let along: f64 = looks.iter().map(|look| (look.at_s - time).powi(2)).sum();
         let both: f64 = looks.iter().map(|look| (look.at_s - time) * (value(look) - level)).sum();
         both / along * 3600.0 / level * 100.0
@@ -159,7 +160,8 @@ async fn load_and_kill(cluster: &mut Cluster, length: Duration) -> Result<SoakRe
     (soaked.acknowledged, soaked.failed) = load.end().await?;
     soaked.violations = applications.finish().await?;
     let status = cluster.nodes[cluster.leader().await?].status().await?;
-    (soaked.finished, soaked.runs_failed) = (status.finished, status.failed);
+    soaked.finished = status.finished;
+    soaked.runs_failed = status.failed;
     let witness = &cluster.nodes[OBSERVED_NODE];
     soaked.snapshots = witness.metric("sched_snapshots_built_total").await?;
     for node in &cluster.nodes {
@@ -218,10 +220,13 @@ impl Load {
     fn start(cluster: &Cluster) -> Result<Self> {
         let options = Options { deadline: Duration::from_secs(30), ..Options::default() };
         let client = cluster.client_with(options)?;
-        let (acknowledged, stop) = (Arc::new(AtomicU64::new(0)), CancellationToken::new());
+        let acknowledged = Arc::new(AtomicU64::new(0));
+        let stop = CancellationToken::new();
         let mut callers = JoinSet::new();
         for _ in 0..CALLERS {
-            let (client, acknowledged, stop) = (client.clone(), acknowledged.clone(), stop.clone());
+            let client = client.clone();
+            let acknowledged = acknowledged.clone();
+            let stop = stop.clone();
             callers.spawn(async move {
                 let mut failed = 0;
                 let mut ticks =

@@ -149,7 +149,8 @@ impl GeneratedHistory {
     fn blocking_fault_end(&self, at: i64) -> Option<i64> {
         let mut healed = None;
         for fault in &self.history.faults {
-            let (applied, heal) = (fault.applied_at_ms, fault.healed_at_ms?);
+            let applied = fault.applied_at_ms;
+            let heal = fault.healed_at_ms?;
             let until = healed.unwrap_or(at + 300);
             if applied <= until && heal >= at {
                 healed = Some(heal.max(until));
@@ -177,7 +178,8 @@ impl GeneratedHistory {
     }
 
     fn add_task(&mut self, number: usize) -> Option<StoredTask> {
-        let (from, to) = (self.history.started_at_ms, self.history.ended_at_ms);
+        let from = self.history.started_at_ms;
+        let to = self.history.ended_at_ms;
         // One task runs during the whole history, so that the cluster is never idle during a fault.
         let steady = number == 0;
         let asked = if steady { from } else { self.random_between(from, to - FAULT_FREE_TAIL_MS) };
@@ -403,8 +405,10 @@ impl GeneratedHistory {
             found.success_token = self.chance(0.5).then(|| token.clone());
             if start + length >= ended - 20_000 {
                 // The process still runs when the state is read.
-                (process.ended_at_ms, process.exit_code) = (None, None);
-                (found.state, found.success_token) = ("RUNNING".to_owned(), None);
+                process.ended_at_ms = None;
+                process.exit_code = None;
+                found.state = "RUNNING".to_owned();
+                found.success_token = None;
                 self.history.processes.push(process);
                 return;
             }
@@ -413,7 +417,8 @@ impl GeneratedHistory {
                 // The process fails; there may be more tries.
                 (0, _) => {
                     process.exit_code = Some(3);
-                    (found.state, found.success_token) = ("FAILED".to_owned(), None);
+                    found.state = "FAILED".to_owned();
+                    found.success_token = None;
                     found.attempts < task.tries_max
                 }
                 // The worker dies with the process.
@@ -424,7 +429,8 @@ impl GeneratedHistory {
                 }
                 (1, Delivery::AtMostOnce) => {
                     process.exit_code = None;
-                    (found.state, found.success_token) = ("LOST".to_owned(), None);
+                    found.state = "LOST".to_owned();
+                    found.success_token = None;
                     false
                 }
                 _ => false,
@@ -433,7 +439,8 @@ impl GeneratedHistory {
             self.history.processes.push(process);
             if !again || over + 60_000 > ended {
                 if again {
-                    (found.state, found.success_token) = ("FAILED".to_owned(), None);
+                    found.state = "FAILED".to_owned();
+                    found.success_token = None;
                 }
                 return;
             }

@@ -31,7 +31,11 @@ fn seed() -> u64 {
 #[test]
 fn valid_histories_pass() {
     let first = seed() * 1_000_000;
-    let (mut occurrences, mut faults, mut calls, mut flagged, mut lost) = (0, 0, 0, 0, 0);
+    let mut occurrences = 0;
+    let mut faults = 0;
+    let mut calls = 0;
+    let mut flagged = 0;
+    let mut lost = 0;
     for seed in first..first + VALID_HISTORIES {
         let history = generate::history(seed).history;
         let report = check(&history);
@@ -185,7 +189,8 @@ fn long_history_is_checked_in_seconds() {
     const SUBMITS: u64 = 100_000;
     const OCCURRENCES: i64 = 40_000;
     let mut history = generate::history(seed()).history;
-    let (started, id) = (history.started_at_ms, 1_000_000);
+    let started = history.started_at_ms;
+    let id = 1_000_000;
     history.ended_at_ms = started + OCCURRENCES * 100 + 60_000;
     let accepted = |task| Answer::Accepted { task, at_ms: started };
     let asked = |key, task, plan| {

@@ -192,7 +192,8 @@ fn start_run_early(made: &mut GeneratedHistory) -> Option<&'static str> {
 }
 
 fn random_process(made: &mut GeneratedHistory, key: &str, run: &str) -> Process {
-    let (from, to) = (made.history.started_at_ms, made.history.ended_at_ms);
+    let from = made.history.started_at_ms;
+    let to = made.history.ended_at_ms;
     let started_at_ms = made.rng.random_range(from..to - 1_000);
     Process {
         key: key.to_owned(),

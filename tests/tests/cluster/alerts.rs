@@ -202,10 +202,8 @@ fn refusal_is_shown_with_its_explanation_and_a_new_address_gets_the_open_problem
         tokio::spawn(axum::serve(listener, axum::Router::new().fallback(refuse)).into_future());
         cluster.cli_ok(&["channel", "set", "ops", &address]).await?;
         cluster.cli_ok(&["config", "set", "notify=ops"]).await?;
-        let (test, answer) = (
-            cluster.cli(&["channel", "test", "ops"]).await?,
-            "410 Gone: channel_is_archived at ***",
-        );
+        let test = cluster.cli(&["channel", "test", "ops"]).await?;
+        let answer = "410 Gone: channel_is_archived at ***";
         ensure!(test.code == 1 && test.stdout.contains(answer), "{test}");
         fail_backup(cluster).await?;
         cluster

@@ -55,7 +55,8 @@ fn restored_cluster_waits_for_start_command_and_repeats_no_run() {
         }
         cluster.enqueue(&["--name", "later", "--in", "1h", "--sample", "ok"]).await?;
         let file = cluster.file("backup");
-        let (leader, made) = (cluster.leader().await?, cluster.file("made"));
+        let leader = cluster.leader().await?;
+        let made = cluster.file("made");
         let reply = cluster.json_at(leader, &["cluster", "backup", path_to_str(&file)?]).await?;
         ensure!(reply["bytes"] == fs::metadata(&file)?.len(), "{reply}");
         let follower = cluster.follower().await?;
@@ -110,7 +111,8 @@ fn restore_lists_or_revokes_tokens_and_repeats_no_id() {
 #[test]
 fn incomplete_and_existing_files_are_refused() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (file, new) = (cluster.file("backup"), cluster.file("new"));
+        let file = cluster.file("backup");
+        let new = cluster.file("new");
         cluster.cli_ok(&["cluster", "backup", path_to_str(&file)?]).await?;
         let again = cluster.cli(&["cluster", "backup", path_to_str(&file)?]).await?;
         again.expect_failure(USAGE, &["exists already"])?;

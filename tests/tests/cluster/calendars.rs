@@ -65,7 +65,8 @@ impl CalendarServer {
 #[test]
 fn calendar_syncs_from_its_url_across_leader_changes() {
     scenario(Plan::empty(), Duration::from_secs(360), async |cluster| {
-        let (page, hook) = (CalendarServer::start().await?, Hook::start().await?);
+        let page = CalendarServer::start().await?;
+        let hook = Hook::start().await?;
         let library = shim::compile_library(cluster.folder())?;
         let shim = Shim::new(cluster.file("clock"))?;
         let mut sites = loopback_sites(3)?;

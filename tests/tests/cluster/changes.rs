@@ -122,7 +122,8 @@ fn earlier_definitions_are_listed_compared_and_restored() {
                 run(cluster, &format!("token create the-{role} --program --role {role}")).await?;
             tokens.push(text(&created, "token")?.parse()?);
         }
-        let (submitter, viewer) = (&tokens[0], &tokens[1]);
+        let submitter = &tokens[0];
+        let viewer = &tokens[1];
         let line = ["enqueue", "--name", "a", "--manual", "--env", "KEY=canary", "--", "/bin/true"];
         cluster.cli_ok(&line).await?;
         let first = run(cluster, "get a").await?["document"].clone();

@@ -64,7 +64,8 @@ async fn browse(
     headers: &[&str],
     form: &str,
 ) -> Result<http::Response> {
-    let (client, trusted) = (&cluster.nodes[node].client, cluster.keys.admin().cluster);
+    let client = &cluster.nodes[node].client;
+    let trusted = cluster.keys.admin().cluster;
     http::call(client, None, trusted, target, headers, form).await
 }
 
@@ -115,7 +116,8 @@ fn rate_limited_page_has_a_retry_after_header() {
         let create = ["token", "create", "wall", "--program", "--role=viewer", "--rate=1"];
         let created = cluster.json(&create).await?;
         let token: Token = text(&created, "token")?.parse()?;
-        let (client, trusted) = (&cluster.nodes[0].client, cluster.keys.admin().cluster);
+        let client = &cluster.nodes[0].client;
+        let trusted = cluster.keys.admin().cluster;
         let page = http::call(client, Some(&token), trusted, ("GET", "/ui/now"), &[], "").await?;
         let retry_after = page.header("retry-after");
         ensure!(page.status == 429 && retry_after == Some("1"), "{page:?}");

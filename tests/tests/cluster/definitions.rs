@@ -36,11 +36,9 @@ fn settings_are_replicated_and_do_not_change_existing_tasks() {
         }
         cluster.enqueue(&["--manual", "--name", "new", "--sample", "ok"]).await?;
         cluster.enqueue(&["--manual", "--name", "own", "--tries", "2", "--sample", "ok"]).await?;
-        let (old, new, own) = (
-            defaults(cluster, "old").await?,
-            defaults(cluster, "new").await?,
-            defaults(cluster, "own").await?,
-        );
+        let old = defaults(cluster, "old").await?;
+        let new = defaults(cluster, "new").await?;
+        let own = defaults(cluster, "own").await?;
         ensure!(old["tries"] == "1" && old["overlap"] == "skip", "{old}");
         ensure!(new["tries"] == "3" && new["overlap"] == "queue-one", "{new}");
         ensure!(own.get("tries").is_none() && own["retry_delay"] == "1s", "{own}");

@@ -23,12 +23,14 @@ fn follower_of_a_backfill_gets_each_day_with_its_result() {
         let extract = cluster.enqueue_command(&flags, &argv).await?;
         let script = r#"echo "$SCHED_SCHEDULED_AT"; echo "after $SCHED_AFTER_RUN got $(cat "$SCHED_INPUTS/extract")""#;
         let load = enqueue_script(cluster, "--name load --after-each extract", script).await?;
-        let (from, to) = ("2020-12-31T00:00:00Z", "2023-01-02T00:00:00Z");
+        let from = "2020-12-31T00:00:00Z";
+        let to = "2023-01-02T00:00:00Z";
         cluster.cli_ok(&["backfill", "extract", "--from", from, "--to", to]).await?;
         for number in 1..=3 {
             let run = format!("{load}:{number}");
             let run = cluster.wait_for_state(&run, "FINISHED", EVENT_TIMEOUT).await?;
-            let (said, day) = (text(&run, "output_tail")?, format!("202{number}-01-01"));
+            let said = text(&run, "output_tail")?;
+            let day = format!("202{number}-01-01");
             ensure!(said.starts_with(&day), "{run}");
             ensure!(said.contains(&format!("after {extract}:{number} got {day}")), "{run}");
         }

@@ -49,7 +49,8 @@ impl FrontEnd {
 
     /// Submits a document with a name, and returns all that the front end says.
     async fn submit(self, cluster: &Cluster, document: &Value) -> Result<String> {
-        let (node, json) = (&cluster.nodes[0], document.to_string());
+        let node = &cluster.nodes[0];
+        let json = document.to_string();
         Ok(match self {
             Self::JsonFile => {
                 cluster.cli_with_input(&["enqueue", "-f", "-"], Some(json.as_bytes())).await?.stderr

@@ -240,7 +240,8 @@ fn each_route_needs_a_token() {
         let cluster = cluster.keys.admin().cluster;
         for (path, methods) in paths {
             for method in methods.as_object().into_iter().flat_map(|methods| methods.keys()) {
-                let (method, path) = (method.to_uppercase(), format!("/v1{path}"));
+                let method = method.to_uppercase();
+                let path = format!("/v1{path}");
                 let response =
                     http::call(&node.client, None, cluster, (&method, &path), &[], "{}").await?;
                 ensure!(
@@ -386,7 +387,8 @@ fn lists_are_read_page_by_page() {
         for number in 0..7 {
             node.http(("GET", &format!("/v1/tasks/t{number}?wait=30s")), &[], "").await?.json()?;
         }
-        let (mut path, mut names) = ("/v1/tasks?limit=3&failing".to_owned(), Vec::new());
+        let mut path = "/v1/tasks?limit=3&failing".to_owned();
+        let mut names = Vec::new();
         loop {
             let page = node.http(("GET", &path), &[], "").await?;
             let tasks = page.json()?["tasks"].as_array().cloned().unwrap_or_default();

@@ -98,7 +98,8 @@ fn diamond_pairs_runs_of_one_time_despite_failures_and_killed_leaders() {
         }
         let log = read_log();
         ensure!(!log.contains("wrong"), "{log}");
-        let (runs, mut times) = (cluster.json(&["runs", "bottom"]).await?, BTreeSet::new());
+        let runs = cluster.json(&["runs", "bottom"]).await?;
+        let mut times = BTreeSet::new();
         for run in rows(&runs)? {
             ensure!(times.insert(text(run, "scheduled_at")?), "two runs for one time: {runs}");
         }

@@ -68,7 +68,8 @@ fn running(job: &Value) -> Value {
 #[test]
 fn lost_answer_is_repeated_also_by_the_next_leader_and_a_repeated_result_counts_once() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let (worker, follower) = (Poller::new("w"), cluster.follower().await?);
+        let worker = Poller::new("w");
+        let follower = cluster.follower().await?;
         // A parser that is not exact changes the last digit.
         cluster
             .enqueue(&[
@@ -110,7 +111,8 @@ fn lost_answer_is_repeated_also_by_the_next_leader_and_a_repeated_result_counts_
 #[test]
 fn only_failures_use_tries_and_giving_up_ends_them() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (worker, node) = (Poller::new("w"), &cluster.nodes[0]);
+        let worker = Poller::new("w");
+        let node = &cluster.nodes[0];
         cluster
             .enqueue(&[
                 "--queue",
@@ -155,7 +157,8 @@ fn only_failures_use_tries_and_giving_up_ends_them() {
 #[test]
 fn cancelled_and_foreign_attempts_are_stopped_and_forgotten_ones_start_again() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (worker, node) = (Poller::new("w"), &cluster.nodes[0]);
+        let worker = Poller::new("w");
+        let node = &cluster.nodes[0];
         for has_arrived in [true, false] {
             let run = format!("{}:1", cluster.enqueue(&["--queue", "q"]).await?);
             let job = worker.take(node).await?;
@@ -181,7 +184,8 @@ fn cancelled_and_foreign_attempts_are_stopped_and_forgotten_ones_start_again() {
 #[test]
 fn at_most_once_run_reaches_a_worker_that_keeps_reopening_and_is_not_lost_when_that_leaves() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (worker, node) = (Poller::new("w"), &cluster.nodes[0]);
+        let worker = Poller::new("w");
+        let node = &cluster.nodes[0];
         cluster.enqueue(&["--queue", "q", "--delivery", "at-most-once"]).await?;
         eventually("the run is offered", EVENT_TIMEOUT, async || {
             let answer =
@@ -208,7 +212,8 @@ fn poll_with_many_values_and_half_a_character_is_accepted() {
                 "output": "HALF",
             })
         };
-        (body["seq"], body["ended"]) = (1.into(), (1..40).map(end).collect());
+        body["seq"] = 1.into();
+        body["ended"] = (1..40).map(end).collect();
         let body = body.to_string().replace("HALF", "\\ud83d");
         cluster.nodes[0].http(("POST", "/v1/poll"), &[], &body).await?.json().map(drop)
     });
@@ -217,7 +222,8 @@ fn poll_with_many_values_and_half_a_character_is_accepted() {
 #[test]
 fn output_of_a_running_attempt_is_fetched_for_its_reader() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (worker, node) = (Poller::new("w"), &cluster.nodes[0]);
+        let worker = Poller::new("w");
+        let node = &cluster.nodes[0];
         cluster.enqueue(&["--queue", "q"]).await?;
         let job = worker.take(node).await?;
         let work = async {
@@ -246,7 +252,8 @@ fn output_of_a_running_attempt_is_fetched_for_its_reader() {
 #[test]
 fn wrong_polls_are_refused_with_their_field() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (worker, node) = (Poller::new("w"), &cluster.nodes[0]);
+        let worker = Poller::new("w");
+        let node = &cluster.nodes[0];
         let held = json!({"attempt": "1:1@5.0"});
         for (fields, status, part) in [
             (json!({"instance": "abc"}), 422, "instance"),
@@ -288,7 +295,9 @@ fn wrong_polls_are_refused_with_their_field() {
             "a session was opened"
         );
         worker.send(node, &json!({})).await?.json()?;
-        let (late, namesake, nothing) = (json!({"seq": 0}), Poller::new("w"), json!({}));
+        let late = json!({"seq": 0});
+        let namesake = Poller::new("w");
+        let nothing = json!({});
         let (late, namesake) =
             tokio::try_join!(worker.send(node, &late), namesake.send(node, &nothing))?;
         ensure!(late.status == 409 && namesake.status == 409, "{late:?} {namesake:?}");
@@ -353,10 +362,8 @@ fn job_changes_once_all_workers_that_know_it_agree() {
             ensure!(applied == changes, "{applied}");
             Ok(())
         };
-        let (old, new) = (
-            connect_release(node, "old", "periodic").await?,
-            connect_release(node, "new", "periodic").await?,
-        );
+        let old = connect_release(node, "old", "periodic").await?;
+        let new = connect_release(node, "new", "periodic").await?;
         expect(json!({"created": ["shop.n"], "waiting_for": ["old"], "unknown": ["shop.c"]}))
             .await?;
         old.send(node, &json!({"leave": true})).await?.json()?;
@@ -465,8 +472,8 @@ fn resume_retry_and_run_get_the_new_options_as_soon_as_the_old_worker_has_left()
         for (tries, version, verb) in
             [(7, "second", "resume"), (8, "third", "calls/retry"), (9, "fourth", "run")]
         {
-            let (new, mut job) =
-                (connect_release(node, version, "periodic").await?, periodic("shop.a", "@daily"));
+            let new = connect_release(node, version, "periodic").await?;
+            let mut job = periodic("shop.a", "@daily");
             job["policy"] = json!({"tries": tries});
             put_app(node, version, &json!([job])).await?.json()?;
             ensure!(newest_definition(node, "shop.a").await?["policy"]["tries"] != tries);
@@ -663,7 +670,8 @@ fn large_values_pass_and_a_pause_recalls_prefetched_calls() {
             );
         }
 
-        (worker.identity["slots"], worker.identity["prefetch"]) = (1.into(), 2.into());
+        worker.identity["slots"] = 1.into();
+        worker.identity["prefetch"] = 2.into();
         worker.send(node, &json!({})).await?.json()?;
         post_json(node, "/v1/calls", &json!([call("a"), call("b"), call("c")]).to_string()).await?;
         let [started, prefetched, on_its_way] =

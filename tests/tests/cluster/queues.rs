@@ -64,7 +64,8 @@ fn failures_of_a_queue_are_retried_in_several_steps() {
         ensure!(cluster.nodes[0].http(elsewhere, &[], "").await?.json()?["jobs"] == 0);
         ensure!(cluster.json(&["queues", "retry", "shop"]).await?["jobs"] == JOBS);
         let list = cluster.nodes[0].http(("GET", "/v1/queues"), &[], "").await?.json()?;
-        let (queue, first) = (&list["queues"][0], cluster.json(&["get", "1:1"]).await?);
+        let queue = &list["queues"][0];
+        let first = cluster.json(&["get", "1:1"]).await?;
         ensure!(
             queue["waiting"] == JOBS && queue["failed"] == 0 && queue["workers"] == 0,
             "{list}"

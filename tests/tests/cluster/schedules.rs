@@ -52,9 +52,10 @@ fn every_schedule_kind_starts_on_time() {
         let mut lead_ms = 4000;
         let (soon, [at, cron, minutely, secondly]) = loop {
             let soon = now_ms() / 1000 * 1000 + lead_ms;
-            let (at, second) = (rfc3339(soon), (soon / 1000) % 60);
-            let (cron, minutely) =
-                (format!("{second} * * * * *"), format!("FREQ=MINUTELY;BYSECOND={second}"));
+            let at = rfc3339(soon);
+            let second = (soon / 1000) % 60;
+            let cron = format!("{second} * * * * *");
+            let minutely = format!("FREQ=MINUTELY;BYSECOND={second}");
             let secondly = [
                 "--rrule",
                 "FREQ=SECONDLY;INTERVAL=2;COUNT=3",

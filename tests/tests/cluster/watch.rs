@@ -80,9 +80,11 @@ fn a_watcher_that_changes_nodes_misses_nothing_and_sees_nothing_twice() {
             (0..TASKS).map(|_| serde_json::json!({ "action": { "sample": "ok" } })).collect();
         let body = Value::from(tasks).to_string();
         cluster.nodes[0].http(("POST", "/v1/batch"), &[], &body).await?.json()?;
-        let (mut ids, mut ended) = (BTreeSet::new(), BTreeSet::new());
+        let mut ids = BTreeSet::new();
+        let mut ended = BTreeSet::new();
         for turn in 0.. {
-            let (mut seen, mut problem) = (0, None);
+            let mut seen = 0;
+            let mut problem = None;
             let node = &cluster.nodes[turn % cluster.nodes.len()];
             let from = last.clone();
             watch(node, admin, (WATCH_ALL_PATH, Some(&from)), |(name, id, data)| {
@@ -108,7 +110,8 @@ fn a_watcher_that_changes_nodes_misses_nothing_and_sees_nothing_twice() {
         // Another reader, without breaks, sees the same events.
         let mut all = BTreeSet::new();
         let (first, _) = *ids.first().context("no events")?;
-        let (before, newest) = ((first - 1).to_string(), last.clone());
+        let before = (first - 1).to_string();
+        let newest = last.clone();
         watch(&cluster.nodes[1], admin, (WATCH_ALL_PATH, Some(&before)), |(name, id, _)| {
             if name != BOOKMARK {
                 all.extend(parse_event_id(id));
@@ -126,7 +129,8 @@ fn a_watcher_that_changes_nodes_misses_nothing_and_sees_nothing_twice() {
 #[test]
 fn namespace_watcher_gets_no_events_of_other_namespaces() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
+        let node = &cluster.nodes[0];
+        let admin = cluster.keys.admin();
         let mut begin = String::new();
         watch(node, admin, (WATCH_ALL_PATH, None), |event| {
             begin.clone_from(&event.1);

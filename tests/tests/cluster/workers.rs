@@ -160,7 +160,8 @@ fn job_continues_across_a_change_of_leader() {
         let finish = Arc::new(Notify::new());
         let go_on = finish.clone();
         let worker = worker(cluster, "images", "sdk-1").run(move |assignment: Assignment| {
-            let (tx, go_on) = (tx.clone(), go_on.clone());
+            let tx = tx.clone();
+            let go_on = go_on.clone();
             async move {
                 assignment.report_progress(10, "begun");
                 tx.send(assignment.attempt()).await?;

@@ -50,7 +50,8 @@ async fn the_manifests_are_generated_from_the_chart() -> Result<()> {
     if find_tool("helm").await.is_none() {
         return skip_test(HELM_MISSING_MESSAGE);
     }
-    let (manifests, new) = (binaries::repository().join("deploy/kubernetes"), tempfile::tempdir()?);
+    let manifests = binaries::repository().join("deploy/kubernetes");
+    let new = tempfile::tempdir()?;
     let mut generate = Command::new(manifests.join("generate.sh"));
     generate.arg(new.path());
     run(generate, COMMAND_LIMIT).await?;

@@ -86,7 +86,8 @@ async fn node_accepts_every_setting() -> Result<()> {
 async fn worker_accepts_every_setting() -> Result<()> {
     let workers = &objects().await?["Deployment/sched-worker"];
     let file = read("deploy/systemd/schedworker.env")?;
-    let (program, show) = ("schedworker", ["config", "--json"]);
+    let program = "schedworker";
+    let show = ["config", "--json"];
     check_settings_accepted("workers.yaml", environment(workers)?, program, &show).await?;
     check_settings_accepted(
         "compose.yaml",
@@ -136,7 +137,8 @@ async fn only_workers_are_root_and_their_key_is_private() -> Result<()> {
 #[tokio::test]
 async fn worker_pods_do_not_match_node_selectors_and_have_time_to_drain() -> Result<()> {
     let objects = objects().await?;
-    let (set, workers) = (&objects["StatefulSet/sched"], &objects["Deployment/sched-worker"]);
+    let set = &objects["StatefulSet/sched"];
+    let workers = &objects["Deployment/sched-worker"];
     let variables = environment(workers)?;
     let labels = value_at(workers, "/spec/template/metadata/labels")?;
     for (key, value) in map_at(workers, "/spec/selector/matchLabels")? {

@@ -63,7 +63,8 @@ fn frozen_leader_is_replaced_and_follows_after_waking() {
 async fn wait_for_newer_term(cluster: &Cluster, node: usize, term: u64) -> Result<()> {
     eventually("the woken node follows", EVENT_TIMEOUT, async || {
         let status = cluster.nodes[node].status().await?;
-        let (now, confirmed) = (status.term, status.confirmed);
+        let now = status.term;
+        let confirmed = status.confirmed;
         ensure!(now > term && confirmed, "term {now}, confirmed {confirmed}");
         Ok(())
     })

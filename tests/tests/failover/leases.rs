@@ -146,8 +146,8 @@ fn recurring_task_misses_at_most_one_occurrence_after_machine_death() {
         let period = Duration::from_secs(if uses_default_leases() { 60 } else { 20 });
         let mut dead = worker(cluster, "a1")?;
         let recorder = Recorder::new(cluster.file("starts"))?;
-        let (every, argv) =
-            (format!("{}s", period.as_secs()), recorder.argv_with_script("due", "exec sleep 100"));
+        let every = format!("{}s", period.as_secs());
+        let argv = recorder.argv_with_script("due", "exec sleep 100");
         let task = cluster.enqueue_command(&["--every", &every], &argv).await?;
         recorder.wait_for_starts("due", 1, period + EVENT_TIMEOUT).await?;
         dead.kill_machine(cluster).await?;

@@ -140,10 +140,10 @@ impl Worker {
 
     fn end(&mut self, attempt: String) {
         let outcome = self.running.remove(&attempt).map_or("refused", |handler| {
-            let (process, now_ms) =
-                (&mut self.processes.lock()[handler.process], self.clock.now_ms());
-            (process.ended_at_ms, process.exit_code) =
-                (Some(now_ms), (handler.ends_at_ms <= now_ms).then_some(0));
+            let process = &mut self.processes.lock()[handler.process];
+            let now_ms = self.clock.now_ms();
+            process.ended_at_ms = Some(now_ms);
+            process.exit_code = (handler.ends_at_ms <= now_ms).then_some(0);
             process.exit_code.map_or("stopped", |_| "finished")
         });
         self.ended.insert(attempt, outcome);
@@ -154,8 +154,9 @@ impl Worker {
         self.ended.retain(|attempt, _| !list("recorded").any(|recorded| recorded == attempt));
         list("stop").for_each(|attempt| self.end(text(attempt)));
         for job in list("start") {
-            let (attempt, started_at_ms, mut processes) =
-                (text(&job["attempt"]), self.clock.now_ms(), self.processes.lock());
+            let attempt = text(&job["attempt"]);
+            let started_at_ms = self.clock.now_ms();
+            let mut processes = self.processes.lock();
             processes.push(Process {
                 key: text(&job["name"]),
                 run: text(&job["run"]),
@@ -181,7 +182,8 @@ async fn submit(cluster: &Cluster, clock: &Clock, number: usize) -> Result<Submi
     let (delivery, word) =
         [(Delivery::AtLeastOnce, "at-least-once"), (Delivery::AtMostOnce, "at-most-once")]
             [number % 2];
-    let (key, asked_at_ms) = (format!("job-{number}"), clock.now_ms());
+    let key = format!("job-{number}");
+    let asked_at_ms = clock.now_ms();
     let task = cluster
         // A concurrency limit makes the run exclusive.
         .enqueue(&[
@@ -195,8 +197,8 @@ async fn submit(cluster: &Cluster, clock: &Clock, number: usize) -> Result<Submi
             word,
         ])
         .await?;
-    let (answer, plan) =
-        (Answer::Accepted { task, at_ms: clock.now_ms() }, checker::Plan::Times(vec![asked_at_ms]));
+    let answer = Answer::Accepted { task, at_ms: clock.now_ms() };
+    let plan = checker::Plan::Times(vec![asked_at_ms]);
     let task = json!({
         "key": key,
         "asked_at_ms": asked_at_ms,
@@ -219,9 +221,12 @@ fn healed_fault(kind: FaultKind, applied_at_ms: i64, clock: &Clock, detail: Stri
 fn polling_workers_keep_all_guarantees_behind_a_faulty_proxy() {
     let rounds = if is_prove_run() { 20 } else { 2 };
     scenario(Plan::nodes(3), ROUND_TIMEOUT * (rounds + 1), async |cluster| {
-        let (clock, processes, mut workers) =
-            (Clock::start(), Arc::new(Mutex::new(Vec::new())), JoinSet::new());
-        let (started_at_ms, mut tasks, mut faults) = (clock.now_ms(), Vec::new(), Vec::new());
+        let clock = Clock::start();
+        let processes = Arc::new(Mutex::new(Vec::new()));
+        let mut workers = JoinSet::new();
+        let started_at_ms = clock.now_ms();
+        let mut tasks = Vec::new();
+        let mut faults = Vec::new();
         let proxy = Arc::new(Proxy {
             nodes: cluster.endpoints(),
             token: cluster.keys.admin().clone(),
@@ -229,7 +234,9 @@ fn polling_workers_keep_all_guarantees_behind_a_faulty_proxy() {
             mishaps: Mutex::default(),
         });
         for name in ["a", "b", "c"].map(str::to_owned) {
-            let (processes, running, ended) = (processes.clone(), BTreeMap::new(), BTreeMap::new());
+            let processes = processes.clone();
+            let running = BTreeMap::new();
+            let ended = BTreeMap::new();
             workers.spawn(
                 Worker { name, clock, processes, running, ended, contact_ms: 0 }.run(proxy.clone()),
             );
@@ -238,7 +245,8 @@ fn polling_workers_keep_all_guarantees_behind_a_faulty_proxy() {
             for _ in 0..TASKS_PER_ROUND {
                 tasks.push(submit(cluster, &clock, tasks.len()).await?);
             }
-            let (killed_at_ms, leader) = (clock.now_ms(), cluster.kill_leader().await?);
+            let killed_at_ms = clock.now_ms();
+            let leader = cluster.kill_leader().await?;
             cluster.start_and_wait(leader).await?;
             faults.push(healed_fault(
                 FaultKind::Kill,

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::SCENARIO_TIMEOUT;
 
 async fn submit(cluster: &Cluster, tasks: impl Iterator<Item = Value>) -> Result<()> {
-    let body = Value::from_iter(tasks).to_string();
+    let body = tasks.collect::<Value>().to_string();
     let answer = cluster.nodes[0].http(("POST", "/v1/batch"), &[], &body).await?.json()?;
     ensure!(!answer.to_string().contains("detail"), "{answer}");
     Ok(())
@@ -85,7 +85,8 @@ async fn check_log_writes(
     entries: f64,
     work: impl Future<Output = Result<()>>,
 ) -> Result<()> {
-    let (node, began) = (&cluster.nodes[0], Instant::now());
+    let node = &cluster.nodes[0];
+    let began = Instant::now();
     let names = ["sched_proposed_entries_total", "sched_log_syncs_total"];
     let before = [node.metric(names[0]).await?, node.metric(names[1]).await?];
     work.await?;

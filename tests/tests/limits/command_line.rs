@@ -90,7 +90,8 @@ fn invalid_arguments_are_rejected_and_not_stored() {
 #[test]
 fn oversized_arguments_are_rejected_with_the_limit() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (name, text) = ("n".repeat(257), "t".repeat(4097));
+        let name = "n".repeat(257);
+        let text = "t".repeat(4097);
         let payload = "p".repeat(65 * 1024);
         let labels: Vec<String> = (0..33).map(|number| format!("l{number}=x")).collect();
         let mut many = vec!["enqueue", "--sample", "ok"];
@@ -119,7 +120,8 @@ fn oversized_arguments_are_rejected_with_the_limit() {
             cluster.cli_fails(arguments, USAGE, parts).await?;
         }
         // The largest valid values are accepted.
-        let (name, payload) = ("n".repeat(256), "p".repeat(63 * 1024));
+        let name = "n".repeat(256);
+        let payload = "p".repeat(63 * 1024);
         cluster
             .cli_ok(&["enqueue", "--name", &name, "--manual", "--", "/bin/echo", &payload])
             .await?;

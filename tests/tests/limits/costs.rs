@@ -43,7 +43,8 @@ fn count_wake_ups_and_bytes(node: &Node) -> Result<[f64; 2]> {
 #[test]
 fn job_in_a_steady_load_needs_one_entry_one_poll_and_four_messages_between_nodes() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let (leader, polls) = (&cluster.nodes[cluster.leader().await?], Cell::new(0));
+        let leader = &cluster.nodes[cluster.leader().await?];
+        let polls = Cell::new(0);
         let poll = async |ended: &[Value]| {
             let seq = polls.replace(polls.get() + 1);
             let body = json!({
@@ -57,8 +58,9 @@ fn job_in_a_steady_load_needs_one_entry_one_poll_and_four_messages_between_nodes
             leader.http(("POST", "/v1/poll"), &[], &body.to_string()).await?.json()
         };
         poll(&[]).await?;
-        let (began, before, mut ended) =
-            (Instant::now(), count_messages(leader).await?, Vec::new());
+        let began = Instant::now();
+        let before = count_messages(leader).await?;
+        let mut ended = Vec::new();
         for job in 0..JOBS {
             let work = async {
                 loop {
@@ -84,7 +86,8 @@ fn job_in_a_steady_load_needs_one_entry_one_poll_and_four_messages_between_nodes
             };
             tokio::try_join!(work, enqueue)?;
         }
-        let (after, seconds) = (count_messages(leader).await?, began.elapsed().as_secs_f64());
+        let after = count_messages(leader).await?;
+        let seconds = began.elapsed().as_secs_f64();
         for (name, count, per_job, per_second) in [
             ("entries", after[0] - before[0], 1.1, 4.0),
             // Each has a reply.
@@ -105,7 +108,8 @@ fn job_in_a_steady_load_needs_one_entry_one_poll_and_four_messages_between_nodes
 #[test]
 fn workers_that_publish_the_same_jobs_again_need_no_quorum_round() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (node, began) = (&cluster.nodes[0], Instant::now());
+        let node = &cluster.nodes[0];
+        let began = Instant::now();
         let jobs = json!([{
             "name": "shop.send",
             "schedule": {"manual": true},
@@ -119,7 +123,8 @@ fn workers_that_publish_the_same_jobs_again_need_no_quorum_round() {
         }
         let after = count_messages(node).await?;
         // The first publication after each log entry needs a round, and so do timers.
-        let (entries, rounds) = (after[0] - before[0], after[3] - before[3]);
+        let entries = after[0] - before[0];
+        let rounds = after[3] - before[3];
         ensure!(
             rounds <= 5.0 + entries + 2.0 * began.elapsed().as_secs_f64(),
             "{rounds} rounds, {entries} entries"
@@ -133,11 +138,12 @@ fn idle_leader_seldom_wakes_and_sends_little() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         cluster.run_sample_task().await?;
         let leader = &cluster.nodes[cluster.leader().await?];
-        let (began, messages, work) =
-            (Instant::now(), count_messages(leader).await?, count_wake_ups_and_bytes(leader)?);
+        let began = Instant::now();
+        let messages = count_messages(leader).await?;
+        let work = count_wake_ups_and_bytes(leader)?;
         tokio::time::sleep_until((began + IDLE_WINDOW).into()).await;
-        let ([wake_ups, bytes], after) =
-            (count_wake_ups_and_bytes(leader)?, count_messages(leader).await?);
+        let [wake_ups, bytes] = count_wake_ups_and_bytes(leader)?;
+        let after = count_messages(leader).await?;
         for (name, count, most) in [
             ("heartbeats", after[2] - messages[2], 15.0),
             ("wake-ups", wake_ups - work[0], 50.0),

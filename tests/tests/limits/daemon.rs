@@ -59,10 +59,12 @@ async fn invalid_settings_are_rejected_by_name() -> Result<()> {
     let folder = TempDir::new_in(binaries::scratch_folder()?)?;
     let data = path_to_string(&folder.path().join("data"));
     let free = ports::free(2)?;
-    let (client, peer) = (format!("127.0.0.1:{}", free[0]), format!("127.0.0.1:{}", free[1]));
+    let client = format!("127.0.0.1:{}", free[0]);
+    let peer = format!("127.0.0.1:{}", free[1]);
     let base = ["run", "--data-dir", &data, "--listen", &client, "--peer-listen", &peer];
     let open = format!("0.0.0.0:{}", free[0]);
-    let (open_peer, far) = (format!("0.0.0.0:{}", free[1]), format!("node1:{}", free[1]));
+    let open_peer = format!("0.0.0.0:{}", free[1]);
+    let far = format!("node1:{}", free[1]);
     expect_start_failure(&["run"], &[], &["--data-dir"]).await?;
     // A node that other machines can reach needs a key.
     for (listen, peer_listen, member) in [(&open, &peer, &peer), (&client, &open_peer, &far)] {
@@ -104,7 +106,8 @@ async fn invalid_settings_are_rejected_by_name() -> Result<()> {
 async fn startup_error_names_the_unusable_file_or_port() -> Result<()> {
     let folder = TempDir::new_in(binaries::scratch_folder()?)?;
     let free = ports::free(2)?;
-    let (client, peer) = (format!("127.0.0.1:{}", free[0]), format!("127.0.0.1:{}", free[1]));
+    let client = format!("127.0.0.1:{}", free[0]);
+    let peer = format!("127.0.0.1:{}", free[1]);
     let base = ["run", "--listen", &client, "--peer-listen", &peer, "--initial-cluster", &peer];
 
     let config = folder.path().join("node.toml");

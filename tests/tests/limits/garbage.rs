@@ -97,7 +97,8 @@ fn invalid_bytes_close_the_connection_but_not_the_node() {
 #[test]
 fn unknown_paths_are_reported() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
+        let node = &cluster.nodes[0];
+        let admin = cluster.keys.admin();
         let (status, body) = http::get(&node.client, "/nowhere").await?;
         ensure!(status == 400 && body.contains("requires TLS"), "{status}: {body}");
         let (status, body) = node.get("/nowhere").await?;

@@ -86,7 +86,8 @@ fn set_schedule(request: &mut v1::SubmitRequest, form: Form) {
 }
 
 fn set_cron(request: &mut v1::SubmitRequest, expr: &str, zone: &str, dst: i32) {
-    let (expr, zone) = (expr.to_owned(), zone.to_owned());
+    let expr = expr.to_owned();
+    let zone = zone.to_owned();
     set_schedule(request, Form::Cron(v1::CronSchedule { expr, zone, dst }));
 }
 

@@ -21,7 +21,8 @@ async fn wait_for_attempt(worker: &mut FakeWorker) -> Result<pb::Attempt> {
 #[test]
 fn duplicate_reports_and_reports_for_other_workers_attempts_are_ignored() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
+        let node = &cluster.nodes[0];
+        let admin = cluster.keys.admin();
         let mut own = FakeWorker::open_session(node, admin, hello("own", 1, 1, &[1])).await?;
         let mut other = FakeWorker::open_session(node, admin, hello("other", 2, 1, &[1])).await?;
         own.start_heartbeats();
@@ -60,7 +61,8 @@ fn duplicate_reports_and_reports_for_other_workers_attempts_are_ignored() {
 #[test]
 fn late_report_is_recorded_as_stale() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
+        let node = &cluster.nodes[0];
+        let admin = cluster.keys.admin();
         let mut worker = FakeWorker::open_session(node, admin, hello("own", 1, 1, &[1])).await?;
         let id = cluster.enqueue(&["--require", "impostor=own", "--sample", "ok"]).await?;
         let old = wait_for_attempt(&mut worker).await?;
@@ -84,7 +86,8 @@ fn late_report_is_recorded_as_stale() {
 #[test]
 fn run_assigned_to_a_leaving_worker_starts_again() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
+        let node = &cluster.nodes[0];
+        let admin = cluster.keys.admin();
         let mut worker = FakeWorker::open_session(node, admin, hello("own", 1, 1, &[1])).await?;
         cluster.enqueue(&["--require", "impostor=own", "--sample", "ok"]).await?;
         let unread = wait_for_attempt(&mut worker).await?;
@@ -100,7 +103,8 @@ fn run_assigned_to_a_leaving_worker_starts_again() {
 #[test]
 fn restored_or_copied_journals_and_duplicate_names_are_rejected() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
+        let node = &cluster.nodes[0];
+        let admin = cluster.keys.admin();
         let first = FakeWorker::open_session(node, admin, hello("w", 1, 10, &[1])).await?;
         first.start_heartbeats();
         // Another worker with the same name, while the first is connected.
@@ -134,7 +138,8 @@ fn restored_or_copied_journals_and_duplicate_names_are_rejected() {
 #[test]
 fn worker_of_another_cluster_is_rejected() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
+        let node = &cluster.nodes[0];
+        let admin = cluster.keys.admin();
         let own = cluster.nodes[0].status().await?.cluster;
         let of =
             |cluster: &str| pb::Hello { cluster: cluster.to_owned(), ..hello("w", 1, 1, &[1]) };
@@ -170,7 +175,8 @@ fn copied_worker_folder_registers_as_a_new_worker() {
         let status = cluster.sigterm(0).await?;
         ensure!(status.success(), "stopped with {status}");
         let folder = cluster.nodes[0].data.join("worker");
-        let (journal, copy) = (folder.join("journal"), folder.join("copy"));
+        let journal = folder.join("journal");
+        let copy = folder.join("copy");
         std::fs::copy(&journal, &copy)?;
         std::fs::rename(&copy, &journal)?;
         cluster.start_and_wait(0).await?;

@@ -130,7 +130,8 @@ async fn check_reconnects_after_leader_changes(cluster: &mut Cluster, balance: &
     let _worker = start(cluster, command, "worker.log")?;
     let (mut leader, mut term) = wait_for_connected_worker(cluster, 0).await?;
 
-    let (starts, end) = (cluster.file("starts"), cluster.file("end"));
+    let starts = cluster.file("starts");
+    let end = cluster.file("end");
     let script = format!(
         "echo >> {}; for _ in $(seq 900); do test -e {} && exit; sleep 0.2; done; exit 1",
         starts.display(),

@@ -71,10 +71,8 @@ fn commands_that_keep_cores_and_disk_busy_cause_no_election() {
             let starts = std::fs::read_to_string(cluster.file(&format!("busy-{number}.starts")))?;
             ensure!(starts == "\n", "command {number} started {} times", starts.len());
         }
-        let (terms, expired) = (
-            metric_per_node(cluster, "sched_term").await?,
-            metric_per_node(cluster, "sched_sessions_expired_total").await?,
-        );
+        let terms = metric_per_node(cluster, "sched_term").await?;
+        let expired = metric_per_node(cluster, "sched_sessions_expired_total").await?;
         println!(
             "busy for {seconds} s: terms {terms:?}, lost leases {expired:?}, delays {:?}, \
              seconds in syncs {:.1?}",

@@ -39,7 +39,8 @@ fn two_hundred_workers_keep_contact_and_share_the_runs() {
         })
         .await?;
         let seen = fleet.stats();
-        let (least, most) = (seen.runs.values().min().copied(), seen.runs.values().max().copied());
+        let least = seen.runs.values().min().copied();
+        let most = seen.runs.values().max().copied();
         ensure!(
             seen.runs.len() == WORKERS && least == Some(2) && most == Some(2),
             "{:?}",
@@ -52,7 +53,8 @@ fn two_hundred_workers_keep_contact_and_share_the_runs() {
         submit(cluster, short, 100).await?;
         let end = since + OBSERVATION_TIME;
         promptly("all are recorded, and some time has passed", 2 * EVENT_TIMEOUT, async || {
-            let (recorded, all) = (fleet.stats().recorded, short + runs);
+            let recorded = fleet.stats().recorded;
+            let all = short + runs;
             ensure!(recorded >= all && Instant::now() >= end, "{recorded} of {all}");
             Ok(())
         })
@@ -116,7 +118,8 @@ fn a_run_for_each_of_a_thousand_workers_starts_on_all_within_two_seconds() {
         }
         let mut task = task(Form::Now(sched_proto::v1::NowSchedule {}), sample(1000, 0));
         task.policy.push(sched_proto::v1::Param::new("each_worker", "true"));
-        let (client, submissions) = (cluster.client()?, [submission(task)?]);
+        let client = cluster.client()?;
+        let submissions = [submission(task)?];
         let since = Instant::now();
         for accepted in client.submit_many(&submissions).await? {
             accepted?;

@@ -37,7 +37,8 @@ fn metrics_of_a_million_tasks_take_less_than_20_ms() {
             ensure!(status == 200 && series == FAILED_TASKS, "status {status}, {series} tasks");
         }
         times.sort_unstable();
-        let (median, longest) = (times[SCRAPES / 2], times[SCRAPES - 1]);
+        let median = times[SCRAPES / 2];
+        let longest = times[SCRAPES - 1];
         println!(
             "metrics of {TASKS} tasks, {FAILED_TASKS} of them failed: p50 {median:.1?}, longest \
              {longest:.1?}"

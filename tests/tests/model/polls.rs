@@ -141,7 +141,9 @@ impl Polling {
     }
 
     fn send(&self, state: &mut State) {
-        (state.newest, state.age, state.is_confirmed) = (Some(state.held), 0, false);
+        state.newest = Some(state.held);
+        state.age = 0;
+        state.is_confirmed = false;
         state.entry = state.entry.filter(|_| self.mutant == Mutant::EarlierEntry);
         let listed = (0..ATTEMPTS).filter_map(|token| Some((token, state.held[token]?)));
         state.reports.extend(listed.filter(|(_, held)| *held != Held::Running));
@@ -154,8 +156,8 @@ impl Polling {
         state.newest = None;
         state.contact = if self.mutant == Mutant::NoSendTime { 0 } else { state.age };
         if let Some(token) = answer.start.filter(|token| state.held[*token].is_none()) {
-            (state.held[token], state.starts[token]) =
-                (Some(Held::Running), 2.min(state.starts[token] + 1));
+            state.held[token] = Some(Held::Running);
+            state.starts[token] = 2.min(state.starts[token] + 1);
         }
         (0..ATTEMPTS)
             .filter(|token| answer.recorded[*token])

@@ -386,7 +386,9 @@ impl Protocol {
             session.stored = session.silence;
             return;
         }
-        (session.live, session.silence, session.stored) = (false, 0, 0);
+        session.live = false;
+        session.silence = 0;
+        session.stored = 0;
         let Some(token) = held else { return };
         state.run = match (state.run, self.delivery) {
             (Run::Running(_), Delivery::AtMostOnce) => Run::Lost(token),

@@ -11,7 +11,8 @@ use crate::{SCENARIO_TIMEOUT, revoke, token};
 /// Reads a part of the audit log from its beginning.
 pub(super) async fn lines(cluster: &Cluster, part: v1::AuditPart) -> Result<Vec<v1::AuditLine>> {
     let mut access = cluster.nodes[cluster.leader().await?].access_api();
-    let (mut lines, mut from) = (Vec::new(), 0);
+    let mut lines = Vec::new();
+    let mut from = 0;
     loop {
         let request = v1::AuditRequest {
             part: part.into(),
@@ -34,7 +35,8 @@ fn hash(line: &v1::AuditLine) -> Vec<u8> {
         0 => "done".to_owned(),
         times => format!("refused {times}"),
     };
-    let (at, index) = (line.at_unix_ms.to_string(), line.log_index.to_string());
+    let at = line.at_unix_ms.to_string();
+    let index = line.log_index.to_string();
     let fields = [&at, &index, &line.principal, &line.name, &line.address, &line.method, &outcome];
     let text: Vec<&str> = fields.into_iter().chain(&line.objects).map(String::as_str).collect();
     let hash = Sha256::new().chain_update(&line.previous_sha256).chain_update(text.join("\n"));

@@ -75,7 +75,8 @@ fn framed_submit_request() -> Vec<u8> {
 #[test]
 fn cross_site_requests_are_rejected() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
+        let node = &cluster.nodes[0];
+        let admin = cluster.keys.admin();
         for case in &CASES {
             let headers = &case.headers;
             let status = send_over_http2(node, admin, case).await?;
@@ -144,7 +145,8 @@ const FORM_CONTENT_TYPE: &str = "content-type: application/x-www-form-urlencoded
 #[test]
 fn pages_require_login_and_forms_require_a_csrf_token() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (node, trusted) = (&cluster.nodes[0], cluster.keys.admin().cluster);
+        let node = &cluster.nodes[0];
+        let trusted = cluster.keys.admin().cluster;
         for path in [
             "/ui/now",
             "/ui/tasks/1",

@@ -25,7 +25,8 @@ fn paths() -> Result<Vec<String>> {
     for file in FILES {
         let path = binaries::repository().join("proto/proto").join(file);
         let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-        let (mut package, mut service) = ("", "");
+        let mut package = "";
+        let mut service = "";
         for line in text.lines() {
             let words: Vec<&str> =
                 line.split([' ', '(', ';']).filter(|word| !word.is_empty()).collect();
@@ -57,8 +58,8 @@ async fn call_with_empty_message(link: &Link, path: &str) -> Result<Code> {
 fn calls_without_a_valid_token_are_refused() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let admin = cluster.keys.admin();
-        let (revoked, expired) =
-            (token(cluster, "admin", |_| {}).await?, create_expired_token(cluster).await?);
+        let revoked = token(cluster, "admin", |_| {}).await?;
+        let expired = create_expired_token(cluster).await?;
         revoke(cluster, &revoked).await?;
         let strange = ClusterKey::generate()?.admin_token();
         let cases = [
@@ -186,10 +187,8 @@ fn tasks_of_other_namespaces_look_like_missing_ones() {
                 .await?;
         for node in &cluster.nodes {
             let mut api = SchedulerClient::new(node.dial(&token)?);
-            let (found, missing) = (
-                collect_refusal_messages(&mut api, hidden).await?,
-                collect_refusal_messages(&mut api, 4711).await?,
-            );
+            let found = collect_refusal_messages(&mut api, hidden).await?;
+            let missing = collect_refusal_messages(&mut api, 4711).await?;
             ensure!(found == missing, "{found:?} and {missing:?}");
             let listed = api.list_tasks(v1::ListTasksRequest::default()).await?.into_inner();
             ensure!(listed.tasks.is_empty(), "{listed:?}");

@@ -80,7 +80,8 @@ fn tokens_expire_by_the_time_of_the_cluster() {
 /// Starts three nodes whose clocks are off.
 async fn start(cluster: &mut Cluster, off_ms: i64) -> Result<Vec<Shim>> {
     let library = shim::compile_library(cluster.folder())?;
-    let (mut sites, mut clocks) = (Vec::new(), Vec::new());
+    let mut sites = Vec::new();
+    let mut clocks = Vec::new();
     for (node, ports) in ports::free(6)?.chunks(2).enumerate() {
         let clock = Shim::new(cluster.file(&format!("clock-{node}")))?;
         clock.set_clock(off_ms)?;

@@ -34,7 +34,8 @@ fn commands_cannot_access_keys_or_other_namespaces() {
         ensure!(std::path::Path::new(folder).join("file").exists(), "{shop}");
 
         let identity = data.join("IDENTITY");
-        let (cluster_key, node_key) = (paths::cluster_key_path(&data), paths::node_key_path(&data));
+        let cluster_key = paths::cluster_key_path(&data);
+        let node_key = paths::node_key_path(&data);
         let mut attempts = vec![
             format!("try identity grep -q . '{}'", identity.display()),
             format!("try cluster-key grep -q . '{}'", cluster_key.display()),

@@ -150,7 +150,8 @@ fn bytes_in_one_crontab_stop_neither_take_over_nor_undo() {
 fn crontab_of_one_user_keeps_no_other_from_being_taken_over() {
     scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
         let user = allow_a_user(cluster).await?;
-        let (spool, line) = (format!("var/spool/cron/{user}"), b"@yearly true\n");
+        let spool = format!("var/spool/cron/{user}");
+        let line = b"@yearly true\n";
         let crontab = write(cluster, &spool, 0o600, line)?;
         run_on_machine(cluster, TAKE_OVER).await?.expect_success()?;
 
@@ -201,8 +202,8 @@ fn crontab_that_changes_during_a_take_over_stays_alone() {
 #[test]
 fn files_in_the_home_of_a_user_choose_no_other_user_and_show_no_other_file() {
     scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
-        let (timer, service) =
-            (&b"[Timer]\nOnCalendar=yearly\n"[..], &b"[Service]\nExecStart=/bin/id\n"[..]);
+        let timer = &b"[Timer]\nOnCalendar=yearly\n"[..];
+        let service = &b"[Service]\nExecStart=/bin/id\n"[..];
         let private = write(cluster, "private.conf", 0o600, b"[Service]\nEnvironment=A=canary\n")?;
         write(cluster, "home/bob/.config/systemd/user/b.timer", 0o644, timer)?;
         write(cluster, "home/bob/.config/systemd/user/b.service", 0o644, service)?;

@@ -40,7 +40,8 @@ fn a_join_token_admits_one_node() {
 fn join_with_expired_or_wrong_role_token_is_refused() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let expired = token(cluster, "node", |request| {
-            (request.uses, request.lifetime_ms) = (Some(1), Some(1));
+            request.uses = Some(1);
+            request.lifetime_ms = Some(1);
         })
         .await?;
         // The next change moves the time of the state.

@@ -48,7 +48,8 @@ impl Eavesdropper {
         let kept = notes.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (answer, kept) = (answer.clone(), kept.clone());
+                let answer = answer.clone();
+                let kept = kept.clone();
                 tokio::spawn(async move {
                     let mut bytes = Vec::new();
                     // A client that hangs up is what the tests expect.
@@ -90,8 +91,8 @@ async fn listen(mut stream: TcpStream, answer: Answer, bytes: &mut Vec<u8>) -> s
 }
 
 async fn relay(client: TcpStream, node: TcpStream, bytes: &mut Vec<u8>) -> std::io::Result<()> {
-    let ((mut from_client, mut to_client), (mut from_node, mut to_node)) =
-        (client.into_split(), node.into_split());
+    let (mut from_client, mut to_client) = client.into_split();
+    let (mut from_node, mut to_node) = node.into_split();
     let there = async {
         let mut chunk = vec![0; 16 * 1024];
         loop {

@@ -32,10 +32,8 @@ pub(super) fn hello_of_program(name: &str, journal: u64) -> pb::Hello {
 #[test]
 fn name_taken_by_another_namespace_does_not_block_a_worker() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (bank, shop) = (
-            token_in(cluster, "worker", "bank").await?,
-            token_in(cluster, "worker", "shop").await?,
-        );
+        let bank = token_in(cluster, "worker", "bank").await?;
+        let shop = token_in(cluster, "worker", "shop").await?;
         let node = &cluster.nodes[0];
         let id = cluster.enqueue(&words("--namespace bank --queue q")).await?;
         let mut holder = FakeWorker::open_session(node, &bank, hello_of_program("b2", 1)).await?;
@@ -79,10 +77,8 @@ fn name_taken_by_another_namespace_does_not_block_a_worker() {
 #[test]
 fn output_is_not_read_from_a_worker_with_the_same_name() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (bank, shop) = (
-            token_in(cluster, "worker", "bank").await?,
-            token_in(cluster, "worker", "shop").await?,
-        );
+        let bank = token_in(cluster, "worker", "bank").await?;
+        let shop = token_in(cluster, "worker", "shop").await?;
         let node = &cluster.nodes[0];
         let run = format!("{}:1", cluster.enqueue(&words("--namespace bank --queue q")).await?);
         let mut worker = FakeWorker::open_session(node, &bank, hello_of_program("b3", 1)).await?;
@@ -167,7 +163,8 @@ fn labels_of_a_worker_that_may_not_submit_do_not_hold_back_an_application() {
 #[test]
 fn app_gets_no_secret_by_changing_the_task_of_its_attempt() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (app, node) = (token_in(cluster, "app", "shop").await?, &cluster.nodes[0]);
+        let app = token_in(cluster, "app", "shop").await?;
+        let node = &cluster.nodes[0];
         let set = words("secret set -n shop api --hosts http://localhost:1");
         cluster.cli_with_input(&set, Some(b"canary-value")).await?.expect_success()?;
         cluster
@@ -202,7 +199,8 @@ fn app_gets_no_secret_by_changing_the_task_of_its_attempt() {
 #[test]
 fn worker_gets_no_action_of_a_queue_that_it_does_not_serve() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (token, node) = (token_in(cluster, "worker", "shop").await?, &cluster.nodes[0]);
+        let token = token_in(cluster, "worker", "shop").await?;
+        let node = &cluster.nodes[0];
         for (journal, first, queues, change) in [
             (1, "--sample ok", vec![], "--queue b"),
             (2, "--queue a", vec!["a".to_owned()], "--queue b"),
@@ -276,10 +274,8 @@ fn lesser_token_keeps_no_name_from_a_node_or_a_greater_token() {
 #[test]
 fn remembered_reply_to_a_publication_is_only_for_its_namespace() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (owner, other) = (
-            token_in(cluster, "app", "default").await?,
-            token_in(cluster, "submitter", "shop").await?,
-        );
+        let owner = token_in(cluster, "app", "default").await?;
+        let other = token_in(cluster, "submitter", "shop").await?;
         let tasks = json!([{
             "name": "bank.close",
             "schedule": {"manual": true},

@@ -246,7 +246,8 @@ fn all_hellos(attempt: pb::Attempt) -> Vec<pb::Hello> {
 
 /// Opens every kind of session, by stream and by poll, and reports the attempt of `bank` in each.
 async fn open_all_sessions(cluster: &Cluster, role: Role, attempt: pb::Attempt) -> Result<usize> {
-    let (node, mut opened) = (&cluster.nodes[0], 0);
+    let node = &cluster.nodes[0];
+    let mut opened = 0;
     let token = token_in(cluster, role.as_str(), "shop").await?;
     let mut gateway = WorkerGatewayClient::new(node.dial(&token)?);
     for hello in all_hellos(attempt) {
@@ -324,7 +325,8 @@ fn no_call_or_session_of_one_namespace_touches_another() {
         let attempt = worker.wait_for_attempt().await?;
         let before = describe_bank(cluster).await?;
 
-        let (leaks, mut open) = (Leaks::default(), JoinSet::new());
+        let leaks = Leaks::default();
+        let mut open = JoinSet::new();
         // The tokens of admins and nodes cannot be limited.
         for role in Role::ALL.into_iter().filter(|role| !matches!(role, Role::Admin | Role::Node)) {
             make_all_calls(cluster, role, &leaks, &mut open).await?;

@@ -34,7 +34,8 @@ fn peer_messages_from_non_members_are_rejected() {
         let removed = removed_member(cluster).await?;
         let key = ClusterKey::read(&cluster.keys.file()?)?.context("the cluster key")?;
         let other = ClusterKey::generate()?;
-        let (ann, bob) = (&cluster.nodes[0], &cluster.nodes[1]);
+        let ann = &cluster.nodes[0];
+        let bob = &cluster.nodes[1];
         let victim = bob.id()?;
         let stranger = |what, certificate| UntrustedPeer { what, certificate, from: victim };
         let strangers = [
@@ -84,7 +85,8 @@ fn peer_messages_from_non_members_are_rejected() {
 async fn removed_member(cluster: &mut Cluster) -> Result<UntrustedPeer> {
     let index = cluster.add(&[])?;
     cluster.start_and_wait(index).await?;
-    let (from, certificate) = (cluster.nodes[index].id()?, cluster.nodes[index].certificate()?);
+    let from = cluster.nodes[index].id()?;
+    let certificate = cluster.nodes[index].certificate()?;
     eventually("the new node is a member", EVENT_TIMEOUT, async || {
         let (_, members) = term_and_members(cluster).await?;
         ensure!(members.iter().any(|(member, _)| *member == from), "{members:?}");

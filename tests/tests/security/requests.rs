@@ -16,10 +16,8 @@ const KEY: &str = "order-1";
 #[test]
 fn request_key_is_bound_to_its_caller_and_content() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let (ann, bob) = (
-            token(cluster, "submitter", |_| {}).await?,
-            token(cluster, "submitter", |_| {}).await?,
-        );
+        let ann = token(cluster, "submitter", |_| {}).await?;
+        let bob = token(cluster, "submitter", |_| {}).await?;
         let nodes = &cluster.nodes;
         let first = submit(&nodes[0], &ann, "books").await?;
         ensure!(

@@ -106,7 +106,8 @@ async fn revoke_during_leader_kill(cluster: &mut Cluster) -> Result<usize> {
     let (revoked, killed) = tokio::join!(revoke_through_any_node(cluster, &token), async {
         cluster.nodes[leader].signal(rustix::process::Signal::KILL)
     });
-    let (revoked, ()) = (revoked?, killed?);
+    let revoked = revoked?;
+    let () = killed?;
     cluster.wait_for_exit(leader, EVENT_TIMEOUT).await?;
     cluster.start_and_wait(leader).await?;
     while let Some(last) = callers.join_next().await {
@@ -186,8 +187,8 @@ async fn wait_for_equal_task_counts(cluster: &Cluster) -> Result<()> {
 #[test]
 fn streams_close_soon_after_token_revocation() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let (user, worker) =
-            (token(cluster, "submitter", |_| {}).await?, token(cluster, "worker", |_| {}).await?);
+        let user = token(cluster, "submitter", |_| {}).await?;
+        let worker = token(cluster, "worker", |_| {}).await?;
         let long = cluster.enqueue(&["--", "/bin/sh", "-c", "echo begun; exec sleep 100"]).await?;
         let run = Some(v1::RunId { task: long, number: 1 });
         eventually("the run has output", EVENT_TIMEOUT, async || {

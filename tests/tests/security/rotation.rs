@@ -59,7 +59,8 @@ fn key_rotation_under_load_fails_no_calls_or_runs() {
             tokio::join!(calls.run("calls"), runs.run(&mut api, "runs"), rotate(cluster));
         rotated?;
         // Each run has ended, or `Lateness` fails.
-        let (calls, runs) = (calls?, runs?);
+        let calls = calls?;
+        let runs = runs?;
         println!("during a key rotation: {calls}\n{runs}");
         // The generator repeats nothing. On a machine that is too busy, the leader may lose contact
         // with a quorum for a moment, or for good. Meanwhile, calls are refused.
@@ -169,7 +170,8 @@ fn rotation_at_once_lists_or_revokes_tokens() {
             let key = ClusterKey::read(&paths::cluster_key_path(&cluster.nodes[0].data))?
                 .context("there is no key")?;
             cluster.use_key(&key)?;
-            (thief.cluster, admin.cluster) = (key.fingerprint(), key.fingerprint());
+            thief.cluster = key.fingerprint();
+            admin.cluster = key.fingerprint();
             check_submit_accepted(cluster, &admin).await?;
             ensure!(check_submit_accepted(cluster, &thief).await.is_ok() == stays);
         }

@@ -231,9 +231,10 @@ fn limit_that_a_request_leaves_out_is_not_lifted() {
             let listed = cluster.cli_ok(&["secret", "list"]).await?;
             ensure!(listed.contains("api.example.org") == is_limited, "{flags}: {listed}");
         }
-        let (admin, put) =
-            (crate::token(cluster, "admin", |_| {}).await?, ("PUT", "/v1/namespaces/shop"));
-        let (node, json) = (&cluster.nodes[0].client, ["Content-Type: application/json"]);
+        let admin = crate::token(cluster, "admin", |_| {}).await?;
+        let put = ("PUT", "/v1/namespaces/shop");
+        let node = &cluster.nodes[0].client;
+        let json = ["Content-Type: application/json"];
         let answer =
             sched_tests::http::call(node, Some(&admin), admin.cluster, put, &json, "{}").await?;
         ensure!(answer.status == 200, "{answer:?}");

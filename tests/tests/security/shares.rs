@@ -69,7 +69,8 @@ impl Server {
 }
 
 async fn serve(stream: TcpStream, paths: watch::Sender<Vec<String>>) -> Result<()> {
-    let (mut stream, mut line) = (BufReader::new(stream), String::new());
+    let mut stream = BufReader::new(stream);
+    let mut line = String::new();
     stream.read_line(&mut line).await?;
     let path = line.split([' ', '?']).nth(1).context("no path")?;
     paths.send_modify(|paths| paths.push(path.to_owned()));
@@ -110,7 +111,8 @@ async fn flood_notifications(cluster: &Cluster, server: &Server) -> Result<()> {
 #[test]
 fn notification_overtakes_those_of_another_namespace_and_those_for_a_hanging_host() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (server, other) = (Server::start().await?, Server::start().await?);
+        let server = Server::start().await?;
+        let other = Server::start().await?;
         flood_notifications(cluster, &server).await?;
         run_in(cluster, "b", &[&format!("--notify=end={}/b", server.url)]).await?;
         let before = server.paths_before("/b", EVENT_TIMEOUT).await?;
@@ -166,7 +168,8 @@ fn ping_is_sent_while_those_of_another_namespace_hang() {
 #[test]
 fn calendar_is_read_while_those_of_another_namespace_hang() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (server, node) = (Server::start().await?, &cluster.nodes[0]);
+        let server = Server::start().await?;
+        let node = &cluster.nodes[0];
         let put = async |namespace: &str, path: &str| {
             let name = path.replace('/', "-");
             let target = format!("/v1/calendars/{name}?namespace={namespace}");
@@ -200,8 +203,8 @@ fn calendar_is_read_while_those_of_another_namespace_hang() {
 fn token_opens_a_stream_while_another_has_all_that_it_can_get() {
     let plan = Plan::nodes(1).with_option("--requests-max", "16");
     scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
-        let (greedy, other) =
-            (token(cluster, "viewer", |_| {}).await?, token(cluster, "viewer", |_| {}).await?);
+        let greedy = token(cluster, "viewer", |_| {}).await?;
+        let other = token(cluster, "viewer", |_| {}).await?;
         let mut api = SchedulerClient::new(cluster.nodes[0].dial(&greedy)?);
         let mut streams = Vec::new();
         for _ in 0..20 {
@@ -276,7 +279,8 @@ fn task_is_fired_while_another_namespace_has_more_due_than_the_leader_can_fire()
             "action": {"queue": "none"},
             "policy": {"priority": 1},
         });
-        let (node, tasks) = (&cluster.nodes[0].client, json!(vec![task; 1000]).to_string());
+        let node = &cluster.nodes[0].client;
+        let tasks = json!(vec![task; 1000]).to_string();
         let answer =
             http::call(node, Some(&app), app.cluster, ("POST", "/v1/batch"), &JSON, &tasks).await?;
         ensure!(answer.status == 200, "{answer:?}");
@@ -288,7 +292,8 @@ fn task_is_fired_while_another_namespace_has_more_due_than_the_leader_can_fire()
 #[test]
 fn workers_with_large_labels_do_not_break_the_list_of_all() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (app, mut workers) = (token_in(cluster, "app", "shop").await?, Vec::new());
+        let app = token_in(cluster, "app", "shop").await?;
+        let mut workers = Vec::new();
         for number in 1..=34 {
             let mut hello = hello_of_program(&format!("large-{number}"), number);
             hello.labels = (0..32).map(|key| (format!("k{key}"), "x".repeat(4096))).collect();

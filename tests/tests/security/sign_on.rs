@@ -45,7 +45,8 @@ async fn start_provider(cluster: &Cluster) -> Result<Child> {
 }
 
 async fn open_page(cluster: &Cluster, query: &str, cookie: &str) -> Result<Response> {
-    let (target, cookie) = (format!("/sign-on/co?{query}"), format!("Cookie: {cookie}"));
+    let target = format!("/sign-on/co?{query}");
+    let cookie = format!("Cookie: {cookie}");
     http::call(
         &cluster.nodes[0].client,
         None,

@@ -32,10 +32,8 @@ async fn run(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
 #[test]
 fn users_of_the_default_namespace_are_not_inherited() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (app, line) = (
-            token_in(cluster, "app", "shop").await?,
-            words("enqueue -n shop --user daemon -- true"),
-        );
+        let app = token_in(cluster, "app", "shop").await?;
+        let line = words("enqueue -n shop --user daemon -- true");
         for rules in ["default --users any", "default --users root,daemon", "shop --tasks-max 5"] {
             cluster.cli_ok(&words(&format!("namespace set {rules}"))).await?;
             cluster
@@ -81,10 +79,12 @@ fn reason_of_a_run_says_nothing_about_files_that_its_user_cannot_see() {
             return Ok(());
         }
         let _worker = start_worker(cluster, "any")?;
-        let (closed, open) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        let closed = tempfile::tempdir()?;
+        let open = tempfile::tempdir()?;
         fs::set_permissions(closed.path(), fs::Permissions::from_mode(0o700))?;
         fs::set_permissions(open.path(), fs::Permissions::from_mode(0o777))?;
-        let (closed, script) = (closed.path().display(), open.path().join("script"));
+        let closed = closed.path().display();
+        let script = open.path().join("script");
         fs::create_dir(format!("{closed}/folder"))?;
         fs::write(format!("{closed}/file"), "#!/private-line\r\n")?;
 
@@ -201,7 +201,8 @@ fn cancel_frees_the_slot_of_a_blocked_supervisor_also_after_a_restart() {
         let adopted = start_sleeper(cluster, "$PPID").await?;
         cluster.kill9(0).await?;
         cluster.start_and_wait(0).await?;
-        let (runs, mut debuggers) = ([adopted, start_sleeper(cluster, "$PPID").await?], Vec::new());
+        let runs = [adopted, start_sleeper(cluster, "$PPID").await?];
+        let mut debuggers = Vec::new();
         for (run, supervisor) in &runs {
             debuggers.push(attach_debugger(supervisor).await?);
             cluster.cli_ok(&["cancel", run]).await?;

@@ -21,8 +21,8 @@ fn viewers_do_not_learn_the_addresses_of_webhooks() {
         cluster.cli_ok(&["channel", "set", "ops", &address]).await?;
         // The run fails. No server listens at the address.
         cluster.cli(&["run", "told", "--wait"]).await?;
-        let (viewer, owner) =
-            (token(cluster, "viewer", |_| {}).await?, token(cluster, "submitter", |_| {}).await?);
+        let viewer = token(cluster, "viewer", |_| {}).await?;
+        let owner = token(cluster, "submitter", |_| {}).await?;
         for (token, is_owner) in [(&viewer, false), (&owner, true)] {
             let (definitions, others) = collect_api_outputs(cluster, token).await?;
             for answer in definitions {

@@ -38,7 +38,8 @@ fn rolling_run_reaches_each_worker_once_and_reports_the_others() {
         await_worker(cluster, "web1", "is remembered", |worker| worker["state"] == "GONE").await?;
 
         // Each command holds its place until the gate exists.
-        let (file, gate) = (cluster.file("names"), cluster.file("gate"));
+        let file = cluster.file("names");
+        let gate = cluster.file("gate");
         let script = format!(
             "echo \"+$SCHED_WORKER\" >>{file:?}; until [ -e {gate:?} ]; do sleep 0.1; done; echo \
              \"$SCHED_PARAM_WORD $SCHED_WORKER\"; echo \"-$SCHED_WORKER\" >>{file:?}"

@@ -220,7 +220,8 @@ fn runs_of_a_stopped_worker_end_before_they_start_elsewhere() {
         let limit = RUN_RESTART_TIMEOUT + EVENT_TIMEOUT;
         cluster.wait_for_run(&id.to_string(), limit, runs_on_a2).await?;
         let again = Instant::now();
-        let (dead, restarted) = (gone - stopped, again - stopped);
+        let dead = gone - stopped;
+        let restarted = again - stopped;
         println!(
             "stopped: dead after {:.1} s, elsewhere after {:.1} s",
             dead.as_secs_f64(),

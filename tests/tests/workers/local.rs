@@ -69,7 +69,7 @@ fn local_task_starts_without_the_cluster_and_reaches_the_history() {
             worker.kill9(cluster).await?;
             let starts = std::fs::read_to_string(cluster.file("starts"))?;
             ensure!(
-                BTreeSet::from_iter(starts.lines().map(|line| line.split(' ').next())).len()
+                starts.lines().map(|line| line.split(' ').next()).collect::<BTreeSet<_>>().len()
                     == starts.lines().count(),
                 "{starts}"
             );

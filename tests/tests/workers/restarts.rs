@@ -38,8 +38,8 @@ impl Counter {
         steps: usize,
         flags: &[&str],
     ) -> Result<Self> {
-        let (recorder, gate) =
-            (Recorder::new(cluster.file(name))?, cluster.file(&format!("{name}.go")));
+        let recorder = Recorder::new(cluster.file(name))?;
+        let gate = cluster.file(&format!("{name}.go"));
         let script = format!(
             "for step in $(seq {steps}); do
                  until [ -e {gate}$step ]; do sleep 0.05; done
@@ -233,7 +233,8 @@ fn input_is_complete_and_secrets_stay_hidden_after_a_restart() {
         let secret = "canary-0123456789";
         let set = cluster.cli_with_input(&["secret", "set", "key"], Some(secret.as_bytes()));
         set.await?.expect_success()?;
-        let (recorder, go) = (Recorder::new(cluster.file("starts"))?, cluster.file("go"));
+        let recorder = Recorder::new(cluster.file("starts"))?;
+        let go = cluster.file("go");
         let script =
             format!("echo $K; until [ -e {} ]; do sleep 0.05; done; wc -c; echo $K", go.display());
         let task = serde_json::json!({

@@ -203,7 +203,7 @@ fn open_wait_suspends_every_kind_of_command_even_without_set_e() {
         let script =
             "schedcli step wait approval --timeout 1h; schedcli step run ship -- touch shipped";
         for flags in ["--like-cron --snooze-max 59s", "--success-code 75"] {
-            let run = cluster.enqueue_script(&Vec::from_iter(flags.split(' ')), script).await?;
+            let run = cluster.enqueue_script(&flags.split(' ').collect::<Vec<_>>(), script).await?;
             wait_until_suspended(cluster, &run).await?;
         }
         let swallowed = cluster.enqueue_script(&[], &format!("{script}; true")).await?;

@@ -16,7 +16,8 @@ fn params(name: &str) -> CertificateParams {
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2021, 1, 1));
+    params.not_before = date_time_ymd(2020, 1, 1);
+    params.not_after = date_time_ymd(2021, 1, 1);
     params
 }
 
@@ -54,8 +55,9 @@ const REPEATED_SUBJECT_PARTS_KEY: &str = include_str!("repeated_parts.key");
 
 #[test]
 fn authorities_that_cannot_certify_nodes_are_refused() {
-    let (mut server, mut signer, mut elsewhere) =
-        (params("server"), params("signer"), params("elsewhere"));
+    let mut server = params("server");
+    let mut signer = params("signer");
+    let mut elsewhere = params("elsewhere");
     server.is_ca = IsCa::NoCa;
     signer.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     elsewhere.name_constraints = Some(NameConstraints {

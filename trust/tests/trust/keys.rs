@@ -26,8 +26,8 @@ fn derived_keys_never_change() {
 
 #[test]
 fn each_version_of_each_secret_has_its_own_key() {
-    let (key, other) =
-        (ClusterKey::from_pem(GOLDEN_KEY_PEM).unwrap(), ClusterKey::generate().unwrap());
+    let key = ClusterKey::from_pem(GOLDEN_KEY_PEM).unwrap();
+    let other = ClusterKey::generate().unwrap();
     let keys = [
         key.derive_secret_encryption_key(b"salt", "default", "db", 1),
         key.derive_secret_encryption_key(b"salt", "default", "db", 2),
@@ -42,7 +42,8 @@ fn each_version_of_each_secret_has_its_own_key() {
 #[test]
 fn processes_that_start_together_get_the_same_key() {
     let dir = tempfile::tempdir().unwrap();
-    let (cluster, node) = (dir.path().join("new/cluster.key"), dir.path().join("new/node.key"));
+    let cluster = dir.path().join("new/cluster.key");
+    let node = dir.path().join("new/node.key");
     let start = || {
         let cluster = ClusterKey::read_or_create(&cluster).unwrap().fingerprint();
         (cluster, NodeKey::read_or_create(&node).unwrap().hash())
@@ -58,7 +59,8 @@ fn processes_that_start_together_get_the_same_key() {
 fn a_stored_key_is_never_replaced_by_another() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("cluster.key");
-    let (key, other) = (ClusterKey::generate().unwrap(), ClusterKey::generate().unwrap());
+    let key = ClusterKey::generate().unwrap();
+    let other = ClusterKey::generate().unwrap();
     assert!(ClusterKey::read(&path).unwrap().is_none());
     for _ in 0..2 {
         key.save(&path).unwrap();

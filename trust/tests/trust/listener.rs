@@ -27,7 +27,8 @@ const PARTIAL_CLIENT_HELLO: [u8; 6] = [22, 3, 1, 2, 0, 1];
 
 /// Returns a listener, its address, and whether the node says that it is ready.
 async fn open(cluster: &Cluster) -> (Listener, SocketAddr, Arc<AtomicBool>) {
-    let (socket, is_ready) = (listen().await, Arc::new(AtomicBool::new(true)));
+    let socket = listen().await;
+    let is_ready = Arc::new(AtomicBool::new(true));
     let address = socket.local_addr().unwrap();
     let ready = is_ready.clone();
     let plain = PlaintextHandler::new(&cluster.key, move || {
@@ -182,7 +183,8 @@ async fn create_half_open_connections(address: SocketAddr) -> Vec<TcpStream> {
 }
 
 async fn assert_no_eviction_within_limit() {
-    let (cluster, socket) = (Cluster::new(), listen().await);
+    let cluster = Cluster::new();
+    let socket = listen().await;
     let address = socket.local_addr().unwrap();
     let plain = PlaintextHandler::new(&cluster.key, || Ok(String::new()));
     let mut listener = Listener::with_handshake_limit(400, socket, cluster.tls(), plain);

@@ -60,7 +60,8 @@ pub(crate) async fn serve_one(
     tls: ServerTls,
     cluster: &Cluster,
 ) -> (SocketAddr, JoinHandle<io::Result<Option<Peer>>>) {
-    let (listener, fingerprint) = (listen().await, cluster.key.fingerprint());
+    let listener = listen().await;
+    let fingerprint = cluster.key.fingerprint();
     let address = listener.local_addr().unwrap();
     let served = tokio::spawn(async move {
         let (stream, _) = listener.accept().await?;

@@ -33,9 +33,12 @@ async fn handshake_succeeds_with_any_client_clock() {
 
 #[tokio::test]
 async fn server_with_wrong_cluster_or_node_key_is_refused() {
-    let (cluster, other) = (Cluster::new(), Cluster::new());
-    let (here, there) = (cluster.key.fingerprint(), other.key.fingerprint());
-    let (this_key, other_key) = (cluster.node_key.hash(), other.node_key.hash());
+    let cluster = Cluster::new();
+    let other = Cluster::new();
+    let here = cluster.key.fingerprint();
+    let there = other.key.fingerprint();
+    let this_key = cluster.node_key.hash();
+    let other_key = other.node_key.hash();
     for (trusted, expected) in [
         (
             TrustAnchor::Cluster(there),
@@ -91,11 +94,13 @@ async fn copied_certificate_without_private_key_is_refused() {
 
 #[tokio::test]
 async fn server_identifies_peer_by_client_certificate() {
-    let (cluster, other) = (Cluster::new(), Cluster::new());
+    let cluster = Cluster::new();
+    let other = Cluster::new();
     let joining = NodeKey::generate().unwrap();
     let itself = joining.self_signed_certificate(9).unwrap();
     let trusted = cluster.anchor();
-    let (key, other_key) = (cluster.node_key.hash(), other.node_key.hash());
+    let key = cluster.node_key.hash();
+    let other_key = other.node_key.hash();
     let peer = |node, key, is_certified| Some(Peer { node, key, is_certified });
     for (certificate, expected) in [
         (None, None),

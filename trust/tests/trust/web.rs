@@ -31,7 +31,8 @@ async fn fetch_web_certificate(
 
 #[tokio::test]
 async fn a_generated_certificate_is_renewed_in_time() {
-    let (cluster, now) = (Cluster::new(), now_unix_s());
+    let cluster = Cluster::new();
+    let now = now_unix_s();
     let names = ["localhost", "127.0.0.1"].map(str::to_owned).to_vec();
     let web = Arc::new(WebCertificate::new(cluster.key.clone(), names, None, now).unwrap());
     let first = fetch_web_certificate(&cluster, &web, now).await.unwrap();
@@ -73,8 +74,11 @@ fn write(path: &Path, text: &str) {
 
 #[tokio::test]
 async fn custom_certificate_files_are_reloaded_once_key_matches() {
-    let (cluster, now, dir) = (Cluster::new(), now_unix_s(), tempfile::tempdir().unwrap());
-    let (certificate, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
+    let cluster = Cluster::new();
+    let now = now_unix_s();
+    let dir = tempfile::tempdir().unwrap();
+    let certificate = dir.path().join("tls.crt");
+    let key = dir.path().join("tls.key");
     let files = WebCertificateFiles { certificate: certificate.clone(), key: key.clone() };
     let names = vec!["localhost".to_owned()];
     let web = Arc::new(

@@ -132,7 +132,8 @@ fn setting_param(key: &str, value: &Value) -> Result<v1::Param, Rejection> {
 
 /// Reads the settings from the request body. `null` resets a setting to its built-in value.
 fn config_request(input: &ParsedRequest) -> Result<v1::SetConfigRequest, HttpError> {
-    let (mut set, mut unset) = (Vec::new(), Vec::new());
+    let mut set = Vec::new();
+    let mut unset = Vec::new();
     for (key, value) in &input.fields {
         match value {
             Value::Null => unset.push(key.clone()),

@@ -102,7 +102,7 @@ pub(super) fn to_messages(
 
 pub(super) fn parse_calls(json: &[u8]) -> Result<Vec<NewCall>, ParseError> {
     // Count the calls first, because a parsed call can take far more memory than its text.
-    let written = Vec::from_iter(raw_json::elements(json).take(SUBMIT_MANY_ITEMS_MAX + 1));
+    let written: Vec<_> = raw_json::elements(json).take(SUBMIT_MANY_ITEMS_MAX + 1).collect();
     if written.len() > SUBMIT_MANY_ITEMS_MAX {
         let problem = format!("expected at most {SUBMIT_MANY_ITEMS_MAX} calls");
         return Err(ParseError { field: String::new(), problem, is_malformed: false });

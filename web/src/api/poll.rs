@@ -278,7 +278,8 @@ impl Poll {
             Rejection::invalid("instance", "expected 32 random hexadecimal digits")
         })?;
         let (journal_high, journal_low) = journal_id_to_wire(journal);
-        let (draining, running) = (self.slots == 0, self.running.unwrap_or_default());
+        let draining = self.slots == 0;
+        let running = self.running.unwrap_or_default();
         let hello = pb::Hello {
             protocol_version: PROTOCOL_VERSION,
             worker: self.worker,
@@ -332,10 +333,9 @@ impl Poll {
 
 impl EndedAttempt {
     fn add_to(self, request: &mut pb::PollRequest, now: Timestamp) {
-        let (attempt, reason) = (
-            Some(self.attempt.0),
-            self.reason.map_or_else(|| "its worker gave no reason".to_owned(), |text| text.0),
-        );
+        let attempt = Some(self.attempt.0);
+        let reason =
+            self.reason.map_or_else(|| "its worker gave no reason".to_owned(), |text| text.0);
         let verdict = match self.outcome {
             Outcome::Refused => return request.nacks.push(pb::Nack { attempt, reason }),
             Outcome::Finished => pb::Verdict::Success,
@@ -429,7 +429,8 @@ impl PollAnswer {
 impl AttemptToStart {
     fn from_message(mut run: pb::Run) -> Result<Self, WireError> {
         let headers = run.headers.drain().collect();
-        let (time_limit_ms, may_overlap) = (run.time_limit_ms, run.may_overlap);
+        let time_limit_ms = run.time_limit_ms;
+        let may_overlap = run.may_overlap;
         let job = assignment_from_wire(run)?;
         let Action::Worker(action) = job.action else {
             return Err(WireError::Action);

@@ -29,7 +29,8 @@ pub(super) fn elements(json: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// Returns the length of the element at the start of `json`, or `None` if nothing follows it.
 fn value_len(json: &[u8]) -> Option<usize> {
-    let (mut at, mut depth) = (0, 0usize);
+    let mut at = 0;
+    let mut depth = 0usize;
     loop {
         match json.get(at)? {
             b']' | b'}' | b',' | b':' | b' ' | b'\t' | b'\r' | b'\n' if depth == 0 => {
@@ -55,7 +56,8 @@ fn value_len(json: &[u8]) -> Option<usize> {
 pub(super) fn member<'a>(object: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let mut parts = elements(object);
     loop {
-        let (key, value) = (parts.next()?, parts.next()?);
+        let key = parts.next()?;
+        let value = parts.next()?;
         if serde_json::from_slice::<String>(key).is_ok_and(|key| key == name) {
             return Some(value);
         }
@@ -83,7 +85,8 @@ pub(super) fn write_with_member(
 /// Returns a copy of a serialized struct in which `name` is the last member, and has the raw
 /// `value`.
 pub(super) fn set_member(object: &[u8], name: &str, value: &[u8]) -> Vec<u8> {
-    let (name, parts) = (format!("\"{name}\""), Vec::from_iter(elements(object)));
+    let name = format!("\"{name}\"");
+    let parts: Vec<_> = elements(object).collect();
     let mut pieces: Vec<&[u8]> = vec![b"{"];
     for [key, value] in parts.as_chunks().0.iter().filter(|[key, _]| *key != name.as_bytes()) {
         pieces.extend([*key, b":", value, b","]);
@@ -104,7 +107,8 @@ mod tests {
             let object = format!(r#" {{ "a" : "x" , "b": {{"x": 0}}, "\u0078" : {value}}} "#);
             assert_eq!(member(object.as_bytes(), "x"), Some(value.as_bytes()));
             assert_eq!(member(object.as_bytes(), "y"), None);
-            let (mut written, expected) = (Vec::new(), format!(r#"{{"a":1,"x":{value}}}"#));
+            let mut written = Vec::new();
+            let expected = format!(r#"{{"a":1,"x":{value}}}"#);
             write_with_member(
                 &mut written,
                 &serde_json::json!({"a": 1}),
@@ -128,12 +132,12 @@ mod tests {
         for number in 0..ALPHABET.len().pow(6) {
             let inside =
                 (0..6).map(|place| ALPHABET[number / ALPHABET.len().pow(place) % ALPHABET.len()]);
-            let json = Vec::from_iter([b'['].into_iter().chain(inside).chain([b']']));
-            let found = Vec::from_iter(elements(&json));
+            let json: Vec<_> = [b'['].into_iter().chain(inside).chain([b']']).collect();
+            let found: Vec<_> = elements(&json).collect();
             if let Ok(expected) = serde_json::from_slice::<Vec<serde_json::Value>>(&json) {
                 let parse = |raw| serde_json::from_slice::<serde_json::Value>(raw).unwrap();
                 assert_eq!(
-                    Vec::from_iter(found.into_iter().map(parse)),
+                    found.into_iter().map(parse).collect::<Vec<_>>(),
                     expected,
                     "{}",
                     json.escape_ascii()

@@ -225,7 +225,8 @@ impl Route {
         let fits = |(own, given): (&str, &str)| {
             own == given || (own.starts_with('{') && !given.is_empty())
         };
-        let (own, given) = (self.path.split('/'), path.split('/'));
+        let own = self.path.split('/');
+        let given = path.split('/');
         own.clone().count() == given.clone().count() && own.zip(given).all(fits)
     }
 
@@ -425,8 +426,8 @@ pub(super) enum Precondition {
 
 impl Precondition {
     fn from_request(parts: &Parts, is_known: bool) -> Result<Self, HttpError> {
-        let (wanted, unwanted) =
-            (parts.headers.get(header::IF_MATCH), parts.headers.get(header::IF_NONE_MATCH));
+        let wanted = parts.headers.get(header::IF_MATCH);
+        let unwanted = parts.headers.get(header::IF_NONE_MATCH);
         if parts.method == Method::GET || (wanted.is_none() && unwanted.is_none()) {
             return Ok(Self::None);
         }

@@ -112,8 +112,9 @@ async fn check_document(
     input: &ParsedRequest,
     document: Document,
 ) -> Result<Result<Task, Rejection>, HttpError> {
-    let (zones, now, namespace) =
-        (input.node.time_zones(), input.now, input.namespace().to_owned());
+    let zones = input.node.time_zones();
+    let now = input.now;
+    let namespace = input.namespace().to_owned();
     let is_quick = document.is_quick_to_read();
     let check = move || document.to_task(&Context::for_network_document(&*zones, now, &namespace));
     if !is_quick {
@@ -294,7 +295,8 @@ async fn apply_task_change(
         condition => request.generation = condition.generation()?,
     }
     let reply = input.call_grpc(request).await?;
-    let (generation, result) = (reply.generation, reply.result());
+    let generation = reply.generation;
+    let result = reply.result();
     let applied = AppliedTaskView::from_reply(reply, false);
     let response = match result {
         v1::ApplyResult::Created => created_response(applied.task.id.to_string(), &applied),

@@ -54,7 +54,8 @@ enum EventKind {
 }
 
 async fn watch(input: &ParsedRequest, watch: WatchQuery) -> HandlerResult {
-    let (scope, task) = (input.request_scope(), watch.task.as_deref());
+    let scope = input.request_scope();
+    let task = watch.task.as_deref();
     let last = input.parts.headers.get(LAST_EVENT_ID);
     let last = last.and_then(|id| id.to_str().ok()).or(watch.after.as_deref());
     let request = WatchRequest {

@@ -45,7 +45,8 @@ use crate::error::HttpError;
 
 /// Returns the routes of the dashboard.
 pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
-    let (renders, (sender, changes)) = (Arc::new(PageCache::default()), watch::channel(0));
+    let renders = Arc::new(PageCache::default());
+    let (sender, changes) = watch::channel(0);
     tokio::spawn(live::count_changes(node.clone(), renders.clone(), sender));
     let ui = DashboardState { node: node.clone(), renders, changes };
     Router::new()

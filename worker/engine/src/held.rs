@@ -331,7 +331,8 @@ impl HeldAttempts {
             if let Some(Entry { id, state: State::Coming { run, step }, .. }) =
                 self.entries.get_mut(&token)
             {
-                let (task, at) = (id.task, Timestamp::from_millis(run.scheduled_at_ms));
+                let task = id.task;
+                let at = Timestamp::from_millis(run.scheduled_at_ms);
                 if self.offline.holds_back(task, at) {
                     // It needs a grant even if the task has ceased to be local.
                     run.is_local = true;
@@ -515,7 +516,8 @@ impl HeldAttempts {
             Some(_) => self.stop_or_refuse(token),
             None if token.is_offline() => {
                 self.offline.remove(id);
-                let (task, at) = (id.task, id.provisional_time());
+                let task = id.task;
+                let at = id.provisional_time();
                 self.offline.mark_started(task, at);
                 self.orders.extend(
                     [Record::Occurrence { task, at }, Record::Recorded { token }]
@@ -620,7 +622,9 @@ impl HeldAttempts {
             (!matches!(entry.state, State::Running { .. })).then_some(*token)
         };
         let over: Vec<AttemptToken> = self.entries.iter().filter_map(is_over).collect();
-        over.into_iter().for_each(|token| self.mark_completed(token));
+        for token in over.into_iter() {
+            self.mark_completed(token);
+        }
         self.waiting.clear();
         self.busy = self.running;
         self.detached = 0;
@@ -682,7 +686,8 @@ impl HeldAttempts {
             State::Over { report, written: true } => match report {
                 Report::Ended(result) => outbox::add_completion_report(batch, attempt, result),
                 Report::Refused(reason) => {
-                    let (attempt, reason) = (Some(attempt), reason.clone());
+                    let attempt = Some(attempt);
+                    let reason = reason.clone();
                     batch.nacks.push(pb::Nack { attempt, reason });
                     0
                 }

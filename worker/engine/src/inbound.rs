@@ -29,7 +29,8 @@ impl Engine {
         let LeaderStreamState::Dialing { address } = &self.stream else {
             return;
         };
-        let (address, sent) = (address.clone(), self.now);
+        let address = address.clone();
+        let sent = self.now;
         self.stream = LeaderStreamState::Opening { address, sent };
         let (journal_high, journal_low) = journal_id_to_wire(self.journal.id);
         let hello = pb::Hello {
@@ -117,7 +118,8 @@ impl Engine {
         let LeaderStreamState::Opening { address, sent } = &self.stream else {
             return tracing::warn!(worker = self.identity.name, "unexpected Welcome ignored");
         };
-        let (address, sent) = (address.clone(), *sent);
+        let address = address.clone();
+        let sent = *sent;
         let lease =
             Duration::from_millis(welcome.lease_ms.into()).clamp(LEASE_RANGE.0, LEASE_RANGE.1);
         let heartbeat = Duration::from_millis(welcome.heartbeat_ms.into())
@@ -126,7 +128,8 @@ impl Engine {
         self.timers.on_welcome(heartbeat, self.now);
         let pb::Token { index, position } = welcome.session.unwrap_or_default();
         let session = SessionId(AttemptToken { index, position });
-        let (term, running) = (welcome.term, self.held.running_count());
+        let term = welcome.term;
+        let running = self.held.running_count();
         tracing::info!(
             worker = self.identity.name,
             leader = address,
@@ -154,7 +157,8 @@ impl Engine {
     }
 
     fn on_refused(&mut self, refused: &pb::Refused) {
-        let (worker, reason) = (&self.identity.name, &refused.reason);
+        let worker = &self.identity.name;
+        let reason = &refused.reason;
         if refused.new_journal {
             tracing::error!(
                 worker,

@@ -289,9 +289,9 @@ impl Engine {
             Event::Written(marks, journal) => {
                 self.journal = journal;
                 let is_good = self.has_good_contact();
-                marks
-                    .into_iter()
-                    .for_each(|mark| self.held.on_journal_record_written(mark, is_good));
+                for mark in marks.into_iter() {
+                    self.held.on_journal_record_written(mark, is_good);
+                }
             }
             Event::JournalFailed(_) => self.held.on_journal_failed(),
             Event::Renewed(journal) => {

@@ -151,7 +151,8 @@ impl OfflineStarts {
     /// has started.
     fn find_due(&self, local: &pb::LocalTask, now_ms: i64) -> Option<Timestamp> {
         let ms = *local.due_ms[..local.due_ms.partition_point(|ms| *ms <= now_ms)].last()?;
-        let (task, at) = (TaskId(local.task), Timestamp::from_millis(ms));
+        let task = TaskId(local.task);
+        let at = Timestamp::from_millis(ms);
         let has_started = self.started.get(&task) >= Some(&at)
             || self.attempts.contains_key(&RunId::provisional(task, at));
         (ms > self.checked_until_ms.max(now_ms - LATENESS_MS_MAX) && !has_started).then_some(at)
@@ -205,7 +206,8 @@ impl Engine {
             let length = self.journal.position.map_or(0, |position| position.length as u32);
             held.offline.last_token.position =
                 held.offline.last_token.position.max(length).wrapping_add(1);
-            let (id, token) = (RunId::provisional(task, at), held.offline.last_token);
+            let id = RunId::provisional(task, at);
+            let token = held.offline.last_token;
             let attempt = Some(attempt_to_wire(id, token));
             let run = pb::Run {
                 attempt,

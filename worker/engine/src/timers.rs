@@ -179,7 +179,8 @@ impl Engine {
     /// each failure.
     pub(crate) fn disconnect(&mut self, reason: &str, pause: Option<Duration>) {
         let Some(address) = self.stream.address() else { return };
-        let (worker, was_open) = (&self.identity.name, self.is_stream_open());
+        let worker = &self.identity.name;
+        let was_open = self.is_stream_open();
         if was_open {
             tracing::info!(worker, address, reason, "disconnected from the leader");
         } else {

@@ -107,7 +107,8 @@ fn token(number: &str) -> AttemptToken {
 }
 
 fn run_id(token: AttemptToken) -> RunId {
-    let (task, number) = (TaskId(7), token.index);
+    let task = TaskId(7);
+    let number = token.index;
     RunId::new(task, number)
 }
 
@@ -282,7 +283,8 @@ impl Worker {
 
     /// Lets time pass, from one deadline of the engine to the next.
     fn wait(&mut self, duration: Duration) -> Vec<String> {
-        let (begin, end) = (self.now, self.now + duration);
+        let begin = self.now;
+        let end = self.now + duration;
         let mut done = Vec::new();
         while self.engine.wake_at() <= end && !self.engine.is_shutdown_complete() {
             self.now = self.engine.wake_at().max(self.now);

@@ -120,7 +120,8 @@ pub fn parse_duration_within(
     range_ms: RangeInclusive<u64>,
 ) -> Result<u64, ConfigError> {
     let ms = parse_duration(value).ok().filter(|ms| range_ms.contains(ms));
-    let (least, most) = (format_duration(*range_ms.start()), format_duration(*range_ms.end()));
+    let least = format_duration(*range_ms.start());
+    let most = format_duration(*range_ms.end());
     ms.ok_or_else(|| {
         invalid_setting(setting, &value, format!("expected a duration from {least} to {most}"))
     })

@@ -359,7 +359,8 @@ mod tests {
 
     #[test]
     fn owner_rules_restrict_actions_and_users() {
-        let (http, sample) = (HttpAction::default(), SampleAction::default());
+        let http = HttpAction::default();
+        let sample = SampleAction::default();
         for (rules, action, refusal) in [
             (rules("", ""), command(Some("www")), None),
             (rules("any", "none"), command(None), None),

@@ -208,10 +208,12 @@ impl CommandExecutor {
         else {
             return outcome;
         };
-        let (program, path, plain) =
-            (action.argv.first().cloned(), self.surroundings.path.clone(), reason.clone());
+        let program = action.argv.first().cloned();
+        let path = self.surroundings.path.clone();
+        let plain = reason.clone();
         let inspect = move || {
-            let (program, dir) = (program?, context.dirs.last().or(context.entry.as_ref())?);
+            let program = program?;
+            let dir = context.dirs.last().or(context.entry.as_ref())?;
             let place = StartPlace { dir, path: &path };
             inspect_as(context.credentials.as_ref(), || match errno {
                 Some(errno) => not_started::explain_start_error(&program, place, errno),
@@ -334,8 +336,10 @@ impl CommandExecutor {
         if user.is_none() && dir.is_none() && self.users.is_context_cached(&assignment.namespace) {
             return Ok((self.users.process_context(&assignment.namespace, None, None)?, input));
         }
-        let (users, namespace) = (self.users.clone(), assignment.namespace.clone());
-        let (user, dir) = (user.clone(), dir.clone());
+        let users = self.users.clone();
+        let namespace = assignment.namespace.clone();
+        let user = user.clone();
+        let dir = dir.clone();
         let find = move || users.process_context(&namespace, user.as_deref(), dir.as_deref());
         let place = FILE_THREADS.offload(&assignment.namespace, find).await;
         Ok((place.ok_or("the worker stops")??, input))
@@ -462,7 +466,8 @@ async fn monitor_process(
     stop: &mut StopSignal,
     output: &mut OutputWriter,
 ) -> ProcessOutcome {
-    let (mut told, mut is_open) = (StopUrgency::None, true);
+    let mut told = StopUrgency::None;
+    let mut is_open = true;
     let mut pump = pin!(copy_output(pipe, output));
     let mut permit_timeout = pin!(sleep(START_PERMIT_TIMEOUT).fuse());
     loop {

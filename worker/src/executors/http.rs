@@ -136,8 +136,8 @@ impl HttpExecutor {
                 let mask = |(name, value): (&HeaderName, &HeaderValue)| {
                     (name.clone(), output.redact(value.as_bytes().to_vec()))
                 };
-                let (action, headers) =
-                    (action.clone(), Vec::from_iter(response.headers().iter().map(mask)));
+                let action = action.clone();
+                let headers: Vec<_> = response.headers().iter().map(mask).collect();
                 let judge = move || match check_expectations(&action, &headers, &body) {
                     Ok(()) => success(&action, body),
                     Err(problem) => Outcome::failure(format!("answered {status}, but {problem}")),
@@ -238,7 +238,8 @@ fn outcome_from_response(
     success: &[u32],
     now: Timestamp,
 ) -> Outcome {
-    let (status, headers) = (response.status(), response.headers());
+    let status = response.status();
+    let headers = response.headers();
     let succeeded = match success {
         [] => status.is_success(),
         listed => listed.contains(&status.as_u16().into()),
@@ -344,7 +345,8 @@ async fn read_body(
         output.write(format!("sched: {note}\n").as_bytes()).await;
         return if keep { Err(note.to_owned()) } else { Ok(Vec::new()) };
     }
-    let (mut room, mut kept) = (BODY_BYTES_MAX, Vec::new());
+    let mut room = BODY_BYTES_MAX;
+    let mut kept = Vec::new();
     // Do not stream the body to the output if the task has secrets. Masking holds back bytes that
     // match the start of a secret. An attacker could have the server echo a guess, and see from the
     // delay in the live output that the guess is right.

@@ -309,8 +309,8 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
     let connected = async {
         // Use this machine's host name in the SMTP greeting, because strict relays reject a client
         // that calls itself `localhost` or `[127.0.0.1]`.
-        let (to, name) =
-            ((relay.host.as_str(), relay.port), ClientId::Domain(crate::standalone::hostname()));
+        let to = (relay.host.as_str(), relay.port);
+        let name = ClientId::Domain(crate::standalone::hostname());
         let mut connection =
             AsyncSmtpConnection::connect_tokio1(to, Some(timeout), &name, first, None).await?;
         if let Some(tls) = later {
@@ -359,7 +359,8 @@ async fn send_message(
     delivered: &mut Vec<String>,
 ) -> Result<(Option<Response>, Vec<(Address, smtp::Error)>), smtp::Error> {
     connection.command(Mail::new(envelope.from().cloned(), Vec::new())).await?;
-    let (mut accepted, mut refused) = (Vec::new(), Vec::new());
+    let mut accepted = Vec::new();
+    let mut refused = Vec::new();
     for to in envelope.to() {
         let address = to.to_string();
         if delivered.contains(&address) {

@@ -103,8 +103,8 @@ impl StepServer {
                 sleep(Duration::from_secs(1)).await;
                 continue;
             };
-            let (server, user) =
-                (self.clone(), Arc::new(stream.peer_cred().ok().map(|peer| peer.uid())));
+            let server = self.clone();
+            let user = Arc::new(stream.peer_cred().ok().map(|peer| peer.uid()));
             users.retain(|other: &Arc<Option<u32>>| Arc::strong_count(other) > 1);
             if users.len() < CONNECTIONS_MAX
                 && users.iter().filter(|other| **other == user).count() < USER_CONNECTIONS_MAX
@@ -139,8 +139,9 @@ impl StepServer {
         let attempt = pb::Attempt::decode(attempt)?;
         let (_, token) = attempt_from_wire(Some(&attempt))?;
         let mut request = v1::WriteStepRequest::decode_length_delimited(request)?;
-        (request.run, request.token_index, request.token_position) =
-            (attempt.run, token.index, token.position);
+        request.run = attempt.run;
+        request.token_index = token.index;
+        request.token_position = token.position;
         // A link records which process has used a name first. Only stored steps get one, so the
         // cluster limits their number.
         let folder = self.attempts.results.path(token);

@@ -56,7 +56,8 @@ impl JournalFile {
             return Self::create(dir, sync).map_err(io);
         }
         if contents.end < bytes.len() as u64 {
-            let (end, torn) = (contents.end, bytes.len() as u64 - contents.end);
+            let end = contents.end;
+            let torn = bytes.len() as u64 - contents.end;
             tracing::warn!(
                 path = %path.display(),
                 end,
@@ -121,7 +122,9 @@ impl JournalFile {
         let marks = records.iter().filter_map(Record::awaited_record).collect();
         for records in split_into_blocks(records.into_iter()) {
             let position = extend_chain(self.position, &records);
-            records.iter().for_each(|record| self.book.apply(record));
+            for record in records.iter() {
+                self.book.apply(record);
+            }
             let block =
                 Block::Records { length: self.position.length, head: self.position.head, records };
             let bytes = block.encode();
@@ -156,7 +159,8 @@ fn write_new(
     position: JournalPosition,
     book: &JournalState,
 ) -> io::Result<(File, u64)> {
-    let (path, new) = (dir.join(FILE_NAME), dir.join(TEMP_FILE_NAME));
+    let path = dir.join(FILE_NAME);
+    let new = dir.join(TEMP_FILE_NAME);
     match fs::remove_file(&new) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
@@ -197,7 +201,8 @@ fn split_into_blocks(records: impl Iterator<Item = Record>) -> impl Iterator<Ite
     let mut records = records.peekable();
     std::iter::from_fn(move || {
         records.peek()?;
-        let (mut block, mut bytes) = (Vec::new(), 0);
+        let mut block = Vec::new();
+        let mut bytes = 0;
         while bytes < BLOCK_BYTES
             && let Some(record) = records.next()
         {

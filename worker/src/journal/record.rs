@@ -224,7 +224,8 @@ mod tests {
         let golden =
             "534a4e321e000000e1ffffff30030007090501010101010101010101010101010101010300017c943493";
         assert_eq!(hex(Block::Head(head)), golden);
-        let (run, token) = (RunId::new(TaskId(42), 3), token(7));
+        let run = RunId::new(TaskId(42), 3);
+        let token = token(7);
         let at = Timestamp::from_millis;
         let result = Arc::new(RunResult {
             exit_code: Some(0),

@@ -61,7 +61,8 @@ pub(crate) fn find_active_original(action: &Action) -> Option<String> {
 /// import.
 fn is_crontab_for(path: &Path, user: &str) -> bool {
     let relative = path.strip_prefix(std::env::var_os("SCHED_IMPORT_ROOT").unwrap_or("/".into()));
-    match Vec::from_iter(relative.ok().and_then(Path::to_str).unwrap_or_default().split('/'))[..] {
+    match relative.ok().and_then(Path::to_str).unwrap_or_default().split('/').collect::<Vec<_>>()[..]
+    {
         ["etc", "crontab"] | ["etc", "cron.d", _] => true,
         ["var", "spool", "cron", owner] | ["var", "spool", "cron", "crontabs" | "tabs", owner] => {
             owner == user

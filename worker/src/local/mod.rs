@@ -81,7 +81,8 @@ pub(crate) async fn run(
 ) {
     let mut is_stored = true;
     loop {
-        let (dir, copy) = (dir.clone(), copies.borrow().clone());
+        let dir = dir.clone();
+        let copy = copies.borrow().clone();
         if !is_stored || !copy.1.tasks.is_empty() {
             let check = move || (is_stored || store(&dir, &copy), find_active_originals(&copy.1));
             let Ok(checked) = spawn_blocking(check).await else { return };

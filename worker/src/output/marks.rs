@@ -130,7 +130,8 @@ pub(super) fn locate(
 /// `from`.
 fn read_range(file: &File, from: u64, to: u64) -> io::Result<Vec<Mark>> {
     let count = file.metadata()?.len() / MARK_BYTES;
-    let (mut first, mut above) = (0, count);
+    let mut first = 0;
+    let mut above = count;
     while first + 1 < above {
         let middle = first.midpoint(above);
         if Mark::read(file, middle)?.offset <= from { first = middle } else { above = middle }
@@ -157,7 +158,8 @@ mod tests {
     #[tokio::test]
     async fn each_offset_has_the_time_of_its_write_and_damaged_marks_are_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let (marks, output) = (dir.path().join("marks"), dir.path().join("output"));
+        let marks = dir.path().join("marks");
+        let output = dir.path().join("output");
         std::fs::write(&output, "a\nb\nc\nd\n").unwrap();
         let mut writer = MarkWriter::new(marks.clone());
         for (lines_before, unix_ms) in (0..).zip([Some(5000), Some(5999), Some(9000), None]) {

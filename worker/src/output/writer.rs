@@ -86,7 +86,8 @@ impl OutputWriter {
     /// then writes the whole output again.
     pub(crate) async fn delete_previous_output(&mut self) {
         self.is_replaying = true;
-        let (store, id) = (self.store.clone(), self.id);
+        let store = self.store.clone();
+        let id = self.id;
         let deleted =
             tokio::task::spawn_blocking(move || super::read::delete(&store.root, id)).await;
         if let Ok(Err(e)) = deleted {

@@ -48,9 +48,12 @@ impl SupervisorManager {
         output: &mut OutputWriter,
     ) -> (ProcessOutcome, Option<Duration>) {
         output.delete_previous_output().await;
-        let (mut mail, mut written) = (SupervisorUpdate::default(), SupervisorUpdate::default());
-        let (mut told, mut offset) = (StopUrgency::None, 0);
-        let (mut was_supervised, mut since_kill) = (false, Duration::ZERO);
+        let mut mail = SupervisorUpdate::default();
+        let mut written = SupervisorUpdate::default();
+        let mut told = StopUrgency::None;
+        let mut offset = 0;
+        let mut was_supervised = false;
+        let mut since_kill = Duration::ZERO;
         loop {
             mail.contact = self.attempt_lease(assignment).map(|lease| lease.since);
             let shared = file.clone();

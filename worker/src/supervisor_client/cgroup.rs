@@ -174,7 +174,8 @@ fn parse_mount_line(version: CgroupVersion, line: &str) -> Option<(String, Strin
         CgroupVersion::V2 => back.next()? == "cgroup2",
     };
     let mut front = front.split(' ').skip(3);
-    let (root, mounted) = (front.next()?, front.next()?);
+    let root = front.next()?;
+    let mounted = front.next()?;
     // Skip mount points with escaped characters, such as spaces. Cgroups are not mounted at such
     // paths.
     (fits && !mounted.contains('\\')).then(|| (root.to_owned(), mounted.to_owned()))

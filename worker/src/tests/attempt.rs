@@ -28,7 +28,8 @@ async fn sample_action_fails_when_configured_to_fail() {
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_attempt_has_cancelled_verdict() {
-    let (bench, stopper) = (RunnerHarness::new(), StopRequester::new());
+    let bench = RunnerHarness::new();
+    let stopper = StopRequester::new();
     stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
     let finished = bench.runner.run(&sample(1, SECOND), &stopper).await.unwrap();
     assert_eq!(finished.verdict, Verdict::Cancelled);

@@ -333,7 +333,8 @@ async fn read_first_line(bench: &RunnerHarness) -> Vec<u8> {
 
 #[tokio::test]
 async fn cancelled_process_that_handles_sigterm_keeps_its_exit_code() {
-    let (bench, stopper) = (RunnerHarness::new(), StopRequester::new());
+    let bench = RunnerHarness::new();
+    let stopper = StopRequester::new();
     let assignment = shell_assignment(
         1,
         "trap 'echo bye; exit 9' TERM; echo ready; while :; do sleep 0.1; done",
@@ -420,7 +421,8 @@ async fn open_files_are_limited() {
 async fn process_runs_as_requested_user() {
     let as_user = |name: &str| {
         shell_assignment_with("id -un; id -Gn; echo $HOME $USER; pwd", |action| {
-            (action.user, action.dir) = (Some(name.to_owned()), Some("/".to_owned()));
+            action.user = Some(name.to_owned());
+            action.dir = Some("/".to_owned());
         })
     };
     let finished = RunnerHarness::new().run(&as_user("daemon")).await;
@@ -469,7 +471,8 @@ async fn inaccessible_working_directory_is_named_in_failure() {
         .unwrap();
     let hidden = hidden.path().display().to_string();
     let assignment = shell_assignment_with("pwd", |action| {
-        (action.user, action.dir) = (Some("nobody".to_owned()), Some(hidden.clone()));
+        action.user = Some("nobody".to_owned());
+        action.dir = Some(hidden.clone());
     });
     let reason = expect_failure(RunnerHarness::new().run(&assignment).await.verdict, &hidden);
     assert!(reason.contains(&hidden) && !reason.contains("chmod"), "{reason}");
@@ -518,7 +521,8 @@ async fn broken_program_fails_with_specific_hint() {
 #[test]
 fn missing_program_is_reported_despite_inaccessible_path_entries() {
     use super::not_started::{StartPlace, explain_start_error};
-    let (dir, path) = (Path::new("/"), OsStr::new("/usr/bin"));
+    let dir = Path::new("/");
+    let path = OsStr::new("/usr/bin");
     let reason =
         explain_start_error("no-such-program", StartPlace { dir, path }, rustix::io::Errno::ACCESS);
     assert_eq!(reason.unwrap(), "there is no program \"no-such-program\" on this worker");

@@ -138,7 +138,8 @@ async fn container_starts_once_despite_lost_engine_responses() {
 async fn container_is_stopped_at_time_limit() {
     let folder = tempfile::tempdir().unwrap();
     let engine = FakeEngine::start(folder.path(), false);
-    let (bench, stopper) = (RunnerHarness::with_engine(&engine.socket), StopRequester::new());
+    let bench = RunnerHarness::with_engine(&engine.socket);
+    let stopper = StopRequester::new();
     let limited = Assignment { time_limit: Some(Duration::from_millis(300)), ..attempt() };
     let result = bench.runner.run(&limited, &stopper).await.unwrap();
     assert!(matches!(result.verdict, Verdict::Failure { reason } if reason.contains("time limit")));
@@ -152,7 +153,8 @@ async fn a_container_is_found_again_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let engine = FakeEngine::start(folder.path(), false);
     let bench = RunnerHarness::with_engine(&engine.socket);
-    let (attempt, stopper) = (attempt(), StopRequester::new());
+    let attempt = attempt();
+    let stopper = StopRequester::new();
     {
         let mut first = pin!(bench.runner.run(&attempt, &stopper));
         tokio::select! {
@@ -187,8 +189,8 @@ async fn new_output_of_adopted_container_has_timestamps() {
     adopted.await.unwrap();
     let chunk = bench.runner.output.read(attempt().run, 1, 0, 0, Duration::ZERO).await.unwrap();
     assert_eq!(&chunk.data[..], b"out\nerr\n");
-    let times =
-        Vec::from_iter(chunk.times.iter().map(|time| (time.offset, time.unix_ms.is_some())));
+    let times: Vec<_> =
+        chunk.times.iter().map(|time| (time.offset, time.unix_ms.is_some())).collect();
     assert_eq!(times, [(0, false), (4, true)], "only the time of the earlier line is unknown");
 }
 
@@ -196,7 +198,8 @@ async fn new_output_of_adopted_container_has_timestamps() {
 async fn adopted_container_cancelled_without_engine_is_reported_lost() {
     let folder = tempfile::tempdir().unwrap();
     let bench = RunnerHarness::with_engine(&folder.path().join("missing.sock"));
-    let (started, stopper) = (StartTime::now(&bench.runner.clock), StopRequester::new());
+    let started = StartTime::now(&bench.runner.clock);
+    let stopper = StopRequester::new();
     bench.runner.outside.write_record(&attempt(), "c1", started).unwrap();
     stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
     let result = bench.runner.run_with_start_time(started, &attempt(), &stopper).await.unwrap();

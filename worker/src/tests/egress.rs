@@ -98,9 +98,8 @@ fn proxy_gets_no_request_that_could_escape_the_rule() {
             http: rule.map(|rule| rule.parse().unwrap()),
             ..NamespaceRules::default()
         };
-        let found = Vec::from_iter(
-            found.split_whitespace().map(|ip| SocketAddr::new(ip.parse().unwrap(), 0)),
-        );
+        let found: Vec<_> =
+            found.split_whitespace().map(|ip| SocketAddr::new(ip.parse().unwrap(), 0)).collect();
         assert_eq!(
             may_use_proxy(&rules, &Url::parse(url).unwrap(), &found),
             expected,

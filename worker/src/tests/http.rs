@@ -283,7 +283,9 @@ async fn request_to_unresponsive_server_ends_on_timeout_or_cancel() {
     // A new listener, because the first request may have timed out before it connected.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
-    let (bench, stopper, begin) = (RunnerHarness::new(), StopRequester::new(), Instant::now());
+    let bench = RunnerHarness::new();
+    let stopper = StopRequester::new();
+    let begin = Instant::now();
     let running = bench.spawn(http_assignment(1, get(&url)), stopper.clone());
     let _connection = listener.accept().await.unwrap();
     stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);

@@ -78,7 +78,8 @@ fn records_survive_restart_and_hash_chain_continues() {
     let dir = tempfile::tempdir().unwrap();
     let (mut journal, recovered) = open(&dir);
     assert!(recovered.open.is_empty());
-    let (id, first) = (journal.state().id, journal.state().openings.to_vec());
+    let id = journal.state().id;
+    let first = journal.state().openings.to_vec();
     assert_eq!(first.len(), 1);
     write(
         &mut journal,
@@ -145,7 +146,8 @@ fn torn_tail_is_truncated_and_earlier_corruption_is_an_error() {
     }
     // A block that is gone from the middle breaks the chain.
     let mut block_starts = (1..whole.len()).filter(|&at| whole[at..].starts_with(b"SJN2"));
-    let (head, second) = (block_starts.next().unwrap(), block_starts.next().unwrap());
+    let head = block_starts.next().unwrap();
+    let second = block_starts.next().unwrap();
     let spliced = [&whole[..head], &whole[second..]].concat();
     assert!(matches!(read(&spliced), Err(JournalError::Damaged { .. })));
 }
@@ -199,7 +201,8 @@ fn rewrite_drops_recorded_attempts_and_keeps_hash_chain() {
 
 #[test]
 fn copied_journal_is_replaced_by_a_new_one() {
-    let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let copy = tempfile::tempdir().unwrap();
     let (mut journal, _) = open(&dir);
     write(&mut journal, [started_record(1)]);
     fs::copy(path(&dir), path(&copy)).unwrap();
@@ -231,9 +234,11 @@ fn two_workers_cannot_have_one_journal() {
 #[test]
 fn journal_stops_writing_after_first_sync_error() {
     let dir = tempfile::tempdir().unwrap();
-    let (broken, syncs) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let broken = Arc::new(AtomicBool::new(false));
+    let syncs = Arc::new(AtomicUsize::new(0));
     let sync = {
-        let (broken, syncs) = (broken.clone(), syncs.clone());
+        let broken = broken.clone();
+        let syncs = syncs.clone();
         move |file: &File| {
             syncs.fetch_add(1, Ordering::Relaxed);
             if broken.load(Ordering::Relaxed) {
@@ -245,7 +250,8 @@ fn journal_stops_writing_after_first_sync_error() {
     let options = JournalOptions { sync: Arc::new(sync), inline: true };
     let (mut journal, _) = Journal::open(dir.path(), options, Timestamp::EPOCH).unwrap();
     write(&mut journal, [started_record(1)]);
-    let (position, before) = (end_position(&journal), syncs.load(Ordering::Relaxed));
+    let position = end_position(&journal);
+    let before = syncs.load(Ordering::Relaxed);
     broken.store(true, Ordering::Relaxed);
     write(&mut journal, [started_record(2)]);
     assert_eq!(journal.failure(), Some("no space left on device"));
@@ -258,9 +264,11 @@ fn journal_stops_writing_after_first_sync_error() {
 #[tokio::test]
 async fn runs_that_start_together_share_a_sync() {
     let dir = tempfile::tempdir().unwrap();
-    let (gate, syncs) = (Arc::new(parking_lot::Mutex::new(())), Arc::new(AtomicUsize::new(0)));
+    let gate = Arc::new(parking_lot::Mutex::new(()));
+    let syncs = Arc::new(AtomicUsize::new(0));
     let sync = {
-        let (gate, syncs) = (gate.clone(), syncs.clone());
+        let gate = gate.clone();
+        let syncs = syncs.clone();
         move |file: &File| {
             syncs.fetch_add(1, Ordering::Relaxed);
             drop(gate.lock());

@@ -103,7 +103,8 @@ async fn serve_smtp(
     greets: bool,
 ) -> Vec<String> {
     let mut stream = BufReader::new(stream);
-    let (mut told, mut in_data) = (Vec::new(), false);
+    let mut told = Vec::new();
+    let mut in_data = false;
     if greets {
         stream.write_all(b"220 relay.test ESMTP\r\n").await.unwrap();
     }

@@ -223,7 +223,9 @@ async fn undecodable_run_fails_and_invalid_messages_are_ignored() {
     stream.send(message_with(|m| m.runs = vec![nameless, strange])).await;
     assert_eq!(stream.next_report().await, WorkerReport::Completed(1, pb::Verdict::Failure));
     stream.acknowledge(u64::MAX).await;
-    let (granted, kills, recorded) = (vec![empty], vec![empty], vec![empty]);
+    let granted = vec![empty];
+    let kills = vec![empty];
+    let recorded = vec![empty];
     stream.send(pb::ToWorker { granted, kills, recorded, ..Default::default() }).await;
     stream.welcome(pb::ToWorker::default()).await;
     stream.send_run(&sample(2, SHORT_DURATION)).await;
@@ -237,10 +239,12 @@ async fn a_burst_of_runs_is_reported_in_few_batches() {
     for jobs in jobs.chunks(500) {
         stream.send_runs(jobs).await;
     }
-    let (mut batches, mut reports) = (0, 0);
+    let mut batches = 0;
+    let mut reports = 0;
     while reports < 5_000 {
         let said = stream.next_reports().await.unwrap();
-        (batches, reports) = (batches + 1, reports + said.len());
+        batches += 1;
+        reports += said.len();
     }
     assert!(batches < 200, "{batches} batches");
 }
@@ -256,7 +260,8 @@ async fn large_reports_are_split_into_bounded_batches() {
     let jobs: Vec<_> = (1..=150).map(|n| shell_assignment(n, script)).collect();
     stream.send_runs(&jobs).await;
     play.wait_for_status(|s| s.engine.unrecorded == 150).await;
-    let (mut largest, mut reports) = (0, 0);
+    let mut largest = 0;
+    let mut reports = 0;
     while reports < 150 {
         let batch = stream.rx.recv().await.unwrap();
         largest = largest.max(batch.encoded_len());

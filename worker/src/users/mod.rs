@@ -253,7 +253,8 @@ pub(crate) fn inspect_as<T: Send>(
 ) -> Option<T> {
     let Some(user) = user else { return Some(inspect()) };
     let as_user = || {
-        set_thread_groups(&Vec::from_iter(user.groups.iter().copied().map(Gid::from_raw))).ok()?;
+        set_thread_groups(&user.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())
+            .ok()?;
         set_thread_res_gid(None, Gid::from_raw(user.gid), None).ok()?;
         set_thread_res_uid(None, Uid::from_raw(user.uid), None).ok()?;
         Some(inspect())
@@ -310,6 +311,6 @@ mod tests {
         assert_eq!(ids(start()), first);
         first.sort_unstable();
         let unused = RESERVED_IDS.chain(FURTHER_IDS).filter(|id| accounts::is_id_unused(*id));
-        assert_eq!(first, Vec::from_iter(unused.take(RESERVED_IDS.count() + 1)));
+        assert_eq!(first, unused.take(RESERVED_IDS.count() + 1).collect::<Vec<_>>());
     }
 }

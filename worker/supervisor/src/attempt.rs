@@ -431,7 +431,8 @@ mod tests {
     fn long_output_keeps_its_beginning_and_its_end() {
         const MIB: usize = 1 << 20;
         let text: Vec<u8> = (0..=250).collect::<Vec<u8>>().repeat(30 * MIB / 251);
-        let (file, mut appender) = (file(), Appender::default());
+        let file = file();
+        let mut appender = Appender::default();
         let (early, late) = text.split_at(16 * MIB);
         early.chunks(100_003).for_each(|part| appender.append(&file, part));
         assert!(all_output(&file) == [(0, early.to_vec())]);
@@ -450,8 +451,8 @@ mod tests {
     #[test]
     fn attempt_file_locked_by_other_handle_counts_as_supervised() {
         let named = tempfile::NamedTempFile::new().unwrap();
-        let (worker, supervisor) =
-            (AttemptFile::from(named.reopen().unwrap()), named.reopen().unwrap());
+        let worker = AttemptFile::from(named.reopen().unwrap());
+        let supervisor = named.reopen().unwrap();
         assert!(!worker.is_supervised() && !worker.is_deleted());
         supervisor.try_lock().unwrap();
         assert!(worker.is_supervised());

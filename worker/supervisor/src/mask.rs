@@ -138,7 +138,7 @@ impl Scanner {
         let texts = values.iter().flat_map(|value| match spelling {
             Spelling::Plain => {
                 let lines = value.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-                Vec::from_iter(BTreeSet::from_iter(lines.chain([*value]).map(<[u8]>::to_vec)))
+                Vec::from_iter(lines.chain([*value]).map(<[u8]>::to_vec).collect::<BTreeSet<_>>())
             }
             Spelling::Json => vec![value.to_vec()],
             Spelling::Percent => vec![value.iter().copied().map(plus_to_space).collect()],
@@ -173,8 +173,8 @@ impl Scanner {
                 self.node = self.patterns.next_node(self.node, byte);
                 let found = self.patterns.node(self.node).found as usize;
                 if found > 0 {
-                    let (start, end) =
-                        (self.starts[self.starts.len() - found], self.position + length);
+                    let start = self.starts[self.starts.len() - found];
+                    let end = self.position + length;
                     if !self.marked.contains(&start) {
                         self.marked = start..start;
                     }
@@ -278,7 +278,8 @@ fn decode_json_escape(text: &[u8], decoded: &mut Vec<u8>) -> Option<usize> {
 fn base64_fragment(value: &[u8], before: usize) -> Vec<u8> {
     let text = BASE64_NOPAD.encode(&[&vec![0; before], value].concat());
     // Each Base64 character encodes six bits.
-    let (first, last) = ((before * 8).div_ceil(6), (before + value.len()) * 8 / 6);
+    let first = (before * 8).div_ceil(6);
+    let last = (before + value.len()) * 8 / 6;
     text.as_bytes()[first.min(last)..last].to_vec()
 }
 
@@ -316,9 +317,9 @@ impl Patterns {
             let last = text.iter().fold(ROOT, |parent, byte| tree.get_or_add_child(parent, *byte));
             tree.0[last as usize].found = tree.node(last).depth;
         }
-        let mut parents = VecDeque::from_iter(tree.children(ROOT));
+        let mut parents: VecDeque<_> = tree.children(ROOT).collect();
         while let Some(parent) = parents.pop_front() {
-            for child in Vec::from_iter(tree.children(parent)) {
+            for child in tree.children(parent).collect::<Vec<_>>() {
                 let shorter = tree.next_node(tree.node(parent).shorter, tree.node(child).byte);
                 let found = tree.node(child).found.max(tree.node(shorter).found);
                 tree.0[child as usize].shorter = shorter;

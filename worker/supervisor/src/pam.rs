@@ -90,7 +90,8 @@ impl Session {
     /// only one thread. If PAM takes too long, the process reports the failure to the worker and
     /// exits.
     pub(crate) fn open(login: &Login, worker: &UnixStream) -> io::Result<Self> {
-        let (service, user) = (CString::new(&*login.service)?, CString::new(&*login.user)?);
+        let service = CString::new(&*login.service)?;
+        let user = CString::new(&*login.user)?;
         let _timeout = Timeout::start(worker.as_raw_fd());
         let mut this = Self {
             // SAFETY: the name ends with a zero byte. The library is never unloaded.

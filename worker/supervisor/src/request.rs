@@ -46,7 +46,8 @@ impl Files<OwnedFd> {
     /// not match `what`, the request's first byte.
     pub(crate) fn unpack(what: u8, files: Vec<OwnedFd>) -> Option<Self> {
         let mut files = files.into_iter();
-        let (attempt, output) = (files.next()?, files.next()?);
+        let attempt = files.next()?;
+        let output = files.next()?;
         let input = if what == HAS_INPUT { Some(files.next()?) } else { None };
         files.next().is_none().then_some(Self { attempt, output, input })
     }

@@ -133,7 +133,8 @@ fn start(
     worker: &UnixStream,
     tree: &ProcessTree,
 ) -> io::Result<Pid> {
-    let (mut mask, mut defaults) = (spec.umask, Vec::new());
+    let mut mask = spec.umask;
+    let mut defaults = Vec::new();
     if let Some(login) = &spec.login {
         // Set the umask before the session is opened, so that PAM modules can override it.
         mask.take().map(Mode::from_raw_mode).map(umask);
@@ -298,7 +299,7 @@ impl TreeMonitor<'_> {
             _ if self.is_stuck => format!(
                 "sched: the processes {:?} were killed, but have not ended; a debugger or a \
                  broken mount holds them\n",
-                Vec::from_iter(self.killed.iter().take(NAMES_MAX))
+                self.killed.iter().take(NAMES_MAX).collect::<Vec<_>>()
             ),
             true => String::new(),
             false => format!(
@@ -453,7 +454,8 @@ impl TreeMonitor<'_> {
                 KILL_INTERVALS.0
             }
         };
-        let (killed, now) = (self.tree.kill(), clock::time_since_boot());
+        let killed = self.tree.kill();
+        let now = clock::time_since_boot();
         if let Err(e) = &killed
             && !std::mem::replace(&mut self.has_failed, true)
         {
@@ -476,10 +478,8 @@ mod tests {
     #[test]
     fn the_most_urgent_deadline_applies() {
         let s = Duration::from_secs;
-        let (ask, kill) = (
-            SupervisorCommand::Terminate(StopReason::Contact),
-            SupervisorCommand::Kill(StopReason::Contact),
-        );
+        let ask = SupervisorCommand::Terminate(StopReason::Contact);
+        let kill = SupervisorCommand::Kill(StopReason::Contact);
         let table = [
             (Some(10), None, 105, None),
             (Some(10), None, 106, Some(ask)),

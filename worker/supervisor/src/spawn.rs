@@ -65,7 +65,8 @@ pub(crate) fn spawn(
     let args = spec.argv.iter().map(|arg| CString::new(arg.as_bytes()));
     let args = args.collect::<Result<Vec<_>, _>>()?;
     let variables = build_env_strings(defaults.iter().chain(&spec.env))?;
-    let (argv, env) = (null_terminated_pointers(&args), null_terminated_pointers(&variables));
+    let argv = null_terminated_pointers(&args);
+    let env = null_terminated_pointers(&variables);
     let mut start = SpawnContext {
         argv: &argv,
         input,

@@ -24,7 +24,8 @@ impl Reaper {
     /// Fails only if no child is left. A signal cannot interrupt the call, because it does not
     /// block.
     pub(crate) fn reap_child(&mut self) -> io::Result<Option<(Pid, i32)>> {
-        let (mut status, mut usage) = (0, MaybeUninit::<libc::rusage>::zeroed());
+        let mut status = 0;
+        let mut usage = MaybeUninit::<libc::rusage>::zeroed();
         // SAFETY: both pointers are valid for the call. `rusage` consists of integers, so the
         // zeroed value is valid even if the call does not fill it in.
         let (pid, usage) = unsafe {

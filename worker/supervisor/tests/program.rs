@@ -117,7 +117,8 @@ fn usage_includes_orphaned_processes_and_excludes_earlier_runs() {
     // The loop loses its parent, and ends after a second of processor time. `cat` waits for that.
     let text = "dd if=/dev/zero of=/dev/null bs=64M count=1; ( (ulimit -t 1; while :; do :; \
                 done) & ) | cat";
-    let (server, dir) = (server(), Path::new("/"));
+    let server = server();
+    let dir = Path::new("/");
     let supervisor = supervise(&server, &script(text, dir).encode().unwrap());
     supervisor.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
     let (cpu_ms, memory_bytes) = read_usage(&supervisor);
@@ -277,7 +278,8 @@ impl Orphan {
             ..script(text, dir.path())
         };
         edit(&mut spec);
-        let (server, (_unread, output)) = (server(), std::io::pipe().unwrap());
+        let server = server();
+        let (_unread, output) = std::io::pipe().unwrap();
         let socket = supervise_with(&server, &spec.encode().unwrap(), (&locked, output.as_fd()));
         let started = BufReader::new(&socket).lines().next().unwrap().unwrap();
         wait_until("ready", || dir.path().join("ready").exists());
@@ -356,7 +358,8 @@ fn orphaned_supervisor_follows_attempt_file_orders_and_deadlines() {
 
 #[test]
 fn orphaned_run_ends_at_lease_expiry_unless_next_worker_renews() {
-    let (since, length) = (time_since_boot(), Duration::from_secs(10));
+    let since = time_since_boot();
+    let length = Duration::from_secs(10);
     let [renewed, expired] = [(); 2].map(|()| {
         Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |spec| spec.lease = Some(Lease { since, length }))
     });
@@ -377,7 +380,8 @@ fn killed_supervisor_records_no_exit_status() {
 fn a_request_of_a_worker_that_has_died_starts_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let server = server();
-    let (attempt, nothing) = (tempfile::tempfile().unwrap(), File::open("/dev/null").unwrap());
+    let attempt = tempfile::tempfile().unwrap();
+    let nothing = File::open("/dev/null").unwrap();
     kill_process(server.pid().unwrap(), Signal::STOP).unwrap();
     let description = script(": > started", dir.path()).encode().unwrap();
     let socket = supervise_with(&server, &description, (&attempt, nothing.as_fd()));
@@ -455,7 +459,8 @@ fn working_directory_is_last_accessible_candidate() {
     ] {
         let (lines, out) = run("", |spec| {
             spec.argv[2] = format!("pwd > {}/out", spec.dirs[0].display());
-            (spec.dirs, spec.user) = (vec!["/".into(), dir.clone()], user);
+            spec.dirs = vec!["/".into(), dir.clone()];
+            spec.user = user;
         });
         assert_eq!(out.trim_end(), expected, "{lines:?}");
     }
@@ -482,7 +487,8 @@ fn secrets_in_the_result_are_masked_at_the_end() {
 #[test]
 fn no_process_stays_when_the_run_is_ended() {
     let (lines, out) = run("sleep 60 & echo $! > out; wait", |spec| {
-        (spec.keep_processes, spec.time_limit) = (true, Some(Duration::from_secs(2)));
+        spec.keep_processes = true;
+        spec.time_limit = Some(Duration::from_secs(2));
     });
     assert!(lines.iter().any(|line| line == "ended 15 4"), "{lines:?}");
     let pid = rustix::process::Pid::from_raw(out.trim().parse().unwrap()).unwrap();

@@ -22,7 +22,9 @@ pub(in crate::verbs) async fn audit(
     for part in [v1::AuditPart::Cluster, v1::AuditPart::Tasks] {
         // Read one line beyond the limit, to learn whether there are more. Only the first request
         // needs the time.
-        let (mut from, mut since_unix_ms, mut left) = (0, since, limit.saturating_add(1));
+        let mut from = 0;
+        let mut since_unix_ms = since;
+        let mut left = limit.saturating_add(1);
         while left > 0 {
             let request = v1::AuditRequest {
                 part: part.into(),
@@ -35,8 +37,9 @@ pub(in crate::verbs) async fn audit(
             if page.lines.is_empty() {
                 break;
             }
-            (from, since_unix_ms, left) =
-                (page.next, None, left.saturating_sub(page.lines.len() as u32));
+            from = page.next;
+            since_unix_ms = None;
+            left = left.saturating_sub(page.lines.len() as u32);
             lines.extend(page.lines);
         }
     }

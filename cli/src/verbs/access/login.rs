@@ -22,7 +22,8 @@ const TOKEN_BYTES_MAX: usize = 1024;
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
 pub(in crate::verbs) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), CliError> {
-    let (options, file) = (client_options(global)?, contexts::contexts_path()?);
+    let options = client_options(global)?;
+    let file = contexts::contexts_path()?;
     let hosts = login_addresses(global, args);
     let name = global.context.clone().unwrap_or_else(|| default_context_name(&hosts[0]));
     validate::validate_name("--context", &name).map_err(CliError::usage)?;

@@ -42,7 +42,8 @@ async fn set(cluster: &CommandContext, args: &SetSecret) -> Result<(), CliError>
             "the value is empty; to delete the secret: schedcli secret delete",
         ));
     }
-    let (name, namespace) = (&args.name, cluster.global.namespace());
+    let name = &args.name;
+    let namespace = cluster.global.namespace();
     let hosts = (!args.hosts.is_empty()).then(|| v1::AllowList { names: args.hosts.clone() });
     let request = v1::SetSecretRequest {
         request: None,

@@ -39,8 +39,8 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
     let client = &cluster.client;
     // Make these calls first: if they failed after the token was created, the user would never see
     // the token.
-    let (trust, nodes) =
-        (client.call(v1::GetTrustRequest {}).await?, client.confirmed_status().await?.nodes);
+    let trust = client.call(v1::GetTrustRequest {}).await?;
+    let nodes = client.confirmed_status().await?.nodes;
     let mut token = client.create_token(request).await?;
     // Put the newest key's fingerprint into the token only if all nodes have that key. Until then,
     // only the fingerprint that this client already uses works with every node.

@@ -25,7 +25,8 @@ impl Client {
     /// Fails if the rights are invalid, the caller is not an admin, or no node responds.
     pub async fn create_token(&self, token: v1::CreateTokenRequest) -> Result<Token, ClientError> {
         validate::validate_name("name", &token.name)?;
-        let (cluster, secret) = (self.caller.targets.token()?.cluster, Secret::generate()?);
+        let cluster = self.caller.targets.token()?.cluster;
+        let secret = Secret::generate()?;
         let request =
             v1::CreateTokenRequest { request: None, secret_sha256: hash_secret(&secret), ..token };
         let reply = self.call(request).await?;
@@ -40,7 +41,8 @@ impl Client {
     /// Fails if the client's token was already used, has expired or is not a one-time token, or if
     /// no node responds.
     pub async fn log_in(&self) -> Result<(Token, v1::AccessToken), ClientError> {
-        let (cluster, secret) = (self.caller.targets.token()?.cluster, Secret::generate()?);
+        let cluster = self.caller.targets.token()?.cluster;
+        let secret = Secret::generate()?;
         let request = v1::LoginRequest {
             request: None,
             secret_sha256: hash_secret(&secret),

@@ -54,7 +54,8 @@ impl Client {
         namespace: &str,
         name: &str,
     ) -> Result<v1::GetCalendarReply, ClientError> {
-        let (namespace, name) = (namespace.to_owned(), name.to_owned());
+        let namespace = namespace.to_owned();
+        let name = name.to_owned();
         self.call(v1::GetCalendarRequest { namespace, name }).await
     }
 }

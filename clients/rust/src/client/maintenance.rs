@@ -26,7 +26,8 @@ impl Client {
         let send = |node: &Connection| node.stub().stream(tonic::Request::new(request.clone()));
         let chunks =
             self.caller.call(self.limits(ApiMethod::Backup).for_long_request(), send).await?;
-        let (client, began) = (self.clone(), Instant::now());
+        let client = self.clone();
+        let began = Instant::now();
         let chunks = chunks.map_err(move |status| client.broken_stream_error(&status, began));
         Ok(chunks.boxed())
     }

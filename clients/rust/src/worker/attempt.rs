@@ -45,7 +45,8 @@ pub(super) async fn run(
 ) -> RunResult {
     let started_at = clock::wall_time();
     let output = assignment.output.clone();
-    let (run, token) = (assignment.run_id(), assignment.token());
+    let run = assignment.run_id();
+    let token = assignment.token();
     // Spawn the handler as a separate task, so that its time limit is noticed even if it blocks its
     // thread.
     let mut work = JoinSet::new();

@@ -199,7 +199,8 @@ impl PendingOutput {
 
     /// Removes and returns the output chunks for the next message to the leader.
     fn take(&mut self) -> Vec<pb::OutputChunk> {
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         while bytes < OUTPUT_BYTES_PER_MESSAGE
             && let Some(chunk) = self.chunks.pop_front()
         {

@@ -86,7 +86,8 @@ impl FromStr for Network {
         }
         let network = Self { bits: address.to_bits(), prefix: 128 - most + prefix };
         if network.bits & !network.mask() != 0 {
-            let (bits, prefix) = (network.bits & network.mask(), network.prefix);
+            let bits = network.bits & network.mask();
+            let prefix = network.prefix;
             return Err(format!(
                 "{text:?} is not the beginning of a range; expected {}",
                 Self { bits, prefix }
@@ -256,7 +257,8 @@ impl EgressRule {
 
     /// Checks that the rule does not list too many ranges.
     pub(crate) fn validate(&self) -> Result<(), Rejection> {
-        let (given, most) = (self.networks.len(), limits::ALLOW_LIST_NAMES_MAX);
+        let given = self.networks.len();
+        let most = limits::ALLOW_LIST_NAMES_MAX;
         reject_if(given > most, "http", format_args!("{given} ranges given, at most {most}"))
     }
 }

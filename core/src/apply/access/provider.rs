@@ -83,7 +83,8 @@ pub(super) fn sign_on(
     require_unchanged("provider", &person.provider, Some(generation), provider.generation)?;
     validate::validate_name("subject", &person.subject)?;
     let grants = provider.matching_rules(&person.claims).map(|rule| rule.grant.clone());
-    let (session_ms, wait_ms) = (limits::SESSION_LIFETIME_MS, limits::SIGN_ON_STEP_MS_MAX);
+    let session_ms = limits::SESSION_LIFETIME_MS;
+    let wait_ms = limits::SIGN_ON_STEP_MS_MAX;
     let new = NewToken {
         name: format!("{}:{name}", person.provider),
         hash,

@@ -88,7 +88,8 @@ pub(super) fn remove_if_present(
 }
 
 pub(super) fn check_size(value: &EncryptedValue) -> Result<(), Rejection> {
-    let (size, most) = (value.ciphertext.len(), limits::SECRET_BYTES_MAX);
+    let size = value.ciphertext.len();
+    let most = limits::SECRET_BYTES_MAX;
     reject_if(size > most, "value", format_args!("has {size} bytes, at most {most}"))
 }
 

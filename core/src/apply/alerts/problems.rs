@@ -148,7 +148,8 @@ pub(crate) fn withdraw_loss(
     {
         return Ok(());
     }
-    (recent.failures, recent.failing_since) = (0, None);
+    recent.failures = 0;
+    recent.failing_since = None;
     close_problem(
         ctx,
         &ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task),
@@ -230,9 +231,11 @@ fn count_made_up(
     run: &Run,
     gap: &MissedRange,
 ) -> Result<u64, StorageFault> {
-    let (task, at) = (run.id.task, run.scheduled_at);
+    let task = run.id.task;
+    let at = run.scheduled_at;
     if let (Some(start), Some(ran_ms)) = (run.times.started_at, run.times.ran_ms) {
-        let (from, to) = (start.plus_millis(1).max(gap.first), start.later_by(ran_ms));
+        let from = start.plus_millis(1).max(gap.first);
+        let to = start.later_by(ran_ms);
         let mut missed = 0;
         // One record of each kind nearly always covers a run. If not, the count is too low, and
         // the rest of the gap is announced.

@@ -53,7 +53,8 @@ pub(crate) fn find_upstreams(
                     }
                     other => other.to_string(),
                 };
-                let (field, namespace) = (field.to_owned(), status.namespace.clone());
+                let field = field.to_owned();
+                let namespace = status.namespace.clone();
                 return Err(Rejection::UnknownUpstream { field, namespace, name }.into());
             }
             Err(fault) => return Err(fault),
@@ -193,7 +194,8 @@ pub(crate) fn dependent_names(
     ctx: &ApplyContext<'_>,
     upstream: TaskId,
 ) -> Result<Vec<String>, HandlerError> {
-    let (spec, mut ids) = (ctx.task(upstream)?.spec, dependents(ctx, upstream)?);
+    let spec = ctx.task(upstream)?.spec;
+    let mut ids = dependents(ctx, upstream)?;
     if let Some(name) = &spec.name {
         ids.extend(needing_tasks(&ctx.staged, &spec.namespace, name)?);
     }
@@ -310,7 +312,8 @@ pub(crate) fn update_dependents_after_run(
     kind: ScheduleKind,
     run: &Run,
 ) -> Result<u32, StorageFault> {
-    let (upstream, is_success) = (run.id.task, run.state == RunState::Finished);
+    let upstream = run.id.task;
+    let is_success = run.state == RunState::Finished;
     let ended = if is_success { TaskState::Finished } else { TaskState::Failed };
     let input = input_from(ctx, upstream, Some(run))?;
     // A recurring upstream task may never end, so a downstream task with `after` waits only for
@@ -353,7 +356,8 @@ pub(crate) fn rename_upstream(
     if old.name.is_none() || old.name == new.name {
         return Ok(());
     }
-    let (before, after) = (reference_to(id, old), reference_to(id, new));
+    let before = reference_to(id, old);
+    let after = reference_to(id, new);
     for downstream in dependents(ctx, id)? {
         edit_upstreams(ctx, downstream, |upstreams| {
             let named = upstreams.iter_mut().filter(|upstream| **upstream == before);

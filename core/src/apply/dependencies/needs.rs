@@ -35,14 +35,16 @@ pub(crate) fn release(
     needed: &[NeededOccurrence],
 ) -> Result<Reply, HandlerError> {
     ctx.require_entry_capacity()?;
-    let (old, old_status) = (ctx.run(id)?, ctx.status(id.task)?);
+    let old = ctx.run(id)?;
+    let old_status = ctx.status(id.task)?;
     let is_planned_for_run =
         old.needs.iter().map(|need| need.task).eq(needed.iter().map(|item| item.task));
     if old.state.is_terminal() || !old.has_unmet_needs() || !is_planned_for_run {
         return Err(wrong_run_state(&old, "it does not wait for these tasks").into());
     }
     require_generation(id.task, &old_status, generation)?;
-    let (mut run, mut status) = (old.clone(), old_status.clone());
+    let mut run = old.clone();
+    let mut status = old_status.clone();
     run.time_before_jitter = old.time_before_jitter.or(time_before_jitter);
     for (need, item) in run.needs.iter_mut().zip(needed) {
         if let Some(status) = ctx.find_status(item.task)? {
@@ -98,7 +100,8 @@ pub(crate) fn check_needs(
     old: Option<(&TaskSpec, &Policy)>,
 ) -> Result<(), HandlerError> {
     let refuse = |field: &str, problem: String| Err(Rejection::invalid(field, problem).into());
-    let (namespace, recurs) = (&spec.namespace, spec.schedule.is_periodic());
+    let namespace = &spec.namespace;
+    let recurs = spec.schedule.is_periodic();
     if let Some((old, _)) =
         old.filter(|(old, _)| old.schedule.is_periodic() && (!recurs || spec.name.is_none()))
         && let Some(name) = &old.name
@@ -128,7 +131,9 @@ pub(crate) fn check_needs(
         policy.needs.iter().filter(|name| old.is_none_or(|(_, old)| !old.needs.contains(name)))
     {
         let Some((_, needed)) = find_named(ctx, namespace, name)? else {
-            let (field, namespace, name) = (FIELD.to_owned(), namespace.clone(), name.clone());
+            let field = FIELD.to_owned();
+            let namespace = namespace.clone();
+            let name = name.clone();
             return Err(Rejection::UnknownUpstream { field, namespace, name }.into());
         };
         if needed.kind != ScheduleKind::Periodic {
@@ -147,7 +152,8 @@ pub(crate) fn check_needs(
     }
     // Search for a dependency cycle. Even a new task can create a cycle, if it reuses the name
     // of a dequeued task that other tasks still need.
-    let (mut open, mut seen) = (policy.needs.clone(), BTreeSet::new());
+    let mut open = policy.needs.clone();
+    let mut seen = BTreeSet::new();
     while let Some(name) = open.pop() {
         let found = find_named(ctx, namespace, &name)?;
         if spec.name.as_ref() == Some(&name)
@@ -349,7 +355,8 @@ pub(crate) fn rename_in_needs(
         return Ok(());
     };
     for id in needing_tasks(&ctx.staged, &old.namespace, from)? {
-        let (mut task, old) = (ctx.task(id)?, ctx.status(id)?);
+        let mut task = ctx.task(id)?;
+        let old = ctx.status(id)?;
         let mut status = old.clone();
         // Increase the generation, so that an update based on the old definition is rejected.
         // Such an update would put the upstream task's old name back into `needs`.

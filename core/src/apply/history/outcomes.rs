@@ -18,7 +18,8 @@ pub(crate) fn record_run_outcome(
     status: &mut TaskStatus,
     run: &Run,
 ) -> Result<(), StorageFault> {
-    let (task, at) = (run.id.task, run.scheduled_at);
+    let task = run.id.task;
+    let at = run.scheduled_at;
     if status.kind != ScheduleKind::Periodic || !run.has_occurrence() {
         return Ok(());
     }

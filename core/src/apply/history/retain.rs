@@ -37,7 +37,8 @@ pub(crate) fn apply_retention(
     oldest: &[TaskId],
     requests_until: Timestamp,
 ) -> Result<Reply, HandlerError> {
-    let (mut count, mut has_expired_calls) = (0, false);
+    let mut count = 0;
+    let mut has_expired_calls = false;
     let ended_max = Config::read(&ctx.staged)?.ended_tasks_max();
     for (position, id) in
         expired.iter().chain(oldest).enumerate().take(limits::ITEMS_PER_COMMAND_MAX)
@@ -100,7 +101,9 @@ fn expire_runs(
     else {
         return Ok(());
     };
-    let (mut left, mut next, mut has_deleted) = (None, oldest.number, false);
+    let mut left = None;
+    let mut next = oldest.number;
+    let mut has_deleted = false;
     for _ in 0..limits::LIVE_RUNS_MAX / RUNS_PER_PAGE {
         let numbers = ended_run_numbers(ctx, id, outcome, next, RUNS_PER_PAGE)?;
         let mut is_done = numbers.len() < RUNS_PER_PAGE;

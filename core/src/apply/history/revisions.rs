@@ -20,7 +20,8 @@ pub(crate) fn replace_definition(
     if spec == old.spec {
         return Ok(old);
     }
-    let (last, now) = (old.last_change(), ctx.now());
+    let last = old.last_change();
+    let now = ctx.now();
     ctx.put(&Key::Revision(id, last.revision), &old);
     if last.revision > REVISIONS_MAX {
         ctx.delete(&Key::Revision(id, last.revision - REVISIONS_MAX));

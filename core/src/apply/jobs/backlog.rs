@@ -93,8 +93,8 @@ fn count_calls(
     changes: &[CallChange],
 ) -> Result<(), StorageFault> {
     let Some(job) = &mut status.job else { return Ok(()) };
-    let (key, begins) =
-        (Key::JobMinute(task, JobMinute::slot(ctx.now())), start_of_minute(ctx.now()));
+    let key = Key::JobMinute(task, JobMinute::slot(ctx.now()));
+    let begins = start_of_minute(ctx.now());
     let before = ctx.get(&key)?.filter(|minute: &JobMinute| minute.begins == begins);
     let before = before.unwrap_or(JobMinute { begins, ..JobMinute::default() });
     let mut minute = before;
@@ -216,7 +216,8 @@ fn read_calls(
 ) -> Result<Vec<Run>, StorageFault> {
     let mut calls = Vec::with_capacity(numbers.len());
     for adjacent in numbers.chunk_by(|number, next| number + 1 == *next) {
-        let (first, count) = (adjacent[0], adjacent.len());
+        let first = adjacent[0];
+        let count = adjacent.len();
         if count >= SCANNED_CALLS_MIN {
             let [from, to] = [first, first + count as u64]
                 .map(|number| Key::Run(RunId::new(task, number)).encode());

@@ -220,10 +220,10 @@ pub(crate) fn is_replaced(ctx: &ApplyContext<'_>, run: &Run) -> Result<bool, Sto
 /// Rejects the retry of an ended or LOST call while another call with its key is unfinished.
 pub(crate) fn require_free_key(ctx: &ApplyContext<'_>, run: &Run) -> Result<(), HandlerError> {
     match calls_sharing_key(ctx, run)?.first().filter(|first| first.id != run.id) {
-        Some(other) => Err(wrong_run_state(
-            run,
-            &format!("run {} has the same key, and has not ended", other.id),
-        ))?,
+        Some(other) => {
+            let reason = format!("run {} has the same key, and has not ended", other.id);
+            Err(wrong_run_state(run, &reason).into())
+        }
         None => Ok(()),
     }
 }
@@ -245,7 +245,7 @@ pub(crate) fn update_key(
                 unfinished_calls(ctx, id.task, key)?.into_iter().filter(|other| other.id != id);
             ctx.put(
                 &record,
-                &Vec::from_iter(others.map(|other| other.id.number).chain([id.number])),
+                &others.map(|other| other.id.number).chain([id.number]).collect::<Vec<_>>(),
             );
         }
         (true, Some(false)) => {

@@ -21,7 +21,8 @@ pub(super) fn classify_failure(ctx: &ApplyContext<'_>, run: &mut Run) -> Result<
     let (Some(call), RunState::Failed | RunState::Lost { .. }) = (&mut run.call, run.state) else {
         return Ok(());
     };
-    let (task, id) = (run.id.task, stable_hash(run.reason.fingerprint().as_bytes()) as u32);
+    let task = run.id.task;
+    let id = stable_hash(run.reason.fingerprint().as_bytes()) as u32;
     let has_place = ctx.get::<FailureCause>(&Key::FailureCause(task, id))?.is_some()
         || keys::FailureCause::with(task).scan(&ctx.staged, FAILURE_CAUSES_MAX)?.len()
             < FAILURE_CAUSES_MAX;
@@ -52,7 +53,8 @@ pub(super) fn count_failure(
     if let Some((run, id)) = new.zip(after) {
         let key = Key::FailureCause(run.id.task, id);
         let count = ctx.get(&key)?.map_or(0, |cause: FailureCause| cause.count) + 1;
-        let (reason, at) = (run.reason.clone(), ctx.now());
+        let reason = run.reason.clone();
+        let at = ctx.now();
         ctx.put(&key, &FailureCause { id, count, newest: run.id.number, reason, at });
     }
     Ok(())
@@ -125,7 +127,8 @@ pub(super) fn call_failure_job(
         ..NewCall::default()
     };
     // `by` and `trace` need no restoring, because each command sets them.
-    (ctx.by, ctx.trace) = (failed.creator.name, failed.creator.trace);
+    ctx.by = failed.creator.name;
+    ctx.trace = failed.creator.trace;
     let mut status = old.clone();
     add_call(ctx, task, &mut status, &call)?;
     ctx.update_status(task, &old, &status)

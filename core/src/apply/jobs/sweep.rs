@@ -141,7 +141,8 @@ pub(crate) fn start_sweep(
     let newest =
         scan_calls(&ctx.staged, task, &filter.stages, ALL_POSITIONS, Order::NewestFirst, 1)?.pop();
     let last = (newest.map_or(Timestamp::MIN, |(ended, _)| ended), status.runs_created);
-    let (next, total) = (Some(ALL_POSITIONS.start), job.count(&filter.stages));
+    let next = Some(ALL_POSITIONS.start);
+    let total = job.count(&filter.stages);
     job.sweeps.push(Sweep {
         number,
         action,
@@ -302,8 +303,8 @@ fn refresh_calls(
     status: &mut TaskStatus,
     first: u64,
 ) -> Result<Refresh, StorageFault> {
-    let (stages, range) =
-        ([CallStage::Admitted, CallStage::Running], (Timestamp::MIN, first)..ALL_POSITIONS.end);
+    let stages = [CallStage::Admitted, CallStage::Running];
+    let range = (Timestamp::MIN, first)..ALL_POSITIONS.end;
     let page = scan_calls(
         &ctx.staged,
         task,

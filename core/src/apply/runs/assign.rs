@@ -135,7 +135,8 @@ fn assign_one(
         return Ok(None);
     }
     count_start(ctx, &old)?;
-    let (token, holder) = (ctx.new_attempt_token(), item.session);
+    let token = ctx.new_attempt_token();
+    let holder = item.session;
     let lease_ms = match old.isolation() {
         Some(Isolation::Alone) => status.lease_ms().max(lease::LONE_RUN_LEASE_MS_MIN),
         _ => status.lease_ms(),

@@ -108,7 +108,8 @@ fn start_children(
     old: &Run,
     workers: &BTreeSet<String>,
 ) -> Result<(), StorageFault> {
-    let (id, now) = (old.id, ctx.now());
+    let id = old.id;
+    let now = ctx.now();
     let mut children = old.children.unwrap_or(Children {
         first: status.runs_created + 1,
         total: workers.len() as u32,
@@ -194,7 +195,8 @@ fn start_child(
     // With the overlap policy `queue-all`, the new child queues behind the earlier children and
     // does not affect them.
     let is_occurrence = is_occurrence && status.policy.overlap != OverlapPolicy::QueueAll;
-    let (overlap, mut obstacle) = (status.policy.overlap, None);
+    let overlap = status.policy.overlap;
+    let mut obstacle = None;
     for id in children_on_same_worker(ctx, &run)? {
         // Ending an earlier child in this loop may have ended or deleted this child, too.
         let Some(other) = ctx
@@ -510,8 +512,8 @@ pub(crate) fn delete_children(
     parent: &Run,
 ) -> Result<(), StorageFault> {
     let Some(children) = parent.children else { return Ok(()) };
-    let (key, numbers) =
-        (|number| Key::Run(RunId::new(parent.id.task, number)), children.numbers());
+    let key = |number| Key::Run(RunId::new(parent.id.task, number));
+    let numbers = children.numbers();
     let [from, to] = [numbers.start, numbers.end]
         .map(|number| Key::Step(RunId::new(parent.id.task, number), "").encode());
     if !ctx.staged.scan(Table::Steps, &from, &to, 1)?.is_empty() {

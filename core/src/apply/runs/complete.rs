@@ -42,7 +42,8 @@ pub(crate) fn complete(
     // Check that the log entry has room for more changes, because ending a run can update many
     // downstream tasks.
     ctx.require_entry_capacity()?;
-    let (id, token) = (report.run, report.token);
+    let id = report.run;
+    let token = report.token;
     let session = update_reporting_session(ctx, report.session, report.position)?;
     let Some(old) = ctx.find_run(id)? else {
         // Retention has already deleted the run, so only count the report as stale.
@@ -186,7 +187,8 @@ pub(crate) fn requeue_unstarted_run(
     // Check that the log entry has room for more changes. If the run was cancelled, this function
     // ends it, and ending a run can update many downstream tasks.
     ctx.require_entry_capacity()?;
-    let (id, token) = (report.run, report.token);
+    let id = report.run;
+    let token = report.token;
     let session = update_reporting_session(ctx, report.session, report.position)?;
     let Some(old) = ctx.find_run(id)? else {
         return Ok(Reply::Completed { current: false });
@@ -419,7 +421,8 @@ impl EndingAttempt<'_, '_> {
 
     fn fail_try(mut self, cause: Cause, delay_ms: Option<u64>) -> Result<(), StorageFault> {
         self.end(AttemptEnd::Failure);
-        let (policy, max) = (self.status.policy.tries, self.old.tries_max(self.status));
+        let policy = self.status.policy.tries;
+        let max = self.old.tries_max(self.status);
         let done = self.new.tries_in_round();
         if !self.new.has_try_left(self.status) {
             return self.fail_run(RunReason::Failed(cause));
@@ -531,7 +534,8 @@ impl EndingAttempt<'_, '_> {
             delay_ms = delay_ms.max(1);
         }
         let until = ctx.now().later_by(delay_ms);
-        let (task, was_lost) = (new.id.task, old.state.is_lost());
+        let task = new.id.task;
+        let was_lost = old.state.is_lost();
         let is_deferred = if was_lost {
             // Apply the overlap policy again, because other runs may have started while this run
             // was LOST.

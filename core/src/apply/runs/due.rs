@@ -47,7 +47,8 @@ pub(crate) fn process_due_runs(
     ctx: &mut ApplyContext<'_>,
     runs: &[RunId],
 ) -> Result<Reply, HandlerError> {
-    let (mut count, mut more) = (0, false);
+    let mut count = 0;
+    let mut more = false;
     for id in runs.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         if ctx.is_command_change_limit_reached() {
             more = true;
@@ -63,7 +64,8 @@ pub(crate) fn process_due_runs(
 /// Ends a run's wait, or stops the run if its deadline has passed. Returns false if nothing was due
 /// yet.
 fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, HandlerError> {
-    let (task, now) = (run.id.task, ctx.now());
+    let task = run.id.task;
+    let now = ctx.now();
     let is_due = due_at(run).is_some_and(|at| at <= now);
     if let Some(name) = run.abandoned_gather() {
         return cancel_subtasks(ctx, run, name).map(|()| true);

@@ -221,7 +221,8 @@ pub(crate) fn end_run(
     status.lost.retain(|number| *number != new.id.number);
     record_run_outcome(ctx, status, &new)?;
     status.update_current_runs(&new, now);
-    let (number, oldest) = (new.id.number, status.retention_cursor_mut(run_outcome(state)));
+    let number = new.id.number;
+    let oldest = status.retention_cursor_mut(run_outcome(state));
     *oldest = Some(RetentionCursor { number, ended_at: now }.merge(*oldest));
     match run_outcome(state) {
         RunOutcome::Finished => {

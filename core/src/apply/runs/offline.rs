@@ -35,7 +35,9 @@ pub(crate) fn adopt(
     result: Option<&RunResult>,
 ) -> Result<Reply, HandlerError> {
     ctx.require_entry_capacity()?;
-    let (task, at, token) = (report.run.task, report.run.provisional_time(), report.token);
+    let task = report.run.task;
+    let at = report.run.provisional_time();
+    let token = report.token;
     let session = update_reporting_session(ctx, report.session, report.position)?;
     if session.closing {
         return Err(Rejection::NoSession { session: report.session }.into());
@@ -101,7 +103,8 @@ fn check_report(
     report: &AttemptReport,
     session: &Session,
 ) -> Result<(), Rejection> {
-    let (run, at) = (report.run, report.run.provisional_time());
+    let run = report.run;
+    let at = report.run.provisional_time();
     let may_run =
         session.is_remembered() && WorkerRequirements::for_task(status).allows_session(session);
     if !may_run || !status.is_tied_to_machine() || status.state == TaskState::Spooled {

@@ -72,7 +72,8 @@ fn change_start_log(
     let key = Key::StartLog(namespace, group);
     let expiry = |log: &StartLog| Key::StartLogExpiry(log.expires_at(), namespace, group);
     let old: Option<StartLog> = ctx.get(&key)?;
-    let (old_expiry, mut log) = (old.as_ref().map(expiry), old.unwrap_or_default());
+    let old_expiry = old.as_ref().map(expiry);
+    let mut log = old.unwrap_or_default();
     log.advance_to(ctx.now());
     change(&mut log, ctx.now());
     ctx.put(&key, &log);

@@ -98,7 +98,8 @@ pub(crate) fn apply_changed_tries(
     status: &mut TaskStatus,
     before: RetryPolicy,
 ) -> Result<(), StorageFault> {
-    let (tries, listed) = (status.policy.tries, status.deferred.iter().chain(&status.live));
+    let tries = status.policy.tries;
+    let listed = status.deferred.iter().chain(&status.live);
     let mut ids: Vec<RunId> = listed.map(|number| RunId::new(task, *number)).collect();
     ids.extend(unfinished_children_of_task(ctx, task)?);
     for id in ids {

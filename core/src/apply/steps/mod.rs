@@ -46,9 +46,10 @@ pub(crate) fn write(
     if is_sequential && old.awaited_step().is_some_and(|(_, awaited)| awaited != name) {
         return Ok(Reply::Step { step: None, must_suspend: true });
     }
-    let (stored, now) = (ctx.get::<Step>(&Key::Step(id, name))?, ctx.now());
-    let (mut run, mut step) =
-        (old.clone(), stored.clone().unwrap_or_else(|| Step::new(name, kind)));
+    let stored = ctx.get::<Step>(&Key::Step(id, name))?;
+    let now = ctx.now();
+    let mut run = old.clone();
+    let mut step = stored.clone().unwrap_or_else(|| Step::new(name, kind));
     let after = |ms: u64| Some(now.later_by(ms));
     let opened = |step, until| Step { state: Open, started_at: now, ended_at: None, until, ..step };
     let ended = |step, ran_ms: u64| Step {
@@ -68,15 +69,18 @@ pub(crate) fn write(
     let is_unopened = step.state == Retrying || step.until.is_some() && step.started_at > now;
     match action {
         _ if step.kind != kind => {
-            Err(invalid_step(name, format!("is stored as a {}, not a {kind}", step.kind)))?
+            return Err(
+                invalid_step(name, format!("is stored as a {}, not a {kind}", step.kind)).into()
+            );
         }
         StepAction::Gather(gather)
             if stored.is_some() && gather.subtasks.len() != step.total as usize =>
         {
-            Err(invalid_step(
+            return Err(invalid_step(
                 name,
                 format!("is stored with {} subtasks, not {}", step.total, gather.subtasks.len()),
-            ))?
+            )
+            .into());
         }
         _ if step.state.is_closed() => {}
         StepAction::Finish { value, ran_ms } => {
@@ -143,31 +147,35 @@ pub(crate) fn answer(
     name: &str,
     value: &str,
 ) -> Result<Reply, HandlerError> {
-    let (old, stored, now) = (ctx.run(id)?, ctx.get::<Step>(&Key::Step(id, name))?, ctx.now());
+    let old = ctx.run(id)?;
+    let stored = ctx.get::<Step>(&Key::Step(id, name))?;
+    let now = ctx.now();
     let reply = Ok(Reply::Run { run: Some(id), task: id.task });
     let refuse = |state: String, why: &str| {
         Rejection::wrong_state(format!("step {name:?} of run {id}"), state, why)
     };
     let step = match stored.clone() {
         Some(step) if step.kind != StepKind::Wait => {
-            Err(refuse(format!("a {}", step.kind), "only a wait takes an answer"))?
+            return Err(refuse(format!("a {}", step.kind), "only a wait takes an answer").into());
         }
         Some(step) if step.value == value => return reply,
         Some(step) if !step.value.is_empty() => {
-            Err(refuse(format!("answered by {}", step.by), "the first answer wins"))?
+            return Err(refuse(format!("answered by {}", step.by), "the first answer wins").into());
         }
-        _ if old.state.is_terminal() => Err(wrong_run_state(&old, "it takes no more answers"))?,
+        _ if old.state.is_terminal() => {
+            return Err(wrong_run_state(&old, "it takes no more answers").into());
+        }
         Some(step) if step.is_boolean && !is_boolean(value) => {
-            Err(invalid_step(name, "takes only yes or no (true or false)"))?
+            return Err(invalid_step(name, "takes only yes or no (true or false)").into());
         }
         _ if old.is_parent() => {
-            Err(wrong_run_state(&old, "it runs on each worker; answer its children"))?
+            return Err(wrong_run_state(&old, "it runs on each worker; answer its children").into());
         }
         Some(step) if step.state == Open && step.until > Some(now) => {
             Step { state: Finished, ..step }
         }
         Some(step) if step.state == Retrying => Step { state: Answered, ..step },
-        Some(_) => Err(refuse("timed out".into(), "it takes no more answers"))?,
+        Some(_) => return Err(refuse("timed out".into(), "it takes no more answers").into()),
         // The step gets its number when the run reaches it.
         None => Step {
             number: u64::MAX,
@@ -176,10 +184,8 @@ pub(crate) fn answer(
             ..Step::new(name, StepKind::Wait)
         },
     };
-    let (mut run, step) = (
-        old.clone(),
-        Step { value: value.to_owned(), by: ctx.by.clone(), ended_at: Some(now), ..step },
-    );
+    let mut run = old.clone();
+    let step = Step { value: value.to_owned(), by: ctx.by.clone(), ended_at: Some(now), ..step };
     put_step_within_limits(ctx, &mut run, stored.as_ref(), &step)?;
     update_and_wake_run(ctx, &old, &run)?;
     reply
@@ -193,17 +199,19 @@ pub(crate) fn forget_from(
     first: &str,
 ) -> Result<(), HandlerError> {
     let old = ctx.run(id)?;
-    let (mut run, all) = (old.clone(), Step::read_all(&ctx.staged, &old)?);
+    let mut run = old.clone();
+    let all = Step::read_all(&ctx.staged, &old)?;
     let start = all.iter().position(|step| step.name == first);
     let steps = run.steps.get_or_insert_default();
     let later =
         &all[start.ok_or_else(|| Rejection::not_found(format!("step {first:?} of run {id}")))?..];
     for step in later.iter().filter(|step| step.state != Answered || step.name == first) {
         if steps.open.remove(&step.name) == Some(None) {
-            Err(wrong_run_state(
+            return Err(wrong_run_state(
                 &old,
                 &format!("the subtasks of step {:?} go on; cancel the run first", step.name),
-            ))?;
+            )
+            .into());
         }
         steps.unhandled.remove(&step.name);
         steps.count -= 1;
@@ -228,13 +236,13 @@ fn run_of_attempt(
         {
             session
         }
-        _ => Err(Rejection::StaleAttempt { run: id, token })?,
+        _ => return Err(Rejection::StaleAttempt { run: id, token }.into()),
     };
     let session = ctx.last_session.read(&ctx.staged, Key::Session(session))?;
     if session.is_none_or(|session| session.principal != ctx.caller.principal)
         && !acts_for_application(ctx, &run)
     {
-        Err(Rejection::NotYours { run: id, token, worker: ctx.by.clone() })?;
+        return Err(Rejection::NotYours { run: id, token, worker: ctx.by.clone() }.into());
     }
     Ok(run)
 }
@@ -303,7 +311,8 @@ fn update_and_wake_run(
 
 /// Closes the sleeps and waits of a run whose time is over. Returns the run as it is stored.
 pub(crate) fn close_due_steps(ctx: &mut ApplyContext<'_>, old: &Run) -> Result<Run, StorageFault> {
-    let (mut run, now) = (old.clone(), ctx.now());
+    let mut run = old.clone();
+    let now = ctx.now();
     let Some(steps) = &old.steps else { return Ok(run) };
     for (name, _) in steps.open.iter().filter(|(_, until)| until.is_some_and(|until| until <= now))
     {
@@ -375,7 +384,9 @@ pub(crate) fn delete_steps(ctx: &mut ApplyContext<'_>, run: RunId) -> Result<(),
         if records.len() > RECORDS_DELETED_SINGLY_MAX {
             ctx.staged.delete_range(Table::Steps, from, to);
         } else {
-            records.into_iter().for_each(|(key, _)| ctx.staged.delete(Table::Steps, key));
+            for (key, _) in records.into_iter() {
+                ctx.staged.delete(Table::Steps, key);
+            }
         }
     }
     Ok(())

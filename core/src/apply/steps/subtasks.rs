@@ -36,7 +36,9 @@ pub(super) fn start_subtasks(
 ) -> Result<Step, HandlerError> {
     ctx.require_entry_capacity()?;
     let mut earlier = step.read_subtasks(&ctx.staged, parent.id)?.into_iter();
-    let (mut started, mut indexes, mut calls) = (Vec::new(), Vec::new(), Vec::new());
+    let mut started = Vec::new();
+    let mut indexes = Vec::new();
+    let mut calls = Vec::new();
     step.total = gather.subtasks.len() as u32;
     for (index, new) in (0..).zip(&gather.subtasks) {
         if let Some(old) = earlier.next() {
@@ -81,7 +83,11 @@ fn revive_subtask(
     };
     let outcome = match SubtaskOutcome::of(run.as_ref()) {
         Open if run.is_some_and(|run| run.stopping.is_some()) => {
-            Err(Rejection::overloaded(format!("subtask {} is still stopping", old.run), 1000))?
+            return Err(Rejection::overloaded(
+                format!("subtask {} is still stopping", old.run),
+                1000,
+            )
+            .into());
         }
         outcome @ (Open | Finished(_)) => outcome,
         Failed(_) if ctx.status(old.run.task)?.state != TaskState::Terminated => {
@@ -123,7 +129,8 @@ fn check_subtask_allowed(
         Some(_) => Ok(()),
         None => Err(denied_error(format!(
             "{own} may not start task {name:?}; give that task the label {SUBTASK_LABEL}={own}"
-        )))?,
+        ))
+        .into()),
     }
 }
 
@@ -137,22 +144,26 @@ pub(crate) fn place_subtask(
 ) -> Result<InitialRunState, HandlerError> {
     let origin = RunOrigin::Manual(None);
     if status.queue.as_deref() == Some(NODE_QUEUE) {
-        Err(denied_error(format!(
+        return Err(denied_error(format!(
             "task {id} belongs to the cluster itself, and cannot be a subtask"
-        )))?;
+        ))
+        .into());
     } else if status.state == TaskState::Spooled
         || status.count_unfinished_runs(&origin) >= LIVE_RUNS_MAX
     {
-        Err(Rejection::overloaded(format!("task {id} cannot take more runs now"), 5000))?;
+        return Err(
+            Rejection::overloaded(format!("task {id} cannot take more runs now"), 5000).into()
+        );
     }
     let mut next = Some(parent).filter(|_| status.policy.overlap != OverlapPolicy::Allow);
     for _ in 0..CHECKED_ANCESTORS_MAX {
         let Some(ancestor) = next else { break };
         if ancestor.task == id {
-            Err(Rejection::invalid(
+            return Err(Rejection::invalid(
                 "calls",
                 format!("task {id} would wait for itself; set its overlap policy to allow"),
-            ))?;
+            )
+            .into());
         }
         next = ctx
             .find_run(ancestor)?
@@ -173,7 +184,8 @@ pub(crate) fn count_subtasks(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFa
             continue;
         };
         let old = ctx.listed_run(*parent)?;
-        let (mut run, mut step) = (old.clone(), stored.clone());
+        let mut run = old.clone();
+        let mut step = stored.clone();
         let room = STEPS_BYTES_MAX
             .saturating_sub(old.steps.as_ref().map_or(0, |steps| steps.bytes))
             + step.bytes();

@@ -31,7 +31,9 @@ pub(crate) fn fire_due_tasks(
     items: &[FireItem],
 ) -> Result<Reply, HandlerError> {
     reject_if_shut_down(ctx)?;
-    let (mut runs, mut refused, mut closed) = (Vec::new(), 0, 0u64);
+    let mut runs = Vec::new();
+    let mut refused = 0;
+    let mut closed = 0u64;
     let missed_before = ctx.meta.missed;
     for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         if ctx.is_command_change_limit_reached() {

@@ -56,8 +56,8 @@ pub(crate) fn submit(
     // Check the quota after the name, so that the caller learns that its task exists already.
     require_task_quota(ctx, &spec.namespace)?;
     if spec.name.is_some() && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
-        let (kept, most) =
-            (ctx.meta.named_ended_tasks, Config::read(&ctx.staged)?.ended_tasks_max());
+        let kept = ctx.meta.named_ended_tasks;
+        let most = Config::read(&ctx.staged)?.ended_tasks_max();
         reject_if(
             kept >= most,
             "name",

@@ -37,7 +37,8 @@ pub(crate) fn open(
     openings: &[u64],
     held: &[(RunId, AttemptToken)],
 ) -> Result<Reply, HandlerError> {
-    let (opened_at_position, journal) = (session.opened_at_position, session.journal);
+    let opened_at_position = session.opened_at_position;
+    let journal = session.journal;
     let current: Option<SessionId> = ctx.get(&Key::Journal(journal))?;
     let rebound = match current {
         Some(id) => ctx.get::<Session>(&Key::Session(id))?.map(|live| (id, live)),

@@ -405,7 +405,8 @@ impl<'a> Key<'a> {
     /// `at`. The first pair is for the index of unfinished runs, the second for finished runs, and
     /// the third for failed runs.
     pub fn runs_at_bounds(task: TaskId, at: Timestamp) -> [(Key<'static>, Key<'static>); 3] {
-        let (first, last) = (RunId::new(task, 0), RunId::new(task, u64::MAX));
+        let first = RunId::new(task, 0);
+        let last = RunId::new(task, u64::MAX);
         let ended =
             |outcome| (Key::Ended(outcome, at, first, at), Key::Ended(outcome, at, last, at));
         let unfinished = (Key::Unfinished(at, first), Key::Unfinished(at, last));

@@ -65,7 +65,8 @@ fn keys_round_trip() {
         assert!(!(from <= other && other < to), "{other:?}");
     }
     assert!(keys::Label::with("n").all().1 < Key::Label("na", "app", "db", TaskId(4)).encode());
-    let (key, (from, to)) = (Key::Selective(run_id(3, 4)).encode(), keys::Selective::all());
+    let key = Key::Selective(run_id(3, 4)).encode();
+    let (from, to) = keys::Selective::all();
     assert!(from <= key && key < to);
     assert_eq!(decode_run(&key), Some(run_id(3, 4)));
     let key = Key::Need(TaskId(7), t, run_id(3, 4)).encode();
@@ -143,7 +144,9 @@ fn a_scan_of_the_waiting_queue_merges_its_priorities() {
     use crate::tables::{Change, MemTables};
     let put = |(priority, at): (i8, i64)| {
         let key = Key::Waiting(priority, Timestamp::from_millis(at), WaitingEntry::Task(TaskId(1)));
-        let (table, key, value) = (key.table(), key.encode(), Vec::new());
+        let table = key.table();
+        let key = key.encode();
+        let value = Vec::new();
         Change::Put { table, key, value }
     };
     let mut tables = MemTables::new();

@@ -181,7 +181,8 @@ impl<V: View + ?Sized> StagedView<V> {
         // Read the underlying view page by page. Leave out the keys that staged writes have deleted
         // or replaced, and add the staged values.
         let mut merged: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
-        let (mut low, mut high) = (from.to_vec(), to.to_vec());
+        let mut low = from.to_vec();
+        let mut high = to.to_vec();
         // The first page is short, because the staged writes often lie behind it.
         for want in
             std::iter::once(limit).chain(std::iter::repeat(limit.saturating_add(over.len())))

@@ -84,7 +84,8 @@ impl Query {
     /// should continue.
     fn read_lines(&self, view: &impl View) -> Result<(Vec<NumberedLine>, u64), StorageFault> {
         let heads = state::read_counters_and_flags(view)?.audit;
-        let (mut lines, mut next) = (Vec::new(), 0);
+        let mut lines = Vec::new();
+        let mut next = 0;
         for log in &self.logs {
             let head = &heads[*log as usize];
             let first = match self.since {
@@ -152,7 +153,8 @@ mod tests {
         let tables = tables();
         let mut request =
             AuditRequest { part: AuditPart::Tasks.into(), limit: 2, ..AuditRequest::default() };
-        let (mut lines, mut hash) = (Vec::new(), [0; 32]);
+        let mut lines = Vec::new();
+        let mut hash = [0; 32];
         loop {
             let (page, next) = parse_query(&request).unwrap().read_lines(&tables).unwrap();
             if page.is_empty() {

@@ -75,7 +75,8 @@ pub(in crate::api) async fn store(
 ) -> Result<u64, ApiError> {
     new.check()?;
     context.content = new.content_hash(&api.keys.newest_cluster_key(), context.content);
-    let (namespace, name) = (new.namespace.as_str(), new.name.as_str());
+    let namespace = new.namespace.as_str();
+    let name = new.name.as_str();
     for _ in 0..TRIES_ON_CONFLICT_MAX {
         let (version, value) = {
             let view = api.replica.view();
@@ -108,7 +109,8 @@ impl NewSecret {
     /// large. `apply` does all other checks.
     fn check(&self) -> Result<(), Rejection> {
         validate::validate_name("name", &self.name)?;
-        let (size, most) = (self.value.len(), SECRET_BYTES_MAX - ENCRYPTION_TAG_BYTES);
+        let size = self.value.len();
+        let most = SECRET_BYTES_MAX - ENCRYPTION_TAG_BYTES;
         if size <= most {
             return Ok(());
         }
@@ -194,7 +196,8 @@ mod tests {
             name: "db".to_owned(),
             value: Bytes::from_static(value.as_bytes()),
         };
-        let (key, other) = (ClusterKey::generate().unwrap(), ClusterKey::generate().unwrap());
+        let key = ClusterKey::generate().unwrap();
+        let other = ClusterKey::generate().unwrap();
         assert_eq!(new("a").content_hash(&key, 1), new("a").content_hash(&key, 1));
         assert_ne!(new("a").content_hash(&key, 1), new("b").content_hash(&key, 1));
         assert_ne!(new("a").content_hash(&key, 1), new("a").content_hash(&key, 2));

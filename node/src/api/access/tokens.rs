@@ -72,11 +72,12 @@ pub(super) async fn logout(
 ) -> Result<v1::LogoutReply, ApiError> {
     let context = api.take_request_key(&mut request)?;
     let Principal::Token(id) = api.caller.principal else {
-        return Ok(Err(Rejection::wrong_state(
+        return Err(Rejection::wrong_state(
             "the caller",
             "a holder of the cluster key",
             "only a token that the cluster has issued can be ended",
-        ))?);
+        )
+        .into());
     };
     context.propose(api, AccessChange::RevokeToken { id }.into()).await?;
     Ok(v1::LogoutReply {})

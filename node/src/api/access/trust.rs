@@ -114,7 +114,8 @@ pub(super) async fn rotate_cluster_key(
         // The caller's next connection trusts only the new key, so present it before the reply. The
         // caller needs the new fingerprint even if that fails. `maintain_keys` then logs the error
         // and tries again.
-        let (keys, valid) = (api.keys.clone(), api.key_record());
+        let keys = api.keys.clone();
+        let valid = api.key_record();
         let _ = offload(move || keys.sync_with_valid_keys_record(&valid)).await;
     }
     // Do not authorize again: the caller's key may have just become invalid, and the caller still

@@ -204,15 +204,13 @@ fn check_disk(api: &ApiContext, findings: &mut Findings) {
     match rustix::fs::statvfs(folder) {
         Ok(stat) => {
             let free = stat.f_bavail.saturating_mul(stat.f_frsize);
-            let (text, advice) = (
-                format!(
-                    "{path}: {} MiB free, the reserve is {} MiB",
-                    free >> 20,
-                    api.disk.reserve_bytes() >> 20
-                ),
-                "free disk space: a full disk stops the node, and new work is rejected unless a \
-                 majority of the voters has its reserve",
+            let text = format!(
+                "{path}: {} MiB free, the reserve is {} MiB",
+                free >> 20,
+                api.disk.reserve_bytes() >> 20
             );
+            let advice = "free disk space: a full disk stops the node, and new work is rejected unless a \
+                 majority of the voters has its reserve";
             if free < DISK_WARNING_BYTES.max(api.disk.reserve_bytes()) {
                 findings.add(Severity::Warning, "disk", text, advice);
             }

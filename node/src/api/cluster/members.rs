@@ -103,7 +103,8 @@ pub(super) async fn change_membership(
 /// If this node was just elected leader, waits briefly until it has heard from all members. Before
 /// that, it does not know which members are reachable or how far their logs lag behind.
 pub(crate) async fn wait_for_member_contact(api: &ApiContext) {
-    let (until, this) = (Instant::now() + MEMBER_CONTACT_TIMEOUT, api.replica.node());
+    let until = Instant::now() + MEMBER_CONTACT_TIMEOUT;
+    let this = api.replica.node();
     let is_silent = |member: &Member| {
         member.reachable != Some(true) || (member.lag_entries.is_none() && member.node != this)
     };
@@ -224,7 +225,8 @@ fn check_roles(
         // a completed replacement. If both ids are equal, `plan_change` rejects the call later.
         _ => return Ok(()),
     };
-    let (leaves, votes) = (&old.name, &new.name);
+    let leaves = &old.name;
+    let votes = &new.name;
     let problem = match (old.voter, new.voter) {
         (true, false) => return Ok(()),
         (false, true) => format!(

@@ -71,7 +71,8 @@ pub(crate) async fn status(api: &CallerApi, _: StatusRequest) -> Result<StatusRe
 /// Returns the leader's status, or else this node's own. This node collects its problems, which
 /// takes long, only if `with_problems` is set.
 async fn read_status(api: &CallerApi, with_problems: bool) -> Result<StatusReply, Status> {
-    let (mut is_for_client, mut confirmed) = (true, false);
+    let mut is_for_client = true;
+    let mut confirmed = false;
     if !api.headers.contains_key(UNCONFIRMED_READ) {
         if let Some(mut leader) = remote_leader_client(api) {
             let request = forwarded_request(api, StatusRequest {});

@@ -44,7 +44,8 @@ pub(crate) fn read_visible(
         Some(names) => names.iter().map(|name| Some(name.as_str())).collect(),
         None => vec![None],
     };
-    let (mut listed, mut omitted) = (Vec::new(), 0);
+    let mut listed = Vec::new();
+    let mut omitted = 0;
     for (kind, count) in ProblemKind::ALL.into_iter().zip(counts).filter(|(_, count)| *count > 0) {
         let mut found = Vec::new();
         for namespace in &namespaces {

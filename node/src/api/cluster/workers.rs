@@ -83,7 +83,8 @@ pub(crate) async fn list(api: &CallerApi, request: WorkersRequest) -> Result<Wor
         worker.node = Some(node);
         worker.fault = fault.reason;
     }
-    let (mut page, mut cursor) = (Page::new(limit), String::new());
+    let mut page = Page::new(limit);
+    let mut cursor = String::new();
     for mut worker in found.into_values().filter(|worker| worker.name > request.cursor) {
         if page.is_full() {
             return Ok(WorkersReply { workers: page.items, cursor });

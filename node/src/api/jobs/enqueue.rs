@@ -74,7 +74,8 @@ pub(crate) async fn enqueue(
         sessions
             .map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })),
     );
-    let (mut runs, mut positions) = (vec![v1::RunId::default(); count], positions.into_iter());
+    let mut runs = vec![v1::RunId::default(); count];
+    let mut positions = positions.into_iter();
     for reply in api.propose(origin::current(), items).await.into_iter().take(commands) {
         let Reply::Runs(stored) = reply? else { return Err(key_reused_error()) };
         for (run, position) in stored.into_iter().zip(&mut positions) {
@@ -100,12 +101,14 @@ fn prepare(
     let view = api.replica.shared_view();
     NamespaceRules::read(&view, &namespace).or_stop().check(&namespace, ActionSummary::Worker)?;
     let default_quota = api.disk.backlog_quota();
-    let mut numbered = Vec::from_iter(request.calls.iter().enumerate());
+    let mut numbered: Vec<_> = request.calls.iter().enumerate().collect();
     numbered.sort_by_key(|(_, call)| call.request_id.is_some());
     let mut items = Vec::new();
     for batch in numbered.chunk_by(|_, (_, next)| next.request_id.is_none()) {
-        let (mut context, mut calls, mut new_jobs, mut seen) =
-            (shared.clone(), vec![], vec![], BTreeSet::new());
+        let mut context = shared.clone();
+        let mut calls = vec![];
+        let mut new_jobs = vec![];
+        let mut seen = BTreeSet::new();
         for (index, call) in batch {
             let at_index = |error: Rejection| error.at_index(*index);
             calls.push(read_call(call, now).map_err(at_index)?);
@@ -210,9 +213,8 @@ fn immediate_run_requirements(term: &LeaderTerm, command: &Command) -> Option<Wo
     let status = state::read_task_status(view, job).or_stop()?;
     // Calls whose assignment is on its way do not count. Otherwise, once a call has needed a second
     // entry, so would all that follow it within two commits of each other.
-    let assigning = Vec::from_iter(
-        term.registry.slots().assigning().iter().filter(|run| run.task == job).copied(),
-    );
+    let assigning: Vec<_> =
+        term.registry.slots().assigning().iter().filter(|run| run.task == job).copied().collect();
     let is_ready = |run: &&RunId| {
         state::read_run(view, **run).or_stop().is_some_and(|run| run.state.is_ready())
     };
@@ -236,7 +238,9 @@ mod tests {
             (Start::DelayMs(7), false, None, None),
             (Start::AtUnixMs(7), true, None, None),
         ] {
-            let (job, key, start) = ("a.b".to_owned(), Some("k".to_owned()), Some(start));
+            let job = "a.b".to_owned();
+            let key = Some("k".to_owned());
+            let start = Some(start);
             let wire = v1::NewCall { job, key, start, replace, max_wait_ms, ..Default::default() };
             assert_eq!(
                 read_call(&wire, Timestamp::EPOCH).unwrap().wait_ms_max,

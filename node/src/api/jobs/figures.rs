@@ -49,8 +49,8 @@ impl JobReader {
         if self.workers.is_none() {
             self.workers = Some(available_workers(view)?);
         }
-        let (wanted, waiting) =
-            (WorkerRequirements::for_task(status), job.count(&CallStage::WAITING));
+        let wanted = WorkerRequirements::for_task(status);
+        let waiting = job.count(&CallStage::WAITING);
         let [scheduled, _, _, running, failed, finished, _] = job.counts;
         let workers =
             || self.workers.iter().flatten().filter(|worker| wanted.allows_session(worker));
@@ -79,10 +79,10 @@ impl JobReader {
             finished,
             oldest_unix_ms: if waiting > 0 { oldest_waiting_call(view, id)? } else { None },
             workers: workers().count() as u32,
-            versions: BTreeSet::from_iter(
-                workers().map(|worker| ReleaseId::of_worker(&worker.labels)),
-            )
-            .len() as u32,
+            versions: workers()
+                .map(|worker| ReleaseId::of_worker(&worker.labels))
+                .collect::<BTreeSet<_>>()
+                .len() as u32,
             arrivals_per_minute: arrivals,
             ends_per_minute: ends,
             drained_in_ms: (waiting * MINUTE_MS.unsigned_abs())
@@ -102,7 +102,9 @@ impl JobReader {
     /// one before. The time before the job was created does not count, nor does the minute before
     /// if it was idle.
     fn rates(&self, view: &impl View, id: TaskId, task: &Task) -> Result<[u64; 2], StorageFault> {
-        let (mut since, mut arrived, mut ended) = (self.now, 0, 0);
+        let mut since = self.now;
+        let mut arrived = 0;
+        let mut ended = 0;
         for begins in [self.now, self.now.plus_millis(-MINUTE_MS)].map(start_of_minute) {
             let minute: Option<JobMinute> =
                 read_record(view, &Key::JobMinute(id, JobMinute::slot(begins)))?;

@@ -55,10 +55,8 @@ pub(crate) async fn apply_app(
     check_and_label_jobs(&mut request)?;
     // All workers of a release repeat the same call. They need no quorum for this reply, because a
     // deposed leader can only delay a change until their next call.
-    let (own, applied_index) = (
-        ReleaseId::new(&request.namespace, &request.app, &request.version),
-        api.replica.metrics().applied_index,
-    );
+    let own = ReleaseId::new(&request.namespace, &request.app, &request.version);
+    let applied_index = api.replica.metrics().applied_index;
     if let Some(settled) = api
         .settled
         .lock()
@@ -75,9 +73,12 @@ pub(crate) async fn apply_app(
         [stable_hash(request.namespace.as_bytes()) as usize % api.publishing.len()]
     .lock()
     .await;
-    let (request, mut tries) = (Arc::new(request), 1..TRIES_ON_CONFLICT_MAX);
+    let request = Arc::new(request);
+    let mut tries = 1..TRIES_ON_CONFLICT_MAX;
     loop {
-        let (now, owned, sent) = (api.leader_time().await?, api.clone(), request.clone());
+        let now = api.leader_time().await?;
+        let owned = api.clone();
+        let sent = request.clone();
         let Plan { mut reply, changes, retirements, may_create, .. } =
             api.compute(move || Plan::new(&owned, &sent, now)).await??;
         if may_create
@@ -118,7 +119,8 @@ pub(crate) async fn apply_app(
         let mut held_back = api.held_back.lock();
         held_back.remove(&own);
         if !reply.waiting_for.is_empty() {
-            let (caller, waiting_for) = (api.caller.clone(), reply.waiting_for.clone());
+            let caller = api.caller.clone();
+            let waiting_for = reply.waiting_for.clone();
             remember(
                 &mut held_back,
                 own,
@@ -168,7 +170,8 @@ fn check_and_label_jobs(request: &mut ApplyAppRequest) -> Result<(), Rejection> 
             format!("expected at most {SUBMIT_MANY_ITEMS_MAX}"),
         ));
     }
-    let (prefix, mut names) = (format!("{}.", request.app), BTreeSet::new());
+    let prefix = format!("{}.", request.app);
+    let mut names = BTreeSet::new();
     for (index, task) in request.tasks.iter_mut().enumerate() {
         let invalid = |field: &str, expected: &str| {
             Err(Rejection::invalid(field, format!("expected {expected}")).at_index(index))
@@ -275,21 +278,18 @@ struct Plan {
 
 impl Plan {
     fn new(api: &CallerApi, request: &ApplyAppRequest, now: Timestamp) -> Result<Self, Rejection> {
-        let (view, own) = (
-            api.replica.view(),
-            ReleaseId::new(&request.namespace, &request.app, &request.version),
-        );
+        let view = api.replica.view();
+        let own = ReleaseId::new(&request.namespace, &request.app, &request.version);
         let workers = find_workers(&view, request, own);
         let mut stored = StoredJob::read_all(&view, request)?;
-        let defined = BTreeSet::from_iter(request.tasks.iter().map(v1::TaskSpec::name));
+        let defined: BTreeSet<_> = request.tasks.iter().map(v1::TaskSpec::name).collect();
         let others = stored.iter().filter(|(name, old)| {
             !defined.contains(name.as_str())
                 && !is_failure_job(name)
                 && !old.is_served_by(&workers[&own])
         });
-        let releases = BTreeSet::from_iter(
-            others.flat_map(|(_, old)| &old.job.releases).map(|release| release.id),
-        );
+        let releases: BTreeSet<_> =
+            others.flat_map(|(_, old)| &old.job.releases).map(|release| release.id).collect();
         // Programs that are gone for good must leave room for new releases.
         let other_programs = releases.into_iter().take(RELEASES_MAX / 2).collect();
         let (reply, changes, retirements) = Default::default();
@@ -328,12 +328,15 @@ impl Plan {
         old: Option<StoredJob>,
         now: Timestamp,
     ) -> Result<(), Rejection> {
-        let (mut wanted, name) = (Task::from_message(sent.clone(), now)?, sent.name().to_owned());
-        let (task, mut policy) = (task_ref(&wanted.spec), Some(wanted.spec.policy.clone()));
+        let mut wanted = Task::from_message(sent.clone(), now)?;
+        let name = sent.name().to_owned();
+        let task = task_ref(&wanted.spec);
+        let mut policy = Some(wanted.spec.policy.clone());
         // Hash the message, because `wanted` can contain the current time.
         let definition = stable_hash(&sent.encode_to_vec());
-        let (mut add, mut remove, mut opposed) =
-            (Some(Release { id: self.own, definition, since: now }), vec![], vec![]);
+        let mut add = Some(Release { id: self.own, definition, since: now });
+        let mut remove = vec![];
+        let mut opposed = vec![];
         for release in old.iter().flat_map(|old| &old.job.releases) {
             match (
                 self.workers.get(&release.id),
@@ -367,7 +370,7 @@ impl Plan {
                     self.reply.updated.push(name);
                     self.changes.definitions.push((wanted, Some(old.generation)));
                 }
-                let named = BTreeSet::from_iter(self.reply.waiting_for.iter().chain(opposed));
+                let named: BTreeSet<_> = self.reply.waiting_for.iter().chain(opposed).collect();
                 self.reply.waiting_for =
                     named.into_iter().take(NAMED_WORKERS_MAX).cloned().collect();
             }
@@ -391,7 +394,7 @@ impl Plan {
     /// kinds of workers that each know some of its jobs, so only a release that serves the job's
     /// queue can tell that the job has left the code.
     fn retire_if_forgotten(&mut self, name: String, old: StoredJob, has_problem: bool) {
-        let remove = Vec::from_iter(old.job.releases.iter().map(|release| release.id));
+        let remove: Vec<_> = old.job.releases.iter().map(|release| release.id).collect();
         // The calls of the job for failures go to the queues of other jobs, so its own queue may
         // have no worker.
         let is_served = is_failure_job(&name) || old.is_served_by(&self.workers[&self.own]);
@@ -409,7 +412,8 @@ impl Plan {
         let retires = old.job.count(&CallStage::ALL) == old.job.count(&CallStage::HISTORY)
             && !(old.is_paused || is_periodic || has_problem)
             && old.overrides() == PolicySpec::default();
-        let (task, mut changes) = (task_ref(&old.task.spec), Changes::default());
+        let task = task_ref(&old.task.spec);
+        let mut changes = Changes::default();
         if retires {
             self.reply.dequeued.push(name.clone());
         } else if is_periodic {
@@ -476,7 +480,8 @@ impl Changes {
     /// Tries the commands on a copy of the tables, and proposes them only if they all succeed. If
     /// one job is invalid, no job is changed.
     async fn propose(self, api: &CallerApi, now: Timestamp) -> Result<(), ApiError> {
-        let (context, mut definitions) = (RequestContext::without_key(&api.caller), Vec::new());
+        let context = RequestContext::without_key(&api.caller);
+        let mut definitions = Vec::new();
         for (wanted, generation) in self.definitions {
             definitions.push(context.to_proposal_item(match generation {
                 None => submit_command(api, &context, wanted, now).await?,
@@ -484,8 +489,8 @@ impl Changes {
                     let mut stored = load_task(api, &task_ref(&wanted.spec))?;
                     // The update must fail if the job has changed since the plan, and must inherit
                     // no policy from the old code.
-                    (stored.status.generation, stored.published) =
-                        (generation, PolicySpec::default());
+                    stored.status.generation = generation;
+                    stored.published = PolicySpec::default();
                     update_command(api, &context, wanted, stored, now).await?.0
                 }
             }));

@@ -42,8 +42,9 @@ pub(crate) async fn write(
     api: &CallerApi,
     request: v1::WriteStepRequest,
 ) -> Result<v1::WriteStepReply, ApiError> {
-    let (run, name, ran_ms) =
-        (from_wire::run_id(request.run)?, request.name, request.ran_ms.min(DURATION_MS_MAX));
+    let run = from_wire::run_id(request.run)?;
+    let name = request.name;
+    let ran_ms = request.ran_ms.min(DURATION_MS_MAX);
     let token = AttemptToken { index: request.token_index, position: request.token_position };
     validate_name("name", &name)?;
     validate_text("prompt", &request.prompt)?;
@@ -69,8 +70,8 @@ pub(crate) async fn write(
         Action::Gather(gather) => {
             check_count("calls", gather.calls.len(), SUBMIT_MANY_ITEMS_MAX)?;
             check_count("bytes of calls", gather.encoded_len(), CALL_VALUE_BYTES_MAX)?;
-            let ((view, access), now) =
-                (api.read(ApiMethod::WriteStep).await?, api.leader_time().await?);
+            let (view, access) = api.read(ApiMethod::WriteStep).await?;
+            let now = api.leader_time().await?;
             let parent = find_run(&view, &access, run)?;
             StepAction::Gather(
                 if read_step(&view, run, &name)
@@ -92,8 +93,8 @@ pub(crate) async fn write(
             )
         }
     };
-    let (context, command) =
-        (RequestContext::without_key(&api.caller), Command::Step { run, token, name, action });
+    let context = RequestContext::without_key(&api.caller);
+    let command = Command::Step { run, token, name, action };
     let Reply::Step { step, must_suspend } = context.propose(api, command).await? else {
         return Err(key_reused_error());
     };
@@ -130,7 +131,8 @@ fn read_gather(
     calls: &[v1::NewCall],
     now: Timestamp,
 ) -> Result<Gather, Rejection> {
-    let (mut new_jobs, mut tasks) = (Vec::new(), BTreeMap::new());
+    let mut new_jobs = Vec::new();
+    let mut tasks = BTreeMap::new();
     let mut read = |wire: &v1::NewCall| {
         if wire.key.is_some() || wire.request_id.is_some() {
             return Err(Rejection::invalid(
@@ -178,9 +180,11 @@ fn read_params(spec: &TaskSpec, wire: &v1::NewCall) -> Result<Vec<(String, Strin
         format!("{} is not a job; expected an object with its parameters, and no options", wire.job)
     };
     let values = values.ok_or_else(|| Rejection::invalid("args", problem()))?.into_iter();
-    let params = Vec::from_iter(values.map(|(name, value)| {
-        (name, value.as_str().map_or_else(|| value.to_string(), str::to_owned))
-    }));
+    let params = values
+        .map(|(name, value)| {
+            (name, value.as_str().map_or_else(|| value.to_string(), str::to_owned))
+        })
+        .collect::<Vec<_>>();
     validate_trigger_params(&params)?;
     sched_proto::params::check_request(spec, &params).map(|()| params)
 }
@@ -227,7 +231,8 @@ pub(crate) async fn answer(
     api: &CallerApi,
     mut request: v1::AnswerRequest,
 ) -> Result<v1::RunReply, ApiError> {
-    let (context, name) = (api.take_request_key(&mut request)?, request.name.clone());
+    let context = api.take_request_key(&mut request)?;
+    let name = request.name.clone();
     validate_name("name", &name)?;
     let value = check_value(&name, request.value_json.clone())?;
     let (view, access) = api.read(ApiMethod::Answer).await?;
@@ -261,7 +266,13 @@ fn find_answered_run(
     let task = match (request.run, request.task, &request.key) {
         (run, None, None) => return Ok(from_wire::run_id(run)?),
         (None, task, _) => from_wire::task_ref(task)?,
-        _ => Err(Rejection::invalid("run", "is given beside a task or key; expected one of them"))?,
+        _ => {
+            return Err(Rejection::invalid(
+                "run",
+                "is given beside a task or key; expected one of them",
+            )
+            .into());
+        }
     };
     let id = resolve_task(view, access, &task)?;
     let (_, status) = task_and_status(view, id)?;

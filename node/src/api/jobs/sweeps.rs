@@ -24,7 +24,8 @@ pub(crate) async fn change_calls(
     api: &CallerApi,
     mut request: v1::ChangeCallsRequest,
 ) -> Result<v1::Sweep, ApiError> {
-    let (context, change) = (api.take_request_key(&mut request)?, request.change());
+    let context = api.take_request_key(&mut request)?;
+    let change = request.change();
     let mut filter = from_wire::call_filter(request.filter, vec![CallStage::Failed])?;
     match change {
         v1::CallChange::Retry | v1::CallChange::Dismiss => {}
@@ -60,7 +61,9 @@ pub(crate) async fn settle_queue(
 ) -> Result<v1::SettleQueueReply, ApiError> {
     let key = call.request.clone();
     let context = api.take_request_key(&mut call)?;
-    let (namespace, queue, retry) = (namespace_or_default(call.namespace), call.queue, call.retry);
+    let namespace = namespace_or_default(call.namespace);
+    let queue = call.queue;
+    let retry = call.retry;
     validate::validate_name("namespace", &namespace)?;
     validate::validate_name("queue", &queue)?;
     let until = api.leader_time().await?;

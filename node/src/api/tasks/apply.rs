@@ -67,7 +67,8 @@ pub(crate) async fn apply_task_definition(
             let owned = api.clone();
             return api.compute(move || dry_run(&owned, plan, now)).await?;
         }
-        let (is_created, before) = (plan.is_created, api.replica.view());
+        let is_created = plan.is_created;
+        let before = api.replica.view();
         let outcome = api.propose(origin::current(), plan.items).await.pop();
         match outcome.unwrap_or(Err(ProposeError::Stopped)) {
             Ok(reply) => {
@@ -139,8 +140,8 @@ async fn load_requested_and_stored_task(
         (Definition::Patch(_), Some(target)) => Some(load_task(api, target)?),
         _ => None,
     };
-    let (zones, base) =
-        (api.zones.clone(), patched_task.as_ref().map(|seen| seen.task.spec.clone()));
+    let zones = api.zones.clone();
+    let base = patched_task.as_ref().map(|seen| seen.task.spec.clone());
     let read = move || match (definition, base) {
         (Definition::Spec(spec), _) => Task::from_message(spec, now),
         (Definition::Patch(patch), Some(base)) => apply_merge_patch(
@@ -233,8 +234,8 @@ pub(crate) async fn submit_command(
     now: Timestamp,
 ) -> Result<Command, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let (basis, context) =
-        (submit::SubmitContext::new(api, api.replica.view(), now), context.clone());
+    let basis = submit::SubmitContext::new(api, api.replica.view(), now);
+    let context = context.clone();
     let request = v1::SubmitRequest {
         task: Some(wanted.to_message()),
         late_ok: wanted.late_ok,
@@ -255,7 +256,9 @@ pub(crate) async fn update_command(
     now: Timestamp,
 ) -> Result<(Command, Vec<String>), ApiError> {
     stored.fill_in_published(&mut wanted.spec.policy);
-    let (id, state, spec) = (stored.id, stored.status.state, &stored.task.spec);
+    let id = stored.id;
+    let state = stored.status.state;
+    let spec = &stored.task.spec;
     let schedule_set_at = stored.task.last_change().schedule_set_at;
     let changed = differences(&wanted.spec, wanted.starts_when_accepted, spec, schedule_set_at);
     if state.is_ended() && !changed.is_empty() {
@@ -275,7 +278,8 @@ pub(crate) async fn update_command(
         late_ok: wanted.late_ok,
         ..Default::default()
     };
-    let (owned, context) = (api.clone(), context.clone());
+    let owned = api.clone();
+    let context = context.clone();
     let work = move || definitions::build_update_command(&owned, stored, &request, &context, now);
     let command = api.compute(work).await??;
     Ok((command, changed.into_iter().map(str::to_owned).collect()))

@@ -354,7 +354,8 @@ pub(crate) async fn propose_with_retry(
         }
         let seen = load_task(api, &task)?;
         let now = api.leader_time().await?;
-        let (compute, owned) = (compute.clone(), api.clone());
+        let compute = compute.clone();
+        let owned = api.clone();
         let command = api.compute(move || compute(&owned, seen, now)).await??;
         match context.propose(api, command).await {
             Err(ProposeError::Reject(Rejection::Changed { .. })) if !pinned => {}
@@ -373,7 +374,8 @@ pub(crate) async fn reschedule_task(
     let start = request.start.ok_or_else(|| {
         status::invalid_field("start", "is absent; expected an instant or a delay")
     })?;
-    let (late_ok, pinned) = (request.late_ok, request.generation);
+    let late_ok = request.late_ok;
+    let pinned = request.generation;
     let reply = propose_with_retry(
         api,
         &context,
@@ -480,7 +482,8 @@ pub(crate) async fn backfill(
     let task = from_wire::task_ref(request.task)?;
     let from = from_wire::instant("from", request.from_unix_ms)?;
     let to = from_wire::instant("to", request.to_unix_ms)?;
-    let (at_once, repeat) = (request.at_once, request.repeat);
+    let at_once = request.at_once;
+    let repeat = request.repeat;
     let on_wire = |reply: &Reply| to_wire::backfill_reply(reply).ok_or_else(key_reused_error);
     let compute =
         move |api: &CallerApi, seen: TaskSnapshot, now: Timestamp| -> Result<Command, Rejection> {

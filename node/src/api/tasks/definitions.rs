@@ -40,7 +40,8 @@ pub(crate) async fn update(
         let problem = "is missing; expected the generation of the definition that you read";
         return Err(Rejection::invalid("generation", problem).into());
     }
-    let (by, before) = (context.clone(), api.replica.view());
+    let by = context.clone();
+    let before = api.replica.view();
     let reply =
         propose_with_retry(api, &context, task, ApiMethod::Update, true, move |api, seen, now| {
             build_update_command(api, seen, &request, &by, now)
@@ -87,7 +88,8 @@ pub(crate) fn build_update_command(
         // reply in case the request is repeated.
         return Ok(update(spec, seen.status.policy.clone(), None, None));
     }
-    let (view, zones) = (api.replica.view(), &*api.zones);
+    let view = api.replica.view();
+    let zones = &*api.zones;
     let defaults = Config::read(&view).or_stop().policy_defaults();
     let policy = validate::validate_task_spec(
         &spec,

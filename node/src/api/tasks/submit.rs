@@ -92,7 +92,8 @@ async fn submit_batch(
     } else {
         requests.into_iter().map(prepare).collect()
     };
-    let (mut items, mut answers) = (Vec::with_capacity(count), Vec::with_capacity(count));
+    let mut items = Vec::with_capacity(count);
+    let mut answers = Vec::with_capacity(count);
     for item in prepared {
         answers.push(item.map(|(item, warnings)| {
             items.push(item);
@@ -143,7 +144,8 @@ async fn add_advice(
         .into_iter()
         .filter_map(|index| Some((index, TaskId(replies[index].as_ref().ok()?.id))))
         .collect();
-    let (leadership, view) = (api.leadership.clone(), api.replica.view());
+    let leadership = api.leadership.clone();
+    let view = api.replica.view();
     let advise =
         move |(index, id): (usize, TaskId)| (index, warnings::advise(&leadership, &view, id));
     for (index, warnings) in
@@ -312,7 +314,8 @@ mod tests {
     }
 
     fn prepare(request: SubmitRequest) -> Result<CommandWithOrigin, String> {
-        let (view, principal) = (MemTables::new(), Principal::Key { epoch: 0 });
+        let view = MemTables::new();
+        let principal = Principal::Key { epoch: 0 };
         let access = Access::read(&view, principal).unwrap().unwrap();
         let basis = SubmitContext {
             caller: Caller::from_access(access),

@@ -49,7 +49,8 @@ impl Filter {
 
     /// Whether the filter lets a task through.
     pub(crate) fn matches(&self, task: &Task) -> bool {
-        let (spec, name) = (&task.spec, task.spec.name.as_deref().unwrap_or_default());
+        let spec = &task.spec;
+        let name = task.spec.name.as_deref().unwrap_or_default();
         let namespace = self.namespace.as_ref();
         namespace.is_none_or(|namespace| *namespace == spec.namespace)
             && self.matches_name(name)

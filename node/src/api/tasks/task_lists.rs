@@ -132,8 +132,9 @@ impl IndexScan {
         if !self.prefix.is_empty() {
             return self.next_names(view, after);
         }
-        let (from, to, table) =
-            (self.range.0.as_slice(), self.range.1.as_slice(), self.index.table());
+        let from = self.range.0.as_slice();
+        let to = self.range.1.as_slice();
+        let table = self.index.table();
         if self.index.is_newest_first() {
             let end = if after.is_empty() { to } else { to.min(after) };
             return view.scan_back(table, from, end, INDEX_PAGE_SIZE);
@@ -150,7 +151,8 @@ impl IndexScan {
     /// another. The result also includes each namespace's first entry, even if it does not match.
     /// The scan has to read that entry to learn which namespace comes next.
     fn next_names(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, StorageFault> {
-        let (mut found, mut after) = (Vec::new(), after.to_vec());
+        let mut found = Vec::new();
+        let mut after = after.to_vec();
         while found.len() < INDEX_PAGE_SIZE {
             let mut from = Vec::new();
             if !after.is_empty() {
@@ -192,7 +194,8 @@ impl IndexScan {
 
 /// Returns the index ranges to scan for a query, in reading order.
 fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
-    let (filter, states) = (&wanted.filter, &wanted.states);
+    let filter = &wanted.filter;
+    let states = &wanted.states;
     let scopes = filter.namespaces_to_read(access);
     let list = |list: TaskList| {
         let range =
@@ -382,10 +385,13 @@ fn read_page(
     limit: usize,
     search: &SearchLimit,
 ) -> Result<ListTasksReply, StorageFault> {
-    let (walks, order) = (plan_scans(access, wanted), wanted.order());
+    let walks = plan_scans(access, wanted);
+    let order = wanted.order();
     let mut calendars = CalendarCache::default();
     let mut jobs = JobReader::new(wanted.now);
-    let (mut page, mut names, mut shown_count) = (Page::new(limit), 0, 0);
+    let mut page = Page::new(limit);
+    let mut names = 0;
+    let mut shown_count = 0;
     while let Some(walk) = walks.get(number) {
         let entries = walk.next_entries(view, &after)?;
         let is_last = entries.len() < INDEX_PAGE_SIZE;
@@ -505,7 +511,8 @@ mod tests {
         position: Position,
         limit: usize,
     ) -> ListTasksReply {
-        let (zones, search) = (SystemZones::open(), expired_search_limit());
+        let zones = SystemZones::open();
+        let search = expired_search_limit();
         read_page(seen, &zones, wanted, position, limit, &search).unwrap()
     }
 
@@ -516,7 +523,8 @@ mod tests {
         wanted: &TaskQuery,
         limit: usize,
     ) -> Vec<u64> {
-        let (mut ids, mut cursor) = (Vec::new(), String::new());
+        let mut ids = Vec::new();
+        let mut cursor = String::new();
         loop {
             let position = decode_cursor(&cursor).unwrap();
             let page = list_page((tables, access), wanted, position, limit);
@@ -609,7 +617,8 @@ mod tests {
 
     #[test]
     fn job_is_listed_once_with_its_figures() {
-        let (mut tables, viewer) = (paused_job(), access(AllowList::ANY));
+        let mut tables = paused_job();
+        let viewer = access(AllowList::ANY);
         apply(&mut tables, 9, 9, submit(TaskSpec::new(Schedule::Now, EncodedAction::default())));
         let running = task_query(TaskOrder::Unspecified, &[TaskState::Running], "");
         assert_eq!(list_all_pages(&tables, &viewer, &running, 1), [2, 1]);
@@ -634,7 +643,8 @@ mod tests {
 
     #[test]
     fn indexed_filters_return_matching_tasks() {
-        let (tables, everywhere) = (tables(), access(AllowList::ANY));
+        let tables = tables();
+        let everywhere = access(AllowList::ANY);
         let of = |change: fn(&mut TaskQuery)| {
             let mut wanted = TaskQuery::default();
             change(&mut wanted);

@@ -166,7 +166,8 @@ pub(crate) fn check_local_copies(
 /// Returns a warning if no worker serves the task's queue and has the labels that the task
 /// requires.
 pub(crate) fn check_workers(leadership: &Leadership, status: &TaskStatus) -> Option<String> {
-    let (queue, placement) = (status.queue.as_deref(), &status.policy.run.placement);
+    let queue = status.queue.as_deref();
+    let placement = &status.policy.run.placement;
     let wanted = WorkerRequirements::for_task(status);
     if (queue.is_none() && placement.require.is_empty())
         || leadership.term()?.registry.has_matching_worker(&wanted)

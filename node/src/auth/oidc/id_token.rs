@@ -121,7 +121,8 @@ impl signature::Verifier<Vec<u8>> for RingVerifier {
             (Algorithm::RS256, DecodingKeyKind::RsaModulusExponent { n, e }) => {
                 // Strip a leading zero from the modulus. Some libraries add it as a sign byte (RFC
                 // 7518, 6.3.1.1), and `ring` rejects it.
-                let (n, e) = (n.strip_prefix(&[0]).unwrap_or(n), e.as_slice());
+                let n = n.strip_prefix(&[0]).unwrap_or(n);
+                let e = e.as_slice();
                 RsaPublicKeyComponents { n, e }.verify(
                     &RSA_PKCS1_2048_8192_SHA256,
                     message,

@@ -313,8 +313,8 @@ mod tests {
         let part = |name: &str| {
             BASE64URL_NOPAD.decode(set["keys"][0][name].as_str().unwrap().as_bytes()).unwrap()
         };
-        let (private, public) =
-            ([vec![0_u8; 31], vec![1]].concat(), [vec![4], part("x"), part("y")].concat());
+        let private = [vec![0_u8; 31], vec![1]].concat();
+        let public = [vec![4], part("x"), part("y")].concat();
         let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
         EcdsaKeyPair::from_private_key_and_public_key(
             algorithm,
@@ -332,7 +332,8 @@ mod tests {
     fn fuzz_sign_on() {
         let read =
             |name: &str| std::fs::read_to_string(sched_fuzz::corpus("sign_on").join(name)).unwrap();
-        let (token, pair) = (read("token"), key_pair(&read("keys")));
+        let token = read("token");
+        let pair = key_pair(&read("keys"));
         let keys: KeySet = serde_json::from_str(&read("keys")).unwrap();
         let provider = Provider {
             issuer: "https://id.example.org".into(),

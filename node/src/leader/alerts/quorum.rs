@@ -43,7 +43,7 @@ pub(crate) async fn run(shared: Arc<SharedNodeState>) {
     // not have, so the node need not store whether it did.
     let pagers =
         alarm_channels(&shared).into_iter().filter(|channel| channel.format == Format::PagerDuty);
-    let mut told = BTreeMap::from_iter(pagers.map(|channel| (channel.name, false)));
+    let mut told: BTreeMap<_, _> = pagers.map(|channel| (channel.name, false)).collect();
     loop {
         let alarm = no_quorum_alarm(&shared);
         let mut next_try = Instant::now() + ALARM_DELAY;

@@ -243,7 +243,9 @@ fn record_skews(term: &LeaderTerm, found: Vec<ClockSkew>) {
     let mut known = term.clocks.lock();
     for new in &found {
         let was = known.iter().any(|old| old.node == new.node && old.exceeds_limit());
-        let (node, address, ahead_ms) = (new.node, &new.address, new.ahead_ms);
+        let node = new.node;
+        let address = &new.address;
+        let ahead_ms = new.ahead_ms;
         match (was, new.exceeds_limit()) {
             (false, true) => tracing::error!(
                 node,
@@ -391,7 +393,8 @@ fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -
     };
     // An even number of clocks has two middle values. Use the value closer to this node's clock as
     // the median.
-    let (lower, upper) = (ahead_ms[(ahead_ms.len() - 1) / 2], ahead_ms[ahead_ms.len() / 2]);
+    let lower = ahead_ms[(ahead_ms.len() - 1) / 2];
+    let upper = ahead_ms[ahead_ms.len() / 2];
     let median = if near(lower, 0) <= near(upper, 0) { lower } else { upper };
     if !majority_at(0) {
         if ahead_ms.iter().any(|ahead| majority_at(*ahead)) {

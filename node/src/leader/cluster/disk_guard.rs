@@ -60,8 +60,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             );
             term.hand_over().await;
         }
-        let (applied, is_calm) =
-            (term.replica.metrics().applied_index, term.low_disks.lock().is_empty());
+        let applied = term.replica.metrics().applied_index;
+        let is_calm = term.low_disks.lock().is_empty();
         for _ in 0..IDLE_POLL_INTERVALS {
             term.clock.tick(POLL_INTERVAL).await;
             if !is_calm || term.disk.is_low() || term.replica.metrics().applied_index != applied {
@@ -107,7 +107,9 @@ async fn poll_members(term: &LeaderTerm) -> DiskCheckResult {
         .map(|member| async { (member.voter, clocks::fetch_member_status(term, member).await) })
         .collect();
     let own = term.disk.is_low();
-    let (mut low, mut faulty, mut fine) = (BTreeSet::new(), BTreeMap::new(), usize::from(!own));
+    let mut low = BTreeSet::new();
+    let mut faulty = BTreeMap::new();
+    let mut fine = usize::from(!own);
     if own {
         low.insert(this.0);
     }

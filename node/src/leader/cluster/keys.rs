@@ -72,7 +72,9 @@ async fn fetch_newest_key(shared: &SharedNodeState) {
         let Ok(keys) = enroll(&address, TrustAnchor::Node(key), &certificate, "").await else {
             continue;
         };
-        let (owner, epoch, newest) = (shared.keys.clone(), *epoch, *newest);
+        let owner = shared.keys.clone();
+        let epoch = *epoch;
+        let newest = *newest;
         let added = offload(move || add_newest_key(&owner, &keys, epoch, newest)).await;
         match added {
             Ok(Ok(true)) => return,

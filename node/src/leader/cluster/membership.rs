@@ -45,7 +45,8 @@ struct MembershipState<'a> {
 
 /// Makes automatic membership changes until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
-    let (replica, mut logged) = (&term.replica, None);
+    let replica = &term.replica;
+    let mut logged = None;
     loop {
         term.clock.tick(CHECK_INTERVAL).await;
         let mut set = None;

@@ -43,8 +43,10 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
 /// Fails if any members are unreachable or have not reported their level. The error lists these
 /// members.
 pub(crate) fn highest_common_feature_level(term: &LeaderTerm) -> Result<u32, Vec<String>> {
-    let (replicas, this) = (term.replicas.lock(), term.replica.node());
-    let (mut lowest, mut silent) = (SUPPORTED_FEATURE_LEVEL_MAX, Vec::new());
+    let replicas = term.replicas.lock();
+    let this = term.replica.node();
+    let mut lowest = SUPPORTED_FEATURE_LEVEL_MAX;
+    let mut silent = Vec::new();
     for member in term.replica.members().into_iter().filter(|member| member.node != this) {
         match replicas.get(&member.node.0) {
             Some(replica) if member.reachable == Some(true) => {

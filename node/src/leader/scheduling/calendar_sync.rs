@@ -49,15 +49,17 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             let due = next_due_calendar(&term.replica.view(), &turns).or_stop();
             let Some(due) = due else { break };
             let _permit = turns.take(QuotaKey::from_name(&due.namespace));
-            let (source, description) = (due.source.clone(), due.calendar.spec.description.clone());
+            let source = due.source.clone();
+            let description = due.calendar.spec.description.clone();
             let found =
                 calendar_fetch::read(&term.zones, &due.rules, (description, source), due.now);
             let found = on_behalf_of(&due.namespace, found).await;
             if let Ok(reading) = &found
                 && !reading.warnings.is_empty()
             {
-                let (namespace, name, warnings) =
-                    (&due.namespace, &due.name, reading.warnings.join("; "));
+                let namespace = &due.namespace;
+                let name = &due.name;
+                let warnings = reading.warnings.join("; ");
                 tracing::info!(namespace, name, warnings, "calendar read with warnings");
             }
             let command = command_after_fetch(due, found.map(|reading| reading.calendar));

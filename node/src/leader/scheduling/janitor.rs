@@ -110,7 +110,8 @@ fn excess_calls(
     for task in state::job_ids(view)? {
         let Some(status) = state::read_task_status(view, task)? else { continue };
         let stored = status.job.map_or(0, |job| job.count(&CallStage::HISTORY));
-        let (mut wanted, most) = (stored, u64::from(status.policy.retention.finished_max));
+        let mut wanted = stored;
+        let most = u64::from(status.policy.retention.finished_max);
         if needs_space {
             let old = ALL_POSITIONS.start..(now.plus_millis(-RESULT_KEPT_MS_MIN), 0);
             let limit = stored.div_ceil(4).min(CALLS_PER_ROUND_MAX) as usize;
@@ -127,7 +128,8 @@ fn excess_calls(
         jobs.push((wanted, stored, task));
     }
     jobs.sort_unstable();
-    let (mut left, mut excess) = (Config::read(view)?.ended_tasks_max(), Vec::new());
+    let mut left = Config::read(view)?.ended_tasks_max();
+    let mut excess = Vec::new();
     for (served, &(wanted, stored, task)) in jobs.iter().enumerate() {
         let kept = wanted.min(left / (jobs.len() - served) as u64);
         left -= kept;
@@ -226,14 +228,15 @@ mod tests {
         let excess = |state: &TestState, now_ms, needs_space| {
             let found =
                 excess_calls(&state.tables, Timestamp::from_millis(now_ms), needs_space).unwrap();
-            Vec::from_iter(found.into_iter().map(|(_, count)| count))
+            found.into_iter().map(|(_, count)| count).collect::<Vec<_>>()
         };
         assert_eq!(excess(&state, 60_000, false), [0, 3, 0]);
         assert_eq!(excess(&state, 1000, true), [0, 3, 0], "fresh results stay");
         assert_eq!(excess(&state, 60_000, true), [1, 3, 30]);
         let mut config = Config::default();
         config.set("keep_ended_tasks", "29").unwrap();
-        let (table, key) = (Key::Config.table(), Key::Config.encode());
+        let table = Key::Config.table();
+        let key = Key::Config.encode();
         state.tables.write(vec![Change::Put { table, key, value: encode(Kind::Config, &config) }]);
         assert_eq!(excess(&state, 0, false), [0, 3, 100]);
     }

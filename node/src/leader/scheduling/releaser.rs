@@ -80,7 +80,8 @@ fn plan_round(
     zones: &dyn Zones,
     ranges: Vec<KeyRange>,
 ) -> Result<(Vec<Command>, Vec<KeyRange>), StorageFault> {
-    let (mut runs, mut rest) = (BTreeSet::new(), Vec::new());
+    let mut runs = BTreeSet::new();
+    let mut rest = Vec::new();
     for (from, to) in ranges {
         let mut page = view.scan(Table::Groups, &from, &to, ENTRIES_PER_RANGE_MAX + 1)?;
         if page.len() > ENTRIES_PER_RANGE_MAX {

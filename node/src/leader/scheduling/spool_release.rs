@@ -54,7 +54,8 @@ fn plan_spool_release(
     if meta.shutdown.is_some() {
         return Ok(Vec::new());
     }
-    let (mut items, mut calendars) = (Vec::new(), CalendarCache::default());
+    let mut items = Vec::new();
+    let mut calendars = CalendarCache::default();
     for seq in meta.spool_head..meta.spool_tail.min(meta.spool_head + OPERATIONS_PER_STEP) {
         let (generation, next) = match state::spool_op(view, seq)?.map(|op| op.action) {
             Some(SpoolAction::Enqueue(task)) => {

@@ -147,8 +147,8 @@ mod tests {
         let (link, mut rx) = Link::new();
         let within = [("shop", 10_000); WAITING_OUTPUT_REQUESTS_SHARE];
         for (namespace, expected_ms) in within.into_iter().chain([("shop", 0), ("bank", 10_000)]) {
-            let (link, request) =
-                (link.clone(), OutputRequest { wait_ms: 10_000, ..OutputRequest::default() });
+            let link = link.clone();
+            let request = OutputRequest { wait_ms: 10_000, ..OutputRequest::default() };
             tokio::spawn(async move { link.request_output(namespace, request).await });
             assert_eq!(rx.recv().await.unwrap().unwrap().output_requests[0].wait_ms, expected_ms);
         }

@@ -65,7 +65,8 @@ const ROUND_PAUSE_MIN: Duration = Duration::from_millis(200);
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     loop {
         let _ = timeout(ROUND_PAUSE_MAX, term.local_tasks.notified()).await;
-        let (leader, began) = (term.clone(), Instant::now());
+        let leader = term.clone();
+        let began = Instant::now();
         // `offload` logs a panic, and the next round tries again.
         let _ = offload(move || send_copies(&leader).or_stop()).await;
         // In a large cluster, this duty takes at most a fifth of a processor.
@@ -115,7 +116,8 @@ pub(crate) fn warn_of_absent_workers(
     id: TaskId,
 ) -> Option<String> {
     let status = state::read_task_status(view, id).or_stop().filter(TaskStatus::is_local)?;
-    let (task, known) = (state::task(view, id).or_stop()?, known_workers(view).or_stop());
+    let task = state::task(view, id).or_stop()?;
+    let known = known_workers(view).or_stop();
     let mut absent = find_workers(&task.spec, &status, &known).ok()?;
     let links = term.registry.links_by_name();
     absent.retain(|worker| !links.contains_key(*worker));
@@ -127,8 +129,8 @@ pub(crate) fn warn_of_absent_workers(
 
 fn send_copies(term: &LeaderTerm) -> Result<(), StorageFault> {
     let view = term.replica.view();
-    let (meta, drained) =
-        (state::read_counters_and_flags(&view)?, state::drained_worker_names(&view)?);
+    let meta = state::read_counters_and_flags(&view)?;
+    let drained = state::drained_worker_names(&view)?;
     let index = if meta.shutdown.is_some() {
         Vec::new()
     } else {
@@ -164,7 +166,8 @@ fn send_copies(term: &LeaderTerm) -> Result<(), StorageFault> {
         if link.machine.lock().as_ref().is_none_or(|machine| machine.local_version == version) {
             continue;
         }
-        let (mut tasks, mut bytes) = (Vec::new(), 0);
+        let mut tasks = Vec::new();
+        let mut bytes = 0;
         let times_max = TIMES_PER_TASK_MAX.min(TIMES_PER_COPY_MAX / ids.len().max(1));
         for task in ids
             .into_iter()
@@ -198,10 +201,11 @@ fn copy_task(
     times_max: usize,
     calendars: &mut CalendarCache,
 ) -> Option<pb::LocalTask> {
-    let (spec, status) =
-        (state::task(view, id).or_stop()?.spec, state::read_task_status(view, id).or_stop()?);
+    let spec = state::task(view, id).or_stop()?.spec;
+    let status = state::read_task_status(view, id).or_stop()?;
     let NextRun::At(next) = status.next else { return None };
-    let (now, policy) = (term.clock.now(), &status.policy);
+    let now = term.clock.now();
+    let policy = &status.policy;
     let recurrence = compile_schedule(&spec, &*term.zones).ok()?;
     let calendars = calendars.for_task(view, &*term.zones, &status).or_stop();
     // Each search gets a new budget of steps.
@@ -234,7 +238,7 @@ fn copy_task(
         worker: if policy.run.each_worker { worker.to_owned() } else { String::new() },
         ..Default::default()
     };
-    let (may_overlap, may_queue) =
-        (policy.overlap == OverlapPolicy::Allow, policy.overlap != OverlapPolicy::Skip);
+    let may_overlap = policy.overlap == OverlapPolicy::Allow;
+    let may_queue = policy.overlap != OverlapPolicy::Skip;
     Some(pb::LocalTask { task: id.0, run: Some(run), due_ms, may_overlap, may_queue })
 }

@@ -125,7 +125,8 @@ fn answer_report(
     result: Result<Reply, ProposeError>,
     message: &mut ToWorker,
 ) {
-    let (run, token) = (report.run, report.token);
+    let run = report.run;
+    let token = report.token;
     match (report.kind, result) {
         (_, Err(ProposeError::Reject(reject @ Rejection::OtherJournal { .. }))) => {
             // Close the connection at once. The worker's journal was rejected, so the worker no

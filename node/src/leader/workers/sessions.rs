@@ -174,8 +174,8 @@ fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<F
     if hello.cluster.is_empty() || hello.cluster == own {
         return None;
     }
-    let (worker, theirs) =
-        (truncate_for_message(&hello.worker), truncate_for_message(&hello.cluster));
+    let worker = truncate_for_message(&hello.worker);
+    let theirs = truncate_for_message(&hello.cluster);
     shared.counters.workers_refused.add(1);
     tracing::warn!(worker, cluster = theirs, "worker of another cluster refused");
     let reason = format!(
@@ -229,8 +229,9 @@ pub(crate) async fn open_session(
         let reason = "its node was removed from the cluster";
         return Err(convert::failure(FailureKind::WrongState, reason));
     }
-    let (draining, prefetch, dedicated) =
-        (hello.draining || is_removed, hello.prefetch, hello.dedicated);
+    let draining = hello.draining || is_removed;
+    let prefetch = hello.prefetch;
+    let dedicated = hello.dedicated;
     let command = session_open_from_wire(hello).map_err(invalid_hello)?;
     let Command::SessionOpen { worker, journal, slots, labels, queues, .. } = &command else {
         return Err(invalid_hello("the Hello is invalid"));
@@ -257,8 +258,10 @@ pub(crate) async fn open_session(
         );
         return Err(convert::failure(FailureKind::NameTaken, reason));
     }
-    let (journal, slots) = (*journal, *slots);
-    let (labels, queues) = (labels.clone(), queues.clone());
+    let journal = *journal;
+    let slots = *slots;
+    let labels = labels.clone();
+    let queues = queues.clone();
     let (id, opened_at_position, dispositions) =
         match propose_item(term, worker_proposal_item(caller, command)).await {
             Ok(Reply::Session { id, opened_at_position, dispositions }) => {
@@ -454,7 +457,8 @@ impl WorkerConnection {
         token: AttemptToken,
         command: Command,
     ) {
-        let (session, link) = (self.session, self.link.clone());
+        let session = self.session;
+        let link = self.link.clone();
         term.reports.push(Report {
             kind,
             session,
@@ -530,7 +534,8 @@ impl WorkerConnection {
     /// leaving are reassigned without waiting for the lease to expire. The attempts in `kept` wait
     /// for the worker to return.
     async fn close(&self, shared: &SharedNodeState, kept: &[Attempt]) {
-        let (session, opened_at_position) = (self.session, self.opened_at_position);
+        let session = self.session;
+        let opened_at_position = self.opened_at_position;
         let kept = kept.iter().take(SESSION_ATTEMPT_TOKENS_MAX);
         let mut kept: BTreeSet<RunId> =
             kept.filter_map(|kept| Some(self.parse_attempt(Some(kept))?.0)).collect();

@@ -271,7 +271,8 @@ fn invalid_task_error_names_the_field() {
         spec.schedule = Some(wire_schedule(v1::schedule::Form::Cron(cron)));
     }
     fn policy(spec: &mut v1::TaskSpec, key: &str, value: &str) {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         spec.policy = vec![v1::Param { key, value }];
     }
     let table: [InvalidFieldCase; 9] = [

@@ -119,7 +119,8 @@ fn assign(task: u64) -> Command {
 
 /// Returns one command of each kind for that state.
 pub(crate) fn one_of_each_kind() -> Vec<Command> {
-    let (a, d) = (TaskRef::Id(TaskId(1)), TaskRef::Id(TaskId(4)));
+    let a = TaskRef::Id(TaskId(1));
+    let d = TaskRef::Id(TaskId(4));
     let (spec, policy) = task("a", every_second(), "at-most-once");
     let range = MissedRange {
         first: timestamp(NOW),

@@ -93,8 +93,12 @@ fn exercise_schedule(schedule: &Schedule, zones: &BundledZones) -> String {
 /// Parses a schedule. Lines set the zone (`ZONE`), times in milliseconds (`START`, `RDATE`,
 /// `EXDATE`) or the policy for clock changes (`DST`); all others are rules.
 fn parse_rrule_schedule(text: &str) -> Schedule {
-    let (mut rules, mut rdates, mut exdates) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut zone, mut dst, mut dtstart) = ("UTC".to_owned(), DstPolicy::Shift, NOW);
+    let mut rules = Vec::new();
+    let mut rdates = Vec::new();
+    let mut exdates = Vec::new();
+    let mut zone = "UTC".to_owned();
+    let mut dst = DstPolicy::Shift;
+    let mut dtstart = NOW;
     for line in text.lines() {
         let at = |text: &str| Timestamp::from_millis(text.trim().parse().unwrap_or_default());
         match line.split_once(' ') {

@@ -181,7 +181,9 @@ impl SimWorker {
 
     /// Lives until the port's life is over.
     pub(crate) fn spawn(self: &Arc<Self>, port: &Port) {
-        let (this, port, chance) = (self.clone(), port.clone(), env().fork_rng());
+        let this = self.clone();
+        let port = port.clone();
+        let chance = env().fork_rng();
         tokio::spawn(async move {
             let life = port.life.clone();
             tokio::select! {
@@ -341,7 +343,8 @@ impl Machine {
 
 /// Runs a process under its supervisor.
 async fn run_process(actor: Arc<SimWorker>, assignment: Assignment, kill: CancellationToken) {
-    let (env, begun) = (env(), actor.wall_time());
+    let env = env();
+    let begun = actor.wall_time();
     let (duration, success) = match &assignment.action {
         Action::Sample(sample) => (Duration::from_millis(sample.duration_ms), sample.succeed),
         Action::Command(_) => (Duration::from_secs(3), true),

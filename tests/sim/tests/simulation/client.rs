@@ -310,7 +310,8 @@ impl Client {
             late_ok: true,
             advise: false,
         };
-        let (sent, asked_ms) = (request.clone(), self.env.now_ms());
+        let sent = request.clone();
+        let asked_ms = self.env.now_ms();
         let answer = self
             .call("submit", move |mut client| {
                 let request = sent.clone();
@@ -345,7 +346,8 @@ impl Client {
     }
 
     async fn call_job(&mut self) {
-        let (job, asked_ms) = (random_job(&mut self.chance), self.env.now_ms());
+        let job = random_job(&mut self.chance);
+        let asked_ms = self.env.now_ms();
         let request = EnqueueRequest {
             request: self.new_request_key(),
             namespace: String::new(),
@@ -371,7 +373,8 @@ impl Client {
 
     async fn submit_to_queue(&mut self) {
         self.submitted += 1;
-        let (mark, asked_ms) = (format!("{}-{}", self.name, self.submitted), self.env.now_ms());
+        let mark = format!("{}-{}", self.name, self.submitted);
+        let asked_ms = self.env.now_ms();
         // Only calls have keys.
         let job = Some(random_job(&mut self.chance))
             .filter(|job| !["keep", "replace"].contains(job))

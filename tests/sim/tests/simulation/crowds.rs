@@ -95,7 +95,8 @@ async fn run_scenario() {
     for host in &cluster.hosts {
         host.start().await;
     }
-    let (recorder, nodes) = (Arc::new(Recorder::default()), (1..=setup.nodes).map(client_address));
+    let recorder = Arc::new(Recorder::default());
+    let nodes = (1..=setup.nodes).map(client_address);
     let ports = ["w1", "w2"].map(|name| {
         let port = Port::new(name);
         SimWorker::new(name.to_owned(), nodes.clone().collect(), (2, 100), recorder.clone())

@@ -190,7 +190,8 @@ impl FaultInjector {
     fn crash_some(&self, chance: &mut SeededRng) {
         for _ in 0..=self.hosts.len() / 2 {
             if let Some(host) = chance.pick(&self.hosts).cloned() {
-                let (after, down) = (chance.next_below(300), chance.range(50, 2_000));
+                let after = chance.next_below(300);
+                let down = chance.range(50, 2_000);
                 let this = self.clone();
                 tokio::spawn(async move {
                     sleep(Duration::from_millis(after)).await;
@@ -268,7 +269,8 @@ impl FaultInjector {
 
     fn cut_links_for(&self, what: &str, cut: CutLinks, ms: u64) {
         self.env.set_cut_links(what, cut);
-        let (env, what) = (self.env.clone(), what.to_owned());
+        let env = self.env.clone();
+        let what = what.to_owned();
         tokio::spawn(async move {
             sleep(Duration::from_millis(ms)).await;
             env.log_event(format!("{what} heals"));
@@ -285,7 +287,8 @@ impl FaultInjector {
         };
         self.env.log_event(format!("storm: {weather:?}"));
         self.env.set_network_conditions(weather);
-        let (env, ms) = (self.env.clone(), chance.range(500, 8_000));
+        let env = self.env.clone();
+        let ms = chance.range(500, 8_000);
         tokio::spawn(async move {
             sleep(Duration::from_millis(ms)).await;
             env.set_network_conditions(NetworkConditions::default());
@@ -340,7 +343,8 @@ impl FaultInjector {
         // some longer than long leases.
         let (from, to) =
             [(200, 14_000), (7_000, 22_000)][usize::try_from(chance.next_below(2)).unwrap_or(0)];
-        let (what, ms) = (chance.next_below(5), chance.range(from, to));
+        let what = chance.next_below(5);
+        let ms = chance.range(from, to);
         let name = seat.actor.name();
         if what == 3 {
             self.env.log_event(format!("{name}: is cut off for {ms} ms"));
@@ -399,7 +403,8 @@ impl FaultInjector {
         let voters: Vec<NodeId> = self.hosts.iter().map(|host| NodeId(host.id)).collect();
         let fewer: Vec<NodeId> = voters.iter().copied().filter(|node| node.0 != out.id).collect();
         self.env.log_event(format!("{}: becomes a learner", out.name));
-        let (this, ms) = (self.clone(), chance.range(200, 5_000));
+        let this = self.clone();
+        let ms = chance.range(200, 5_000);
         tokio::spawn(async move {
             this.set_voters(&fewer).await;
             sleep(Duration::from_millis(ms)).await;
@@ -431,8 +436,8 @@ impl FaultInjector {
             seat.actor.set_frozen(false);
             seat.start();
         }
-        let (this, all) =
-            (self.clone(), self.hosts.iter().map(|host| NodeId(host.id)).collect::<Vec<_>>());
+        let this = self.clone();
+        let all: Vec<_> = self.hosts.iter().map(|host| NodeId(host.id)).collect();
         tokio::spawn(async move {
             while !this.set_voters(&all).await {
                 sleep(Duration::from_millis(300)).await;

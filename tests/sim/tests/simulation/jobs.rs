@@ -35,7 +35,8 @@ pub(crate) fn random_job(chance: &mut SeededRng) -> &'static str {
 pub(crate) fn new_call(job: &str) -> NewCall {
     let key = (matches!(job, "keep" | "replace") && !env().has_mutant(Mutant::KeyDropped))
         .then(|| job.to_owned());
-    let (args, replace) = (format!("{job:?}").into(), key.as_deref() == Some("replace"));
+    let args = format!("{job:?}").into();
+    let replace = key.as_deref() == Some("replace");
     NewCall { job: format!("{APP}.{job}"), args, key, replace, ..NewCall::default() }
 }
 
@@ -139,7 +140,9 @@ impl JobHistory {
     /// Checks that each call has run after it was made, that no crash has failed a healthy job, and
     /// that the rate has held. Returns the number of prefetched attempts.
     pub(crate) fn check(&self, env: &Environment, view: &impl View) -> Result<u64, StorageFault> {
-        let (inner, mut rated_ms, mut prefetched) = (self.0.lock(), Vec::new(), 0);
+        let inner = self.0.lock();
+        let mut rated_ms = Vec::new();
+        let mut prefetched = 0;
         for (id, asked_ms) in &inner.calls {
             let Some(run) = read_record::<Run>(view, &Key::Run(*id))? else {
                 env.record_finding(format!("the call {id} was acknowledged, and has no run"));

@@ -87,7 +87,8 @@ fn print_summary(outcomes: &[Outcome], began: Instant) {
 
 #[test]
 fn invariants_hold_for_all_seeds() {
-    let (first, began) = (number_from_env("SIM_SEED").unwrap_or(1), Instant::now());
+    let first = number_from_env("SIM_SEED").unwrap_or(1);
+    let began = Instant::now();
     let time = number_from_env("SIM_SECONDS").map(Duration::from_secs);
     let count = number_from_env("SIM_SEEDS").unwrap_or(if time.is_some() {
         u64::MAX
@@ -114,7 +115,8 @@ fn invariants_hold_for_all_seeds() {
 fn a_seed_replays_to_the_same_trace() {
     let count = if std::env::var_os("PROVE").is_some() { 3 } else { 1 };
     for seed in derive_seeds(1).take(count) {
-        let (one, other) = (run::run_seed(seed, None), run::run_seed(seed, None));
+        let one = run::run_seed(seed, None);
+        let other = run::run_seed(seed, None);
         assert_eq!(one.trace, other.trace, "seed {seed}\n{}\n{}", one.log, other.log);
         assert!(one.trace.1 > 1_000, "seed {seed} has {} events", one.trace.1);
     }

@@ -61,7 +61,8 @@ fn request(env: &Environment, policy: &[(&str, &str)]) -> v1::SubmitRequest {
 /// crashes and its clock is stepped, so that an occurrence may be lost, as under cron.
 async fn run_scenario(seed: u64) -> usize {
     let env = Environment::install(seed, None);
-    let (mut chance, is_steady) = (env.fork_rng(), seed.is_multiple_of(2));
+    let mut chance = env.fork_rng();
+    let is_steady = seed.is_multiple_of(2);
     let setup = ClusterSetup { nodes: 3, snapshot_entries: 200, log_keep_entries: 100 };
     let hosts: Vec<Arc<Host>> = (1..=setup.nodes).map(|id| Host::new(id, setup)).collect();
     for host in &hosts {
@@ -115,7 +116,8 @@ async fn run_scenario(seed: u64) -> usize {
     let mut counts = BTreeMap::<_, (usize, usize)>::new();
     // An at-least-once run starts again if its lease expires. An offline start has another run id,
     // so it still counts beside that run.
-    let (mut starts, mut seen) = (worker.actor.command_starts.lock().clone(), BTreeSet::new());
+    let mut starts = worker.actor.command_starts.lock().clone();
+    let mut seen = BTreeSet::new();
     starts.retain(|job| seen.insert(job.run) || job.delivery == DeliveryGuarantee::AtMostOnce);
     starts
         .iter()

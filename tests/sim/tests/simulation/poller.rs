@@ -117,7 +117,8 @@ impl Poller {
     }
 
     async fn run(mut self, host: &str, nodes: u64, faults_end: Instant) {
-        let (port, mut node) = (Port::new(host), 1);
+        let port = Port::new(host);
+        let mut node = 1;
         for seq in 1.. {
             // Only a worker with contact restarts at random. Without contact it polls so often that
             // it would nearly always restart before its lease ends, and the end of a lease would
@@ -162,7 +163,8 @@ impl Poller {
 
     /// Sends a poll, and gives it up if an attempt ends meanwhile. Returns false if it fails.
     async fn poll(&mut self, port: &Port, node: u64, seq: u64) -> bool {
-        let (sent_at, has_reports) = (self.env.uptime(), !self.ended.is_empty());
+        let sent_at = self.env.uptime();
+        let has_reports = !self.ended.is_empty();
         let mut client = WorkerGatewayClient::new(port.channel(&client_address(node)));
         let mut answer = Box::pin(timeout(POLL_TIMEOUT, client.poll(self.build_request(seq))));
         while has_reports || self.ended.is_empty() {

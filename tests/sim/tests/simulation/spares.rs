@@ -66,11 +66,13 @@ fn spare_follower_gets_all_entries_in_few_appends() {
 #[test]
 fn neither_a_read_on_the_spare_follower_nor_a_slow_disk_elsewhere_waits_for_its_batch() {
     run_on_clusters(3, async |hosts| {
-        let ([_, _, spare], began) = (begin_steady_load(hosts).await, Instant::now());
+        let [_, _, spare] = begin_steady_load(hosts).await;
+        let began = Instant::now();
         replica(spare).read_barrier().await.expect("it reads");
         assert!(began.elapsed() < PROMPTLY, "read after {:?}", began.elapsed());
 
-        let ([leader, prompt, _], began) = (begin_steady_load(hosts).await, Instant::now());
+        let [leader, prompt, _] = begin_steady_load(hosts).await;
+        let began = Instant::now();
         prompt.disk.slow_down(1000);
         commit(leader, 1).await;
         assert!(began.elapsed() < PROMPTLY, "committed after {:?}", began.elapsed());
@@ -82,7 +84,8 @@ fn spare_follower_does_not_slow_a_failover() {
     let times = RefCell::new(Vec::new());
     run_on_clusters(3, async |hosts| {
         for _ in 0..8 {
-            let ([leader, ..], began) = (begin_steady_load(hosts).await, Instant::now());
+            let [leader, ..] = begin_steady_load(hosts).await;
+            let began = Instant::now();
             leader.crash();
             wait_for_leader(hosts, Duration::from_secs(5)).await;
             times.borrow_mut().push(began.elapsed());

@@ -32,7 +32,8 @@ pub(crate) async fn run_attempt(
         Action::SleepMs(500),
         Action::Gather(NewSubtasks { calls }),
     ];
-    let (port, mut node) = (Port::new(host), 1);
+    let port = Port::new(host);
+    let mut node = 1;
     for (number, action) in actions.into_iter().enumerate() {
         let request = WriteStepRequest {
             run: Some(to_wire::run_id(run)),

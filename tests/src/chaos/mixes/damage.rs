@@ -104,7 +104,8 @@ fn damage_random_file(world: &mut World, data: &Path) -> Result<(PathBuf, String
         bytes.truncate(usize::try_from(left)?);
         format!("cut to {left} of {size} bytes")
     } else {
-        let (at, bit) = (world.random_below(size), world.random_below(8));
+        let at = world.random_below(size);
+        let bit = world.random_below(8);
         bytes[usize::try_from(at)?] ^= 1 << bit;
         format!("bit {bit} of byte {at} of {size} turned over")
     };
@@ -140,7 +141,8 @@ async fn start_and_check_reaction(
             return Ok(false);
         }
         let leader = world.cluster.leader().await?;
-        let (goal, own) = (applied_index(world, leader).await?, applied_index(world, node).await?);
+        let goal = applied_index(world, leader).await?;
+        let own = applied_index(world, node).await?;
         // Allow for entries added between the two reads.
         ensure!(own + 2000.0 > goal && own > 0.0, "applied {own} of {goal}");
         watch::local_status(&mut world.cluster.nodes[node].api_as_member()?).await?;

@@ -52,7 +52,8 @@ pub(super) async fn replace(world: &mut World, old_id: u64, new: usize) -> Resul
         member_at(world, new, Some(old_id)).await
     })
     .await?;
-    let (leaves, votes) = (old_id.to_string(), new_id.to_string());
+    let leaves = old_id.to_string();
+    let votes = new_id.to_string();
     eventually("the newcomer votes", CHANGE_LIMIT, async || {
         let replace = ["cluster", "replace", &leaves, &votes, "--deadline=5s"];
         let nodes = world.cluster.json(&replace).await?;

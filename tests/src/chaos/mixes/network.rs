@@ -43,7 +43,8 @@ pub(super) async fn partition(world: &mut World) -> Result<()> {
         7 => ("a ring", links_outside_ring(world.cluster.nodes.len()), false),
         _ => {
             // `others[0]` can reach all nodes.
-            let (left, right) = ([leader, others[1]], [others[2], others[3]]);
+            let left = [leader, others[1]];
+            let right = [others[2], others[3]];
             ("two groups with one node in common", links_between(&left, &right), false)
         }
     };
@@ -70,7 +71,8 @@ fn links_outside_ring(nodes: usize) -> Vec<Link> {
 pub(super) async fn inject_loss_and_delay(world: &mut World) -> Result<()> {
     // Start with both, so that neither is left out.
     let what = if world.fault_count() == 0 { 2 } else { world.random_below(4) };
-    let (lossy, slow) = (what != 1, what != 0);
+    let lossy = what != 1;
+    let slow = what != 0;
     let kill = world.random_below(3) == 0;
     let loss = lossy.then(|| world.begin_fault(FaultKind::Loss, "all nodes"));
     if lossy {

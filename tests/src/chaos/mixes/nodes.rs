@@ -59,7 +59,9 @@ async fn stop_all(world: &mut World) -> Result<()> {
         world.cluster.sigcont(node)?;
     }
     world.cluster.wait_until_ready().await?;
-    faults.into_iter().for_each(|fault| world.record_heal(fault));
+    for fault in faults.into_iter() {
+        world.record_heal(fault);
+    }
     Ok(())
 }
 

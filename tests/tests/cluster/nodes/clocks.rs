@@ -51,7 +51,8 @@ fn three_nodes_continue_after_a_clock_correction() {
 fn clock_jump_on_the_leader_is_reported() {
     scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
         let library = shim::compile_library(cluster.folder())?;
-        let (mut sites, mut shims) = (loopback_sites(3)?, Vec::new());
+        let mut sites = loopback_sites(3)?;
+        let mut shims = Vec::new();
         for (site, name) in sites.iter_mut().zip(["clock0", "clock1", "clock2"]) {
             let shim = Shim::new(cluster.file(name))?;
             site.environment = shim.environment(&library);
@@ -214,7 +215,8 @@ async fn check_leadership_stable(cluster: &Cluster, right: usize) -> Result<()> 
             cluster.nodes[right].log()?.matches(NO_CLOCK_MAJORITY_MESSAGE).count(),
         )
     };
-    let (before, term) = (looks(cluster)?, cluster.nodes[right].status().await?.term);
+    let before = looks(cluster)?;
+    let term = cluster.nodes[right].status().await?.term;
     eventually("it has looked twice more", CLOCK_CHECK_TIMEOUT, async || {
         let now = looks(cluster)?;
         ensure!(now >= before + 2, "{now} looks, {before} before");

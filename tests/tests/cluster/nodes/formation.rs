@@ -69,10 +69,8 @@ fn wiped_node_replaces_its_predecessor_with_the_same_settings() {
         std::fs::remove_dir_all(&cluster.nodes[wiped].data)?;
         cluster.start(wiped)?;
         eventually("the new node has replaced the lost one", SCENARIO_TIMEOUT / 2, async || {
-            let (nodes, id) = (
-                cluster.json(&["cluster", "nodes"]).await?,
-                cluster.nodes[wiped].id()?.to_string(),
-            );
+            let nodes = cluster.json(&["cluster", "nodes"]).await?;
+            let id = cluster.nodes[wiped].id()?.to_string();
             let rows = nodes.as_array().context("no list of nodes")?;
             let votes = rows.iter().any(|row| row["id"] == id && row["role"] != "LEARNER");
             ensure!(rows.len() == 3 && votes, "{nodes}");

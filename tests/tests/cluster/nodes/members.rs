@@ -17,7 +17,8 @@ fn dead_node_is_replaced() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let task = cluster.enqueue(&["--in", "1h", "--sample", "ok"]).await?.to_string();
         let dead = cluster.leader().await?;
-        let (dead_id, dead_name) = (id(cluster, dead).await?, cluster.nodes[dead].name.clone());
+        let dead_id = id(cluster, dead).await?;
+        let dead_name = cluster.nodes[dead].name.clone();
         cluster.kill9(dead).await?;
         cluster.leader().await?;
         let known = cluster.json(&["cluster", "nodes"]).await?;
@@ -52,9 +53,11 @@ fn dead_node_is_replaced() {
 #[test]
 fn changes_do_not_rely_on_a_node_without_a_quorum() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let (leader, members) = (cluster.leader().await?, cluster.endpoints().join(","));
+        let leader = cluster.leader().await?;
+        let members = cluster.endpoints().join(",");
         // It answers clients, and never finds the cluster.
-        let (stray, absent) = (cluster.add(&[])?, cluster.add(&[])?);
+        let stray = cluster.add(&[])?;
+        let absent = cluster.add(&[])?;
         let nowhere = cluster.nodes[absent].peer.clone();
         cluster.nodes[stray].set_arguments(vec!["--join".to_owned(), nowhere]);
         cluster.start(stray)?;
@@ -83,7 +86,8 @@ fn changes_do_not_rely_on_a_node_without_a_quorum() {
 #[test]
 fn a_running_leader_is_replaced_and_exits() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let (old, new) = (cluster.leader().await?, cluster.add(&[])?);
+        let old = cluster.leader().await?;
+        let new = cluster.add(&[])?;
         cluster.start(new)?;
         let [leaves, votes] = [old, new].map(|node| cluster.nodes[node].name.clone());
         let nodes = cluster.json(&["cluster", "replace", &leaves, &votes]).await?;
@@ -113,7 +117,8 @@ fn new_node_can_be_promoted_by_name_right_after_start() {
 #[test]
 fn removed_member_exits_with_advice() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let (gone, away) = (cluster.follower().await?, Duration::from_secs(30));
+        let gone = cluster.follower().await?;
+        let away = Duration::from_secs(30);
         let gone_id = id(cluster, gone).await?.to_string();
         // A node is removed while it is stopped and cannot be told.
         cluster.sigterm(gone).await?;
@@ -139,7 +144,8 @@ fn removed_member_exits_with_advice() {
         // Another node is removed while it has work: it finishes its runs, then exits.
         let leaves = cluster.follower().await?;
         let leaves_id = id(cluster, leaves).await?.to_string();
-        let (go, mark) = (cluster.file("go"), cluster.nodes[leaves].name.clone());
+        let go = cluster.file("go");
+        let mark = cluster.nodes[leaves].name.clone();
         let script = format!("until [ -e {} ]; do sleep 0.05; done", go.display());
         let drained = rows(&workers)?.iter().filter_map(|worker| worker["name"].as_str());
         for other in drained.filter(|name| **name != mark) {

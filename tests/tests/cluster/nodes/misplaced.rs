@@ -107,8 +107,8 @@ async fn check_node_reports_refusal(
 fn worker_with_folder_of_another_cluster_is_refused_with_advice() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut other = Cluster::new(Plan::nodes(1)).await?;
-        let (here, there) =
-            (cluster.nodes[0].status().await?.cluster, other.nodes[0].status().await?.cluster);
+        let here = cluster.nodes[0].status().await?.cluster;
+        let there = other.nodes[0].status().await?.cluster;
         let mut worker = Worker::new(cluster, "a1", &[]);
         worker.start(cluster)?;
         wait_for_connected_worker(cluster).await?;

@@ -57,7 +57,8 @@ impl Proxy {
         let shared = plan.clone();
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let (plan, engine) = (shared.clone(), engine.clone());
+                let plan = shared.clone();
+                let engine = engine.clone();
                 // Errors are those of clients that have gone, or of the engine, and then the client
                 // sees them.
                 tokio::spawn(async move { exchange(client, &engine, &plan).await });

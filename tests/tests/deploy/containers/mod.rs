@@ -103,7 +103,8 @@ async fn kill_leader_and_check_tasks(compose: &Compose<'_>) -> Result<()> {
 /// Checks that a command runs in the worker's container, and cannot reach the cluster key or the
 /// worker.
 async fn check_commands_are_separate(compose: &Compose<'_>) -> Result<()> {
-    let (script, key) = (include_str!("../../../separation.sh"), "/etc/sched/cluster.key");
+    let script = include_str!("../../../separation.sh");
+    let key = "/etc/sched/cluster.key";
     let worker = compose.container("worker").await?;
     compose.docker(&["exec", &worker, "test", "-s", key]).await?;
     // A node that takes commands would get this one.

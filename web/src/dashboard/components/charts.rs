@@ -291,7 +291,9 @@ pub(crate) fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> Str
     let mut at = day + (range.from - day + step - 1).div_euclid(step) * step;
     let mut labels = String::new();
     while at < range.to {
-        let (x, start, end) = (range.x_position(at), at, at.saturating_add(step));
+        let x = range.x_position(at);
+        let start = at;
+        let end = at.saturating_add(step);
         let is_midnight = clock.format_with(at, "%H%M") == "0000";
         let format = if step < 1440 * MINUTE_MS && !is_midnight { "%H:%M" } else { "%-d %b" };
         let text = clock.format_with(at, format);
@@ -320,7 +322,8 @@ pub(crate) fn draw_span(range: Range, from: i64, to: i64, class: &str) -> String
 /// Draws the past and future runs of a task in a range.
 pub(crate) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64) -> String {
     let [mut finished, mut alive, mut expected] = <[Path; 3]>::default();
-    let (mut failed, mut dense) = (String::new(), String::new());
+    let mut failed = String::new();
+    let mut dense = String::new();
     let usual = i64::try_from(task.usual_ms.unwrap_or(0)).unwrap_or(0);
     let part = |from: i64, to: i64| {
         let x = range.x_position(from);
@@ -403,10 +406,11 @@ pub(crate) fn draw_durations(all: &[Occurrence], clock: &ViewerClock) -> String 
     let slots = all.len().max(DURATION_SLOTS_MIN);
     // All lengths are in percent of the chart.
     let slot = 100.0 / slots as f64;
-    let (mut bars, mut dates) = (String::new(), String::new());
+    let mut bars = String::new();
+    let mut dates = String::new();
     for (index, one) in all.iter().enumerate() {
-        let (middle, height) =
-            ((index as f64 + 0.5) * slot, (one.ms as f64 * 100.0 / top as f64).max(3.0));
+        let middle = (index as f64 + 0.5) * slot;
+        let height = (one.ms as f64 * 100.0 / top as f64).max(3.0);
         let cross = match one.class {
             "no" => {
                 format!("<text x=\"{middle:.1}%\" y=\"{:.0}%\" dy=\"-3\">×</text>", 100.0 - height)

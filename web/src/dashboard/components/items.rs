@@ -71,8 +71,8 @@ pub(crate) fn describe_schedule_of(request: &PageRequest, spec: &TaskSpec) -> St
         Schedule::Every { every_ms, .. } => format_interval(*every_ms),
         schedule => {
             let text = schedule.to_string();
-            let (key, zones) =
-                (spec.name.as_deref().unwrap_or(&text), &*request.ui.node.time_zones());
+            let key = spec.name.as_deref().unwrap_or(&text);
+            let zones = &*request.ui.node.time_zones();
             let words =
                 catch_panic(|| explain(schedule, key, zones).ok()).flatten().unwrap_or(text);
             request
@@ -223,7 +223,8 @@ pub(crate) fn format_lateness(run: &v1::Run) -> String {
 impl RunRow {
     pub(crate) fn new(request: &PageRequest, run: &v1::Run) -> Self {
         let id = run.id.unwrap_or_default();
-        let (text, state) = (format_run_id(id), run.state());
+        let text = format_run_id(id);
+        let state = run.state();
         let (action, label) = match state {
             RunState::Failed | RunState::Terminated => ("retry", "Retry"),
             RunState::Pending | RunState::Assigned | RunState::Running if !run.cancelling => {

@@ -105,7 +105,8 @@ impl OutputExcerpt {
     }
 
     pub(crate) fn to_html(&self, attempt: u32, clock: &ViewerClock) -> String {
-        let (mut html, mut painter) = (String::new(), AnsiRenderer::new(attempt, ""));
+        let mut html = String::new();
+        let mut painter = AnsiRenderer::new(attempt, "");
         let mut expected = match self.window {
             Window::From(offset) => offset,
             _ => u64::MAX,
@@ -266,7 +267,8 @@ pub(crate) async fn serve_run_output(
     let request = PageRequest::authenticate(ui, parts).await?;
     let is_html = request.query.has("lines");
     let number = |name: &str| request.query.get(name).parse::<u64>().unwrap_or(0);
-    let (run, attempt) = (parse_run_id(&run)?, u32::try_from(number("attempt")).unwrap_or(0));
+    let run = parse_run_id(&run)?;
+    let attempt = u32::try_from(number("attempt")).unwrap_or(0);
     let call = LogsRequest {
         run: Some(run),
         attempt,
@@ -276,7 +278,8 @@ pub(crate) async fn serve_run_output(
     };
     let chunks = request.transport().stream(call).await?;
     let (kind, body) = if is_html {
-        let (mut painter, clock) = (AnsiRenderer::new(attempt, ""), request.clock.clone());
+        let mut painter = AnsiRenderer::new(attempt, "");
+        let clock = request.clock.clone();
         painter.is_within = number("within") == 1;
         let lines =
             chunks.map(move |chunk| chunk.map(|chunk| to_json_line(&chunk, &mut painter, &clock)));
@@ -330,7 +333,8 @@ mod tests {
     fn paging_in_either_direction_shows_each_byte_once() {
         let numbers: String = (0..3000).map(|line| format!("{line}\n")).collect();
         let text = format!("{numbers}{}\n{numbers}end", "x".repeat(100_000));
-        let (mut forwards, mut backwards) = (String::new(), String::new());
+        let mut forwards = String::new();
+        let mut backwards = String::new();
         while forwards.len() < text.len() {
             let page = text_of(&read(&text, Window::From(forwards.len() as u64), 65_536));
             assert!((1..=EXCERPT_BYTES).contains(&(page.len() as u64)));

@@ -54,7 +54,8 @@ pub(crate) fn write(document: &mut Document, form: &Fields) -> Result<(), Reject
     if form.get_all(&field_name(1, "name")).next().is_none() {
         return Ok(());
     }
-    let (old, mut new) = (declarations(document), Map::new());
+    let old = declarations(document);
+    let mut new = Map::new();
     let mut old_rows = old.clone().into_iter();
     for row in 1..=TRIGGER_PARAMS_MAX {
         let mut declared = old_rows

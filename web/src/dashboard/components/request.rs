@@ -159,7 +159,8 @@ impl PageRequest {
         let Ok(status) = self.read_local(StatusRequest {}).await else {
             return "No quorum has confirmed this page. Changes are not possible.".to_owned();
         };
-        let (node, known) = (status.node, status.state_unix_ms);
+        let node = status.node;
+        let known = status.state_unix_ms;
         let age = format_duration(self.clock.now.abs_diff(known));
         let error = match status.leader {
             Some(_) => "The leader does not answer.",
@@ -189,7 +190,8 @@ impl PageRequest {
     /// same content.
     pub(crate) fn cache_key(&self) -> String {
         let page = self.parts.uri.path_and_query().map_or("", |page| page.as_str());
-        let (rights, zone) = (&self.access.rights, &self.clock.name);
+        let rights = &self.access.rights;
+        let zone = &self.clock.name;
         // A one-time token is valid only for logging in. Add `is_exchange_only` to the cache key,
         // so that such a token cannot get pages that were cached for other tokens with the same
         // rights.

@@ -280,8 +280,8 @@ mod tests {
             state: state.into(),
             ..v1::Run::default()
         };
-        let (one, two) =
-            (run("no route to db-3", RunState::Failed), run("no route to db-4", RunState::Failed));
+        let one = run("no route to db-3", RunState::Failed);
+        let two = run("no route to db-4", RunState::Failed);
         assert_eq!(normalized_reason(&one), "exit code 1: no route to …");
         assert_eq!(group_hash(&one), group_hash(&two));
         assert_ne!(group_hash(&one), group_hash(&run("no route to db-3", RunState::Terminated)));

@@ -127,7 +127,8 @@ impl CsrfToken {
     /// # Errors
     /// Fails if the token is missing or was not issued to this caller.
     pub(crate) fn from_form(headers: &HeaderMap, form: &Fields) -> Result<Self, HttpError> {
-        let (key, proof) = (form.get("key"), form.get("proof"));
+        let key = form.get("key");
+        let proof = form.get("proof");
         let bytes = HEXLOWER.decode(proof.as_bytes()).unwrap_or_default();
         if key.is_empty()
             || hmac::verify(&form_signing_key(headers), key.as_bytes(), &bytes).is_err()
@@ -198,7 +199,7 @@ mod tests {
             let name = axum::http::HeaderName::from_static(name);
             (name, HeaderValue::from_str(value).unwrap())
         };
-        HeaderMap::from_iter(pairs.iter().map(pair))
+        pairs.iter().map(pair).collect::<HeaderMap>()
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub(crate) fn step_target(run: v1::RunId, name: &str) -> String {
     format!(
         "{} {}=",
         format_run_id(run),
-        String::from_iter(form_urlencoded::byte_serialize(name.as_bytes()))
+        form_urlencoded::byte_serialize(name.as_bytes()).collect::<String>()
     )
 }
 
@@ -53,7 +53,8 @@ pub(crate) async fn render_steps(request: &PageRequest, run: &v1::Run) -> Result
         return Ok(Html::default());
     }
     let all = request.read_local(v1::ListStepsRequest { run: run.id, brief: true }).await?.steps;
-    let (shown, clock) = (select_steps(&all), &request.clock);
+    let shown = select_steps(&all);
+    let clock = &request.clock;
     let axis = Range {
         from: shown.iter().map(|step| step.started_at_unix_ms).min().unwrap_or(clock.now),
         to: shown.iter().map(|step| step.lasted_until(run, clock.now)).max().unwrap_or(clock.now),

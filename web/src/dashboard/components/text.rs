@@ -67,7 +67,8 @@ impl AnsiRenderer {
     /// Appends a line. Its time goes into an attribute, so that it is not copied with the text.
     pub(crate) fn render(&mut self, line: &Line, clock: &ViewerClock, html: &mut String) {
         if !self.is_within {
-            let (at, attempt) = (line.offset, self.attempt);
+            let at = line.offset;
+            let attempt = self.attempt;
             let _ = write!(
                 html,
                 "<a id=\"o{at}\" href=\"?attempt={attempt}&amp;at={at}#o{at}\" tabindex=\"-1\""
@@ -86,7 +87,8 @@ impl AnsiRenderer {
 
     /// Escapes `text` for HTML, and wraps each match of the search text in `<mark>`.
     fn highlight(&self, text: &str) -> String {
-        let (mut html, mut done) = (String::new(), 0);
+        let mut html = String::new();
+        let mut done = 0;
         if !self.wanted.is_empty() {
             for (at, found) in text.to_ascii_lowercase().match_indices(&self.wanted) {
                 let end = at + found.len();
@@ -214,7 +216,8 @@ mod tests {
         let link = |at: u64| {
             format!("<a id=\"o{at}\" href=\"?attempt=2&amp;at={at}#o{at}\" tabindex=\"-1\"")
         };
-        let (blue, time) = ("<span class=\"c4\">", "data-at=\"00:01:01\"");
+        let blue = "<span class=\"c4\">";
+        let time = "data-at=\"00:01:01\"";
         assert_eq!(
             first,
             format!(

@@ -388,8 +388,8 @@ impl Action {
                 let reply =
                     request.send(v1::DequeueRequest { request: key, task, kill: false }).await?;
                 if !reply.dependents.is_empty() {
-                    let (name, others) =
-                        (reply.name.as_deref().unwrap_or(item), reply.dependents.join(", "));
+                    let name = reply.name.as_deref().unwrap_or(item);
+                    let others = reply.dependents.join(", ");
                     return Ok(format!("{name}: {done}. These tasks depended on it: {others}."));
                 }
                 reply.name
@@ -468,8 +468,8 @@ impl Action {
                 return Ok("The problem is dismissed.".to_owned());
             }
             ActionKind::RetryQueue | ActionKind::DismissQueue => {
-                let ((namespace, queue), retry) =
-                    (split_pair(item), kind == ActionKind::RetryQueue);
+                let (namespace, queue) = split_pair(item);
+                let retry = kind == ActionKind::RetryQueue;
                 let jobs = request
                     .send(v1::SettleQueueRequest { request: key, namespace, queue, retry })
                     .await?
@@ -591,7 +591,8 @@ async fn show_confirmation(
     (question, consequence): (&str, &str),
     back: &str,
 ) -> Result<Response, HttpError> {
-    let (all, subject) = (action.items.len(), action.spec.target);
+    let all = action.items.len();
+    let subject = action.spec.target;
     let mut lines = vec![consequence.to_owned()];
     let what = match (action.items.as_slice(), subject) {
         ([item], Task) => {

@@ -44,7 +44,8 @@ async fn execute(
     let step_key = key.step_request_key(&format!("{verb} {channel}"));
     match verb {
         "set" => {
-            let (address, format) = (form.get("address").to_owned(), form.get("format").to_owned());
+            let address = form.get("address").to_owned();
+            let format = form.get("format").to_owned();
             request
                 .send(v1::SetChannelRequest { request: step_key, name, address, format })
                 .await?;

@@ -96,7 +96,8 @@ impl Draft {
         &self,
         request: &PageRequest,
     ) -> Result<(Result<Document, HttpError>, bool), HttpError> {
-        let (draft, zone) = (self.clone(), request.clock.name.clone());
+        let draft = self.clone();
+        let zone = request.clock.name.clone();
         let resolve = move || {
             let document = draft.read_yaml();
             let has_command = document.as_ref().is_ok_and(task_form::has_plain_command);
@@ -232,7 +233,8 @@ fn lacks_action(document: &Document) -> bool {
 }
 
 async fn read_task(request: &PageRequest, document: Document) -> Result<Task, HttpError> {
-    let (zones, now) = (request.ui.node.time_zones(), Timestamp::from_millis(request.clock.now));
+    let zones = request.ui.node.time_zones();
+    let now = Timestamp::from_millis(request.clock.now);
     let read = move || document.to_task(&Context::for_network_document(&*zones, now, "default"));
     Ok(run_blocking_with_result(&*request.ui.node, request.access.principal, read).await??)
 }

@@ -86,7 +86,8 @@ pub(crate) async fn stream_events(
     parts: Parts,
 ) -> Result<Response, HttpError> {
     let request = PageRequest::authenticate(ui.clone(), parts).await?;
-    let (node, principal) = (ui.node.clone(), request.access.principal);
+    let node = ui.node.clone();
+    let principal = request.access.principal;
     let end = async move {
         tokio::select! {
             () = node.wait_for_token_end(principal) => {}

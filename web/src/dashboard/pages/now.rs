@@ -157,7 +157,9 @@ impl Row {
         request: &PageRequest,
         MissedStarts { task, starts, is_paused }: &MissedStarts,
     ) -> Self {
-        let (id, first, last) = (task.id, starts.first_unix_ms, starts.last_unix_ms);
+        let id = task.id;
+        let first = starts.first_unix_ms;
+        let last = starts.last_unix_ms;
         let (call, action, text) = if *is_paused {
             (ApiMethod::Resume, format!("resume {id}"), "Resume")
         } else {
@@ -261,8 +263,8 @@ fn format_activity(status: &v1::StatusReply) -> String {
     if status.counts_hidden {
         return String::new();
     }
-    let (running, paused) =
-        (format_count(status.running, "run"), format_count(status.paused, "task"));
+    let running = format_count(status.running, "run");
+    let paused = format_count(status.paused, "task");
     format!(
         "<a href=\"runs?state=running\">{running} in progress</a>, <a \
          href=\"tasks?show=paused\">{paused} paused</a>."
@@ -312,7 +314,8 @@ async fn draw_day_charts(request: &PageRequest) -> Result<Option<DayCharts>, Htt
     let clock = &request.clock;
     let minute = clock.now - clock.now.rem_euclid(MINUTE_MS);
     let reply = request.fetch_minutes(minute - DAY_MS, minute + DAY_MS).await?;
-    let (past, ahead) = (reply.past, reply.ahead);
+    let past = reply.past;
+    let ahead = reply.ahead;
     let peak = ahead.iter().map(|minute| (minute.expected, minute.begins_unix_ms)).max();
     let all: u64 = ahead.iter().map(|minute| minute.expected).sum();
     let estimated = if reply.estimated { ", estimated" } else { "" };
@@ -327,7 +330,8 @@ async fn draw_day_charts(request: &PageRequest) -> Result<Option<DayCharts>, Htt
                 } else {
                     ""
                 };
-            let (time, starts) = (clock.short_html(at), format_count(starts, "start"));
+            let time = clock.short_html(at);
+            let starts = format_count(starts, "start");
             format!(
                 "most at {time}: <a href=\"{link}\">{starts} in one minute</a>{estimated}{spread}"
             )

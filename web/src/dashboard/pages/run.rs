@@ -182,7 +182,8 @@ async fn fetch_child_rows(
     loop {
         let page = request.read_local(call.clone()).await?;
         rows.extend(page.runs.iter().map(|child| {
-            let (link, state) = (run_link(request, child.id.unwrap_or_default()), child.state());
+            let link = run_link(request, child.id.unwrap_or_default());
+            let state = child.state();
             let state = state_badge(&run_state_label(state), run_state_class(state));
             (child.worker.clone(), Html(format!("{link} {state} {}", escape(&child.reason))))
         }));

@@ -66,7 +66,8 @@ struct RunsWithSameReason {
 }
 
 pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
-    let (fields, clock) = (&request.query, &request.clock);
+    let fields = &request.query;
+    let clock = &request.clock;
     let sorting = Sorting::new("runs", fields);
     let mut call = build_runs_request(fields, clock)?;
     let is_grouped = call.states().any(|state| state != RunState::Finished);
@@ -118,7 +119,8 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
 /// Groups runs by their reason. Returns the largest groups, and a sentence with the total numbers
 /// of runs, tasks and reasons.
 fn group_by_reason(request: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSameReason>, String) {
-    let (chosen, state) = (request.query.get("reason"), request.query.get("state"));
+    let chosen = request.query.get("reason");
+    let state = request.query.get("state");
     let mut groups: HashMap<String, Vec<&v1::Run>> = HashMap::new();
     for run in runs {
         groups.entry(group_hash(run)).or_default().push(run);
@@ -153,7 +155,8 @@ fn format_time_filter(text: &str, clock: &ViewerClock) -> String {
 fn build_group(request: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWithSameReason {
     let clock = &request.clock;
     let times = || runs.iter().map(|run| run.scheduled_at_unix_ms);
-    let (first, last) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
+    let first = times().min().unwrap_or(0);
+    let last = times().max().unwrap_or(0);
     // A group is never empty, and all its runs have the same state and reason.
     let state = runs[0].state();
     let tasks: BTreeSet<_> = runs.iter().map(|run| task_name_of_run(run)).collect();

@@ -108,7 +108,9 @@ struct HistoryLine {
 pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageContent, HttpError> {
     let reply = request.fetch_task(task).await?;
     let task = reply.task.unwrap_or_default();
-    let (id, query, is_job) = (task.id.to_string(), &request.query, task.job.is_some());
+    let id = task.id.to_string();
+    let query = &request.query;
+    let is_job = task.job.is_some();
     // Only the page of a job has filters.
     let (filter, limit) =
         if is_job { (query, HISTORY_LINES_MAX as u32) } else { (&Fields::default(), RUNS_MAX) };
@@ -125,7 +127,8 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         fetch_upcoming(request, &task),
         request.read_local(v1::ListRevisionsRequest { task: task_ref_by_id(task.id) }),
     )?;
-    let (clock, document) = (&request.clock, to_document(&task)?);
+    let clock = &request.clock;
+    let document = to_document(&task)?;
     let chart = match &task.job {
         Some(job) => draw_calls_chart(&job.minutes, query.has("day"), clock),
         None => draw_durations(&build_chart_marks(request, &runs, &ledger), clock),

@@ -82,8 +82,8 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError
         let within = fields.with("within", "1").with("cursor", "").with("skip", "").to_url("tasks");
         more.0 += &link(&within, "Names that contain this text");
     }
-    let (read, is_whole) =
-        (reply.tasks.len() as u64, reply.cursor.is_empty() && !fields.has("cursor"));
+    let read = reply.tasks.len() as u64;
+    let is_whole = reply.cursor.is_empty() && !fields.has("cursor");
     let all = is_whole.then_some(read).or(total_task_count(&fields, &status));
     let namespaces =
         reply.tasks.iter().filter_map(|task| Some(task.spec.as_ref()?.namespace.clone()));

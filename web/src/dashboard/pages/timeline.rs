@@ -45,7 +45,8 @@ struct Row {
 }
 
 pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, HttpError> {
-    let (fields, clock) = (&request.query, &request.clock);
+    let fields = &request.query;
+    let clock = &request.clock;
     let from = parse_instant("from", fields.get("from"), clock)?;
     let to = parse_instant("to", fields.get("to"), clock)?;
     let is_default = from.is_none() && to.is_none();
@@ -115,7 +116,8 @@ fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
 
 /// Returns links to other time ranges, such as the last 24 hours.
 fn range_links(request: &PageRequest, range: Range) -> String {
-    let (fields, now) = (&request.query, request.clock.now);
+    let fields = &request.query;
+    let now = request.clock.now;
     let to = |name: &str, from: i64, to: i64| {
         let fields = fields.with("from", &from.to_string()).with("to", &to.to_string());
         link(&fields.to_url("timeline"), name)

@@ -44,7 +44,7 @@ pub(crate) async fn submit(
     // with its old key, and submitting that form with different values must still start a new run.
     let values = params.iter().map(|param| (&param.key, &param.value));
     let step_key =
-        key.step_request_key(&serde_json::json!([task.id, Vec::from_iter(values)]).to_string());
+        key.step_request_key(&serde_json::json!([task.id, values.collect::<Vec<_>>()]).to_string());
     let call = v1::TriggerRequest { request: step_key, task: task_ref_by_id(task.id), params };
     let (page, message) = match request.send(call).await.map(|reply| reply.run.map(format_run_id)) {
         Ok(Some(run)) => (format!("runs/{run}"), format!("Run {run} was created.")),

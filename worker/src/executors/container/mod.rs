@@ -250,8 +250,9 @@ impl ContainerExecutor {
             assignment,
             &self.outside.results.path(assignment.token),
         );
-        let (outside, assignment, started) =
-            (self.outside.clone(), assignment.clone(), StartTime::now(&self.clock));
+        let outside = self.outside.clone();
+        let assignment = assignment.clone();
+        let started = StartTime::now(&self.clock);
         let note = move || {
             outside.write_record(&assignment, &cluster, started)?;
             outside.record(assignment.token).ok_or(io::Error::from(ErrorKind::InvalidData))

@@ -58,7 +58,8 @@ mod tests {
     #[test]
     fn login_is_selected_by_image_registry() {
         let login = |text: &str| format!(r#"{{"auth": "{}"}}"#, BASE64.encode(text.as_bytes()));
-        let (ghcr, hub) = (login("ann:a:b"), login("bob:c"));
+        let ghcr = login("ann:a:b");
+        let hub = login("bob:c");
         let config = format!(
             r#"{{"auths": {{"ghcr.io": {ghcr}, "{DOCKER_HUB}": {hub}, "x.io": {{}}}}, "credsStore": "x"}}"#
         );

@@ -129,8 +129,8 @@ impl Api {
 
     /// Returns the newest Kubernetes event about `object`, or JSON null if there is none.
     pub(super) async fn last_event(&self, object: &Value) -> Result<Value, ApiError> {
-        let (namespace, uid) =
-            (&self.namespace, object["metadata"]["uid"].as_str().unwrap_or_default());
+        let namespace = &self.namespace;
+        let uid = object["metadata"]["uid"].as_str().unwrap_or_default();
         let path = format!(
             "/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid%3D{uid}"
         );

@@ -268,7 +268,8 @@ impl KubernetesExecutor {
                 if let Some((wait, timeout)) = wait.zip(timeout)
                     && since.get_or_insert((timeout, Instant::now())).1.elapsed() >= timeout
                 {
-                    let (time, reason) = (format_timeout(timeout), wait.reason());
+                    let time = format_timeout(timeout);
+                    let reason = wait.reason();
                     return JobEnd::Stuck(format!(
                         "the pod has not started within {time}: {reason}"
                     ));

@@ -195,8 +195,10 @@ mod tests {
     #[test]
     fn wait_reason_is_derived_from_container_states() {
         let waiting = |reason: &str| json!({ "waiting": { "reason": reason, "message": "m" } });
-        let (usual, stuck) = (&waiting("PodInitializing"), &waiting("ErrImagePull"));
-        let (runs, done) = (&json!({ "running": {} }), &ended(0, "Completed"));
+        let usual = &waiting("PodInitializing");
+        let stuck = &waiting("ErrImagePull");
+        let runs = &json!({ "running": {} });
+        let done = &ended(0, "Completed");
         let error = Some(WaitReason::Error("ErrImagePull: m".to_owned()));
         for (phase, states, expected) in [
             ("Pending", [usual; 4], Some(WaitReason::Usual)),
@@ -212,8 +214,10 @@ mod tests {
 
     #[test]
     fn the_container_that_has_failed_is_named() {
-        let (done, killed) = (&ended(0, "Completed"), &ended(143, "Error"));
-        let (error, memory) = (&ended(9, "Error"), &ended(137, "OOMKilled"));
+        let done = &ended(0, "Completed");
+        let killed = &ended(143, "Error");
+        let error = &ended(9, "Error");
+        let memory = &ended(137, "OOMKilled");
         for (states, expected) in [
             ([done, killed, done, done], None),
             ([error, killed, &Value::Null, &Value::Null], Some("init container i: exit code 9")),

@@ -84,8 +84,9 @@ async fn unhealthy_reason(term: &LeaderTerm) -> Option<String> {
 }
 
 async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint]>>) {
-    let (mut outbox, mut addresses, mut in_flight) =
-        (Outbox::new(LIMITS), Shares::default(), JoinSet::<(InFlight, Permit)>::new());
+    let mut outbox = Outbox::new(LIMITS);
+    let mut addresses = Shares::default();
+    let mut in_flight = JoinSet::<(InFlight, Permit)>::new();
     loop {
         let has_changed = tokio::select! {
             batch = effects.recv() => match batch {
@@ -118,7 +119,8 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
         while let Some(((address, signal), permits)) =
             outbox.take(|(address, _)| addresses.held_by(*address) == 0)
         {
-            let (shared, permits) = (term.shared.clone(), (permits, addresses.take(address)));
+            let shared = term.shared.clone();
+            let permits = (permits, addresses.take(address));
             in_flight.spawn(async move {
                 send_with_retry(&shared, &signal).await;
                 // Return the permits, so that the main loop releases them. Releasing them here
@@ -149,7 +151,8 @@ fn enqueue_pings(
         let route = Route::new(&signal.namespace, &signal.url);
         if let Some((_, dropped)) = outbox.push(route, (QuotaKey::from_name(&signal.url), signal)) {
             shared.counters.pings_failed.add(1);
-            let (run, event) = (dropped.subject, dropped.event);
+            let run = dropped.subject;
+            let event = dropped.event;
             tracing::warn!(run, event, "ping dropped, because too many are waiting");
         }
     }

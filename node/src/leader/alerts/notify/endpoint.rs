@@ -148,7 +148,8 @@ impl Endpoint {
     /// Masks the secret parts of the URL in a response body. Web servers often echo the path in
     /// error messages, and users with the viewer role can read these messages.
     pub(super) fn mask(&self, answer: &str) -> String {
-        let (path, query) = (self.url.path(), self.url.query().unwrap_or_default());
+        let path = self.url.path();
+        let query = self.url.query().unwrap_or_default();
         let whole = [
             path,
             query,
@@ -164,7 +165,8 @@ impl Endpoint {
 }
 
 fn guess_format(url: &Url) -> Format {
-    let (host, path) = (format!(".{}", url.host_str().unwrap_or_default()), url.path());
+    let host = format!(".{}", url.host_str().unwrap_or_default());
+    let path = url.path();
     let is_at = |domains: &[&str]| domains.iter().any(|domain| host.ends_with(domain));
     match () {
         () if url.scheme() == "mailto" => Format::Mail,

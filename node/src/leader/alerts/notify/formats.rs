@@ -102,7 +102,8 @@ fn webhook(message: &Message) -> Value {
 }
 
 fn webhook_fields(item: &Item) -> Value {
-    let (notice, report) = (&item.notice, &item.notice.report);
+    let notice = &item.notice;
+    let report = &item.notice.report;
     let mut fields = match &notice.event {
         Event::Problem { id, since, stage } => json!({
             "event": stage.as_str(),
@@ -428,7 +429,8 @@ mod tests {
     fn noisy_namespace_does_not_hide_the_problem_of_another() {
         let mut message = message(30, Stage::Opened, "failed", "");
         let last = message.items.last_mut().unwrap();
-        (last.notice.namespace, last.sentence) = ("bank".to_owned(), "backup failed".to_owned());
+        last.notice.namespace = "bank".to_owned();
+        last.sentence = "backup failed".to_owned();
         let details = message.fit(|text| text.details.clone(), |_| true);
         assert!(details.starts_with("backup failed"), "{details}");
     }

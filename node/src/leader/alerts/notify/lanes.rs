@@ -165,7 +165,9 @@ mod tests {
 
     #[test]
     fn hundred_failures_within_a_minute_make_two_messages() {
-        let (mut lanes, start, mut sizes) = (Lanes::new(1000), Instant::now(), Vec::new());
+        let mut lanes = Lanes::new(1000);
+        let start = Instant::now();
+        let mut sizes = Vec::new();
         for step in 0..200 {
             let now = start + Duration::from_millis(600 * step);
             if step < 100 {
@@ -182,7 +184,8 @@ mod tests {
 
     #[test]
     fn message_waits_for_the_one_before_it() {
-        let (mut lanes, start) = (Lanes::new(10), Instant::now());
+        let mut lanes = Lanes::new(10);
+        let start = Instant::now();
         lanes.push(destination("a"), Some(0), start);
         assert_eq!(lanes.next_due(), Some(start + QUIET_PERIOD));
         let later = start + 2 * GATHERING_PERIOD_MAX;

@@ -214,7 +214,8 @@ impl Message {
         for item in &self.items {
             *counts.entry(&item.notice.namespace).or_default() += 1;
         }
-        let (mut items, mut lines) = (Vec::from_iter(&self.items), Vec::new());
+        let mut items = Vec::from_iter(&self.items);
+        let mut lines = Vec::new();
         items.sort_by_key(|item| counts[item.notice.namespace.as_str()]);
         for item in items.into_iter().take(size) {
             lines.push(item.sentence.clone());

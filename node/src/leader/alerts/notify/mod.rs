@@ -84,10 +84,14 @@ const REPEATED_PER_KIND_MAX: usize = 4000;
 /// Sends notifications until the term ends.
 pub(crate) async fn run(term: Arc<LeaderTerm>) {
     let sender = Arc::new(Sender::new(&term));
-    let (mut lanes, mut outbox, mut in_flight) =
-        (Lanes::new(LIMITS.waiting), Outbox::new(LIMITS), JoinSet::new());
-    let (mut next, mut repeat_at) = (0, Instant::now());
-    let (mut done, mut finished, mut again) = (Vec::new(), Vec::new(), Vec::new());
+    let mut lanes = Lanes::new(LIMITS.waiting);
+    let mut outbox = Outbox::new(LIMITS);
+    let mut in_flight = JoinSet::new();
+    let mut next = 0;
+    let mut repeat_at = Instant::now();
+    let mut done = Vec::new();
+    let mut finished = Vec::new();
+    let mut again = Vec::new();
     // For each receiver that sent `Retry-After`, the time at which its pause ends.
     let mut pauses = BTreeMap::<String, Instant>::new();
     loop {
@@ -100,7 +104,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
         if done.is_empty() {
             finished.drain(..).for_each(|lane| lanes.finish(lane));
         }
-        let (now, deleted_later) = (Instant::now(), done.len());
+        let now = Instant::now();
+        let deleted_later = done.len();
         for (destination, number) in
             read_work(&term.replica.view(), &mut next, now >= repeat_at).or_stop()
         {
@@ -128,7 +133,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             batch.not_before.max(allowed_at)
         };
         while let Some((mut batch, permits)) = outbox.take(|batch| due_at(batch) <= now) {
-            let (shared, sender) = (term.shared.clone(), sender.clone());
+            let shared = term.shared.clone();
+            let sender = sender.clone();
             in_flight.spawn(async move {
                 let is_done = deliver(&shared, &sender, &mut batch).await;
                 drop(permits);
@@ -177,7 +183,8 @@ fn read_work(
     next: &mut u64,
     repeats: bool,
 ) -> Result<Vec<(Destination, Option<u64>)>, StorageFault> {
-    let (meta, mut work) = (state::read_counters_and_flags(view)?, Vec::new());
+    let meta = state::read_counters_and_flags(view)?;
+    let mut work = Vec::new();
     if meta.restored_from.is_some() {
         return Ok(work);
     }
@@ -254,8 +261,9 @@ fn find_destination(
 /// Makes one attempt to send a batch. Returns `true` if the batch was delivered or abandoned.
 /// Otherwise it prepares the batch for the next attempt and returns `false`.
 async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Batch) -> bool {
-    let (node, destination, numbers) =
-        (shared.clone(), batch.destination.clone(), batch.numbers.clone());
+    let node = shared.clone();
+    let destination = batch.destination.clone();
+    let numbers = batch.numbers.clone();
     let composed = offload(move || compose(&node, &destination, &numbers)).await;
     // The batch is done if there is nothing to send, or if `compose` panicked. `offload` has
     // already logged the panic.
@@ -282,7 +290,8 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
         Err(problem) => SendOutcome::Refused(Answer::new(problem)),
     };
     batch.tries += 1;
-    let (count, tries) = (batch.numbers.len() as u64, batch.tries);
+    let count = batch.numbers.len() as u64;
+    let tries = batch.tries;
     let receiver = describe_receiver(&batch.destination.to);
     let (is_done, failure) = match outcome {
         SendOutcome::Taken(_) => {
@@ -302,8 +311,8 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
             tracing::info!(receiver, tries, %problem, "notification failed, will retry");
             let delay = retry_delay(tries)
                 .max(problem.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX));
-            (batch.not_before, batch.pauses_receiver) =
-                (Instant::now() + delay, problem.retry_after.is_some());
+            batch.not_before = Instant::now() + delay;
+            batch.pauses_receiver = problem.retry_after.is_some();
             if delay < retry_delay(TRIES_UNTIL_PROBLEM) {
                 return false;
             }
@@ -336,7 +345,8 @@ fn compose(
     destination: &Destination,
     numbers: &[u64],
 ) -> Option<(Composed, Timestamp)> {
-    let (view, now) = (shared.replica.view(), shared.clock.now());
+    let view = shared.replica.view();
+    let now = shared.clock.now();
     let format = match destination.to.channel() {
         // If the channel was deleted, send nothing.
         Some(name) => Channel::read(&view, name).or_stop()?.format,
@@ -391,7 +401,8 @@ fn read_alert_state(
     notices: Vec<Notification>,
     now: Timestamp,
 ) -> Result<Vec<Notification>, StorageFault> {
-    let (mut alerts, mut open) = (BTreeMap::new(), Vec::new());
+    let mut alerts = BTreeMap::new();
+    let mut open = Vec::new();
     for mut notice in notices {
         if let Event::Problem { id, stage, .. } = &mut notice.event {
             *stage = Stage::Closed;
@@ -400,8 +411,8 @@ fn read_alert_state(
         }
     }
     for kind in ProblemKind::ALL {
-        let ((mut from, end), mut left) =
-            (keys::Problem::with(kind as u8).all(), REPEATED_PER_KIND_MAX);
+        let (mut from, end) = keys::Problem::with(kind as u8).all();
+        let mut left = REPEATED_PER_KIND_MAX;
         while left > 0
             && let Some(first) = Problem::scan(view, (from, end.clone()), 1)?.pop()
         {
@@ -440,7 +451,9 @@ pub(super) async fn record_receiver(
 ) {
     let id = ProblemId::for_receiver(namespace, to);
     let known = Problem::read(&shared.replica.view(), &id).or_stop();
-    let (mut open, mut close, review) = (Vec::new(), Vec::new(), Vec::new());
+    let mut open = Vec::new();
+    let mut close = Vec::new();
+    let review = Vec::new();
     match (failure, known.map(|known| shared.clock.now().millis_since(known.reported_at).abs())) {
         (None, Some(age_ms)) if age_ms >= calm_ms => close.push(id),
         (None, _) => return,
@@ -475,8 +488,8 @@ pub(crate) async fn send_directly(
 ) -> Result<String, Answer> {
     let to = NotifyTarget::Channel(channel.to_owned());
     let (endpoint, message) = {
-        let (view, notice) =
-            (shared.replica.view(), Notification::for_problem(&to, problem, stage, problem.since));
+        let view = shared.replica.view();
+        let notice = Notification::for_problem(&to, problem, stage, problem.since);
         (
             Endpoint::resolve(shared, &view, "", &to).map_err(Answer::new)?,
             Message::new(shared, &view, vec![notice]),
@@ -495,7 +508,8 @@ pub(crate) fn prepare_resolving(
     shared: &SharedNodeState,
     channel: &str,
 ) -> Option<impl Future<Output = ()> + use<>> {
-    let (view, to) = (shared.replica.view(), NotifyTarget::Channel(channel.to_owned()));
+    let view = shared.replica.view();
+    let to = NotifyTarget::Channel(channel.to_owned());
     let endpoint = Endpoint::resolve(shared, &view, "", &to)
         .ok()
         .filter(|found| found.format == Format::PagerDuty)?;
@@ -506,7 +520,8 @@ pub(crate) fn prepare_resolving(
     let mut waiting: Vec<Notification> =
         numbers.filter_map(|n| read_record(&view, &Key::Notice(n)).or_stop()).collect();
     waiting.retain(|notice| notice.to == to);
-    let (sender, mut messages) = (Sender::new(shared), Vec::new());
+    let sender = Sender::new(shared);
+    let mut messages = Vec::new();
     for mut notice in read_alert_state(&view, &to, waiting, shared.clock.now()).or_stop() {
         if let Event::Problem { stage, .. } = &mut notice.event {
             *stage = Stage::Closed;
@@ -585,7 +600,7 @@ mod tests {
         };
         let namespaces = std::iter::repeat_n("blog", REPEATED_PER_KIND_MAX).chain(["shop"]);
         let mut tables = MemTables::new();
-        tables.write(Vec::from_iter(namespaces.enumerate().map(put)));
+        tables.write(namespaces.enumerate().map(put).collect::<Vec<_>>());
         let repeated = read_alert_state(&tables, &to, Vec::new(), Timestamp::EPOCH).unwrap();
         assert_eq!(repeated.len(), 1);
     }

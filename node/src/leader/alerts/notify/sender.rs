@@ -121,8 +121,8 @@ impl Sender {
             // Try again later, because the next leader may have a mail relay.
             return SendOutcome::Later(Answer::new(problem));
         }
-        let (mail, id) =
-            (Action::Mail(mail), message_id(&format!("notify-{id}"), &(self.options.cluster)()));
+        let mail = Action::Mail(mail);
+        let id = message_id(&format!("notify-{id}"), &(self.options.cluster)());
         match tokio::time::timeout(
             self.options.timeout,
             self.mail.deliver(&mail, &id, &mut Vec::new()),

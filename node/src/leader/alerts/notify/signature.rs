@@ -40,7 +40,8 @@ mod tests {
     /// The example of the specification.
     #[test]
     fn signatures_match_the_standard_webhooks_example() {
-        let (id, body) = ("msg_p5jXN8AQM9LWM0D4loKWxJek", r#"{"test": 2432232314}"#);
+        let id = "msg_p5jXN8AQM9LWM0D4loKWxJek";
+        let body = r#"{"test": 2432232314}"#;
         let secret = Bytes::from_static(b"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
         let expected = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=";
         assert_eq!(sign(std::slice::from_ref(&secret), id, 1_614_265_330, body), expected);

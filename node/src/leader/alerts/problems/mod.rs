@@ -111,7 +111,8 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
 
 impl Observer {
     fn plan_round(&mut self, term: &LeaderTerm) -> Result<Vec<Command>, StorageFault> {
-        let (view, now) = (term.replica.view(), term.clock.now());
+        let view = term.replica.view();
+        let now = term.clock.now();
         let meta = state::read_counters_and_flags(&view)?;
         // A cluster that was restored from a backup reports no problems until its scheduler is
         // started.
@@ -180,7 +181,8 @@ impl Observer {
         for id in close.iter().filter(|id| id.kind == ProblemKind::Cluster) {
             tracing::info!(name = id.subject, term = term.number, "alarm is over");
         }
-        let (mut review, mut commands) = (self.find_due_reviews(&view, now)?, Vec::new());
+        let mut review = self.find_due_reviews(&view, now)?;
+        let mut commands = Vec::new();
         while !(open.is_empty() && close.is_empty() && review.is_empty()) {
             commands.push(Command::Problems {
                 open: take_part(&mut open),
@@ -218,7 +220,9 @@ impl Observer {
             known.iter().map(|problem| (&problem.id, &problem.report)).collect();
         self.lasting.retain(|id, _| found.contains_key(id));
         self.away.retain(|id, _| !found.contains_key(id) && known.contains_key(id));
-        let (mut open, mut close, mut counts) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let mut open = Vec::new();
+        let mut close = Vec::new();
+        let mut counts = BTreeMap::new();
         for &id in known.keys() {
             *counts.entry((id.kind, id.namespace.clone())).or_insert(0) += 1;
             if !found.contains_key(id) {
@@ -281,8 +285,8 @@ fn read_unserved_runs(
             && state::read_run(view, first.run)?.is_some_and(|run| !has_worker(&run))
         {
             let limit = if entries.len() < OBSERVED_PER_KIND_MAX { RUNS_PER_CLASS_MAX } else { 1 };
-            let (from, to) =
-                (Key::Ready(first).encode(), Key::end_of_ready_runs_with_priority(first));
+            let from = Key::Ready(first).encode();
+            let to = Key::end_of_ready_runs_with_priority(first);
             entries.extend(view.scan(Table::Ready, &from, &to, limit)?);
         }
     }
@@ -351,7 +355,8 @@ fn inspect_run(
                 add_absent_host(run, host, found);
                 return Ok(());
             }
-            let (due, wanted) = (run.due_since(), describe_worker_requirements(run));
+            let due = run.due_since();
+            let wanted = describe_worker_requirements(run);
             let text =
                 format!("was due at {due} and cannot start: no worker{wanted} is connected.");
             let advice = match run.releases {
@@ -469,7 +474,8 @@ mod tests {
 
     #[test]
     fn alarm_is_raised_and_resolved_only_after_its_delay() {
-        let (mut observer, start) = (Observer::default(), Instant::now());
+        let mut observer = Observer::default();
+        let start = Instant::now();
         let id = ProblemId::new(ProblemKind::Cluster, "", "down:n3");
         let open = [Problem::new(id.clone(), Report::default(), Timestamp::EPOCH)];
         for (second, is_found, known, expected) in [
@@ -528,7 +534,8 @@ mod tests {
         for (number, definition, has_worker, expected) in
             [(1, 7, true, 0), (2, 7, true, 0), (3, 8, false, 0), (4, 8, true, 1)]
         {
-            let (version, mut open) = (format!("v{number}"), session_open_command());
+            let version = format!("v{number}");
+            let mut open = session_open_command();
             if has_worker && let Command::SessionOpen { worker, journal, labels, .. } = &mut open {
                 let own = [
                     (APP_LABEL, "shop"),
@@ -536,7 +543,8 @@ mod tests {
                     (VERSION_LABEL, version.as_str()),
                 ];
                 labels.extend(own.map(|(label, value)| (label.to_owned(), value.to_owned())));
-                (*worker, *journal) = (version.clone(), number);
+                *worker = version.clone();
+                *journal = number;
                 state.apply(0, open);
             }
             let add = Some(Release {
@@ -568,8 +576,8 @@ mod tests {
         use sched_core::task::{DeliveryGuarantee, EncodedAction, NextRun, Policy, TaskSpec};
 
         use crate::testing::{TestState, calls_command, session_open_command, submit_command};
-        let (mut state, mut spec) =
-            (TestState::default(), TaskSpec::new(Schedule::Now, EncodedAction::default()));
+        let mut state = TestState::default();
+        let mut spec = TaskSpec::new(Schedule::Now, EncodedAction::default());
         spec.name = Some("backup".to_owned());
         spec.labels.insert(sched_import::IMPORT_LABEL.to_owned(), "crontab".to_owned());
         let policy = Policy { delivery: Some(DeliveryGuarantee::AtLeastOnce), ..Policy::default() };

@@ -129,11 +129,14 @@ impl Lines {
         let open = known.iter().filter(|problem| problem.id.kind == ProblemKind::Waiting);
         let open: BTreeMap<_, _> =
             open.filter_map(|problem| Some((problem.report.run?, problem))).collect();
-        let mut stalled = Vec::from_iter(
-            self.0.values().filter(|line| line.is_stalled(now) || line.resumed_at.is_some()),
-        );
+        let mut stalled: Vec<_> = self
+            .0
+            .values()
+            .filter(|line| line.is_stalled(now) || line.resumed_at.is_some())
+            .collect();
         stalled.sort_by_key(|line| (!line.is_stalled(now), !open.contains_key(&line.witness)));
-        let (mut queues, mut reports) = (BTreeSet::new(), Vec::new());
+        let mut queues = BTreeSet::new();
+        let mut reports = Vec::new();
         for line in stalled {
             let found = state::read_run(view, line.witness)?
                 .zip(state::read_task_status(view, line.witness.task)?);
@@ -248,8 +251,9 @@ fn find_slot_holders(
     view: &impl View,
     witness: &Run,
 ) -> Result<(Vec<String>, Vec<Run>), StorageFault> {
-    let (demands, mut workers, mut holders) =
-        (WorkerRequirements::from_run(witness), Vec::new(), Vec::new());
+    let demands = WorkerRequirements::from_run(witness);
+    let mut workers = Vec::new();
+    let mut holders = Vec::new();
     for (id, session) in state::sessions(view)? {
         if demands.allows_session(&session) && holders.len() < HOLDERS_READ_MAX {
             workers.push(session.worker);

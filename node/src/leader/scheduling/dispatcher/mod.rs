@@ -61,13 +61,15 @@ pub(crate) async fn run(
     mut effects: EffectReceiver,
     mut queue: mpsc::Receiver<Report>,
 ) {
-    let (mut list, mut reports) = (ReadyList::default(), Vec::new());
+    let mut list = ReadyList::default();
+    let mut reports = Vec::new();
     let mut in_flight = FuturesUnordered::new();
     let mut searches = interval(FULL_SEARCH_INTERVAL);
     searches.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut pace = InFlightBatchLimiter::default();
     loop {
-        let (mut received, mut ended) = (None, None);
+        let mut received = None;
+        let mut ended = None;
         let room = REPORTS_PER_BATCH_MAX.saturating_sub(reports.len());
         tokio::select! {
             batch = effects.recv() => received = Some(match batch {

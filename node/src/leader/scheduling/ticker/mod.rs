@@ -204,13 +204,15 @@ pub(crate) async fn run(term: Arc<LeaderTerm>) {
             sleep(wait).await;
         }
         let overtaken = backlog.take_if(|_| urgent_in.is_some());
-        let (began, now) = (Instant::now(), term.clock.now());
+        let began = Instant::now();
+        let now = term.clock.now();
         // Take the due times from `wake` first, and only then open a view of the tables. This order
         // ensures that the view contains the queue entries for those times. The next batch handles
         // any due times that are added to `wake` later.
         let heads = wake.take_due_priorities(now);
         let view = term.replica.view();
-        let (from, held) = (heads.clone(), term.clock_apart.load(Ordering::Relaxed));
+        let from = heads.clone();
+        let held = term.clock_apart.load(Ordering::Relaxed);
         let turn_at = next_turn.take_if(|_| overtaken.is_none()).unwrap_or(began + TURN_INTERVAL);
         let selection = match overtaken {
             Some(priority) => Selection::Above(priority),
@@ -336,7 +338,8 @@ async fn propose_due_batch(term: &LeaderTerm, round: &DueBatch) -> DueBatchOutco
     let commands = items.len();
     items.extend(round.backlog_status_command());
     let items = items.into_iter().map(CommandWithOrigin::from_leader).collect();
-    let (mut done, mut not_done) = (0, 0);
+    let mut done = 0;
+    let mut not_done = 0;
     let mut results = term.replica.propose_internal(items).await.into_iter().take(commands);
     if !round.fires.is_empty() {
         let refused =
@@ -377,7 +380,8 @@ fn reserve_slots(term: &LeaderTerm, runs: &[(RunId, WorkerRequirements)]) -> Vec
     }
     let mut slots = term.registry.slots();
     let place = |(run, demands): &(RunId, WorkerRequirements)| {
-        let (run, session) = (*run, slots.choose_for_new_run(demands)?);
+        let run = *run;
+        let session = slots.choose_for_new_run(demands)?;
         // The run does not exist yet, so its id is only a prediction. Reserve no slot if a manually
         // triggered run has taken that id meanwhile.
         if slots.holds(session, run) {
@@ -645,8 +649,8 @@ impl Planner {
         round: &mut DueBatch,
     ) -> Result<(), StorageFault> {
         let compiled = self.recurrence(view, id, status)?.ok();
-        let (calendars, from) =
-            (self.calendars.for_task(view, &*self.zones, status)?, searched_until.plus_millis(1));
+        let calendars = self.calendars.for_task(view, &*self.zones, status)?;
+        let from = searched_until.plus_millis(1);
         let search = |compiled: Recurrence| {
             next_run(Occurrences::new(&compiled, &calendars).first_from(from), now)
         };
@@ -697,7 +701,8 @@ fn immediately_assignable_runs(
         (_, true) if status.caught_up_at.is_none() || caught_up == 0 => item.runs.len().min(1),
         _ => 0,
     };
-    let (task, created) = (item.task, status.runs_created);
+    let task = item.task;
+    let created = status.runs_created;
     (1..=count as u64)
         .map(move |n| (RunId::new(task, created + n), WorkerRequirements::for_task(status)))
 }

@@ -77,7 +77,8 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
     }
     for now in rounds.map(|seconds| HOUR_MS + 1000 * seconds) {
         let round = cluster.plan(&mut planner(), 0, now);
-        let (leader_since, items) = (at(now), round.fires.clone());
+        let leader_since = at(now);
+        let items = round.fires.clone();
         let Reply::Fired { runs, refused: 0, .. } =
             cluster.apply(now, Command::Fire { leader_since, items })
         else {
@@ -252,7 +253,8 @@ fn higher_priority_task_overtakes_a_backlog_of_due_tasks() {
         cluster.submit_with(0, Schedule::At(at(due)), due, policy, Bounds::default())
     };
     let burst: Vec<TaskId> = (0..2 * ITEMS_PER_COMMAND_MAX).map(|_| submit(-1, 1000)).collect();
-    let (plain, urgent) = (submit(0, 1200), submit(100, 1500));
+    let plain = submit(0, 1200);
+    let urgent = submit(100, 1500);
     submit(100, 9000);
     let wake = TickerWaker::default();
     wake.request_full_scan();
@@ -276,7 +278,7 @@ fn higher_priority_task_overtakes_a_backlog_of_due_tasks() {
     let round = planner()
         .plan_due_batch(&cluster.tables, heads, at(1500), false, Selection::Above(-1))
         .unwrap();
-    assert_eq!(Vec::from_iter(round.fires.iter().map(|item| item.task)), [urgent, plain]);
+    assert_eq!(round.fires.iter().map(|item| item.task).collect::<Vec<_>>(), [urgent, plain]);
     assert!(round.full && highest_due_priority(&round.heads, at(1500)) == Some(-1));
     wake.merge_earliest_due_times(round.heads);
     for (backlog, now, wait_ms) in [
@@ -300,7 +302,8 @@ fn turns_reach_each_namespace_behind_a_backlog_and_leave_its_order_alone() {
     let mut submit = |namespace: &str, priority, due| {
         let mut spec = TaskSpec::new(Schedule::At(at(due)), EncodedAction::default());
         let mut policy = Policy::default();
-        (spec.namespace, policy.run.priority) = (namespace.to_owned(), priority);
+        spec.namespace = namespace.to_owned();
+        policy.run.priority = priority;
         match cluster.apply(0, submit_command(spec, policy, NextRun::At(at(due)))) {
             Reply::Task { id, .. } => id,
             other => panic!("{other:?}"),
@@ -314,8 +317,8 @@ fn turns_reach_each_namespace_behind_a_backlog_and_leave_its_order_alone() {
     let below = [("bank", 0, 1000), ("bank", 0, 1100), ("blog", -1, 900), ("blog", -1, 2001)];
     let [first, second, of_blog, _not_due] =
         below.map(|(namespace, priority, due)| submit(namespace, priority, due));
-    let (mut planner, heads) =
-        (planner(), BTreeMap::from([-1, 0, 1, 2].map(|priority| (priority, at(0)))));
+    let mut planner = planner();
+    let heads = BTreeMap::from([-1, 0, 1, 2].map(|priority| (priority, at(0))));
     for expected in [&[beside][..], &[first, of_blog, second], &[beside]] {
         let round = planner.plan_due_batch(
             &cluster.tables,
@@ -325,7 +328,7 @@ fn turns_reach_each_namespace_behind_a_backlog_and_leave_its_order_alone() {
             Selection::OtherNamespaces,
         );
         let round = round.unwrap();
-        assert_eq!(Vec::from_iter(round.fires.iter().map(|item| item.task)), expected);
+        assert_eq!(round.fires.iter().map(|item| item.task).collect::<Vec<_>>(), expected);
         assert_eq!(round.heads, heads);
     }
 }
@@ -350,7 +353,8 @@ async fn ticker_wakes_soon_for_tasks_that_became_due_during_suspend() {
     let now_ms = Arc::new(AtomicI64::new(0));
     let wall_ms = now_ms.clone();
     let clock = Clock::new(|| Duration::ZERO, move || at(wall_ms.load(Ordering::Relaxed)));
-    let (wake, began) = (TickerWaker::default(), tokio::time::Instant::now());
+    let wake = TickerWaker::default();
+    let began = tokio::time::Instant::now();
     wake.merge_earliest_due_times([(0, at(HOUR_MS))].into());
     let mut sleeping = Box::pin(sleep_until_due(&clock, &wake));
     assert!(futures::poll!(&mut sleeping).is_pending());

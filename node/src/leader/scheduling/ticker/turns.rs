@@ -45,7 +45,9 @@ impl Turns {
         heads: &EarliestDueByPriority,
         now: Timestamp,
     ) -> Result<Vec<WaitingEntry>, StorageFault> {
-        let (position, mut front, mut keys) = (self.position.take(), None, Vec::new());
+        let position = self.position.take();
+        let mut front = None;
+        let mut keys = Vec::new();
         for (&priority, &head) in heads.iter().rev() {
             let [from, mut to] = [head, now.plus_millis(1)]
                 .map(|at| keys::Waiting::with(priority).starting_at(at).0);

@@ -427,15 +427,16 @@ impl PolledConnection {
             decide_held_attempt_action(run.as_ref(), *token, self.worker.session, poll.journal())
                 == HeldAttemptAction::Recorded
         };
-        let found =
-            Vec::from_iter(poll.ended.difference(&self.recorded).filter(is_recorded).copied());
+        let found: Vec<_> =
+            poll.ended.difference(&self.recorded).filter(is_recorded).copied().collect();
         self.recorded.extend(found);
     }
 
     /// Looks up each offered attempt in the tables, and returns the attempts that may start. Also
     /// requests a grant (permission to start) for the attempts that still need one.
     async fn find_starts(&mut self) -> Vec<pb::Run> {
-        let (mut start, mut message) = (Vec::new(), FromWorker::default());
+        let mut start = Vec::new();
+        let mut message = FromWorker::default();
         let mut bytes_left = [START_BYTES_MAX, self.window.bytes_max()];
         let view = self.term.replica.shared_view();
         // Do not request grants (permissions to start) during the poll that created the session.
@@ -526,7 +527,8 @@ mod tests {
 
     #[test]
     fn window_grows_after_a_quick_reply_and_shrinks_after_a_slow_or_lost_reply() {
-        let (mut window, now) = (SendWindow::default(), Instant::now());
+        let mut window = SendWindow::default();
+        let now = Instant::now();
         let key = (
             sched_core::ids::AttemptToken { index: 1, position: 0 },
             "1:1".parse().expect("a run"),

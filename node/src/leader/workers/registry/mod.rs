@@ -502,8 +502,9 @@ impl WorkerRegistry {
 
     /// Stores a heartbeat until a quorum has confirmed that this node is still the leader.
     pub(crate) fn record_heartbeat(&self, id: SessionId, link: &Arc<Link>, seq: u64) {
-        let (received, arrived_at, beats) =
-            (self.clock.since_boot(), Instant::now(), &mut self.state.lock().beats);
+        let received = self.clock.since_boot();
+        let arrived_at = Instant::now();
+        let beats = &mut self.state.lock().beats;
         let waits_since = beats.get(&id).map_or(arrived_at, |replaced| replaced.waits_since);
         beats.insert(
             id,
@@ -521,9 +522,8 @@ impl WorkerRegistry {
     /// acknowledged. Returns since when the remaining ones wait.
     pub(crate) fn confirm_heartbeats_before(&self, sent_at: Option<Instant>) -> Option<Instant> {
         let mut state = self.state.lock();
-        let proven = BTreeMap::from_iter(
-            state.beats.extract_if(.., |_, beat| Some(beat.arrived_at) < sent_at),
-        );
+        let proven: BTreeMap<_, _> =
+            state.beats.extract_if(.., |_, beat| Some(beat.arrived_at) < sent_at).collect();
         let oldest = state.beats.values().map(|beat| beat.waits_since).min();
         drop(state);
         if !proven.is_empty() {

@@ -125,7 +125,8 @@ impl State {
         view: &impl View,
         id: SessionId,
     ) -> Result<(), StorageFault> {
-        let (mut attempts, mut suspect) = (Vec::new(), None);
+        let mut attempts = Vec::new();
+        let mut suspect = None;
         for run in state::runs_held_by(view, id)? {
             if let Some(run) = state::read_run(view, run)?
                 && let Some((token, _)) = run.state.current_attempt_and_session()
@@ -155,7 +156,8 @@ impl State {
         change: impl FnOnce(&mut SessionEntry) -> T,
     ) -> Option<T> {
         let entry = self.sessions.get_mut(&id)?;
-        let (before, had_suspect) = (entry.rank(id), entry.suspect.is_some());
+        let before = entry.rank(id);
+        let had_suspect = entry.suspect.is_some();
         let result = change(entry);
         if had_suspect && entry.suspect.is_none() {
             self.index.freed.insert(id);

@@ -98,14 +98,16 @@ fn worker_choice_respects_namespace_queue_and_labels() {
         let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
         pairs.map(|(label, value)| (label.to_owned(), value.to_owned())).collect()
     };
-    let (registry, (link, _rx)) = (registry(), Link::new());
+    let registry = registry();
+    let (link, _rx) = Link::new();
     for (index, worker, has, queue, namespaces) in [
         (1, "a", "zone=x", None, AllowList::from_names(["default"])),
         (2, "b", "zone=y gpu=yes", None, AllowList::ANY),
         (3, "c", "zone=x gpu=yes", None, AllowList::ANY),
         (4, "d", "", Some("images"), AllowList::ANY),
     ] {
-        let (labels, queues) = (labels(has), queue.into_iter().map(str::to_owned).collect());
+        let labels = labels(has);
+        let queues = queue.into_iter().map(str::to_owned).collect();
         connect(
             &registry,
             index,
@@ -145,7 +147,8 @@ fn worker_choice_respects_namespace_queue_and_labels() {
 
 #[test]
 fn slot_is_released_only_with_the_matching_attempt_token() {
-    let (registry, (link, _rx)) = (registry(), Link::new());
+    let registry = registry();
+    let (link, _rx) = Link::new();
     connect(&registry, 1, session_params("a", 1), &link);
     let mut slots = registry.slots();
     slots.hold_attempt(session(1), run(1), token(6), QuotaKey(0));
@@ -157,7 +160,8 @@ fn slot_is_released_only_with_the_matching_attempt_token() {
 
 #[test]
 fn reservation_is_denied_while_ready_runs_may_need_the_slot() {
-    let (registry, (link, _rx)) = (registry(), Link::new());
+    let registry = registry();
+    let (link, _rx) = Link::new();
     connect(&registry, 1, session_params("a", 1), &link);
     assert!(registry.reserve(&no_demands()).is_none(), "the dispatcher has not seen the slot");
     registry.slots().take_freed();
@@ -176,7 +180,9 @@ fn reservation_is_denied_while_ready_runs_may_need_the_slot() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_message_that_was_sent_after_a_heartbeat_confirms_it() {
-    let (registry, first, step) = (registry(), Instant::now(), Duration::from_millis(1));
+    let registry = registry();
+    let first = Instant::now();
+    let step = Duration::from_millis(1);
     let (link, mut rx) = Link::new();
     connect(&registry, 1, session_params("a", 1), &link);
     registry.record_heartbeat(session(1), &link, 7);
@@ -243,7 +249,8 @@ fn time_without_a_quorum_does_not_count_against_leases() {
 
 #[test]
 fn a_large_fleet_gets_time_to_reconnect() {
-    let (registry, (link, _rx)) = (registry(), Link::new());
+    let registry = registry();
+    let (link, _rx) = Link::new();
     for index in 1..=5000 {
         connect(&registry, index, session_params(&index.to_string(), 1), &link);
     }

@@ -161,7 +161,8 @@ impl ReadyList {
         if place.class == PARENT_CLASS {
             return;
         }
-        let (id, head) = ((place.class, place.priority), (place.due, place.run));
+        let id = (place.class, place.priority);
+        let head = (place.due, place.run);
         let part =
             self.parts.entry(id).or_insert(ReadyListPartition { head, demands: None, turn: None });
         self.turn.0 = self.turn.0.max(place.due);
@@ -236,7 +237,8 @@ impl ReadyList {
         // The scan finishes within one batch unless there are hundreds of partitions.
         self.continue_full_scan(view)?;
         self.changed.append(&mut self.waiting);
-        let (mut waiting, status) = (Vec::new(), LastRead::default());
+        let mut waiting = Vec::new();
+        let status = LastRead::default();
         let mut firsts = Candidates::default();
         for id in std::mem::take(&mut self.changed) {
             if let Some(part) = self.parts.get(&id) {
@@ -284,8 +286,8 @@ impl ReadyList {
                         .front()
                         .copied()
                         .unwrap_or((due, RunId::new(run.task, run.number + 1)));
-                    let (item, place) =
-                        (AssignItem { run, session, prefetch }, to_ready_position(id, (due, run)));
+                    let item = AssignItem { run, session, prefetch };
+                    let place = to_ready_position(id, (due, run));
                     if self.assigning.insert(run, place).is_none()
                         && let Some(demands) = &part.demands
                     {

@@ -122,7 +122,8 @@ impl Leader {
 
     /// Plans rounds until no other is needed. Nothing is applied, as if all of them were in flight.
     fn plan(&mut self) -> Vec<PlannedAssignment> {
-        let (mut slots, mut planned) = (self.registry.slots(), Vec::new());
+        let mut slots = self.registry.slots();
+        let mut planned = Vec::new();
         loop {
             self.list.mark_parts_for_freed_slots(&mut slots);
             planned.extend(
@@ -179,7 +180,7 @@ fn full_scan_finds_all_ready_runs_across_several_batches() {
     (0..3 * READS_PER_BATCH_MAX).for_each(|n| leader.submit(&format!("unserved-{n}"), 1));
     leader.list = ReadyList::default();
     leader.list.start_full_scan();
-    assert_eq!(leader.plan_task_ids(), Vec::from_iter(1..=runs as u64));
+    assert_eq!(leader.plan_task_ids(), (1..=runs as u64).collect::<Vec<_>>());
 }
 
 #[test]
