@@ -40,7 +40,7 @@ fn build_document() -> Value {
         path[route.method.as_str().to_lowercase()] =
             describe_operation(route, &mut generator, &error);
     }
-    json!({
+    let mut document = json!({
         "openapi": "3.1.0",
         "info": {
             "title": "sched",
@@ -57,7 +57,27 @@ fn build_document() -> Value {
             "schemas": generator.take_definitions(true),
             "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } },
         },
-    })
+    });
+
+    unwrap_descriptions(&mut document);
+    document
+}
+
+/// Joins the lines of each paragraph in all descriptions. They come from doc comments, whose line
+/// breaks mean nothing.
+fn unwrap_descriptions(value: &mut Value) {
+    match value {
+        Value::Object(members) => {
+            if let Some(Value::String(text)) = members.get_mut("description") {
+                let paragraphs: Vec<String> =
+                    text.split("\n\n").map(|paragraph| paragraph.replace('\n', " ")).collect();
+                *text = paragraphs.join("\n\n");
+            }
+            members.values_mut().for_each(unwrap_descriptions);
+        }
+        Value::Array(items) => items.iter_mut().for_each(unwrap_descriptions),
+        _ => {}
+    }
 }
 
 /// Returns the name of an operation: `get_tasks_task` for `GET /tasks/{task}`.
