@@ -193,7 +193,7 @@ impl AttemptRunner {
                 outcome.ended_at.unwrap_or_else(|| self.clock.wall_clock_time()),
             )
         };
-        cron::apply_rule(assignment, &mut result, &self.output).await;
+        cron::apply_rule(assignment, outcome.exit, &mut result, &self.output).await;
         if let Verdict::Failure { reason }
         | Verdict::Abandoned { reason, .. }
         | Verdict::Terminated { reason } = &mut result.verdict

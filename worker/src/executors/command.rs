@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use super::not_started::StartPlace;
 use super::steps::{SUSPENDED_FILE, StepServer};
-use super::{Outcome, not_started, secrets};
+use super::{Outcome, ProcessExit, not_started, secrets};
 use crate::WorkerClock;
 use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
 use crate::offload::NamespaceThreads;
@@ -254,8 +254,8 @@ impl CommandExecutor {
                 Outcome::stopped_with_cause(cause_from_stop_reason(why, assignment))
                     .with_code(shell_exit_code(status))
             }
-            // Neither the task's success codes nor cron's rule, which looks at the reason, may turn
-            // a suspension into a success.
+            // Neither the task's success codes nor cron's rule may turn a suspension into a
+            // success.
             (ProcessEnd::Exited(status), None)
                 if status.code() == Some(SNOOZE_CODE)
                     && self
@@ -524,7 +524,11 @@ fn outcome_from_status(
     } else if let Some(signal) = status.signal() {
         Outcome::failure(format!("ended by signal {signal}"))
     } else {
-        return outcome_from_exit_code(code, false, success_codes);
+        let mut outcome = outcome_from_exit_code(code, false, success_codes);
+        if outcome.verdict != Some(Verdict::Success) {
+            outcome.exit = ProcessExit::FailureCode;
+        }
+        return outcome;
     };
     outcome.with_code(code)
 }

@@ -54,6 +54,8 @@ pub struct Outcome {
     pub verdict: Option<Verdict>,
     /// A command's exit code, an HTTP response's status, or a mail relay's reply code.
     pub exit_code: Option<i32>,
+    /// How a command's process has ended.
+    pub exit: ProcessExit,
     /// CPU time and memory that a command's processes have used.
     pub usage: Option<ResourceUsage>,
     /// Why the execution was stopped. It is set if a supervisor or Kubernetes stopped the
@@ -67,6 +69,16 @@ pub struct Outcome {
     pub ended_at: Option<Timestamp>,
     /// Whether the execution is still running, and continues without this worker process.
     pub is_detached: bool,
+}
+
+/// How a command's process has ended, as far as cron's rule needs to know.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ProcessExit {
+    /// It has exited by itself, with a code that does not count as a success.
+    FailureCode,
+    /// It has succeeded, waits for a step, was killed or stopped, or did not start.
+    #[default]
+    Other,
 }
 
 impl Outcome {

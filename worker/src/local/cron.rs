@@ -17,6 +17,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use tokio::time::timeout;
 
+use crate::executors::ProcessExit;
 use crate::output::OutputStore;
 use crate::wire::Assignment;
 
@@ -82,6 +83,7 @@ fn is_cron_running() -> bool {
 /// crontab line that was taken over keeps its mail even without `like_cron`.
 pub(crate) async fn apply_rule(
     assignment: &Assignment,
+    exit: ProcessExit,
     result: &mut RunResult,
     store: &Arc<OutputStore>,
 ) {
@@ -99,10 +101,9 @@ pub(crate) async fn apply_rule(
         _ if !action.like_cron => {}
         Verdict::Success if is_news => result.verdict = Verdict::Printed,
         // Healthy lines end with all kinds of codes: `grep` with 1, `ls` with 2,
-        // `systemctl is-active` with 3, `timeout` with 124. A command that was killed or could not
-        // start has another reason.
-        Verdict::Failure { reason } | Verdict::Snooze { reason, .. }
-            if !has_output && !cannot_start && reason.starts_with("exit code") =>
+        // `systemctl is-active` with 3, `timeout` with 124.
+        Verdict::Failure { .. } | Verdict::Snooze { .. }
+            if !has_output && !cannot_start && exit == ProcessExit::FailureCode =>
         {
             result.verdict = Verdict::Success
         }

@@ -254,6 +254,30 @@ async fn result_that_is_too_large_or_no_file_fails_the_attempt() {
 }
 
 #[tokio::test]
+async fn cron_rule_forgives_only_a_silent_exit_with_a_failure_code() {
+    for (script, is_success) in [
+        ("exit 1", true),
+        ("exit 75", true),
+        ("exit 137", true),
+        ("kill -9 $$", false),
+        ("exit 127", false),
+        ("echo broken; exit 1", false),
+        ("ln -sf /etc/passwd $SCHED_RESULT", false),
+    ] {
+        let mut assignment = shell_assignment_with(script, |action| {
+            action.like_cron = true;
+            action.env.insert("MAILTO".to_owned(), String::new());
+            action.secret_env.insert("KEY".to_owned(), secret("db", ""));
+        });
+        // The mask changes the words of the reason, which must not change the verdict.
+        assignment.secrets = secrets(&[("db", "exit code")]);
+
+        let verdict = RunnerHarness::new().run(&assignment).await.verdict;
+        assert_eq!(verdict.is_success(), is_success, "{script}: {verdict:?}");
+    }
+}
+
+#[tokio::test]
 async fn secrets_reach_the_process_and_not_its_output() {
     let script =
         "cat > input; echo \"$KEY\" > env; echo \"given: $KEY\"; printf %s \"$KEY\" | base64";
