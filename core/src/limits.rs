@@ -11,6 +11,11 @@ pub const NAME_BYTES_MAX: usize = 256;
 pub const LABELS_MAX: usize = 32;
 /// Longest description or pause note in bytes.
 pub const TEXT_BYTES_MAX: usize = 4 * 1024;
+/// Maximum length of an error's type, in bytes. It leaves half of [`SUBTASK_ERROR_BYTES_MAX`] to
+/// the message.
+pub const ERROR_TYPE_BYTES_MAX: usize = 100;
+/// Maximum length of an error's place, in bytes: enough for a function, a file name and a line.
+pub const ERROR_PLACE_BYTES_MAX: usize = 256;
 /// Maximum size of an action (argv, environment and body together), in bytes. The size is limited
 /// because the action is replicated to every node.
 pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
@@ -45,7 +50,7 @@ pub const STEPS_BYTES_MAX: u64 = 4_000_000;
 /// What each step and each subtask counts against that size, beside its texts. It covers the error
 /// of a subtask.
 pub const STEP_OVERHEAD_BYTES: u64 = 256;
-/// Length of the error message that a step keeps of a failed subtask.
+/// Length of the error that a step keeps of a failed subtask: its type and message together.
 pub const SUBTASK_ERROR_BYTES_MAX: usize = 200;
 /// Maximum number of sleeps, waits and gathers that a run has open at once. The run's record lists
 /// them.

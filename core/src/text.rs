@@ -104,6 +104,11 @@ pub fn truncate_for_message(text: &str) -> String {
     shortened_to(text, 80)
 }
 
+/// Returns the longest beginning of `text` that has at most `bytes_max` bytes.
+pub fn truncate_to_bytes(text: &str, bytes_max: usize) -> &str {
+    &text[..text.floor_char_boundary(bytes_max)]
+}
+
 /// Truncates a string to `chars_max` characters, and appends `…` if anything was cut off.
 pub fn shortened_to(text: &str, chars_max: usize) -> String {
     match text.char_indices().nth(chars_max) {

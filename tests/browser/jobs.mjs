@@ -4,6 +4,11 @@ import { accessible, assert, json, navigate, nodes, press, test, ui, until } fro
 
 const TIMEOUT = "TimeoutError in charge (shop.py:42)";
 const BAD_CARD = "KeyError in <lambda> (shop.py:7)";
+const raised = (error_type, error_place, message) => ({
+  reason: `${error_type} in ${error_place}: ${message}`,
+  error_type,
+  error_place,
+});
 const orders = (first, count) => Array.from({ length: count }, (_, index) => first + index);
 
 await test("jobs", async (open) => {
@@ -61,8 +66,8 @@ await test("jobs", async (open) => {
       ended = ended.filter(({ attempt }) => !recorded.includes(attempt));
       started.push(...start);
       for (const { attempt, name, payload } of start) {
-        const reason = name === "shop.charge" ? fail(payload.order) : undefined;
-        ended.push({ attempt, outcome: reason ? "failed" : "finished", reason });
+        const failure = name === "shop.charge" ? fail(payload.order) : undefined;
+        ended.push({ attempt, outcome: failure ? "failed" : "finished", ...failure });
       }
     };
     await poll();
@@ -81,7 +86,9 @@ await test("jobs", async (open) => {
   };
 
   const broken = await deploy("1", "1m", (order) =>
-    order <= 200 ? `${TIMEOUT}: order ${order}` : `${BAD_CARD}: <img src=x>`,
+    order <= 200
+      ? raised("TimeoutError", "charge (shop.py:42)", `order ${order}`)
+      : raised("KeyError", "<lambda> (shop.py:7)", "<img src=x>"),
   );
   await call("shop.charge", orders(1, 300));
   await counts("0 300 0");

@@ -112,11 +112,16 @@ impl FailureCause {
     }
 }
 
-/// Returns the text of a reason without the details that differ from call to call.
+/// Returns the type and place of a raised error, or else the text of the reason.
 fn cause_title(reason: &RunReason) -> String {
-    let text = reason.to_string();
-    let title = text.split(": ").next().filter(|title| !title.is_empty());
-    shortened_to(title.unwrap_or("no message"), REASON_CHARS_MAX)
+    let title = match (reason.raised_error(), reason) {
+        (Some(error), _) if error.place.is_empty() => error.type_name.clone(),
+        (Some(error), _) => format!("{} in {}", error.type_name, error.place),
+        // The numbers and the message differ from call to call.
+        (None, RunReason::SnoozedTooOften { .. }) => "snoozed too often".to_owned(),
+        (None, _) => reason.to_string(),
+    };
+    if title.is_empty() { "no message".to_owned() } else { shortened_to(&title, REASON_CHARS_MAX) }
 }
 
 impl Display for RequeueReason {
@@ -146,7 +151,7 @@ impl Display for RequeueReason {
 impl Display for Cause {
     fn fmt(&self, f: &mut Formatter) -> Result {
         f.write_str(match self {
-            Self::Reported(message) => message,
+            Self::Reported(message) | Self::Raised { message, .. } => message,
             Self::Killed => "killed by its worker",
             Self::LeaseExpired => "its worker was silent until its lease expired",
             Self::WorkerLeft => "its worker has left",

@@ -12,7 +12,7 @@ use crate::limits::{
 };
 use crate::run::WaitReason::{Backlog, Blocked, Delayed, Ready};
 use crate::run::queue::is_application_queue;
-use crate::run::reason::{Cause, RequeueReason, RunReason};
+use crate::run::reason::{Cause, RaisedError, RequeueReason, RunReason};
 use crate::run::{Run, RunState};
 use crate::tables::{Key, KeyRange, Table, View, keys, read_record};
 use crate::task::TaskStatus;
@@ -58,24 +58,51 @@ impl FailureCause {
 }
 
 impl RunReason {
-    /// Returns the message with which a worker has reported the last failure.
-    pub fn reported_message(&self) -> Option<&str> {
+    /// Returns the cause of the last failed try.
+    fn try_cause(&self) -> Option<&Cause> {
         match self {
-            Self::Failed(Cause::Reported(message))
-            | Self::Requeued(RequeueReason::TryFailed {
-                cause: Cause::Reported(message), ..
-            }) => Some(message),
+            Self::Failed(cause) | Self::Requeued(RequeueReason::TryFailed { cause, .. }) => {
+                Some(cause)
+            }
             _ => None,
         }
     }
 
-    /// Returns the text by which failures are grouped. For a message such as `TimeoutError in
-    /// charge (shop.py:42): no reply from 10.0.0.7`, it is the part before the first `": "`, which
-    /// names the exception and its place. Without a message, it is the reason code.
-    pub fn fingerprint(&self) -> &str {
-        self.reported_message()
-            .and_then(|message| message.split(": ").next())
-            .unwrap_or(self.into())
+    /// Returns the message with which a worker has reported the last failure.
+    pub fn reported_message(&self) -> Option<&str> {
+        match self.try_cause()? {
+            Cause::Reported(message) | Cause::Raised { message, .. } => Some(message),
+            _ => None,
+        }
+    }
+
+    /// Returns the error that the job has raised in the last failure.
+    pub fn raised_error(&self) -> Option<&RaisedError> {
+        match self.try_cause()? {
+            Cause::Raised { error, .. } => Some(error),
+            _ => None,
+        }
+    }
+
+    /// Returns the value by which failures are grouped. Its hash is stored, so it is a format.
+    ///
+    /// - A raised error gives its type and place.
+    /// - Any other report gives the words of its message that have no digit. So ids, addresses and
+    ///   durations do not split a group, but a time limit differs from a crash.
+    /// - A failure that the cluster has decided gives its reason code.
+    pub fn fingerprint(&self) -> String {
+        if let Some(error) = self.raised_error() {
+            return format!("{}\n{}", error.type_name, error.place);
+        }
+        let Some(message) = self.reported_message() else {
+            return <&str>::from(self).to_owned();
+        };
+
+        // Only ASCII counts, because Unicode's classes differ between releases.
+        let has_digit = |word: &str| word.bytes().any(|byte| byte.is_ascii_digit());
+        let words: Vec<&str> =
+            message.split_ascii_whitespace().filter(|word| !has_digit(word)).collect();
+        words.join(" ")
     }
 }
 

@@ -23,7 +23,7 @@ use crate::jobs::{CallDetails, ReleaseId};
 use crate::limits;
 use crate::run::children::{Child, Children};
 use crate::run::rate::Rate;
-use crate::run::reason::{RunReason, StopReason};
+use crate::run::reason::{RaisedError, RunReason, StopReason};
 use crate::run::steps::{RunSteps, SubtaskLink};
 use crate::task::trace::TraceContext;
 use crate::task::{DeliveryGuarantee, RunPolicy, TaskStatus};
@@ -178,6 +178,9 @@ pub struct RunResult {
     pub result: Vec<u8>,
     /// CPU time and memory that the command used. `None` if the action is not a command.
     pub usage: Option<ResourceUsage>,
+    /// The error that the job has raised. Only a failure has one. It is boxed to keep the result of
+    /// a success small.
+    pub error: Option<Box<RaisedError>>,
 }
 
 impl RunResult {
@@ -191,14 +194,29 @@ impl RunResult {
             output_tail: Vec::new(),
             result: Vec::new(),
             usage: None,
+            error: None,
         }
     }
 
     /// Truncates the fields to their size limits. The reason keeps its beginning, and the output
     /// keeps its end. If a successful attempt's result is too large, the verdict becomes a failure,
-    /// because a downstream task could not tell that the result was truncated.
+    /// because a downstream task could not tell that the result was truncated. The error counts
+    /// against the limit of the reason, and is dropped unless the attempt has failed.
     #[must_use]
     pub fn truncate_to_limits(mut self) -> Self {
+        if !matches!(
+            self.verdict,
+            Verdict::Failure { .. }
+                | Verdict::Retry { .. }
+                | Verdict::GiveUp { .. }
+                | Verdict::Unfit { .. }
+        ) {
+            self.error = None;
+        }
+        let error_bytes =
+            self.error.as_ref().map_or(0, |error| error.type_name.len() + error.place.len());
+        let reason_bytes_max = limits::TEXT_BYTES_MAX.saturating_sub(error_bytes);
+
         let most = limits::RESULT_BYTES_MAX;
         if self.verdict.is_success() && self.result.len() > most {
             let reason = format!(
@@ -217,7 +235,7 @@ impl RunResult {
         | Verdict::Lost { reason }
         | Verdict::Unknown { reason } = &mut self.verdict
         {
-            reason.truncate(truncate_reason(reason).len());
+            reason.truncate(reason.floor_char_boundary(reason_bytes_max));
         }
         let over = self.output_tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES_MAX);
         self.output_tail.drain(..over);

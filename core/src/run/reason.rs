@@ -14,10 +14,12 @@ use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
 use crate::ids::{RunId, TaskId};
+use crate::limits::{ERROR_PLACE_BYTES_MAX, ERROR_TYPE_BYTES_MAX};
 use crate::run::children::Children;
 use crate::run::{LostRunOutcome, RunState};
 use crate::schedule::RequiredOutcome;
 use crate::task::{MissedRunPolicy, TaskState};
+use crate::text::truncate_to_bytes;
 use crate::time::Timestamp;
 
 /// Why a run is in its state.
@@ -125,6 +127,31 @@ pub enum Cause {
     LeaseExpired,
     /// The worker has closed its session.
     WorkerLeft,
+    /// The job has raised this error, and the worker has reported this message.
+    Raised { message: String, error: Box<RaisedError> },
+}
+
+/// The type and place of an error that a job has raised. The cluster compares them, and never
+/// interprets them.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RaisedError {
+    /// Type, such as `TimeoutError`.
+    pub type_name: String,
+    /// Place in the code, such as `charge (shop.py:42)`. Empty if it is unknown.
+    pub place: String,
+}
+
+impl RaisedError {
+    /// Truncates both texts to their limits. Returns `None` if the type is empty.
+    pub fn new(type_name: &str, place: &str) -> Option<Box<Self>> {
+        if type_name.is_empty() {
+            return None;
+        }
+        Some(Box::new(Self {
+            type_name: truncate_to_bytes(type_name, ERROR_TYPE_BYTES_MAX).to_owned(),
+            place: truncate_to_bytes(place, ERROR_PLACE_BYTES_MAX).to_owned(),
+        }))
+    }
 }
 
 /// Why the cluster stops a run.

@@ -18,6 +18,7 @@ use crate::run::reason::{RequeueReason, RunReason};
 use crate::run::{Run, RunState, WaitReason};
 use crate::tables::{View, keys};
 use crate::task::{Policy, TaskSpec};
+use crate::text::truncate_to_bytes;
 use crate::time::Timestamp;
 
 /// Label by which a task or job allows the runs of the named task to start it as a subtask.
@@ -39,6 +40,8 @@ pub struct Step {
     pub value: String,
     /// Message of the last failure.
     pub error: String,
+    /// Type of the error in that failure. Empty if the worker has named none.
+    pub error_type: String,
     /// Name of the caller that has answered.
     pub by: String,
     /// The question that a wait asks of people.
@@ -103,7 +106,7 @@ pub enum StepAction {
     /// The code has returned `value` after `ran_ms`.
     Finish { value: String, ran_ms: u64 },
     /// The code has failed. If `retry` is `None`, the step is repeated if the run has a try left.
-    Fail { error: String, ran_ms: u64, retry: Option<bool> },
+    Fail { error: String, error_type: String, ran_ms: u64, retry: Option<bool> },
     /// Sleeps for this many milliseconds.
     Sleep(u64),
     /// Waits for an answer. A `prompt` that is not empty opens a problem.
@@ -150,9 +153,13 @@ pub enum SubtaskOutcome {
     Open,
     /// The run has finished with this result.
     Finished(String),
-    /// The run has failed or was cancelled. The text is the beginning of its worker's message, or
-    /// else its reason code.
-    Failed(String),
+    /// The run has failed or was cancelled.
+    Failed {
+        /// The beginning of its worker's message, or else its reason code.
+        error: String,
+        /// Type of the error that it has raised, or empty.
+        error_type: String,
+    },
     /// The run has finished, but the step cannot store its result.
     TooLarge,
     /// Retention has deleted the run while it was LOST.
@@ -227,7 +234,9 @@ impl Step {
     /// Returns the size that the step and its subtasks count against
     /// [`crate::limits::STEPS_BYTES_MAX`].
     pub fn bytes(&self) -> u64 {
-        let texts = [&self.name, &self.value, &self.error, &self.by, &self.prompt].map(String::len);
+        let texts =
+            [&self.name, &self.value, &self.error, &self.error_type, &self.by, &self.prompt]
+                .map(String::len);
         STEP_OVERHEAD_BYTES * u64::from(1 + self.total)
             + self.result_bytes
             + texts.iter().sum::<usize>() as u64
@@ -275,8 +284,11 @@ impl SubtaskOutcome {
             }
             RunState::Finished => Self::Finished(String::from_utf8_lossy(&run.result).into_owned()),
             RunState::Failed | RunState::Terminated => {
-                let error = run.reason.reported_message().unwrap_or((&run.reason).into());
-                Self::Failed(error[..error.floor_char_boundary(SUBTASK_ERROR_BYTES_MAX)].to_owned())
+                let message = run.reason.reported_message().unwrap_or((&run.reason).into());
+                let raised = run.reason.raised_error();
+                let error_type = raised.map(|error| error.type_name.clone()).unwrap_or_default();
+                let bytes_max = SUBTASK_ERROR_BYTES_MAX.saturating_sub(error_type.len());
+                Self::Failed { error: truncate_to_bytes(message, bytes_max).to_owned(), error_type }
             }
             _ => Self::Open,
         }

@@ -180,10 +180,10 @@ impl Kind {
 }
 
 /// Format version of the records that nodes store.
-pub const VERSION: u8 = 14;
+pub const VERSION: u8 = 15;
 /// Format version of a worker's journal. It is separate from `VERSION`, so that workers can still
 /// read their journals after the nodes' format changes.
-const JOURNAL_VERSION: u8 = 3;
+const JOURNAL_VERSION: u8 = 4;
 const ENVELOPE_BYTES: usize = 2 + 4;
 /// Maximum size of a record after which a thread keeps its encoding buffer. A larger record takes
 /// the buffer with it.

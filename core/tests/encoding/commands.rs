@@ -22,6 +22,7 @@ pub(super) fn commands() -> Vec<Command> {
         output_tail: vec![1],
         result: vec![2],
         usage: Some(ResourceUsage { cpu_ms: 7, memory_peak_bytes: 4096 }),
+        error: sched_core::run::reason::RaisedError::new("E", "p"),
     };
     let missed = MissedRange {
         first: t(1),

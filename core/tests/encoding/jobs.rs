@@ -7,6 +7,7 @@ use sched_core::jobs::{
     CallDetails, CallFilter, CallOptions, CallStage, JobMinute, JobStatus, Lane, NewCall, Refresh,
     Release, ReleaseId, Sweep, SweepAction,
 };
+use sched_core::run::reason::{Cause, RaisedError, RunReason};
 use sched_core::run::steps::{
     Gather, NewSubtask, RunSteps, Step, StepAction, StepKind, StepState, Subtask, SubtaskOutcome,
 };
@@ -110,7 +111,12 @@ pub(super) fn step_commands() -> impl Iterator<Item = Command> {
     let actions = [
         StepAction::Start,
         StepAction::Finish { value: "1".into(), ran_ms: 2 },
-        StepAction::Fail { error: "e".into(), ran_ms: 3, retry: Some(true) },
+        StepAction::Fail {
+            error: "e".into(),
+            error_type: "E".into(),
+            ran_ms: 3,
+            retry: Some(true),
+        },
         StepAction::Sleep(4),
         StepAction::Wait { timeout_ms: 5, prompt: "p".into(), is_boolean: true },
         StepAction::Gather(Gather { subtasks, new_jobs: Vec::new(), default_quota: 6 }),
@@ -133,6 +139,7 @@ fn encodings_of_steps_match_the_golden_files() {
         state: StepState::TimedOut,
         value: "2".into(),
         error: "e".into(),
+        error_type: "E".into(),
         by: "b".into(),
         prompt: "p".into(),
         is_boolean: true,
@@ -147,7 +154,10 @@ fn encodings_of_steps_match_the_golden_files() {
     assert_golden(Kind::Step, &step);
     assert_golden(
         Kind::Subtask,
-        &Subtask { run: RUN, outcome: SubtaskOutcome::Failed("e".into()) },
+        &Subtask {
+            run: RUN,
+            outcome: SubtaskOutcome::Failed { error: "e".into(), error_type: "E".into() },
+        },
     );
 }
 
@@ -156,9 +166,11 @@ fn encodings_of_job_records_match_the_golden_files() {
     assert_golden(Kind::Lane, &Lane { backlog: 1, admitted: 2, front: (t(3), 4) });
     // The id of a lane is part of keys, so its hash belongs to the format too.
     assert_golden(Kind::Refresh, &Refresh::Lanes(call().lane()));
+    let error = RaisedError::new("E", "p").expect("it has a type");
+    let reason = RunReason::Failed(Cause::Raised { message: "m".into(), error });
     assert_golden(
         Kind::FailureCause,
-        &FailureCause { id: 1, count: 2, newest: 3, reason: run().reason, at: t(4) },
+        &FailureCause { id: 1, count: 2, newest: 3, reason, at: t(4) },
     );
     assert_golden(
         Kind::JobMinute,

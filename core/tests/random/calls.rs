@@ -346,6 +346,7 @@ impl World {
                 if run.id.number.is_multiple_of(50) { RESULT_BYTES_MAX + 1 } else { 1 }
             ],
             usage: None,
+            error: None,
         });
         let (session, _) = self.sessions[&last.worker];
         Some(Command::Complete { run: run.id, token: last.token, session, position: None, result })
@@ -398,7 +399,9 @@ impl World {
         let action = match name.as_str() {
             "run" if self.rng.one_in(3) => StepAction::Start,
             "run" => StepAction::Finish { value, ran_ms: self.rng.below(500) },
-            "fail" => StepAction::Fail { error: value, ran_ms: 0, retry: None },
+            "fail" => {
+                StepAction::Fail { error: value, error_type: "E".into(), ran_ms: 0, retry: None }
+            }
             "sleep" => StepAction::Sleep(self.rng.below(2000)),
             "wait" => StepAction::Wait {
                 timeout_ms: self.rng.below(4000),

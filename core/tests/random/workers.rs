@@ -47,6 +47,7 @@ impl World {
             output_tail: vec![b'x'; 3],
             result: vec![b'r'; 2],
             usage: None,
+            error: None,
         }
     }
 

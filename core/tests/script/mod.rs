@@ -542,7 +542,11 @@ impl ScriptRunner {
         let verdict = match verdict {
             "ok" => Verdict::Success,
             "printed" => Verdict::Printed,
-            "fail" => Verdict::Failure { reason: "exit code 1".into() },
+            "fail" => {
+                // Words are separated by `_`.
+                let reason = line.options.get("reason").unwrap_or(&"exit code 1");
+                Verdict::Failure { reason: reason.replace('_', " ") }
+            }
             "stopping" => Verdict::Abandoned {
                 reason: "killed: the worker is stopping".into(),
                 stopping: true,
@@ -576,6 +580,7 @@ impl ScriptRunner {
             output_tail: text("output").replace('|', "\n").into_bytes(),
             result: text("result").as_bytes().repeat(line.number("repeat").unwrap_or(1) as usize),
             usage: None,
+            error: sched_core::run::reason::RaisedError::new(text("type"), text("place")),
         }
     }
 

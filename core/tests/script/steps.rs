@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use sched_core::jobs::NewCall;
 use sched_core::run::Run;
-use sched_core::run::steps::{Gather, NewSubtask, Step, StepAction};
+use sched_core::run::steps::{Gather, NewSubtask, Step, StepAction, SubtaskOutcome};
 use sched_core::tables::MemTables;
 
 use super::words::Line;
@@ -21,7 +21,8 @@ pub(super) fn parse_action(line: &Line<'_>) -> StepAction {
             ran_ms,
         }
     } else if let Some(error) = text("error") {
-        StepAction::Fail { error, ran_ms, retry: line.has("give-up").then_some(false) }
+        let error_type = text("type").unwrap_or_default();
+        StepAction::Fail { error, error_type, ran_ms, retry: line.has("give-up").then_some(false) }
     } else if let Some(ms) = line.number("sleep") {
         StepAction::Sleep(ms)
     } else if let Some(timeout_ms) = line.number("wait") {
@@ -44,7 +45,8 @@ pub(super) fn parse_action(line: &Line<'_>) -> StepAction {
 
 pub(super) fn describe(step: &Step) -> String {
     let until = step.until.map(|until| format!("until={} ", until.as_millis())).unwrap_or_default();
-    format!("{} {} {:?} {until}{:.20}{}", step.kind, step.name, step.state, step.value, step.error)
+    let error = format!("{} {}", step.error, step.error_type);
+    format!("{} {} {:?} {until}{:.20}{error}", step.kind, step.name, step.state, step.value)
         .trim_end()
         .to_owned()
 }
@@ -53,7 +55,13 @@ pub(super) fn show(tables: &MemTables, out: &mut String, run: &Run) {
     for step in Step::read_all(tables, run).expect("readable") {
         let _ = writeln!(out, "  {}", describe(&step));
         for subtask in step.read_subtasks(tables, run.id).expect("readable") {
-            let _ = writeln!(out, "    {} {:?}", subtask.run, subtask.outcome);
+            let outcome = match subtask.outcome {
+                SubtaskOutcome::Failed { error, error_type } => {
+                    format!("Failed({error:?}) {error_type}")
+                }
+                outcome => format!("{outcome:?}"),
+            };
+            let _ = writeln!(out, "    {} {}", subtask.run, outcome.trim_end());
         }
     }
 }

@@ -97,6 +97,12 @@ struct EndedAttempt {
     outcome: Outcome,
     /// Human-readable explanation of the outcome.
     reason: Option<Text>,
+    /// With `failed` or `unfit`: the type of the error that the job has raised, such as
+    /// `TimeoutError`. Failed calls are grouped by type and place. At most 100 bytes are kept.
+    error_type: Option<Text>,
+    /// With `error_type`: the error's place in the code, such as `charge (shop.py:42)`. At most 256
+    /// bytes are kept.
+    error_place: Option<Text>,
     /// The attempt's result as JSON; at most 1 MiB for a call, and 16 KiB for other runs.
     #[schemars(with = "Option<Value>")]
     result: Option<IgnoredAny>,
@@ -355,6 +361,8 @@ impl EndedAttempt {
             started_at_ms: self.started_at_ms.unwrap_or(ended_at_ms),
             ended_at_ms,
             result: self.raw_result.into(),
+            error_type: self.error_type.unwrap_or_default().0,
+            error_place: self.error_place.unwrap_or_default().0,
             ..pb::Result::default()
         };
         request.outputs.extend(output_tail(self.attempt, self.output, self.output_size));
@@ -568,5 +576,18 @@ mod tests {
             serde_json::from_slice::<CheckedJson>(b"\"\xff\"").is_err(),
             "the text is not UTF-8"
         );
+    }
+
+    #[test]
+    fn failed_attempt_passes_on_the_type_and_place_of_its_error() {
+        let json = r#"{"attempt": "1:1@2.0", "outcome": "failed",
+            "error_type": "KeyError", "error_place": "send (shop.py:7)"}"#;
+        let ended: EndedAttempt = serde_json::from_str(json).unwrap();
+        let mut request = pb::PollRequest::default();
+        ended.add_to(&mut request, Timestamp::EPOCH);
+
+        let result = request.completed[0].result.as_ref().unwrap();
+        assert_eq!(result.error_type, "KeyError");
+        assert_eq!(result.error_place, "send (shop.py:7)");
     }
 }

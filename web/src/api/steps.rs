@@ -44,6 +44,8 @@ struct NewStep {
     _value: Option<IgnoredAny>,
     /// Reports this failure
     error: Option<Text>,
+    /// With `error`: the error's type, such as `TimeoutError`; at most 100 bytes are kept
+    error_type: Option<Text>,
     /// With `error`: whether a later attempt repeats the step; by default, it does if the run has a
     /// try left
     retry: Option<bool>,
@@ -122,6 +124,7 @@ async fn write(input: &ParsedRequest) -> HandlerResult {
         action: actions.into_iter().flatten().next(),
         ran_ms: step.ran_ms.unwrap_or(0),
         retry: step.retry,
+        error_type: step.error_type.unwrap_or_default().0,
         boolean: step.boolean.unwrap_or(false),
         prompt: step.prompt.unwrap_or_default(),
     };

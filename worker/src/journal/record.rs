@@ -222,7 +222,7 @@ mod tests {
             carried: 1,
         };
         let golden =
-            "534a4e321e000000e1ffffff30030007090501010101010101010101010101010101010300017c943493";
+            "534a4e321e000000e1ffffff3004000709050101010101010101010101010101010101030001afe6ba59";
         assert_eq!(hex(Block::Head(head)), golden);
         let run = RunId::new(TaskId(42), 3);
         let token = token(7);
@@ -242,9 +242,9 @@ mod tests {
             Record::Refused { run, token, reason },
             Record::Recorded { token },
         ];
-        let golden = "534a4e3243000000bcffffff300302050101010101010101010101010101010106040105010\
-                      02a030700012a030700000100fbd007fba00f036f757400010506022a030700026e6f030700\
-                      5e0f8036";
+        let golden = "534a4e3244000000bbffffff300402050101010101010101010101010101010106040105010\
+                      02a030700012a030700000100fbd007fba00f036f75740001050600022a030700026e6f0307\
+                      005d58b059";
         let block = Block::Records { length: 5, head: [1; 16], records };
         assert_eq!(hex(block), golden);
     }

@@ -72,6 +72,15 @@ fn is_unknown(result: &RunResult) -> bool {
     matches!(result.verdict, Verdict::Lost { .. } | Verdict::Unknown { .. })
 }
 
+/// Returns the cause that a worker has reported with `message`, the reason of its verdict.
+fn reported_cause(message: &str, result: &RunResult) -> Cause {
+    let message = truncate_reason(message).to_owned();
+    match &result.error {
+        Some(error) => Cause::Raised { message, error: error.clone() },
+        None => Cause::Reported(message),
+    }
+}
+
 /// Adds the worker's report of the attempt to the run's record.
 fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
     if let Some(attempt) = run.attempts.iter_mut().rev().find(|attempt| attempt.token == token) {
@@ -267,7 +276,7 @@ struct EndingAttempt<'a, 'c> {
 impl EndingAttempt<'_, '_> {
     fn complete(mut self, result: &RunResult, session: &Session) -> Result<(), StorageFault> {
         record_result(&mut self.new, self.token, result);
-        let reported = |message| Cause::Reported(truncate_reason(message).to_owned());
+        let reported = |message| reported_cause(message, result);
         if let Some((wakes_at, name)) = self.old.awaited_step() {
             if matches!(result.verdict, Verdict::Snooze { .. }) {
                 self.end_without_try(AttemptEnd::Suspended);
@@ -298,9 +307,7 @@ impl EndingAttempt<'_, '_> {
             (Verdict::Retry { delay_ms, reason }, _) => {
                 self.fail_try(reported(reason), Some(*delay_ms))
             }
-            (Verdict::Unfit { reason }, _) => {
-                self.pass_to_other_release(session, truncate_reason(reason).to_owned())
-            }
+            (Verdict::Unfit { reason }, _) => self.pass_to_other_release(session, reason, result),
             (Verdict::Terminated { reason }, _) => {
                 self.end(AttemptEnd::Cancelled);
                 withdraw_loss(self.ctx, self.status, self.old)?;
@@ -353,7 +360,8 @@ impl EndingAttempt<'_, '_> {
     fn pass_to_other_release(
         mut self,
         session: &Session,
-        message: String,
+        message: &str,
+        result: &RunResult,
     ) -> Result<(), StorageFault> {
         let releases = self.status.releases().unwrap_or_default();
         if let Some((call, own)) = self.new.call.as_mut().zip(ReleaseId::of_worker(&session.labels))
@@ -367,10 +375,10 @@ impl EndingAttempt<'_, '_> {
                 self.end_without_try(AttemptEnd::Refused);
                 // The short delay sends the call through the backlog, so that the number of
                 // admitted calls stays bounded.
-                return self.requeue(1, RequeueReason::Unfit(message));
+                return self.requeue(1, RequeueReason::Unfit(truncate_reason(message).to_owned()));
             }
         }
-        self.fail_try(Cause::Reported(message), None)
+        self.fail_try(reported_cause(message, result), None)
     }
 
     fn is_at_most_once(&self) -> bool {

@@ -88,13 +88,19 @@ pub(crate) fn write(
                 state: Finished,
                 value: value.clone(),
                 error: String::new(),
+                error_type: String::new(),
                 ..ended(step, *ran_ms)
             };
         }
-        StepAction::Fail { error, ran_ms, retry } => {
+        StepAction::Fail { error, error_type, ran_ms, retry } => {
             let is_retried = retry.unwrap_or(old.has_try_left(&*ctx.shared_status(id.task)?));
             let state = if is_retried { Retrying } else { Failed };
-            step = Step { state, error: error.clone(), ..ended(step, *ran_ms) };
+            step = Step {
+                state,
+                error: error.clone(),
+                error_type: error_type.clone(),
+                ..ended(step, *ran_ms)
+            };
         }
         _ if step.state == Answered => step = Step { state: Finished, ..ended(step, 0) },
         StepAction::Start => step = opened(step, None),

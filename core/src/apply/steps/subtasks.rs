@@ -90,7 +90,7 @@ fn revive_subtask(
             .into());
         }
         outcome @ (Open | Finished(_)) => outcome,
-        Failed(_) if ctx.status(old.run.task)?.state != TaskState::Terminated => {
+        Failed { .. } if ctx.status(old.run.task)?.state != TaskState::Terminated => {
             retry(ctx, old.run).map(|_| Open)?
         }
         _ => return Ok(None),

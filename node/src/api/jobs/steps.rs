@@ -7,16 +7,17 @@ use sched_core::access::{Access, ActionSummary, NamespaceRules};
 use sched_core::api_method::ApiMethod;
 use sched_core::jobs::calls::calls_with_key;
 use sched_core::limits::{
-    ARGUMENT_PREVIEW_BYTES, CALL_VALUE_BYTES_MAX, DURATION_MS_MAX, STEP_VALUE_BYTES_MAX,
+    ARGUMENT_PREVIEW_BYTES, CALL_VALUE_BYTES_MAX, DURATION_MS_MAX, ERROR_TYPE_BYTES_MAX,
+    STEP_VALUE_BYTES_MAX, TEXT_BYTES_MAX,
 };
+use sched_core::run::Run;
 use sched_core::run::steps::{Gather, NewSubtask, Step, StepAction, StepState, invalid_step};
-use sched_core::run::{Run, truncate_reason};
 use sched_core::tables::{Key, View, read_record};
 use sched_core::task::TaskSpec;
 use sched_core::task::validate::{
     validate_duration, validate_name, validate_text, validate_trigger_params,
 };
-use sched_core::text::shortened_to;
+use sched_core::text::{shortened_to, truncate_to_bytes};
 use sched_core::{AttemptToken, Command, Rejection, Reply, RunId, Timestamp};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::{SUBMIT_MANY_ITEMS_MAX, check_count};
@@ -58,11 +59,12 @@ pub(crate) async fn write(
         Action::ValueJson(value) => {
             StepAction::Finish { value: check_value(&name, value)?, ran_ms }
         }
-        Action::Error(error) => StepAction::Fail {
-            error: truncate_reason(&error).to_owned(),
-            ran_ms,
-            retry: request.retry,
-        },
+        Action::Error(error) => {
+            let error_type =
+                truncate_to_bytes(&request.error_type, ERROR_TYPE_BYTES_MAX).to_owned();
+            let error = truncate_to_bytes(&error, TEXT_BYTES_MAX - error_type.len()).to_owned();
+            StepAction::Fail { error, error_type, ran_ms, retry: request.retry }
+        }
         Action::SleepMs(ms) => StepAction::Sleep(ms),
         Action::TimeoutMs(timeout_ms) => {
             StepAction::Wait { timeout_ms, prompt: request.prompt, is_boolean: request.boolean }

@@ -189,6 +189,7 @@ impl AssignedAttempt {
                 output_tail: Vec::new(),
                 result: Vec::new(),
                 usage: None,
+                error: None,
             }),
         };
         term.reports.push(Report {

@@ -414,6 +414,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         }
         RunOrigin::After { run, .. } => (v1::RunOrigin::After, Some(run_id(run))),
     };
+    let error = run.reason.raised_error();
     v1::Run {
         id: Some(run_id(run.id)),
         task_name: task.name.clone(),
@@ -436,6 +437,8 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         usage: usage.filter(|_| run.state.is_terminal()).map(resource_usage),
         reason: run_state_reason(run, state),
         reason_code: <&str>::from(&run.reason).to_owned(),
+        error_type: error.map(|error| error.type_name.clone()).unwrap_or_default(),
+        error_place: error.map(|error| error.place.clone()).unwrap_or_default(),
         priority: priority.into(),
         params: trigger_params(&run.params),
         cancelling: run.stopping.is_some(),
@@ -480,17 +483,21 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
 pub fn step(subtasks: Vec<Subtask>, step: Step) -> v1::Step {
     let convert = |Subtask { run, outcome }| {
         let failed = |error| (v1::StepState::Failed, String::new(), error);
+        let mut error_type = String::new();
         let (state, result, error) = match outcome {
             SubtaskOutcome::Open => (v1::StepState::Open, String::new(), String::new()),
             SubtaskOutcome::Finished(result) => (v1::StepState::Finished, result, String::new()),
-            SubtaskOutcome::Failed(error) => failed(error),
+            SubtaskOutcome::Failed { error, error_type: raised } => {
+                error_type = raised;
+                failed(error)
+            }
             SubtaskOutcome::TooLarge => failed(format!(
                 "result of subtask {run} too large: at most {RESULT_BYTES_MAX} bytes, and \
                  {STEPS_BYTES_MAX} for all steps; a retry runs it again"
             )),
             SubtaskOutcome::Deleted => failed("lost".to_owned()),
         };
-        v1::Subtask { run: Some(run_id(run)), state: state.into(), result, error }
+        v1::Subtask { run: Some(run_id(run)), state: state.into(), result, error, error_type }
     };
     v1::Step {
         name: step.name,
@@ -499,6 +506,7 @@ pub fn step(subtasks: Vec<Subtask>, step: Step) -> v1::Step {
         state: step.state as i32 + 1,
         value_json: step.value,
         error: step.error,
+        error_type: step.error_type,
         by: step.by,
         prompt: step.prompt,
         started_at_unix_ms: step.started_at.as_millis(),

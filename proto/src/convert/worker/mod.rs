@@ -11,6 +11,7 @@ use sched_core::limits::{
     SESSION_ATTEMPT_TOKENS_MAX, SESSION_OPENINGS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX,
     WORKER_SLOTS_MAX,
 };
+use sched_core::run::reason::RaisedError;
 use sched_core::run::{ResourceUsage, RunResult, Verdict};
 use sched_core::task::DeliveryGuarantee;
 use sched_core::task::trace::TraceContext;
@@ -279,6 +280,7 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
         Verdict::Lost { reason } => (pb::Verdict::Lost, reason.as_str(), 0),
         Verdict::Unknown { reason } => (pb::Verdict::Unknown, reason.as_str(), 0),
     };
+    let error = result.error.as_deref();
     pb::Result {
         verdict: verdict.into(),
         reason: said.to_owned(),
@@ -289,6 +291,8 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
         output_tail: Bytes::copy_from_slice(&result.output_tail),
         result: Bytes::copy_from_slice(&result.result),
         usage: result.usage.map(resource_usage),
+        error_type: error.map(|error| error.type_name.clone()).unwrap_or_default(),
+        error_place: error.map(|error| error.place.clone()).unwrap_or_default(),
     }
 }
 
@@ -327,6 +331,7 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
             cpu_ms: usage.cpu_ms,
             memory_peak_bytes: usage.memory_peak_bytes,
         }),
+        error: RaisedError::new(&result.error_type, &result.error_place),
     };
     Ok(result.truncate_to_limits())
 }

@@ -1,6 +1,9 @@
 use prost::Message;
 use sched_core::access::AllowList;
-use sched_core::limits::{OUTPUT_TAIL_BYTES_MAX, RESULT_BYTES_MAX, TEXT_BYTES_MAX};
+use sched_core::limits::{
+    ERROR_PLACE_BYTES_MAX, ERROR_TYPE_BYTES_MAX, OUTPUT_TAIL_BYTES_MAX, RESULT_BYTES_MAX,
+    TEXT_BYTES_MAX,
+};
 
 use super::*;
 use crate::action::{CommandAction, SampleAction};
@@ -96,12 +99,37 @@ fn results_round_trip_and_long_output_keeps_its_end() {
             output_tail: b"hello".to_vec(),
             result: b"42".to_vec(),
             usage: Some(ResourceUsage { cpu_ms: 7, memory_peak_bytes: 4096 }),
+            error: None,
         };
         assert_eq!(result_from_wire(result_to_wire(&result)), Ok(result.clone()));
         result.output_tail = [vec![1], vec![2; OUTPUT_TAIL_BYTES_MAX]].concat();
         let read = result_from_wire(result_to_wire(&result)).unwrap();
         assert_eq!(read.output_tail, vec![2; OUTPUT_TAIL_BYTES_MAX]);
     }
+}
+
+#[test]
+fn only_a_failure_has_an_error_and_it_shares_the_limit_of_the_reason() {
+    let long = "ü".repeat(TEXT_BYTES_MAX);
+    let read = |verdict: pb::Verdict, error_type: &str| {
+        let result = pb::Result {
+            verdict: verdict.into(),
+            reason: long.clone(),
+            error_type: error_type.to_owned(),
+            error_place: long.clone(),
+            ..pb::Result::default()
+        };
+        result_to_wire(&result_from_wire(result).unwrap())
+    };
+
+    for verdict in [pb::Verdict::Failure, pb::Verdict::GiveUp, pb::Verdict::Unfit] {
+        let pb::Result { reason, error_type, error_place, .. } = read(verdict, &long);
+        assert_eq!(error_type.len(), ERROR_TYPE_BYTES_MAX);
+        assert_eq!(error_place.len(), ERROR_PLACE_BYTES_MAX);
+        assert_eq!(reason.len() + error_type.len() + error_place.len(), TEXT_BYTES_MAX);
+    }
+    assert_eq!(read(pb::Verdict::Success, "KeyError").error_type, "");
+    assert_eq!(read(pb::Verdict::Failure, "").error_place, "");
 }
 
 #[test]

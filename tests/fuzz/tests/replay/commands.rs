@@ -66,6 +66,7 @@ fn result(verdict: Verdict) -> Box<RunResult> {
         output_tail: b"out".to_vec(),
         result: b"42".to_vec(),
         usage: None,
+        error: None,
     })
 }
 
