@@ -36,7 +36,7 @@ pub enum ClientError {
         reason: UntrustedServerError,
     },
     /// The cluster rejected the call.
-    #[error("{}", rejection_message(.0))]
+    #[error("{}", .0.message)]
     Refused(Failure),
     /// No node gave a reply in time.
     #[error("{}", unreachable_message(.waited, .said, .outcome_unknown))]
@@ -95,19 +95,6 @@ impl From<TrustError> for ClientError {
     }
 }
 
-/// Returns the message of a rejection. If permission was denied and the message contains no advice
-/// yet, this appends a hint that an admin can grant the permission.
-fn rejection_message(failure: &Failure) -> String {
-    let mut message = failure.message.clone();
-    if failure.kind() == FailureKind::Denied && !message.contains([';', '`']) {
-        message += "; an admin of the cluster can allow it";
-        if message.starts_with("the namespace does not allow") {
-            message += " with `schedcli namespace set`";
-        }
-    }
-    message
-}
-
 /// The last error that the client got when it called a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeError {
@@ -127,42 +114,4 @@ fn unreachable_message(waited: &Duration, said: &[NodeError], outcome_unknown: &
         message += "\nwhether it was carried out is not known: look before you repeat it";
     }
     message
-}
-
-#[cfg(test)]
-mod tests {
-    use sched_proto::convert::failure;
-
-    use super::*;
-
-    #[test]
-    fn refusal_messages_include_advice() {
-        for (kind, message, expected) in [
-            (
-                FailureKind::Denied,
-                "\"ann\" has no access to namespace \"shop\", only to batch",
-                "\"ann\" has no access to namespace \"shop\", only to batch; an admin of the \
-                 cluster can allow it",
-            ),
-            (
-                FailureKind::Denied,
-                "the namespace does not allow the action \"http\", only mail",
-                "the namespace does not allow the action \"http\", only mail; an admin of the \
-                 cluster can allow it with `schedcli namespace set`",
-            ),
-            (
-                FailureKind::Denied,
-                "the queue is for the cluster itself; only admins can submit tasks to it",
-                "the queue is for the cluster itself; only admins can submit tasks to it",
-            ),
-            (
-                FailureKind::Unauthenticated,
-                "token 7 (ann) has expired; ask an admin for a new one",
-                "token 7 (ann) has expired; ask an admin for a new one",
-            ),
-            (FailureKind::Invalid, "name: is empty", "name: is empty"),
-        ] {
-            assert_eq!(ClientError::Refused(failure(kind, message)).to_string(), expected);
-        }
-    }
 }

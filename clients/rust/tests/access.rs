@@ -63,19 +63,12 @@ async fn a_token_file_is_read_again_when_its_token_was_refused() {
 }
 
 #[tokio::test]
-async fn permission_error_includes_advice() {
+async fn permission_error_is_shown_in_the_words_of_the_node() {
     let cluster = FakeCluster::start(1);
-    let refusal = failure(
-        v1::FailureKind::Denied,
-        "\"ann\" has no access to namespace \"shop\", only to batch",
-    );
-    cluster.inject_node_faults(0, [Fault::Refuse(refusal)]);
+    let message = "the namespace does not allow this";
+    cluster.inject_node_faults(0, [Fault::Refuse(failure(v1::FailureKind::Denied, message))]);
     let error = client(&cluster, credentials()).status().await.expect_err("refused");
-    assert_eq!(
-        error.to_string(),
-        "\"ann\" has no access to namespace \"shop\", only to batch; an admin of the cluster can \
-         allow it"
-    );
+    assert_eq!(error.to_string(), message);
 }
 
 #[tokio::test]

@@ -280,7 +280,7 @@ impl Access {
         }
         let name = &self.name;
         let namespaces = self.rights.all_namespaces();
-        Err(denied_error(format!(
+        Err(missing_right_error(&format!(
             "{name:?} has no access to namespace {namespace:?}, only to {namespaces}"
         )))
     }
@@ -329,7 +329,7 @@ impl Access {
         let names = &self.rights.workers;
         let allowed = &self.rights.queues;
         if !names.allows_by_prefix(worker) {
-            return Err(denied_error(format!(
+            return Err(missing_right_error(&format!(
                 "the token of {name:?} is for workers whose names begin with {names}, not for \
                  {worker:?}"
             )));
@@ -351,13 +351,13 @@ impl Access {
             )));
         }
         if !allowed.is_any() && queues.is_empty() {
-            return Err(denied_error(format!(
+            return Err(missing_right_error(&format!(
                 "the token of {name:?} is for workers of the queues {allowed}, and {worker:?} \
                  serves none"
             )));
         }
         if let Some(queue) = queues.iter().find(|queue| !allowed.allows(queue)) {
-            return Err(denied_error(format!(
+            return Err(missing_right_error(&format!(
                 "the token of {name:?} is for the queues {allowed}, not for {queue:?}"
             )));
         }
@@ -366,7 +366,7 @@ impl Access {
             allowed.is_any() || allowed.allows(label) || allowed.allows(&format!("{label}={value}"))
         };
         match labels.iter().find(|label| !is_allowed(label)) {
-            Some((label, value)) => Err(denied_error(format!(
+            Some((label, value)) => Err(missing_right_error(&format!(
                 "the token of {name:?} is for the labels {allowed}, not for {label}={value}"
             ))),
             None => Ok(()),
@@ -390,6 +390,11 @@ pub(crate) fn is_plain_word(name: &str) -> bool {
 
 pub(crate) fn denied_error(problem: impl Into<String>) -> Rejection {
     Rejection::Denied { problem: problem.into() }
+}
+
+/// Returns the rejection for something that an admin can allow, with that advice.
+fn missing_right_error(problem: &str) -> Rejection {
+    denied_error(format!("{problem}; an admin of the cluster can allow it"))
 }
 
 pub(crate) fn unauthenticated_error(problem: impl Into<String>) -> Rejection {

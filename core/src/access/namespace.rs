@@ -152,7 +152,7 @@ impl NamespaceRules {
     pub fn check(&self, namespace: &str, activity: ActionSummary<'_>) -> Result<(), Rejection> {
         let kind: &str = activity.into();
         if !self.actions.allows(kind) {
-            return Err(denied_error(format_refusal("the action", kind, &self.actions)));
+            return Err(rule_error("the action", kind, &self.actions));
         }
         match activity {
             ActionSummary::Command { user } => {
@@ -196,7 +196,7 @@ impl NamespaceRules {
     fn check_images(&self, images: &[&str]) -> Result<(), Rejection> {
         match images.iter().find(|image| !image::is_allowed(&self.images, image)) {
             None => Ok(()),
-            Some(image) => Err(denied_error(format_refusal("the image", image, &self.images))),
+            Some(image) => Err(rule_error("the image", image, &self.images)),
         }
     }
 
@@ -223,7 +223,7 @@ impl NamespaceRules {
         if self.mail_domains.allows(&domain.to_ascii_lowercase()) {
             return Ok(());
         }
-        Err(denied_error(format_refusal("mails to", domain, &self.mail_domains)))
+        Err(rule_error("mails to", domain, &self.mail_domains))
     }
 
     /// Returns the rule for the addresses that HTTP tasks and webhooks may reach. If the namespace
@@ -271,6 +271,14 @@ impl NamespaceRules {
         }
         self.http.as_ref().map_or(Ok(()), EgressRule::validate)
     }
+}
+
+/// Returns the rejection of a name that a rule does not allow, with the command that changes rules.
+fn rule_error(what: &str, given: &str, allowed: &AllowList) -> Rejection {
+    let refusal = format_refusal(what, given, allowed);
+    denied_error(format!(
+        "{refusal}; an admin of the cluster can allow it with `schedcli namespace set`"
+    ))
 }
 
 /// Formats the error message for a name that a rule does not allow. The message also lists the

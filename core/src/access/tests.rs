@@ -81,6 +81,15 @@ fn root_is_allowed_only_by_a_list_that_names_it_and_no_user_is_inherited() {
 }
 
 #[test]
+fn refusal_of_an_action_says_who_can_allow_it() {
+    let actions = AllowList::from_names(["mail"]);
+    let rules = NamespaceRules { actions, ..NamespaceRules::default() };
+    let expected = "the namespace does not allow the action \"worker\", only mail; an admin of the \
+                    cluster can allow it with `schedcli namespace set`";
+    assert_eq!(rules.check("shop", ActionSummary::Worker), Err(denied_error(expected)));
+}
+
+#[test]
 fn refusal_of_a_user_names_the_command_that_allows_it() {
     let none = AllowList::from_names::<String>([]);
     let www = AllowList::from_names(["www"]);
