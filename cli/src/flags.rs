@@ -57,25 +57,29 @@ fn flag_for_field(name: &str) -> Option<String> {
     })
 }
 
-/// Replaces field names in an error message with flag names. A field name is recognized at the
-/// start of the message, or between backticks.
+/// Returns the message for an invalid field, with flag names in place of field names.
+pub(crate) fn describe_field_error(field: &str, error: &str) -> String {
+    let flag = flag_for_field(field).unwrap_or_else(|| field.to_owned());
+    format!("{flag}: {}", replace_fields_with_flags(error))
+}
+
+/// Replaces the field names between backticks with flag names.
 pub(crate) fn replace_fields_with_flags(message: &str) -> String {
-    let front = message
-        .split_once(": ")
-        .and_then(|(field, rest)| Some((flag_for_field(field)? + ": ", rest)));
-    let (front, rest) = front.unwrap_or((String::new(), message));
-    let parts = rest.split('`').enumerate().map(|(index, part)| match flag_for_field(part) {
+    let parts = message.split('`').enumerate().map(|(index, part)| match flag_for_field(part) {
         Some(flag) if index % 2 == 1 => flag,
         _ if index % 2 == 1 => format!("`{part}`"),
         _ => part.to_owned(),
     });
-    front + &parts.collect::<String>()
+    parts.collect()
 }
 
 /// Turns a rejected document into a usage error that names flags instead of fields.
 impl From<Rejection> for CliError {
     fn from(reject: Rejection) -> Self {
-        Self::Usage(replace_fields_with_flags(&reject.to_string()))
+        Self::Usage(match reject.field_error() {
+            Some((field, error)) => describe_field_error(field, &error),
+            None => replace_fields_with_flags(&reject.to_string()),
+        })
     }
 }
 

@@ -144,7 +144,7 @@ pub enum Rejection {
         name: String,
     },
     /// An upstream task does not exist.
-    #[error("{field}: there is no task {name} in namespace {namespace:?}")]
+    #[error("{field}: {}", describe_unknown_upstream(.namespace, .name))]
     UnknownUpstream {
         /// Field of the task definition that refers to the upstream task.
         field: String,
@@ -153,6 +153,10 @@ pub enum Rejection {
         /// Name or id of the upstream task, as the caller wrote it.
         name: String,
     },
+}
+
+fn describe_unknown_upstream(namespace: &str, name: &str) -> String {
+    format!("there is no task {name} in namespace {namespace:?}")
 }
 
 /// Rejects a field if `is_invalid`. With `format_args!` as the problem, a valid field costs no
@@ -169,6 +173,17 @@ impl Rejection {
     /// Returns the rejection of an invalid field.
     pub fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Self {
         Rejection::Invalid { field: field.into(), problem: problem.into() }
+    }
+
+    /// Returns the invalid field and what is wrong with it, if the rejection concerns a field.
+    pub fn field_error(&self) -> Option<(&str, String)> {
+        match self {
+            Rejection::Invalid { field, problem } => Some((field, problem.clone())),
+            Rejection::UnknownUpstream { field, namespace, name } => {
+                Some((field, describe_unknown_upstream(namespace, name)))
+            }
+            _ => None,
+        }
     }
 
     /// Prefixes the name of an invalid field with the position of its item in a list, as in

@@ -22,8 +22,8 @@ pub const WAIT_MS_MAX: u64 = 30_000;
 /// Maximum number of bytes of output in one `LogsChunk`.
 pub const LOGS_CHUNK_BYTES_MAX: usize = 64 * 1024;
 /// Maximum length of a rejection's message, in bytes. The limit is low because the message appears
-/// twice in the HTTP/2 headers (as status text and in the `Failure` trailer), and a peer drops the
-/// connection if the headers exceed 16 KiB.
+/// up to three times in the HTTP/2 headers (as status text, and in the `Failure` trailer whole and
+/// in parts), and a peer drops the connection if the headers exceed 16 KiB.
 pub const FAILURE_MESSAGE_BYTES_MAX: usize = 2 * 1024;
 /// Default timeout of an HTTP action, in milliseconds.
 pub const HTTP_TIMEOUT_MS_DEFAULT: u64 = 30_000;

@@ -33,7 +33,7 @@ await test("runner", async (open) => {
   await submit(editor, "Add another");
   await fill({ "Parameter 2": "LIMIT", "Default 2": "1000" });
   await submit(editor, "Create");
-  assert.match(await editor.textContent("#problem"), /^Parameter 1 needs a default/);
+  assert.match(await editor.textContent("#problem"), /^Parameter 1: needs a default/);
   await fill({ Schedule: "on request" });
   await submit(editor, "Create");
   const { id, document } = await json("get", "reindex");

@@ -24,7 +24,7 @@ const RETRY_AFTER_S: u64 = 1;
 #[derive(Clone, Debug)]
 pub(crate) struct HttpError {
     pub(crate) status: StatusCode,
-    pub(crate) failure: Failure,
+    pub(crate) failure: Box<Failure>,
 }
 
 /// Why a request failed, as in RFC 9457. Absent fields are left out.
@@ -43,6 +43,9 @@ pub(crate) struct HttpErrorBody<'a> {
     /// The field of the request that is wrong. Field names are the same as in a task document.
     #[serde(skip_serializing_if = "str::is_empty")]
     field: &'a str,
+    /// What is wrong with `field`, without the field's name.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    field_error: &'a str,
     /// Milliseconds to wait before trying again.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
@@ -65,9 +68,10 @@ impl HttpError {
     /// Creates the error for a request that cannot be parsed. Its HTTP status is 400, whereas other
     /// invalid requests get 422.
     pub(crate) fn malformed(field: &str, detail: impl Into<String>) -> Self {
-        let failure =
-            Failure { field: field.to_owned(), ..convert::failure(FailureKind::Invalid, detail) };
-        Self { status: StatusCode::BAD_REQUEST, failure }
+        let mut failure = convert::failure(FailureKind::Invalid, detail);
+        failure.field = field.to_owned();
+        failure.field_error = failure.message.clone();
+        Self { status: StatusCode::BAD_REQUEST, failure: Box::new(failure) }
     }
 
     /// Replaces the HTTP status.
@@ -97,6 +101,7 @@ impl HttpError {
             code: code.trim_start_matches("FAILURE_KIND_").to_ascii_lowercase(),
             detail: &failure.message,
             field: &failure.field,
+            field_error: &failure.field_error,
             retry_after_ms: Some(failure.retry_after_ms).filter(|ms| *ms > 0),
             existing_task: failure.existing_task,
         };
@@ -107,7 +112,7 @@ impl HttpError {
 
 impl From<Failure> for HttpError {
     fn from(failure: Failure) -> Self {
-        Self { status: http_status(failure.kind()), failure }
+        Self { status: http_status(failure.kind()), failure: Box::new(failure) }
     }
 }
 
@@ -191,13 +196,14 @@ mod tests {
     fn grpc_failure_fields_appear_in_problem_document() {
         let failure = Failure {
             field: "policy.tries".to_owned(),
+            field_error: "is 9".to_owned(),
             retry_after_ms: 1200,
             ..convert::failure(FailureKind::Overloaded, "too many")
         };
         let error = HttpError::from(convert::status_from_failure(&failure));
         let expected = serde_json::json!({
             "status": 429, "title": "Too Many Requests", "code": "overloaded", "detail": "too many",
-            "field": "policy.tries", "retry_after_ms": 1200,
+            "field": "policy.tries", "field_error": "is 9", "retry_after_ms": 1200,
         });
         assert_eq!(error.to_value(), expected);
         assert_eq!(error.into_response().headers()[header::RETRY_AFTER], "2");

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::args::Enqueue;
 use crate::error::CliError;
-use crate::flags::{expand_file_references, replace_fields_with_flags};
+use crate::flags::{describe_field_error, expand_file_references, replace_fields_with_flags};
 use crate::output;
 use crate::view::format_handle_state;
 use crate::view::time::{format_duration, format_in_zone, localize_instants, now};
@@ -99,7 +99,11 @@ async fn add_name_taken_advice(cluster: &CommandContext, error: ClientError) -> 
     let ClientError::Refused(mut failure) = error else {
         return error.into();
     };
-    failure.message = replace_fields_with_flags(&failure.message);
+    failure.message = if failure.field_error.is_empty() {
+        replace_fields_with_flags(&failure.message)
+    } else {
+        describe_field_error(&failure.field, &failure.field_error)
+    };
     if let Some(id) = failure.existing_task
         && let Ok(Some(task)) = cluster.find_task(&TaskRef::Id(TaskId(id))).await
     {

@@ -56,7 +56,7 @@ use crate::args::{
     Verb,
 };
 use crate::error::{CliError, NOT_FOUND, UNREACHABLE};
-use crate::flags::{flag_name, replace_fields_with_flags};
+use crate::flags::{describe_field_error, flag_name};
 use crate::output;
 use crate::view::time::{self, ZONES};
 
@@ -543,9 +543,7 @@ fn find_zone(name: &str) -> Result<TimeZone, CliError> {
 /// Parses a flag's value as an instant. A local time is interpreted in the zone that `--tz` names.
 fn parse_instant_flag(flag: &str, text: &str, tz: Option<&str>) -> Result<Timestamp, CliError> {
     let read = sched_document::parse_instant(text, tz.map(find_zone).transpose()?.as_ref());
-    read.map_err(|problem| {
-        CliError::Usage(replace_fields_with_flags(&format!("{flag}: {problem}")))
-    })
+    read.map_err(|problem| CliError::Usage(describe_field_error(flag, &problem)))
 }
 
 /// Reports the error for one item of a command. If the command has several items, the error is

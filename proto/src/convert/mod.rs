@@ -108,15 +108,14 @@ pub fn failure_from_reject(reject: &Rejection) -> Failure {
         Rejection::WrongTerm { .. } => FailureKind::OutcomeUnknown,
     };
     let mut failure = failure(kind, reject.to_string());
+    if let Some((field, error)) = reject.field_error() {
+        failure.field = truncate_message(field.to_owned());
+        failure.field_error = truncate_message(error);
+    }
     match reject {
         Rejection::NameTaken { by, .. } => failure.existing_task = Some(by.0),
-        Rejection::Invalid { field, .. } => failure.field = truncate_message(field.clone()),
-        Rejection::UnknownName { name, .. } => {
+        Rejection::UnknownName { name, .. } | Rejection::UnknownUpstream { name, .. } => {
             failure.unknown_task = truncate_message(name.clone())
-        }
-        Rejection::UnknownUpstream { field, name, .. } => {
-            failure.field.clone_from(field);
-            failure.unknown_task = truncate_message(name.clone());
         }
         Rejection::Overloaded { retry_after_ms, .. } => failure.retry_after_ms = *retry_after_ms,
         _ => {}

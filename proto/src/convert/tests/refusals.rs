@@ -60,6 +60,23 @@ fn every_reject_round_trips_through_grpc_status() {
 }
 
 #[test]
+fn failure_gives_the_field_apart_from_its_error() {
+    let upstream = Rejection::UnknownUpstream {
+        field: "policy.needs".into(),
+        namespace: "shop".into(),
+        name: "load".into(),
+    };
+    for (reject, field, error) in [
+        (Rejection::invalid("name", "is empty").at_index(3), "[3].name", "is empty"),
+        (upstream, "policy.needs", "there is no task load in namespace \"shop\""),
+        (Rejection::not_found("task 42"), "", ""),
+    ] {
+        let failure = failure_from_reject(&reject);
+        assert_eq!((failure.field.as_str(), failure.field_error.as_str()), (field, error));
+    }
+}
+
+#[test]
 fn a_follower_names_the_leader_in_details_and_metadata() {
     let status = status_from_failure(&not_leader(Some("node-2:7400")));
     assert_eq!(status.code(), tonic::Code::Unavailable);

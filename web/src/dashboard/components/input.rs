@@ -33,14 +33,13 @@ pub(crate) struct Input {
 impl HtmlSafe for Input {}
 
 impl Input {
-    /// Sets the error that is shown next to this field. If the message begins with the field's path
-    /// in the task document, that path is removed or replaced by the field's label.
+    /// Sets the error that is shown next to this field. The field's label replaces its path in the
+    /// task document.
     pub(crate) fn set_error(&mut self, failure: &Failure) {
-        self.error = match failure.message.strip_prefix(&format!("{}: ", failure.field)) {
-            Some(error) if error.starts_with("is ") || error.starts_with("needs ") => {
-                format!("{} {error}", self.label)
-            }
-            error => error.unwrap_or(&failure.message).to_owned(),
+        self.error = if failure.field_error.is_empty() {
+            failure.message.clone()
+        } else {
+            format!("{}: {}", self.label, failure.field_error)
         };
     }
 
@@ -55,5 +54,27 @@ impl Input {
     pub(crate) fn with_choices(self, choices: impl IntoIterator<Item = impl ToString>) -> Self {
         let choices = choices.into_iter().map(|choice| choice.to_string()).collect();
         Self { choices, ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_of_a_field_begins_with_its_label() {
+        for (field_error, expected) in [
+            ("is 0", "Tries: is 0"),
+            ("expected 1 to 1000", "Tries: expected 1 to 1000"),
+            ("", "the whole message"),
+        ] {
+            let mut input = Input { label: "Tries".to_owned(), ..Input::default() };
+            input.set_error(&Failure {
+                message: "the whole message".to_owned(),
+                field_error: field_error.to_owned(),
+                ..Failure::default()
+            });
+            assert_eq!(input.error, expected);
+        }
     }
 }
