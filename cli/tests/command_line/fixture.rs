@@ -442,6 +442,7 @@ fn full_trust() -> v1::TrustReply {
 
 /// One line of each part, and a refusal.
 pub(crate) fn audit_lines() -> Vec<v1::AuditLine> {
+    let object = |code: &str, id: &str| v1::AuditObject { code: code.into(), ids: vec![id.into()] };
     let line = |part: v1::AuditPart, number: u64, call: &str| v1::AuditLine {
         part: part.into(),
         number,
@@ -457,10 +458,12 @@ pub(crate) fn audit_lines() -> Vec<v1::AuditLine> {
     vec![
         v1::AuditLine {
             objects: vec!["token 8".into()],
+            object_codes: vec![object("token", "8")],
             ..line(v1::AuditPart::Cluster, 1, "CreateToken")
         },
         v1::AuditLine {
             objects: vec!["task 42".into(), "task 43".into()],
+            object_codes: vec![object("task", "42"), object("task", "43")],
             ..line(v1::AuditPart::Tasks, 5, "Submit")
         },
         v1::AuditLine { refused: 12, ..line(v1::AuditPart::Tasks, 6, "Shutdown") },

@@ -13,7 +13,7 @@ use std::fmt::Write;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{Principal, Role};
+use super::{AuditObject, Principal, Role};
 use crate::api_method::ApiMethod;
 use crate::error::StorageFault;
 use crate::tables::{AuditLogPart, AuditLogPosition, Key, View, read_record};
@@ -71,14 +71,15 @@ pub struct AuditLine {
     pub method: ApiMethod,
     /// Whether the call was carried out or rejected.
     pub outcome: AuditOutcome,
-    /// The objects that the call changed, for example `task 42`.
-    pub objects: Vec<String>,
+    /// The objects that the call changed.
+    pub objects: Vec<AuditObject>,
 }
 
 impl AuditLine {
     /// Returns the line's SHA-256 hash. The input is the previous hash, followed by the other
     /// fields as strings, in declaration order and separated by newlines. Times are in
-    /// milliseconds. This simple format lets external tools verify a log too.
+    /// milliseconds. An object is its code and its ids, separated by tabs. This simple format lets
+    /// external tools verify a log too.
     pub fn hash(&self) -> [u8; 32] {
         let mut text = String::with_capacity(128);
         let _ = write!(text, "{}\n{}\n", self.at.as_millis(), self.index);
@@ -91,7 +92,10 @@ impl AuditLine {
             AuditOutcome::Refused(times) => write!(text, "refused {times}"),
         };
         for object in &self.objects {
-            let _ = write!(text, "\n{object}");
+            let _ = write!(text, "\n{}", object.code());
+            for id in object.ids() {
+                let _ = write!(text, "\t{id}");
+            }
         }
         Sha256::new().chain_update(self.previous).chain_update(text).finalize().into()
     }

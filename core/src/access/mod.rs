@@ -20,6 +20,7 @@
 
 mod allow_list;
 mod audit;
+mod audit_object;
 pub mod egress;
 mod image;
 mod namespace;
@@ -34,6 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use allow_list::AllowList;
 pub use audit::{AuditLine, AuditOutcome, first_line_since};
+pub use audit_object::{AuditObject, BackupContent};
 pub use namespace::{ACTION_KINDS, ActionSummary, Namespace, NamespaceRules, is_root};
 pub use provider::{Claims, Person, Provider, SignOnRule};
 pub use refusals::{Refusal, RefusalCounter};

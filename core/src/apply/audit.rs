@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 
 use super::authorize::method_to_authorize;
 use super::ctx::ApplyContext;
-use crate::access::{AuditLine, AuditOutcome, Principal, Refusal};
+use crate::access::{AuditLine, AuditObject, AuditOutcome, Principal, Refusal};
 use crate::api_method::ApiMethod;
 use crate::command::{Command, CommandWithOrigin, Reply};
 use crate::error::StorageFault;
+use crate::ids::TaskRef;
 use crate::limits;
 use crate::tables::{AuditLogPart, AuditLogPosition, Key};
 use crate::time::Timestamp;
@@ -34,7 +35,7 @@ struct PendingAuditLine {
     name: String,
     /// Number of refused calls.
     refused: u64,
-    objects: Vec<String>,
+    objects: Vec<AuditObject>,
 }
 
 impl PendingAuditLines {
@@ -45,7 +46,7 @@ impl PendingAuditLines {
         principal: Principal,
         name: &str,
         address: Option<IpAddr>,
-        object: String,
+        object: AuditObject,
     ) {
         let shared = AuditLineKey {
             log: AuditLogPart::for_method(method),
@@ -80,7 +81,7 @@ pub(crate) fn record_command(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigi
     if item.principal == Principal::Leader && !matches!(item.command, Command::Access(_)) {
         return;
     }
-    let Some(object) = describe_changed_object(&item.command, reply) else {
+    let Some(object) = changed_object(&item.command, reply) else {
         return;
     };
     ctx.lines.add_done(
@@ -92,47 +93,52 @@ pub(crate) fn record_command(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigi
     );
 }
 
-/// Describes the object that a command has changed, such as `task 42`. Returns `None` for worker
-/// reports and internal bookkeeping, which are not audited.
-fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
+/// Returns the object that a command has changed, or `None` for worker reports and internal
+/// bookkeeping, which are not audited.
+fn changed_object(command: &Command, reply: &Reply) -> Option<AuditObject> {
     Some(match (command, reply) {
         (_, Reply::Task { unchanged: true, .. }) => return None,
-        (_, Reply::Task { id, .. }) => format!("task {id}"),
-        (_, Reply::Run { run: Some(run), .. }) => format!("run {run}"),
-        (_, Reply::Run { run: None, task }) => format!("task {task}"),
+        (_, Reply::Task { id, .. }) => AuditObject::Task(*id),
+        (_, Reply::Run { run: Some(run), .. }) => AuditObject::Run(*run),
+        (_, Reply::Run { run: None, task }) => AuditObject::Task(*task),
         (
             Command::SetCalendar { namespace, name, .. }
             | Command::DeleteCalendar { namespace, name, .. },
             _,
-        ) => {
-            format!("calendar {namespace}/{name}")
-        }
+        ) => AuditObject::Calendar { namespace: namespace.clone(), name: name.clone() },
         (
             Command::DrainWorker { worker, .. }
             | Command::UndrainWorker { worker }
             | Command::ForgetWorker { worker },
             _,
-        ) => format!("worker {worker}"),
+        ) => AuditObject::Worker(worker.clone()),
         // Audit only new sessions. A worker that reconnects continues its old session, and gets no
         // new audit line.
         (Command::SessionOpen { worker, .. }, Reply::Session { id, opened_at_position, .. })
             if id.0 == *opened_at_position =>
         {
-            format!("worker {worker}")
+            AuditObject::Worker(worker.clone())
         }
-        (Command::DismissProblem(id), _) => format!("problem {}/{id}", id.namespace),
-        (Command::SettleQueue { namespace, queue, .. }, _) => format!("queue {namespace}/{queue}"),
+        (Command::DismissProblem(id), _) => AuditObject::Problem(id.clone()),
+        (Command::SettleQueue { namespace, queue, .. }, _) => {
+            AuditObject::Queue { namespace: namespace.clone(), name: queue.clone() }
+        }
         (Command::Enqueue { .. }, Reply::Runs(runs)) => match runs[..] {
-            [first, .., last] => format!("runs {first}..{last}"),
-            _ => format!("run {}", runs.first()?),
+            [first, .., last] => AuditObject::Runs { first, last },
+            _ => AuditObject::Run(*runs.first()?),
         },
-        (Command::Configure { .. }, _) => "settings".to_owned(),
-        (Command::ClearSpool { .. }, _) => "spool".to_owned(),
-        (Command::Shutdown { .. } | Command::Start, _) => "scheduler".to_owned(),
-        (Command::ResetClock { .. }, _) => "clock".to_owned(),
-        (Command::Upgrade { .. }, _) => "feature level".to_owned(),
-        (Command::Access(change), reply) => change.describe_changed_object(reply)?,
-        (command, _) => format!("task {}", command.task()?),
+        (Command::Configure { .. }, _) => AuditObject::Settings,
+        (Command::ClearSpool { .. }, _) => AuditObject::Spool,
+        (Command::Shutdown { .. } | Command::Start, _) => AuditObject::Scheduler,
+        (Command::ResetClock { .. }, _) => AuditObject::Clock,
+        (Command::Upgrade { .. }, _) => AuditObject::FeatureLevel,
+        (Command::Access(change), reply) => change.changed_object(reply)?,
+        (command, _) => match command.task()? {
+            TaskRef::Id(id) => AuditObject::Task(*id),
+            TaskRef::Name { namespace, name } => {
+                AuditObject::NamedTask { namespace: namespace.clone(), name: name.clone() }
+            }
+        },
     })
 }
 

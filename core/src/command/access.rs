@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Reply;
 use crate::access::{
-    AllowList, EncryptedValue, NamespaceRules, NewToken, Person, Principal, Provider, Refusal,
-    RefusalCounter,
+    AllowList, AuditObject, BackupContent, EncryptedValue, NamespaceRules, NewToken, Person,
+    Principal, Provider, Refusal, RefusalCounter,
 };
 use crate::alerts::channel::Format;
 use crate::api_method::ApiMethod;
@@ -136,9 +136,8 @@ pub enum AccessChange {
         /// The caller's IP address. It is `None` if the caller is a scheduled backup task that
         /// reads the data from its own node.
         address: Option<IpAddr>,
-        /// Human-readable note that says whether the backup contains the cluster key, and in what
-        /// form.
-        content: String,
+        /// Whether the backup contains the cluster key, and in what form.
+        content: BackupContent,
     },
     /// Creates or replaces an identity provider. Existing tokens are revoked if the rule that
     /// granted them was removed, or if the issuer or client has changed.
@@ -200,43 +199,44 @@ impl AccessChange {
         }
     }
 
-    /// Describes the changed object for the audit log. Returns `None` for internal bookkeeping
+    /// Returns the changed object for the audit log. Returns `None` for internal bookkeeping
     /// changes.
-    pub(crate) fn describe_changed_object(&self, reply: &Reply) -> Option<String> {
+    pub(crate) fn changed_object(&self, reply: &Reply) -> Option<AuditObject> {
         Some(match (self, reply) {
             (AccessChange::CreateToken(token), Reply::AccessToken { id }) => {
-                format!("token {id} {}", token.name)
+                AuditObject::NewToken { id: *id, name: token.name.clone() }
             }
-            (AccessChange::Login { .. }, Reply::AccessToken { id }) => format!("token {id}"),
-            (AccessChange::RevokeToken { id }, _) => format!("token {id}"),
-            (AccessChange::Enter { node }, _) => format!("node {node}"),
+            (AccessChange::Login { .. }, Reply::AccessToken { id }) => AuditObject::Token(*id),
+            (AccessChange::RevokeToken { id }, _) => AuditObject::Token(*id),
+            (AccessChange::Enter { node }, _) => AuditObject::Node(*node),
             (AccessChange::SetProvider { name, .. } | AccessChange::DeleteProvider { name }, _) => {
-                format!("provider {name}")
+                AuditObject::Provider(name.clone())
             }
             (AccessChange::SignOn { person, name, .. }, Reply::AccessToken { id }) => {
-                format!("token {id} {}:{name}, subject {}", person.provider, person.subject)
+                AuditObject::SignOnToken {
+                    id: *id,
+                    provider: person.provider.clone(),
+                    name: name.clone(),
+                    subject: person.subject.clone(),
+                }
             }
             (AccessChange::SetChannel { name, .. } | AccessChange::DeleteChannel { name }, _) => {
-                format!("channel {name}")
+                AuditObject::Channel(name.clone())
             }
             (
                 AccessChange::SetNamespace { namespace, .. }
                 | AccessChange::DeleteNamespace { namespace },
                 _,
-            ) => {
-                format!("namespace {namespace}")
-            }
+            ) => AuditObject::Namespace(namespace.clone()),
             (
                 AccessChange::SetSecret { namespace, name, .. }
                 | AccessChange::DeleteSecret { namespace, name },
                 _,
-            ) => {
-                format!("secret {namespace}/{name}")
-            }
+            ) => AuditObject::Secret { namespace: namespace.clone(), name: name.clone() },
             (AccessChange::AddKey { revoke_tokens: true, .. }, _) => {
-                "cluster key and all other tokens".to_owned()
+                AuditObject::ClusterKeyAndTokens
             }
-            (AccessChange::AddKey { .. }, _) => "cluster key".to_owned(),
+            (AccessChange::AddKey { .. }, _) => AuditObject::ClusterKey,
             _ => return None,
         })
     }

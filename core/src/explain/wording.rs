@@ -1,5 +1,5 @@
-//! Produces the English text for stored [reasons](crate::run::reason) and
-//! [reports](crate::alerts::report).
+//! Produces the English text for stored [reasons](crate::run::reason),
+//! [reports](crate::alerts::report) and [objects of the audit log](AuditObject).
 //!
 //! Nothing from this module is stored, so a release may reword all of it. Instants are written in
 //! RFC 3339 and UTC. The node does not know its reader's time zone, so front ends convert them with
@@ -7,9 +7,10 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use crate::access::is_plain_word;
+use crate::access::{AuditObject, BackupContent, is_plain_word};
 use crate::alerts::report::{Incident, Report, RunSummary};
 use crate::history::ledger::{MissedRange, SpoolFailure, backfill_command};
+use crate::ids::DEFAULT_NAMESPACE;
 use crate::jobs::calls::FailureCause;
 use crate::limits::{
     CHILDREN_MAX, DEPENDENTS_MAX, INPUTS_BYTES_MAX, LIVE_RUNS_MAX, RUNS_TO_FOLLOW_MAX, SNOOZES_MAX,
@@ -156,6 +157,47 @@ impl Display for Cause {
             Self::LeaseExpired => "its worker was silent until its lease expired",
             Self::WorkerLeft => "its worker has left",
         })
+    }
+}
+
+impl Display for AuditObject {
+    fn fmt(&self, f: &mut Formatter) -> Result {
+        use AuditObject::*;
+        match self {
+            Task(id) => write!(f, "task {id}"),
+            NamedTask { namespace, name } if namespace == DEFAULT_NAMESPACE => {
+                write!(f, "task {name}")
+            }
+            NamedTask { namespace, name } => write!(f, "task {namespace}/{name}"),
+            Run(id) => write!(f, "run {id}"),
+            Runs { first, last } => write!(f, "runs {first}..{last}"),
+            Calendar { namespace, name } => write!(f, "calendar {namespace}/{name}"),
+            Worker(name) => write!(f, "worker {name}"),
+            Problem(id) => write!(f, "problem {}/{id}", id.namespace),
+            Queue { namespace, name } => write!(f, "queue {namespace}/{name}"),
+            Settings => write!(f, "settings"),
+            Spool => write!(f, "spool"),
+            Scheduler => write!(f, "scheduler"),
+            Clock => write!(f, "clock"),
+            FeatureLevel => write!(f, "feature level"),
+            Token(id) => write!(f, "token {id}"),
+            NewToken { id, name } => write!(f, "token {id} {name}"),
+            SignOnToken { id, provider, name, subject } => {
+                write!(f, "token {id} {provider}:{name}, subject {subject}")
+            }
+            Node(id) => write!(f, "node {id}"),
+            Provider(name) => write!(f, "provider {name}"),
+            Channel(name) => write!(f, "channel {name}"),
+            Namespace(name) => write!(f, "namespace {name}"),
+            Secret { namespace, name } => write!(f, "secret {namespace}/{name}"),
+            ClusterKey => write!(f, "cluster key"),
+            ClusterKeyAndTokens => write!(f, "cluster key and all other tokens"),
+            Backup(BackupContent::WithoutKey) => write!(f, "state without cluster key"),
+            Backup(BackupContent::WithKey) => write!(f, "state with cluster key"),
+            Backup(BackupContent::WithEncryptedKey) => {
+                write!(f, "state with encrypted cluster key")
+            }
+        }
     }
 }
 

@@ -1,6 +1,8 @@
 //! The audit log as evidence.
 
-use sched_core::access::{AuditLine, AuditOutcome, Principal, first_line_since};
+use sched_core::access::{
+    AuditLine, AuditObject, AuditOutcome, BackupContent, Principal, first_line_since,
+};
 use sched_core::api_method::ApiMethod;
 use sched_core::check::check_audit;
 use sched_core::limits::{AUDIT_AGE_MS_MAX, AUDIT_LINES_MAX};
@@ -8,7 +10,8 @@ use sched_core::tables::codec::{Kind, decode, encode};
 use sched_core::tables::{
     AuditLogPart, AuditLogPosition, Change, Key, SchedulerMetadata, Table, View, keys, read_record,
 };
-use sched_core::{Command, CommandWithOrigin, Timestamp};
+use sched_core::{Command, CommandWithOrigin, TaskId, Timestamp};
+use sha2::{Digest, Sha256};
 
 use super::commands::submit;
 use super::{CLUSTER_KEY, State};
@@ -87,6 +90,31 @@ fn removed_and_changed_lines_are_detected() {
             );
         }
     }
+}
+
+#[test]
+fn hash_covers_the_codes_and_ids_of_objects_and_not_their_words() {
+    let line = AuditLine {
+        previous: [1; 32],
+        at: Timestamp::from_millis(5),
+        index: 9,
+        principal: Some(Principal::Token(7)),
+        name: "ann".into(),
+        address: Some([10, 0, 0, 1].into()),
+        method: ApiMethod::Submit,
+        outcome: AuditOutcome::Done,
+        objects: vec![
+            AuditObject::Task(TaskId(42)),
+            AuditObject::Secret { namespace: "shop".into(), name: "db".into() },
+            AuditObject::FeatureLevel,
+            AuditObject::Backup(BackupContent::WithoutKey),
+        ],
+    };
+
+    let text = "5\n9\ntoken 7\nann\n10.0.0.1\nSubmit\ndone\n\
+                task\t42\nsecret\tshop\tdb\nfeature_level\nbackup_without_key";
+    let expected = Sha256::new().chain_update([1; 32]).chain_update(text).finalize();
+    assert_eq!(line.hash(), <[u8; 32]>::from(expected));
 }
 
 #[test]

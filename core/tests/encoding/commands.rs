@@ -272,7 +272,7 @@ fn changes() -> Vec<AccessChange> {
             principal: sched_core::access::Principal::Token(7),
             name: "ann".into(),
             address: Some([10, 0, 0, 1].into()),
-            content: "c".into(),
+            content: sched_core::access::BackupContent::WithKey,
         },
     ]
 }

@@ -19,8 +19,8 @@ use std::path::PathBuf;
 
 use commands::commands;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, EncryptedValue, Grant,
-    Namespace, NamespaceRules, NewToken, Person, Principal, Provider, Refusal, Rights, Role,
+    AccessToken, AllowList, AuditLine, AuditObject, AuditOutcome, ClusterKeyRecord, EncryptedValue,
+    Grant, Namespace, NamespaceRules, NewToken, Person, Principal, Provider, Refusal, Rights, Role,
     Secret, SignOnRule, TokenExchangeTerms,
 };
 use sched_core::alerts::channel::{Channel, Format};
@@ -624,7 +624,7 @@ fn encodings_of_access_records_match_the_golden_files() {
         address: Some([10, 0, 0, 1].into()),
         method: ApiMethod::Submit,
         outcome: AuditOutcome::Refused(3),
-        objects: vec!["task 42".into()],
+        objects: vec![AuditObject::Task(TaskId(42))],
     };
     assert_golden(Kind::AuditLine, &line);
 }

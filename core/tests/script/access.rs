@@ -213,7 +213,7 @@ pub(super) fn show_audit(tables: &MemTables, out: &mut String) {
                 line.index,
                 line.name,
                 line.method.name(),
-                line.objects
+                line.objects.iter().map(ToString::to_string).collect::<Vec<_>>()
             );
         }
     }

@@ -769,11 +769,6 @@ impl ScriptRunner {
 /// Fails if a record contains words in a row that did not arrive in the log: another release could
 /// word them differently.
 fn assert_no_sentence_composed(record: &[u8], log: &str) {
-    // The names of objects in the audit log are a documented format, because its hash chain is
-    // computed over them.
-    if record.first() == Some(&(Kind::AuditLine as u8)) {
-        return;
-    }
     for phrase in
         String::from_utf8_lossy(record).split(|c: char| !c.is_ascii_lowercase() && c != ' ')
     {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sched_core::NodeId;
-use sched_core::access::{Principal, Refusal};
+use sched_core::access::{BackupContent, Principal, Refusal};
 use sched_core::command::{AccessChange, CommandWithOrigin};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::text::truncate_for_message;
@@ -82,15 +82,11 @@ pub(crate) async fn report_backup(
     caller: &Caller,
     request: &BackupRequest,
 ) {
-    let content = match (request.without_key, request.passphrase.is_empty()) {
-        (true, _) => "state without cluster key",
-        (false, true) => "state with cluster key",
-        (false, false) => "state with encrypted cluster key",
-    };
     let mut backup = ReportedBackup {
         name: caller.access.name.clone(),
         address: caller.address.map(|address| address.to_string()).unwrap_or_default(),
-        content: content.to_owned(),
+        without_key: request.without_key,
+        has_passphrase: !request.passphrase.is_empty(),
         ..ReportedBackup::default()
     };
     match caller.principal {
@@ -114,7 +110,11 @@ pub(crate) async fn report_backup(
         }
     });
     if timeout(ANSWER_TIMEOUT, delivery).await.is_err() {
-        tracing::warn!(by = caller.access.name, content, "backup not in the audit log yet");
+        tracing::warn!(
+            by = caller.access.name,
+            request.without_key,
+            "backup not in the audit log yet"
+        );
     }
 }
 
@@ -168,7 +168,11 @@ pub(crate) async fn record_node_report(
             .map_or(Principal::Key { epoch: backup.key_epoch }, Principal::Token),
         name: truncate_for_message(&backup.name),
         address: backup.address.parse().ok(),
-        content: truncate_for_message(&backup.content),
+        content: match (backup.without_key, backup.has_passphrase) {
+            (true, _) => BackupContent::WithoutKey,
+            (false, false) => BackupContent::WithKey,
+            (false, true) => BackupContent::WithEncryptedKey,
+        },
     });
     let changes = key.into_iter().chain(used).chain(refused).chain(backup);
     let items = changes.map(|change| CommandWithOrigin::from_leader(change.into()));

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use sched_core::access::egress::EgressRule;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditOutcome, Grant, Namespace, NamespaceRules, NewToken,
-    Principal, Provider, Refusal, Rights, Role, Secret, SignOnRule, TokenExchangeTerms,
+    AccessToken, AllowList, AuditLine, AuditObject, AuditOutcome, Grant, Namespace, NamespaceRules,
+    NewToken, Principal, Provider, Refusal, Rights, Role, Secret, SignOnRule, TokenExchangeTerms,
 };
 use sched_core::api_method::ApiMethod;
 use sched_core::tables::AuditLogPart;
@@ -286,9 +286,15 @@ pub fn audit_line_to_wire(log: AuditLogPart, number: u64, line: &AuditLine) -> v
             AuditOutcome::Done => 0,
             AuditOutcome::Refused(times) => times,
         },
-        objects: line.objects.clone(),
+        objects: line.objects.iter().map(ToString::to_string).collect(),
+        object_codes: line.objects.iter().map(audit_object_to_wire).collect(),
         previous_sha256: Bytes::copy_from_slice(&line.previous),
     }
+}
+
+fn audit_object_to_wire(object: &AuditObject) -> v1::AuditObject {
+    let ids = object.ids().iter().map(ToString::to_string).collect();
+    v1::AuditObject { code: object.code().to_owned(), ids }
 }
 
 /// Converts a record of rejected calls to its wire form.

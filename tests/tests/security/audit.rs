@@ -38,8 +38,14 @@ fn hash(line: &v1::AuditLine) -> Vec<u8> {
     let at = line.at_unix_ms.to_string();
     let index = line.log_index.to_string();
     let fields = [&at, &index, &line.principal, &line.name, &line.address, &line.method, &outcome];
-    let text: Vec<&str> = fields.into_iter().chain(&line.objects).map(String::as_str).collect();
-    let hash = Sha256::new().chain_update(&line.previous_sha256).chain_update(text.join("\n"));
+    let mut text = fields.map(String::as_str).join("\n");
+    for object in &line.object_codes {
+        text += &format!("\n{}", object.code);
+        for id in &object.ids {
+            text += &format!("\t{id}");
+        }
+    }
+    let hash = Sha256::new().chain_update(&line.previous_sha256).chain_update(text);
     hash.finalize().to_vec()
 }
 
@@ -137,5 +143,5 @@ const CHANGES: [fn(&mut v1::AuditLine); 5] = [
     |line| line.name = "bob".to_owned(),
     |line| line.address = "192.0.2.1".to_owned(),
     |line| line.refused += 1,
-    |line| line.objects.push("task 4711".to_owned()),
+    |line| line.object_codes.push(v1::AuditObject { code: "spool".to_owned(), ids: Vec::new() }),
 ];

@@ -10,7 +10,9 @@ mod secret;
 mod token;
 
 use super::ctx::{ApplyContext, HandlerError};
-use crate::access::{AccessToken, Principal, TokenExchangeTerms, unauthenticated_error};
+use crate::access::{
+    AccessToken, AuditObject, Principal, TokenExchangeTerms, unauthenticated_error,
+};
 use crate::api_method::ApiMethod;
 use crate::command::{AccessChange, LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
@@ -63,7 +65,8 @@ pub(crate) fn apply_change(
         AccessChange::TokensUsed { ids } => token::record_token_use(ctx, ids),
         AccessChange::RequestsRefused(refusals) => refused_requests::record_refusals(ctx, refusals),
         AccessChange::BackupMade { principal, name, address, content } => {
-            ctx.lines.add_done(ApiMethod::Backup, *principal, name, *address, content.clone());
+            let object = AuditObject::Backup(*content);
+            ctx.lines.add_done(ApiMethod::Backup, *principal, name, *address, object);
             Ok(Reply::Done)
         }
     }?;
