@@ -266,8 +266,9 @@ fn unit_name(freq: Frequency) -> &'static str {
 
 /// Describes the frequency and the times of a wall-clock rule.
 fn describe_wall_clock_frequency(parts: &RruleParts, local: i64) -> String {
-    let times = words::format_times(parts.times_of_day(local));
-    let comma = if times.starts_with("every") { "," } else { "" };
+    let times_of_day = parts.times_of_day(local);
+    let times = words::format_times(times_of_day);
+    let comma = if words::is_interval(times_of_day) { "," } else { "" };
     format!("{}{comma} {times}", format_interval(parts.interval, unit_name(parts.freq)))
 }
 

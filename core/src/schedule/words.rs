@@ -116,12 +116,13 @@ fn uniform_step(mask: u64) -> Option<u8> {
 }
 
 /// Formats times of day: `at 02:30`, `every 15 minutes in hours 9 to 17`.
-pub(super) fn format_times(TimesOfDay { hours, minutes, seconds }: TimesOfDay) -> String {
+pub(super) fn format_times(times: TimesOfDay) -> String {
+    let TimesOfDay { hours, minutes, seconds } = times;
     if hours == ALL_HOURS {
         let within = format_minutes_and_seconds(minutes, seconds);
-        return if within.starts_with("every") { within } else { format!("every hour {within}") };
+        return if has_uniform_step(times) { within } else { format!("every hour {within}") };
     }
-    if hours.count_ones() * minutes.count_ones() * seconds.count_ones() <= LISTED_TIMES_MAX {
+    if is_listed(times) {
         let each = |bits: u64| (0..60u32).filter(move |n| bits >> n & 1 == 1);
         let mut times = Vec::new();
         for hour in each(u64::from(hours)) {
@@ -139,6 +140,21 @@ pub(super) fn format_times(TimesOfDay { hours, minutes, seconds }: TimesOfDay) -
         format_minutes_and_seconds(minutes, seconds),
         format_unit_values("hour", u64::from(hours))
     )
+}
+
+/// Whether [`format_times`] gives an interval, as in `every 15 minutes`, and not single times.
+pub(super) fn is_interval(times: TimesOfDay) -> bool {
+    times.hours == ALL_HOURS || (!is_listed(times) && has_uniform_step(times))
+}
+
+/// Whether the times are few enough to list each of them.
+fn is_listed(TimesOfDay { hours, minutes, seconds }: TimesOfDay) -> bool {
+    hours.count_ones() * minutes.count_ones() * seconds.count_ones() <= LISTED_TIMES_MAX
+}
+
+/// Whether the minutes or the seconds are evenly spaced.
+fn has_uniform_step(times: TimesOfDay) -> bool {
+    uniform_step(times.minutes).is_some() || uniform_step(times.seconds).is_some()
 }
 
 /// Describes the minutes and seconds at which a schedule runs within an hour. Both arguments are

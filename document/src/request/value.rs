@@ -49,6 +49,7 @@ impl From<String> for Time {
 /// A point in time, given as a timestamp or as a duration before now.
 #[derive(Deserialize, JsonSchema, Clone, Debug)]
 #[schemars(title = "an instant such as 2027-03-01T09:00:00Z, or how long ago: 24h")]
+#[schemars(extend("format" = "date-time-or-age"))]
 pub struct InstantOrAge(String);
 
 impl InstantOrAge {

@@ -177,7 +177,7 @@ fn normalize_field_schema(mut field: Value) -> Value {
 /// Converts a query value to the JSON type of its field. A value that does not convert stays a
 /// string, and is rejected later.
 fn parse_query_value(field: &Value, text: &str) -> Value {
-    let is_instant = field["title"].as_str().is_some_and(|title| title.starts_with("an instant"));
+    let is_instant = matches!(field["format"].as_str(), Some("date-time" | "date-time-or-age"));
     match (field["type"].as_str(), text) {
         (Some("boolean"), "" | "1" | "true") => true.into(),
         (Some("boolean"), "0" | "false") => false.into(),
@@ -314,6 +314,18 @@ mod tests {
                 (field, status),
                 "{body}"
             );
+        }
+    }
+
+    #[test]
+    fn query_value_of_an_instant_gets_its_plus_sign_back_whatever_its_title() {
+        use sched_document::request::{InstantOrAge, Time};
+
+        for schema in [schemars::schema_for!(Time), schemars::schema_for!(InstantOrAge)] {
+            let mut field = schema.to_value();
+            field["title"] = "a time".into();
+            let value = parse_query_value(&field, "2027-03-01T09:00:00 01:00");
+            assert_eq!(value, "2027-03-01T09:00:00+01:00");
         }
     }
 }
