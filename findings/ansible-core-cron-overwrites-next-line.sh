@@ -1,8 +1,11 @@
 #!/usr/bin/env bash
-# ansible-core 2.18.6 (PyPI): the module cron takes whatever line follows its comment for its own job.
+# ansible-core 2.18.6 (PyPI): the module cron takes whatever line follows its comment for its own
+# job.
 #
-# Expected: after someone has deleted Ansible's job by hand, or written a note above it, the playbook restores that job and nothing else.
-# Seen: in the first case it overwrites the next job, which is not Ansible's. In the second it overwrites the note, so its job runs twice.
+# Expected: after someone has deleted Ansible's job by hand, or written a note above it, the
+# playbook restores that job and nothing else.
+# Seen: in the first case it overwrites the next job, which is not Ansible's. In the second it
+# overwrites the note, so its job runs twice.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check ansible-core==2.18.6

@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# The address in a message to Rocket.Chat is a link, unless Apprise is told that the message is plain text.
+# The address in a message to Rocket.Chat is a link, unless Apprise is told that the message is
+# plain text.
 #
-# Apprise 2.4.0 (PyPI) then escapes it for Markdown. Rocket.Chat has its own dialect, in which a backslash before the equals sign is text.
-# @rocket.chat/message-parser 0.31.35 (npm), its own parser, finds no link any more.
+# Apprise 2.4.0 (PyPI) then escapes it for Markdown. Rocket.Chat has its own dialect, in which a
+# backslash before the equals sign is text. @rocket.chat/message-parser 0.31.35 (npm), its own
+# parser, finds no link any more.
 # Expected: a link each time.
 set -euo pipefail
 folder=$(mktemp -d)

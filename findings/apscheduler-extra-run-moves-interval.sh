@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# A job runs every midnight, and also on Tuesdays at 15:00. After the first Tuesday, it runs every day at 15:00, and never at midnight.
+# A job runs every midnight, and also on Tuesdays at 15:00. After the first Tuesday, it runs every
+# day at 15:00, and never at midnight.
 #
-# OrTrigger of APScheduler 3.11.4 (PyPI) tells each of its triggers the last run of the job, and an interval counts on from there. Of two
-# single dates, the second never comes, because its trigger takes the first run for its own.
+# OrTrigger of APScheduler 3.11.4 (PyPI) tells each of its triggers the last run of the job, and an
+# interval counts on from there. Of two single dates, the second never comes, because its trigger
+# takes the first run for its own.
 # Expected: midnight on Wednesday and Thursday, and both dates.
 set -euo pipefail
 folder=$(mktemp -d)

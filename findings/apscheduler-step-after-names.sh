@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # A job for every third month runs each month if the months have names.
 #
-# APScheduler 3.11.4 (PyPI) reads a name or a range of names, and ignores the rest of the field without an error. So the step of `jan-dec/3`
-# is lost, and `mon#2`, the second Monday in other crons, is every Monday.
+# APScheduler 3.11.4 (PyPI) reads a name or a range of names, and ignores the rest of the field
+# without an error. So the step of `jan-dec/3` is lost, and `mon#2`, the second Monday in other
+# crons, is every Monday.
 # Expected: the same days for names as for numbers, and the second Monday or an error.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # asgi-idempotency-header 0.2.0 (PyPI): a request that failed can never be repeated with its key.
 #
-# Expected: after a crash of the handler, a client repeats its request with the same Idempotency-Key, and the
-# handler runs again. An answer is kept for `expiry` seconds; after that the key counts as new.
-# Seen: a key is marked as pending when it first comes, and the mark is not removed. A repeated request gets 409 for
-# ever, after a crash as well as after the expiry.
+# Expected: after a crash of the handler, a client repeats its request with the same
+# Idempotency-Key, and the handler runs again. An answer is kept for `expiry` seconds; after that
+# the key counts as new.
+# Seen: a key is marked as pending when it first comes, and the mark is not removed. A repeated
+# request gets 409 for ever, after a crash as well as after the expiry.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv .

@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# A job that runs at sunset in Reykjavik has no run on 17 June 2027, although the sun sets every night.
+# A job that runs at sunset in Reykjavik has no run on 17 June 2027, although the sun sets every
+# night.
 #
-# In June, sunset there moves past midnight, from 23:59 on the 16th to 00:00 on the 18th. Of the two on the 28th, just after midnight and
-# just before the next, astral 3.2 (PyPI), which Home Assistant uses, returns only the second.
+# In June, sunset there moves past midnight, from 23:59 on the 16th to 00:00 on the 18th. Of the two
+# on the 28th, just after midnight and just before the next, astral 3.2 (PyPI), which Home Assistant
+# uses, returns only the second.
 # Expected: one sunset a day.
 set -euo pipefail
 folder=$(mktemp -d)

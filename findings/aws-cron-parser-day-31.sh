@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # A job for each 31st also runs on 3 March with one library, and once in twelve years with another.
 #
-# Both read the cron expressions of Quartz and AWS. In shorter months, aws-cron-parser 1.1.12 (npm) takes the 31st for a day of the next
-# month. cron-schedule-triggers 0.0.11 (PyPI) finds only January, and only every twelfth one.
+# Both read the cron expressions of Quartz and AWS. In shorter months, aws-cron-parser 1.1.12 (npm)
+# takes the 31st for a day of the next month. cron-schedule-triggers 0.0.11 (PyPI) finds only
+# January, and only every twelfth one.
 # Expected: 31 January, March, May and July.
 set -euo pipefail
 folder=$(mktemp -d)

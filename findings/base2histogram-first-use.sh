@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # The first histogram of a process takes more than 20 MiB, although it has some hundred buckets.
 #
-# base2histogram 0.2.4 (crates.io) then fills the tables of all sixteen precisions, and keeps them. openraft 0.10.0-alpha.37 creates such
-# histograms for each node, also without its feature `runtime-stats`.
+# base2histogram 0.2.4 (crates.io) then fills the tables of all sixteen precisions, and keeps them.
+# openraft 0.10.0-alpha.37 creates such histograms for each node, also without its feature
+# `runtime-stats`.
 # Expected: some KiB, as for the second one.
 set -euo pipefail
 folder=$(mktemp -d)

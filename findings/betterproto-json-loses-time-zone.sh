@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# A run at 08:30 in Berlin arrives as 08:30 UTC, and one that took 15 microseconds as one that took a second.
+# A run at 08:30 in Berlin arrives as 08:30 UTC, and one that took 15 microseconds as one that took
+# a second.
 #
-# betterproto 1.2.5 (PyPI) writes messages of Protocol Buffers as JSON without the time zone, and with a duration of "1.5e-050s", which the
-# official library, protobuf 7.37.1 (PyPI), reads as a second. In binary form, both values are right.
+# betterproto 1.2.5 (PyPI) writes messages of Protocol Buffers as JSON without the time zone, and
+# with a duration of "1.5e-050s", which the official library, protobuf 7.37.1 (PyPI), reads as a
+# second. In binary form, both values are right.
 # Expected: 07:30 and 0.000015 each time.
 set -euo pipefail
 folder=$(mktemp -d)

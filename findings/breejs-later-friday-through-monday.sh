@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # A job "on Friday through Monday" runs on Saturdays only.
 #
-# For @breejs/later 4.2.0 (npm), which reads the schedules of Bree, a range that crosses the end of the week contains no day. The job then
-# runs on the last one of the week. "After 10:00 pm and before 5:00 am" is midnight on every 500th day.
+# For @breejs/later 4.2.0 (npm), which reads the schedules of Bree, a range that crosses the end of
+# the week contains no day. The job then runs on the last one of the week. "After 10:00 pm and
+# before 5:00 am" is midnight on every 500th day.
 # Expected: four days a week, and every night.
 set -euo pipefail
 folder=$(mktemp -d)

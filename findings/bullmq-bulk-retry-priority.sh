@@ -1,8 +1,11 @@
 #!/usr/bin/env bash
-# A job of low priority overtakes an urgent one if it is retried in bulk, but not if it is retried alone.
+# A job of low priority overtakes an urgent one if it is retried in bulk, but not if it is retried
+# alone.
 #
-# Expected: in BullMQ 6.9.0 (npm), priority 1 comes before priority 100, however a job returns to the queue.
-# Seen: so it is after job.retry() and job.promote(). After queue.retryJobs() and queue.promoteJobs(), the order is reversed.
+# Expected: in BullMQ 6.9.0 (npm), priority 1 comes before priority 100, however a job returns to
+# the queue.
+# Seen: so it is after job.retry() and job.promote(). After queue.retryJobs() and
+# queue.promoteJobs(), the order is reversed.
 # Needs micromamba, for Valkey.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,11 @@
 #!/usr/bin/env bash
-# A queue whose rate is raised from one job an hour to one a second still stands for the rest of the hour.
+# A queue whose rate is raised from one job an hour to one a second still stands for the rest of the
+# hour.
 #
-# Expected: in BullMQ 6.9.0 (npm), the next job may start a second after setGlobalRateLimit(1, 1000).
-# Seen: the counter keeps its old expiry, so even a new worker gets nothing. removeRateLimitKey() ends the wait.
+# Expected: in BullMQ 6.9.0 (npm), the next job may start a second after setGlobalRateLimit(1,
+# 1000).
+# Seen: the counter keeps its old expiry, so even a new worker gets nothing. removeRateLimitKey()
+# ends the wait.
 # Needs micromamba, for Valkey.
 set -euo pipefail
 folder=$(mktemp -d)

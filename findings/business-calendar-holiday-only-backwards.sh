@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# One business day after Tuesday at 09:00 is Thursday. One business day before that is Wednesday, the holiday.
+# One business day after Tuesday at 09:00 is Thursday. One business day before that is Wednesday,
+# the holiday.
 #
-# business_calendar 0.2.1 (PyPI) keeps a holiday as its first instant, and compares whole timestamps with it. Counting forward passes that
-# instant, but counting back stops nine hours short of it. At 09:00, the holiday is also a business day.
+# business_calendar 0.2.1 (PyPI) keeps a holiday as its first instant, and compares whole timestamps
+# with it. Counting forward passes that instant, but counting back stops nine hours short of it. At
+# 09:00, the holiday is also a business day.
 # Expected: Thu Tue False at both times.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# A job for the last Friday of each month runs every Friday once it is stored, and in summer an hour late.
+# A job for the last Friday of each month runs every Friday once it is stored, and in summer an hour
+# late.
 #
-# celery-redbeat 2.4.2 (PyPI) keeps the schedules of Celery in Redis, as JSON. It writes a weekday without its number in the month, and a
-# time zone as the offset of the first day.
+# celery-redbeat 2.4.2 (PyPI) keeps the schedules of Celery in Redis, as JSON. It writes a weekday
+# without its number in the month, and a time zone as the offset of the first day.
 # Expected: the same times before and after.
 set -euo pipefail
 folder=$(mktemp -d)

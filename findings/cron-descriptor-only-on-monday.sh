@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # A job described as "only on Monday" also runs on Sunday, Tuesday and Thursday.
 #
-# Airflow describes schedules with cron-descriptor and computes them with croniter. For cron-descriptor 2.3.21 (PyPI), both day fields must
-# match if one begins with *, as in Vixie's cron. For croniter 8.0.0 (PyPI), one match is enough.
+# Airflow describes schedules with cron-descriptor and computes them with croniter. For
+# cron-descriptor 2.3.21 (PyPI), both day fields must match if one begins with *, as in Vixie's
+# cron. For croniter 8.0.0 (PyPI), one match is enough.
 # Expected: "or on Monday", as for the same days written as a range.
 set -euo pipefail
 folder=$(mktemp -d)

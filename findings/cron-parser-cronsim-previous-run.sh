@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# Asked for the previous run of a nightly job after a clock change, two libraries skip a run that they give when counting forwards.
+# Asked for the previous run of a nightly job after a clock change, two libraries skip a run that
+# they give when counting forwards.
 #
-# The job is "30 2 * * *" in Berlin. cron-parser 5.10.7 (npm) runs it at 03:30 on the day that has no 02:30, but at noon its previous run is
-# still that of the day before. cronsim 2.9 (PyPI) runs it at the first 02:30 of the night that has two, and overlooks that run when asked
-# at the second 02:15. It finds it again at the second 02:45.
+# The job is "30 2 * * *" in Berlin. cron-parser 5.10.7 (npm) runs it at 03:30 on the day that has
+# no 02:30, but at noon its previous run is still that of the day before. cronsim 2.9 (PyPI) runs it
+# at the first 02:30 of the night that has two, and overlooks that run when asked at the second
+# 02:15. It finds it again at the second 02:45.
 # Expected: the same run in both directions.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # A crontab line runs on 88 days of the year. After it was read and written again, it runs on 7.
 #
-# cron-parser 5.10.7 and cron-converter 2.1.0 (both npm) shorten the days 1,11,21,31 to */10. For Debian's cron, a day field that begins
-# with a star must match together with the weekday, not instead of it. cronsim 2.9 (PyPI) counts by these rules.
+# cron-parser 5.10.7 and cron-converter 2.1.0 (both npm) shorten the days 1,11,21,31 to */10. For
+# Debian's cron, a day field that begins with a star must match together with the weekday, not
+# instead of it. cronsim 2.9 (PyPI) counts by these rules.
 # Expected: the same number of days each time.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # A job for Monday, Wednesday and Friday, converted for Quartz, runs on Monday and Thursday.
 #
-# Quartz counts weekdays from 1 instead of 0. cron-to-quartz 1.4.9 (npm) adds one to each digit of that field, also to a step. Sunday, if
-# written as 7, becomes a day 8.
+# Quartz counts weekdays from 1 instead of 0. cron-to-quartz 1.4.9 (npm) adds one to each digit of
+# that field, also to a step. Sunday, if written as 7, becomes a day 8.
 # Expected: 2-6/2, */2 and 1.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # A schedule for Friday the 13th has a run on Monday, 14 August 2028.
 #
-# For cronexpr 0.30.0 (PyPI), which contains the C library supertinycron, both day fields must match. In leap years, it adds days that match
-# neither. From 2027 to 2059, no other year has one.
+# For cronexpr 0.30.0 (PyPI), which contains the C library supertinycron, both day fields must
+# match. In leap years, it adds days that match neither. From 2027 to 2059, no other year has one.
 # Expected: only Fridays.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# A job for the weekdays 0-7 runs only on Sundays with one library. With another, a job for 5-7 never runs on a Sunday.
+# A job for the weekdays 0-7 runs only on Sundays with one library. With another, a job for 5-7
+# never runs on a Sunday.
 #
-# In a crontab, both 0 and 7 are Sunday. Both libraries read a single 7 so. cronosjs 1.7.1 also turns the range 0-7 into 0-0.
-# @datasert/cronjs-matcher 1.4.0 (both npm) loses the 7 at the end of a range.
+# In a crontab, both 0 and 7 are Sunday. Both libraries read a single 7 so. cronosjs 1.7.1 also
+# turns the range 0-7 into 0-0. @datasert/cronjs-matcher 1.4.0 (both npm) loses the 7 at the end of
+# a range.
 # Expected: Sun; Fri Sat Sun; all seven days.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# A program that imports date-holidays knows 18 holidays of Korea in 2027. One that requires it gets an error.
+# A program that imports date-holidays knows 18 holidays of Korea in 2027. One that requires it gets
+# an error.
 #
-# date-holidays 3.39.2 (npm) computes the Chinese calendar with a table of astronomia 4.3.0, which `require` returns in a different form.
-# 13 other countries that need this calendar fail, too.
+# date-holidays 3.39.2 (npm) computes the Chinese calendar with a table of astronomia 4.3.0, which
+# `require` returns in a different form. 13 other countries that need this calendar fail, too.
 # Expected: the same number for both.
 set -euo pipefail
 folder=$(mktemp -d)

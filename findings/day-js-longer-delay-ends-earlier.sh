@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # From 1 February, a delay of 31 days ends before one of 30 days. A delay of one week ends at once.
 #
-# Day.js 1.11.23 (npm) splits a duration into months of 30 days and 10 hours, and a rest. It then adds these months as months of the
-# calendar. It reads the weeks of `P1W`, but does not add them.
+# Day.js 1.11.23 (npm) splits a duration into months of 30 days and 10 hours, and a rest. It then
+# adds these months as months of the calendar. It reads the weeks of `P1W`, but does not add them.
 # Expected: 03-03 00:00, 03-04 00:00 and 02-08 00:00.
 set -euo pipefail
 folder=$(mktemp -d)

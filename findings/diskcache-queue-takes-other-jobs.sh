@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # The worker of the queue "mail" also gets the jobs of "mail-2", but not those of "mail-b".
 #
-# diskcache 5.6.3 (PyPI) stores a job under the name of its queue, a hyphen and a number. A queue is the range of keys from `mail-000…` to
-# `mail-999…`, compared as text, and the keys of "mail-2" lie in it.
+# diskcache 5.6.3 (PyPI) stores a job under the name of its queue, a hyphen and a number. A queue is
+# the range of keys from `mail-000…` to `mail-999…`, compared as text, and the keys of "mail-2" lie
+# in it.
 # Expected: each queue returns its own job.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# A service that may take "1 min" to stop is killed after a second or two. With "1min" it finishes its work.
+# A service that may take "1 min" to stop is killed after a second or two. With "1min" it finishes
+# its work.
 #
-# docker-systemctl-replacement 1.7.1097 (PyPI) runs units in containers without systemd. It reads the number as seconds, and ignores the
-# unit after the space, although systemd.time(7) allows the space.
+# docker-systemctl-replacement 1.7.1097 (PyPI) runs units in containers without systemd. It reads
+# the number as seconds, and ignores the unit after the space, although systemd.time(7) allows the
+# space.
 # Expected: both services save their work, which takes them 5 s.
 set -euo pipefail
 folder=$(mktemp -d)

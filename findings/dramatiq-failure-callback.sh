@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# The callback for failures is called for a job that succeeds, and not for a job that ends among the dead letters.
+# The callback for failures is called for a job that succeeds, and not for a job that ends among the
+# dead letters.
 #
 # Expected: in dramatiq 2.2.1 (PyPI), `on_failure` hears of each message that the broker gives up.
-# Seen: it hears of each try that raises. A message that is delayed beyond its `max_age` never runs, and has no callback.
+# Seen: it hears of each try that raises. A message that is delayed beyond its `max_age` never runs,
+# and has no callback.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check dramatiq==2.2.1

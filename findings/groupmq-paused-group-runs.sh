@@ -1,8 +1,11 @@
 #!/usr/bin/env bash
-# A paused queue works through the whole backlog of a customer, and even starts a job that is due in an hour.
+# A paused queue works through the whole backlog of a customer, and even starts a job that is due in
+# an hour.
 #
-# Expected: in groupmq 1.1.0 (npm), no job starts once pause() has returned, and none before its delay is over.
-# Seen: only other groups stop. The worker goes on with the group of the job that it has just finished.
+# Expected: in groupmq 1.1.0 (npm), no job starts once pause() has returned, and none before its
+# delay is over.
+# Seen: only other groups stop. The worker goes on with the group of the job that it has just
+# finished.
 # Needs micromamba, for Valkey.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,7 +1,9 @@
 #!/usr/bin/env bash
-# A payment on every fifth Monday of a month is due eight times in eight months, which have three such Mondays.
+# A payment on every fifth Monday of a month is due eight times in eight months, which have three
+# such Mondays.
 #
-# In months with four Mondays, hledger 1.25, the version of Debian 12, takes the first one of the next month. March has both then.
+# In months with four Mondays, hledger 1.25, the version of Debian 12, takes the first one of the
+# next month. March has both then.
 # Expected: 2027-03-29 2027-05-31 2027-08-30.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# Ukraine has no public holidays in one library and 13 in another, which also celebrates Easter in Cyprus five weeks early.
+# Ukraine has no public holidays in one library and 13 in another, which also celebrates Easter in
+# Cyprus five weeks early.
 #
-# holidays 0.111 (PyPI) follows a law that suspends public holidays under martial law: its list ends in March 2022. workalendar 17.0.0
-# (PyPI) has the western Easter for Cyprus, which celebrates the orthodox one.
+# holidays 0.111 (PyPI) follows a law that suspends public holidays under martial law: its list ends
+# in March 2022. workalendar 17.0.0 (PyPI) has the western Easter for Cyprus, which celebrates the
+# orthodox one.
 # Expected: the same days from both. The dates shown are Easter Mondays.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# A job of a Procfile names its report after the day of the month. Exported to systemd, it names it after a folder of credentials.
+# A job of a Procfile names its report after the day of the month. Exported to systemd, it names it
+# after a folder of credentials.
 #
-# honcho 2.0.0 (PyPI) doubles each % when it exports to supervisord, but not when it exports to systemd, which has the same rule. systemd
-# 252, the version of Debian 12, then replaces %d.
+# honcho 2.0.0 (PyPI) doubles each % when it exports to supervisord, but not when it exports to
+# systemd, which has the same rule. systemd 252, the version of Debian 12, then replaces %d.
 # Expected: date +%d in all three.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
 # Switching Sentry on in a web process makes its Huey tasks fail in a consumer that has no Sentry.
 #
-# Expected: with huey 3.6.0 and sentry-sdk 3.1.0 (PyPI), a consumer without Sentry ignores the trace, as it would ignore a header.
-# Seen: the SDK instruments Huey without being asked, and stores the trace as a keyword argument. Only the SDK removes it again.
+# Expected: with huey 3.6.0 and sentry-sdk 3.1.0 (PyPI), a consumer without Sentry ignores the
+# trace, as it would ignore a header.
+# Seen: the SDK instruments Huey without being asked, and stores the trace as a keyword argument.
+# Only the SDK removes it again.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check huey==3.6.0 sentry-sdk==3.1.0

@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# human-interval 2.0.1 (npm), which reads the intervals of Agenda and Bree: "one thousand seconds" is one second.
+# human-interval 2.0.1 (npm), which reads the intervals of Agenda and Bree: "one thousand seconds"
+# is one second.
 #
-# Expected: 1000 seconds, because the documentation promises numbers in words. "1,500 seconds" is 1500 seconds, or
-# refused.
-# Seen: the parser removes each "and", also that of "thousand", and splits numbers at commas. A job of Bree 9.2.9
-# runs every second. It removes capitals, too: "Five minutes" is no time at all, and Agenda 6.2.6 waits for 0
-# seconds between two runs.
+# Expected: 1000 seconds, because the documentation promises numbers in words. "1,500 seconds" is
+# 1500 seconds, or refused.
+# Seen: the parser removes each "and", also that of "thousand", and splits numbers at commas. A job
+# of Bree 9.2.9 runs every second. It removes capitals, too: "Five minutes" is no time at all, and
+# Agenda 6.2.6 waits for 0 seconds between two runs.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 npm install --silent --no-audit --no-fund --prefix . human-interval@2.0.1 bree@9.2.9 agenda@6.2.6

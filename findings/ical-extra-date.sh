@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# An event on 4 January has an extra date on the 5th. Two libraries find only the first day, and two only the second.
+# An event on 4 January has an extra date on the 5th. Two libraries find only the first day, and two
+# only the second.
 #
-# By RFC 5545, DTSTART is the first instance and RDATE adds to it. icalevents 0.3.1 (PyPI) and node-ical 0.26.1 (npm) leave out the extra
-# date, ical 14.3.1 (PyPI) and ical.js 2.2.1 (npm) the start. If the extra date is a period of three hours, ical gives it the one hour of
-# the event. recurring-ical-events 3.10.3 (PyPI) reads both files as the RFC says.
+# By RFC 5545, DTSTART is the first instance and RDATE adds to it. icalevents 0.3.1 (PyPI) and
+# node-ical 0.26.1 (npm) leave out the extra date, ical 14.3.1 (PyPI) and ical.js 2.2.1 (npm) the
+# start. If the extra date is a period of three hours, ical gives it the one hour of the event.
+# recurring-ical-events 3.10.3 (PyPI) reads both files as the RFC says.
 # Expected: both days, and 10:00-13:00 for the period.
 set -euo pipefail
 folder=$(mktemp -d)

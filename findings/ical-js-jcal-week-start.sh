@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # A whole calendar is refused because one of its rules says on which day a week begins.
 #
-# ical.js 2.2.1 (npm) writes jCal, the JSON form of iCalendar. The weekdays of BYDAY are text in it, but WKST is a number, 1 for Sunday.
-# icalendar 7.3.3 (PyPI) reads weekdays only as text.
+# ical.js 2.2.1 (npm) writes jCal, the JSON form of iCalendar. The weekdays of BYDAY are text in it,
+# but WKST is a number, 1 for Sunday. icalendar 7.3.3 (PyPI) reads weekdays only as text.
 # Expected: "wkst": "SU", and one event in each calendar.
 set -euo pipefail
 folder=$(mktemp -d)

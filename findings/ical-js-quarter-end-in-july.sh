@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # The second quarter ends on 30 June in the first year, and on 1 July in all later years.
 #
-# The last day of each quarter is a yearly rule here. From its second year on, ical.js 2.2.1 (npm), which Thunderbird uses, is a day late in
-# months of 30 days. "The 20th Monday of the year", an example in RFC 5545, is a weekly event for it.
+# The last day of each quarter is a yearly rule here. From its second year on, ical.js 2.2.1 (npm),
+# which Thunderbird uses, is a day late in months of 30 days. "The 20th Monday of the year", an
+# example in RFC 5545, is a weekly event for it.
 # Expected: 06-30 and 09-30 in both years, and 1997-05-19 1998-05-18 1999-05-17.
 set -euo pipefail
 folder=$(mktemp -d)

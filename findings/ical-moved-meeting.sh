@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # A meeting that was moved from 09:00 to 15:00 takes place at both times if its series is in UTC.
 #
-# ical 14.3.1 (PyPI), which Home Assistant uses, compares RECURRENCE-ID with the local time as text, so the Z at its end makes them differ.
-# The same meeting in a named zone is moved. recurring-ical-events 3.8.2 (PyPI) moves both.
+# ical 14.3.1 (PyPI), which Home Assistant uses, compares RECURRENCE-ID with the local time as text,
+# so the Z at its end makes them differ. The same meeting in a named zone is moved.
+# recurring-ical-events 3.8.2 (PyPI) moves both.
 # Expected: 15:00 only.
 set -euo pipefail
 folder=$(mktemp -d)

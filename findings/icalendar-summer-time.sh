@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # A summer meeting in Berlin is an hour late where ical.js reads what icalendar has written.
 #
-# icalendar 7.3.3 (PyPI) lists all clock changes of a zone in one RDATE. ical.js 2.2.1 (npm) reads only the first value of that list, so
-# that its Berlin has no summer time after 1981.
+# icalendar 7.3.3 (PyPI) lists all clock changes of a zone in one RDATE. ical.js 2.2.1 (npm) reads
+# only the first value of that list, so that its Berlin has no summer time after 1981.
 # Expected: 07:00Z from both.
 set -euo pipefail
 folder=$(mktemp -d)

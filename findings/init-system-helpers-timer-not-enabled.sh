@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# A timer that `systemctl enable` enables stays disabled when a Debian package enables it, and no error says so.
+# A timer that `systemctl enable` enables stays disabled when a Debian package enables it, and no
+# error says so.
 #
-# Packages enable their units with deb-systemd-helper, here of init-system-helpers 1.65.2 (Debian 12), which reads the unit by itself. It
-# skips a line with spaces around `=`, which systemd.syntax(7) allows, and takes the backslash of a continued line for a target.
+# Packages enable their units with deb-systemd-helper, here of init-system-helpers 1.65.2 (Debian
+# 12), which reads the unit by itself. It skips a line with spaces around `=`, which
+# systemd.syntax(7) allows, and takes the backslash of a continued line for a target.
 # Expected: the links of systemctl 252.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Half an hour from now is an hour from now, if the duration is written as PT0.5H.
 #
-# isoduration 20.11.0, with which jsonschema checks durations, reads the fraction correctly. When it adds the duration to a time, it rounds
-# hours, days and the other units to whole numbers. isodate 0.7.2 (both PyPI) does not.
+# isoduration 20.11.0, with which jsonschema checks durations, reads the fraction correctly. When it
+# adds the duration to a time, it rounds hours, days and the other units to whole numbers. isodate
+# 0.7.2 (both PyPI) does not.
 # Expected: 09:30 and 10:30 from both, and 12:00 on the 2nd.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# @kubernetes/client-node 1.4.0 (npm) and kubernetes 37.0.3 (PyPI): no octal file mode works in both official
-# clients.
+# @kubernetes/client-node 1.4.0 (npm) and kubernetes 37.0.3 (PyPI): no octal file mode works in both
+# official clients.
 #
-# Expected: `defaultMode: 0400`, as in the documentation of Kubernetes, lets only the owner read a Secret, whichever
-# client sends the manifest.
-# Seen: the client for JavaScript reads YAML 1.2, and sends the decimal number 400, which is octal 0620. `0o400` is
-# right there, but the client for Python reads YAML 1.1, and refuses it as text. Only the decimal number 256 works
-# in both.
+# Expected: `defaultMode: 0400`, as in the documentation of Kubernetes, lets only the owner read a
+# Secret, whichever client sends the manifest.
+# Seen: the client for JavaScript reads YAML 1.2, and sends the decimal number 400, which is octal
+# 0620. `0o400` is right there, but the client for Python reads YAML 1.1, and refuses it as text.
+# Only the decimal number 256 works in both.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check kubernetes==37.0.3

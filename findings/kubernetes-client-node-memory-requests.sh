@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Two containers that request 100 MiB each are counted as 1100 MiB.
 #
-# topPods() of @kubernetes/client-node 1.4.0 (npm) adds the request of the second to the limit of the first, here 1000 MiB. If any container
-# of the cluster requests 1.5Gi, it lists no pod at all, because it reads only whole numbers of a unit. kubernetes 37.0.3 (PyPI), the
-# official client for Python, reads that amount.
+# topPods() of @kubernetes/client-node 1.4.0 (npm) adds the request of the second to the limit of
+# the first, here 1000 MiB. If any container of the cluster requests 1.5Gi, it lists no pod at all,
+# because it reads only whole numbers of a unit. kubernetes 37.0.3 (PyPI), the official client for
+# Python, reads that amount.
 # Expected: 200, and 1536.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # A job for each Monday, converted to UTC, runs on 113 days of the year.
 #
-# local-crontab 0.3.0 (PyPI) writes several lines, because clocks change. Those for March and November have a range of days beside the
-# weekday, and cron runs a job if one of the two matches. cronsim 2.9 (PyPI) counts by the rules of Debian's cron.
-# A job for 09:30 in India is converted to 03:30 instead of 04:00, because only the hours are converted.
+# local-crontab 0.3.0 (PyPI) writes several lines, because clocks change. Those for March and
+# November have a range of days beside the weekday, and cron runs a job if one of the two matches.
+# cronsim 2.9 (PyPI) counts by the rules of Debian's cron. A job for 09:30 in India is converted to
+# 03:30 instead of 04:00, because only the hours are converted.
 # Expected: 52 days, and 0 4 * * *.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# The log has an error message of two lines. For one reader, the message is True, and for the other, "disk fullnretry later".
+# The log has an error message of two lines. For one reader, the message is True, and for the other,
+# "disk fullnretry later".
 #
-# logfmter 0.0.12 (PyPI) writes the line break as \n in quotes, as Go programs do. logfmt 0.4 (PyPI) then finds no value, and logfmt 1.4.0
-# (npm) drops the backslash, but keeps the n.
+# logfmter 0.0.12 (PyPI) writes the line break as \n in quotes, as Go programs do. logfmt 0.4 (PyPI)
+# then finds no value, and logfmt 1.4.0 (npm) drops the backslash, but keeps the n.
 # Expected: the message as it was, from both.
 set -euo pipefail
 folder=$(mktemp -d)

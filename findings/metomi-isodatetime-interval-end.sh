@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # A monthly schedule that ends on 31 March has its last run on 28 March, or on 28 April.
 #
-# Repeating intervals of ISO 8601 can have an end instead of a start. metomi-isodatetime 3.2.0, which the workflow engine Cylc uses, counts
-# back to the start, by way of February, and forward again. SpiffWorkflow 3.2.0 has its second run at the end, and goes on. aniso8601 10.0.1
-# (all PyPI) starts at the end, and goes back by 30 days.
+# Repeating intervals of ISO 8601 can have an end instead of a start. metomi-isodatetime 3.2.0,
+# which the workflow engine Cylc uses, counts back to the start, by way of February, and forward
+# again. SpiffWorkflow 3.2.0 has its second run at the end, and goes on. aniso8601 10.0.1 (all PyPI)
+# starts at the end, and goes back by 30 days.
 # Expected: 01-08 01-09 01-10, and 01-31 02-28 03-31.
 set -euo pipefail
 folder=$(mktemp -d)

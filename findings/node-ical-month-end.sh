@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# A monthly event that begins on 31 January moves to the 28th for ever, and the last day of the month is the last but one.
+# A monthly event that begins on 31 January moves to the 28th for ever, and the last day of the
+# month is the last but one.
 #
-# By RFC 5545, the first rule has times only in months with 31 days. node-ical 0.26.1 and ts-ics 2.4.6 (both npm) continue from 28 February.
-# For BYMONTHDAY=-1, ts-ics goes back one day too far.
+# By RFC 5545, the first rule has times only in months with 31 days. node-ical 0.26.1 and ts-ics
+# 2.4.6 (both npm) continue from 28 February. For BYMONTHDAY=-1, ts-ics goes back one day too far.
 # Expected: 01-31 03-31 05-31 for the first rule, and 01-31 02-28 03-31 04-30 05-31 for the second.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # A job for Chinese New Year runs a day late in 2027, and a day early in 2030.
 #
-# Its rule is the example of RFC 7529, RSCALE=CHINESE;FREQ=YEARLY. Node.js 26.10.0 has two Chinese calendars: Temporal has the right days,
-# and Intl others. rrule-temporal 2.3.0 (both npm) brings its own Temporal, which asks Intl.
+# Its rule is the example of RFC 7529, RSCALE=CHINESE;FREQ=YEARLY. Node.js 26.10.0 has two Chinese
+# calendars: Temporal has the right days, and Intl others. rrule-temporal 2.3.0 (both npm) brings
+# its own Temporal, which asks Intl.
 # Expected: the same days from both.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Of one line of syslog, one reader loses the option of a command, and the other its exit status.
 #
-# RFC 5424 allows spaces and equals signs in a quoted value, and brackets in the message. nsyslog-parser 0.10.1 takes `--keep=7` for another
-# field. For glossy 0.1.7 (both npm), the fields end with the last closing bracket of the line, so that half of the message is missing.
+# RFC 5424 allows spaces and equals signs in a quoted value, and brackets in the message.
+# nsyslog-parser 0.10.1 takes `--keep=7` for another field. For glossy 0.1.7 (both npm), the fields
+# end with the last closing bracket of the line, so that half of the message is missing.
 # Expected: backup --keep=7 | ended [status 0] after 3 s
 set -euo pipefail
 folder=$(mktemp -d)

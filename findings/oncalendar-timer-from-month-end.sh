@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# A timer runs on 27, 29 and 31 January, but a library for its expressions waits for it on the 26th, 28th and 30th.
+# A timer runs on 27, 29 and 31 January, but a library for its expressions waits for it on the 26th,
+# 28th and 30th.
 #
-# `~1..6/2` is every second one of the last six days. systemd 252, the version of Debian 12, counts the steps from the last day of the
-# month. oncalendar 1.2 (PyPI) counts them from the other end of the range. Both agree if the last step ends at that end.
+# `~1..6/2` is every second one of the last six days. systemd 252, the version of Debian 12, counts
+# the steps from the last day of the month. oncalendar 1.2 (PyPI) counts them from the other end of
+# the range. Both agree if the last step ends at that end.
 # Expected: the same days from both.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # What is open from 1 to 28 February is closed all month, except in leap years.
 #
-# Both libraries read the opening hours of OpenStreetMap. opening_hours 3.15.0 (npm) has no days for a range in February that ends with the
-# last day of the month. Ranges to the 27th work, and so do other months. opening-hours-py 2.1.4 (PyPI) reads both ranges correctly.
+# Both libraries read the opening hours of OpenStreetMap. opening_hours 3.15.0 (npm) has no days for
+# a range in February that ends with the last day of the month. Ranges to the 27th work, and so do
+# other months. opening-hours-py 2.1.4 (PyPI) reads both ranges correctly.
 # Expected: 28 days from both.
 set -euo pipefail
 folder=$(mktemp -d)

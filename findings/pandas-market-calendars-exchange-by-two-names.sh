@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# In the last week of 2026, the Eurex exchange is closed on Monday, or on Thursday, depending on which of its names is used.
+# In the last week of 2026, the Eurex exchange is closed on Monday, or on Thursday, depending on
+# which of its names is used.
 #
-# pandas_market_calendars 5.5.0 (PyPI) has its own calendar for EUREX, and that of exchange_calendars 4.13.4 for XEUR. The first one moves
-# Boxing Day from Saturday to Monday, and is open on the 24th and 31st. On these two days, Hong Kong closes at 16:00 or at 12:00.
+# pandas_market_calendars 5.5.0 (PyPI) has its own calendar for EUREX, and that of
+# exchange_calendars 4.13.4 for XEUR. The first one moves Boxing Day from Saturday to Monday, and is
+# open on the 24th and 31st. On these two days, Hong Kong closes at 16:00 or at 12:00.
 # Expected: the same days and times for both names.
 set -euo pipefail
 folder=$(mktemp -d)

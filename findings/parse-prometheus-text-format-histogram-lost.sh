@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Of two queues that report how long their jobs take, one disappears.
 #
-# parse-prometheus-text-format 1.1.1 keeps only the last histogram of a name, without its labels and count. @platformatic/promotel 0.2.2
-# (both npm), which converts metrics for OpenTelemetry, keeps both queues, but not their buckets.
+# parse-prometheus-text-format 1.1.1 keeps only the last histogram of a name, without its labels and
+# count. @platformatic/promotel 0.2.2 (both npm), which converts metrics for OpenTelemetry, keeps
+# both queues, but not their buckets.
 # Expected: "mail" with 7 of 9 jobs within a second, and "video" with 0 of 4.
 set -euo pipefail
 folder=$(mktemp -d)

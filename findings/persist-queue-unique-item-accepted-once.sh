@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# persist-queue 1.1.0 (PyPI): a queue of unique items takes each item once in its life, not once at a time.
+# persist-queue 1.1.0 (PyPI): a queue of unique items takes each item once in its life, not once at
+# a time.
 #
-# Expected: "report" is a duplicate while it waits. After it was taken and acknowledged, it can be queued again for
-# the next day.
-# Seen: the second put() is ignored without an error. SQLite still has the acknowledged row, and its text is unique
-# in the table.
+# Expected: "report" is a duplicate while it waits. After it was taken and acknowledged, it can be
+# queued again for the next day.
+# Seen: the second put() is ignored without an error. SQLite still has the acknowledged row, and its
+# text is unique in the table.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check persist-queue==1.1.0

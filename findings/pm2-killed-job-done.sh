@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # A job that is repeated until it succeeds is not repeated after it was killed.
 #
-# With `--stop-exit-codes 0`, pm2 7.0.4 (npm) restarts a program unless it exits with 0. A program that a signal ends, as after a lack of
-# memory, has no exit code. pm2 records 0 for it.
+# With `--stop-exit-codes 0`, pm2 7.0.4 (npm) restarts a program unless it exits with 0. A program
+# that a signal ends, as after a lack of memory, has no exit code. pm2 records 0 for it.
 # Expected: two starts of each job.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# "Attempts" are retries, and "retries" are attempts: procrastinate 3.10.0 and taskiq 0.13.0 (PyPI), cockatiel 3.2.1
-# and better-queue 3.8.12 (npm).
+# "Attempts" are retries, and "retries" are attempts: procrastinate 3.10.0 and taskiq 0.13.0 (PyPI),
+# cockatiel 3.2.1 and better-queue 3.8.12 (npm).
 #
-# Expected: a job that always fails runs three times with "3 attempts", and four times with "3 retries".
-# Seen: in these four libraries it is the other way round. With better-queue, `maxRetries: 1` means no retry.
+# Expected: a job that always fails runs three times with "3 attempts", and four times with
+# "3 retries".
+# Seen: in these four libraries it is the other way round. With better-queue, `maxRetries: 1` means
+# no retry.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check procrastinate==3.10.0 taskiq==0.13.0

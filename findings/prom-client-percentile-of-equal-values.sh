@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Of 1000 jobs, 995 take one second. Their 90th percentile is 805 seconds.
 #
-# The other five take 1000 seconds. A summary of prom-client 15.1.3 (npm) uses tdigest 0.1.3, which joins equal values into one point, and
-# draws a line to the next one. If the short jobs differ by microseconds, the result is right.
+# The other five take 1000 seconds. A summary of prom-client 15.1.3 (npm) uses tdigest 0.1.3, which
+# joins equal values into one point, and draws a line to the next one. If the short jobs differ by
+# microseconds, the result is right.
 # Expected: 1 1 each time.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # A run of 650 ms ends before it starts if its end is written with "+00:00" instead of "Z".
 #
-# proto3-json-serializer 4.2.0 (npm) reads the fraction of a timestamp with an offset as a count of nanoseconds: .900 becomes 900 ns.
-# The JSON form of Protocol Buffers allows offsets, and @bufbuild/protobuf 2.17.0 (npm) reads the same text correctly.
+# proto3-json-serializer 4.2.0 (npm) reads the fraction of a timestamp with an offset as a count of
+# nanoseconds: .900 becomes 900 ns. The JSON form of Protocol Buffers allows offsets, and
+# @bufbuild/protobuf 2.17.0 (npm) reads the same text correctly.
 # Expected: 650 ms each time. Seen: -250 ms with the offset.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"

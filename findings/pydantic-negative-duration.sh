@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# A job that starts five minutes early is two days early for three readers of its report, and two days late for a fourth.
+# A job that starts five minutes early is two days early for three readers of its report, and two
+# days late for a fourth.
 #
-# Python writes that duration as "-1 day, 23:55:00", where the sign belongs only to the days. pydantic 2.14.4, pytimeparse 1.1.10 and
-# pytimeparse2 1.7.1 accept this form, but apply the sign to all of it. tempora 5.13.0 (all PyPI) ignores the sign.
+# Python writes that duration as "-1 day, 23:55:00", where the sign belongs only to the days.
+# pydantic 2.14.4, pytimeparse 1.1.10 and pytimeparse2 1.7.1 accept this form, but apply the sign to
+# all of it. tempora 5.13.0 (all PyPI) ignores the sign.
 # Expected: -5 minutes from each.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# The arguments of a job pass through JSON. Then a search that ignores case finds nothing, and an instant is 30 seconds earlier.
+# The arguments of a job pass through JSON. Then a search that ignores case finds nothing, and an
+# instant is 30 seconds earlier.
 #
-# Pydantic 2.14.4 (PyPI) keeps the flags of a compiled pattern when it validates, and drops them when it writes JSON, even with
-# `round_trip=True` and `warnings="error"`. It also cuts the seconds off an offset from UTC (Liberia had -00:44:30 until 1972) without
-# adjusting the time.
+# Pydantic 2.14.4 (PyPI) keeps the flags of a compiled pattern when it validates, and drops them
+# when it writes JSON, even with `round_trip=True` and `warnings="error"`. It also cuts the seconds
+# off an offset from UTC (Liberia had -00:44:30 until 1972) without adjusting the time.
 # Expected: "True 00:44:30" twice, or an error.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# One of five jobs is taken out of a replicated set. The replicas then agree that four are left, but not on which.
+# One of five jobs is taken out of a replicated set. The replicas then agree that four are left, but
+# not on which.
 #
-# pysyncobj 0.3.17 (PyPI) replicates calls with Raft. For pop(), each replica lets Python choose the item, and Python goes by hashes that
-# differ between processes. Their seeds are set here only to get the same result each time.
+# pysyncobj 0.3.17 (PyPI) replicates calls with Raft. For pop(), each replica lets Python choose the
+# item, and Python goes by hashes that differ between processes. Their seeds are set here only to
+# get the same result each time.
 # Expected: three equal lines.
 set -euo pipefail
 folder=$(mktemp -d)

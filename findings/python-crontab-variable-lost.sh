@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# python-crontab 3.4.0 (PyPI): saving a crontab removes variables that are written as `NAME = value`.
+# python-crontab 3.4.0 (PyPI): saving a crontab removes variables that are written as
+# `NAME = value`.
 #
-# Expected: crontab(5) allows blanks around the equals sign, so the line is read as a variable. Whatever is not
-# understood stays as it is.
-# Seen: the line is gone after a change of another job. All jobs below it then run without the variable, here
-# without the lock folder.
+# Expected: crontab(5) allows blanks around the equals sign, so the line is read as a variable.
+# Whatever is not understood stays as it is.
+# Seen: the line is gone after a change of another job. All jobs below it then run without the
+# variable, here without the lock folder.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check python-crontab==3.4.0

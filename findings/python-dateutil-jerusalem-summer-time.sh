@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Jerusalem's summer time begins a day early in 2027, and six days late in 2029.
 #
-# By the time zone database, it begins 26 hours after the start of the fourth Thursday in March. tz.tzstr() of python-dateutil 4.0.0 (PyPI)
-# reads the same rule, but goes 26 hours into March first, and looks for the Thursday from there.
+# By the time zone database, it begins 26 hours after the start of the fourth Thursday in March.
+# tz.tzstr() of python-dateutil 4.0.0 (PyPI) reads the same rule, but goes 26 hours into March
+# first, and looks for the Thursday from there.
 # Expected: the same days from both.
 set -euo pipefail
 folder=$(mktemp -d)

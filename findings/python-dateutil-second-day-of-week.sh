@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # A series of Wednesdays begins on a Friday.
 #
-# The rule selects the second of Monday, Wednesday and Friday in each week, from Wednesday, 6 January 2027. By RFC 5545, the days are
-# counted from the start of the week. python-dateutil 4.0.0 (PyPI), rrule 2.8.1 and rrule-rust 3.1.1 (npm) count those of the first week
-# from the start of the series. Of the four, only rrule-temporal 2.3.0 (npm) starts on the right day.
+# The rule selects the second of Monday, Wednesday and Friday in each week, from Wednesday, 6
+# January 2027. By RFC 5545, the days are counted from the start of the week. python-dateutil 4.0.0
+# (PyPI), rrule 2.8.1 and rrule-rust 3.1.1 (npm) count those of the first week from the start of the
+# series. Of the four, only rrule-temporal 2.3.0 (npm) starts on the right day.
 # Expected: 01-06 01-13 01-20.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# With its series expanded, a calendar's Tuesday loses both events, and gets a meeting that was moved to Thursday.
+# With its series expanded, a calendar's Tuesday loses both events, and gets a meeting that was
+# moved to Thursday.
 #
-# The two are an all-day event without an end, which RFC 5545 allows, and the extra date of an event without a rule. For the same day,
-# Radicale 3.9.0 (PyPI) finds them in a plain query, but not with `expand`. Xandikos 0.4.10 (PyPI) never finds the extra date.
+# The two are an all-day event without an end, which RFC 5545 allows, and the extra date of an event
+# without a rule. For the same day, Radicale 3.9.0 (PyPI) finds them in a plain query, but not with
+# `expand`. Xandikos 0.4.10 (PyPI) never finds the extra date.
 # Expected: "all-day extra-date" each time.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # A server asks its client to wait for two minutes. The client learns that the limit ended in 1970.
 #
-# If a response has no header for the reset, ratelimit-header-parser 0.2.1 (npm) takes the seconds of Retry-After for a Unix time. The other
-# form of that header, a date, becomes an invalid one.
+# If a response has no header for the reset, ratelimit-header-parser 0.2.1 (npm) takes the seconds
+# of Retry-After for a Unix time. The other form of that header, a date, becomes an invalid one.
 # Expected: two minutes from now, and 2027-01-01T09:02:00.000Z.
 set -euo pipefail
 folder=$(mktemp -d)

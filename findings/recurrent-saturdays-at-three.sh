@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # "Every Saturday at 10 am and 3 pm" is every third Saturday at 10.
 #
-# recurrent 0.4.1 (PyPI) turns English into rules of RFC 5545, and takes the 3 for the interval. "Every day except Friday" leaves out one
-# Friday, the next one; only "Fridays" means all.
+# recurrent 0.4.1 (PyPI) turns English into rules of RFC 5545, and takes the 3 for the interval.
+# "Every day except Friday" leaves out one Friday, the next one; only "Fridays" means all.
 # Expected: BYHOUR=10,15, and the same rule for "Friday" and "Fridays".
 set -euo pipefail
 folder=$(mktemp -d)

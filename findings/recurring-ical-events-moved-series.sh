@@ -1,11 +1,15 @@
 #!/usr/bin/env bash
-# A weekly meeting moves from Friday at 09:00 to Monday at 09:00 for good. From the second Monday on, it is at 08:00, 09:00 or 10:00.
+# A weekly meeting moves from Friday at 09:00 to Monday at 09:00 for good. From the second Monday
+# on, it is at 08:00, 09:00 or 10:00.
 #
-# The move has RANGE=THISANDFUTURE, and crosses the start of summer time. If RECURRENCE-ID is in local time, recurring-ical-events 3.10.3
-# (PyPI) and ical.js 2.2.1 (npm) keep 09:00. For the same instant in UTC, the first gives 08:00 and the second 10:00.
-# Merely importing icalevents 0.3.1 (PyPI) changes the answers of the first, because it switches icalendar to pytz for the whole process:
-# then local time gives 08:00 too, and the same move a week earlier has one meeting at 10:00.
-# Expected: the same times, however the instant is written and whatever else is imported. Whoever moved the meeting meant 09:00.
+# The move has RANGE=THISANDFUTURE, and crosses the start of summer time. If RECURRENCE-ID is in
+# local time, recurring-ical-events 3.10.3 (PyPI) and ical.js 2.2.1 (npm) keep 09:00. For the same
+# instant in UTC, the first gives 08:00 and the second 10:00. Merely importing icalevents 0.3.1
+# (PyPI) changes the answers of the first, because it switches icalendar to pytz for the whole
+# process: then local time gives 08:00 too, and the same move a week earlier has one meeting at
+# 10:00.
+# Expected: the same times, however the instant is written and whatever else is imported. Whoever
+# moved the meeting meant 09:00.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # A nightly event of one hour takes no time when clocks go forward, and two hours when they go back.
 #
-# By RFC 5545, DURATION:PT1H is exactly one hour. recurring-ical-events 3.8.2 and ical 14.3.1 (both PyPI) add it to the local time: 02:30
-# ends at 03:30, also in the night in which 02:30 is 03:30, and in the one in which it comes twice.
+# By RFC 5545, DURATION:PT1H is exactly one hour. recurring-ical-events 3.8.2 and ical 14.3.1 (both
+# PyPI) add it to the local time: 02:30 ends at 03:30, also in the night in which 02:30 is 03:30,
+# and in the one in which it comes twice.
 # Expected: 60 minutes each time.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # A job of priority -1 comes before one of priority 0, but a job of priority -1.0 comes after it.
 #
-# rocksdict 0.3.29 (PyPI) keeps a dictionary in RocksDB, sorted by key. Negative integers are in order. Negative floats follow the positive
-# ones, the lowest last, so that a search from -1.0 upwards finds no higher number.
+# rocksdict 0.3.29 (PyPI) keeps a dictionary in RocksDB, sorted by key. Negative integers are in
+# order. Negative floats follow the positive ones, the lowest last, so that a search from -1.0
+# upwards finds no higher number.
 # Expected: -2 -1 0 1, then -2.0 -1.0 0.0 1.0, then -1.0 0.0 1.0
 set -euo pipefail
 folder=$(mktemp -d)

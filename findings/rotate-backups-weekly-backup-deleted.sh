@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # The newest backup is deleted as soon as it is made, if this is on 31 December 2029.
 #
-# rotate-backups 8.1 (PyPI) sorts weeks by calendar year and ISO week. That Monday is in week 1 of 2030, so it counts as the first week of
-# 2029. 1 January 2027 is in week 53 of 2026, and counts as the last week of 2027: its backup stays until December.
+# rotate-backups 8.1 (PyPI) sorts weeks by calendar year and ISO week. That Monday is in week 1 of
+# 2030, so it counts as the first week of 2029. 1 January 2027 is in week 53 of 2026, and counts as
+# the last week of 2027: its backup stays until December.
 # Expected: the last four Mondays.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# rq 3.1.0 (PyPI): the same Retry object means different pauses, depending on whether enqueue() gets it or the job
-# returns it.
+# rq 3.1.0 (PyPI): the same Retry object means different pauses, depending on whether enqueue() gets
+# it or the job returns it.
 #
 # Expected: with more retries than intervals, the last interval is repeated: 10, 60, 60, 60 seconds.
-# Seen: so it is for a job that returns Retry(max=4, interval=[10, 60]). For one that was queued with it and raises,
-# the first interval is repeated, and the long pause comes last: 10, 10, 10, 60 seconds.
+# Seen: so it is for a job that returns Retry(max=4, interval=[10, 60]). For one that was queued
+# with it and raises, the first interval is repeated, and the long pause comes last: 10, 10, 10, 60
+# seconds.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check rq==3.1.0 redis==5.3.1 fakeredis==2.41.0

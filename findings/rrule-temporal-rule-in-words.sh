@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # A rule for the last Friday but one is described as "on last Friday".
 #
-# rrule-temporal 2.3.0 (npm) computes the right days. Its text names the last weekday or day of the month for every negative number.
+# rrule-temporal 2.3.0 (npm) computes the right days. Its text names the last weekday or day of the
+# month for every negative number.
 # Expected: a text that tells -2 from -1.
 set -euo pipefail
 folder=$(mktemp -d)

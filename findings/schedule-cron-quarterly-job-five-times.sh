@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # A job for the first day of every third month runs five times a year.
 #
-# Schedule::Cron 1.05 counts in threes from 0, and adds January. Schedule::Cron::Events 1.96 does the same without January. Both are Perl
-# modules, here from Debian 12.
+# Schedule::Cron 1.05 counts in threes from 0, and adds January. Schedule::Cron::Events 1.96 does
+# the same without January. Both are Perl modules, here from Debian 12.
 # Expected: 01-01 04-01 07-01 10-01, as cron has it.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,11 @@
 #!/usr/bin/env bash
-# A daily job for 09:00+01:00 and 15:00-05:00, twelve hours apart, is refused because the two times are "identical".
+# A daily job for 09:00+01:00 and 15:00-05:00, twelve hours apart, is refused because the two times
+# are "identical".
 #
-# scheduler 0.8.11 (PyPI) looks for duplicates by adding each time's offset instead of subtracting it.
-# Expected: that pair is accepted, and 15:00+01:00 with 09:00-05:00 (both 14:00 UTC) is refused, as they are for a weekly job.
+# scheduler 0.8.11 (PyPI) looks for duplicates by adding each time's offset instead of subtracting
+# it.
+# Expected: that pair is accepted, and 15:00+01:00 with 09:00-05:00 (both 14:00 UTC) is refused, as
+# they are for a weekly job.
 # Seen: for a daily job it is the other way round, and the job runs twice for 14:00 UTC.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"

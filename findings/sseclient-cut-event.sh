@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# sseclient 0.0.27, aiohttp-sse-client 0.2.1 (PyPI), @microsoft/fetch-event-source 2.0.1 (npm): event streams that
-# break in the middle of an event.
+# sseclient 0.0.27, aiohttp-sse-client 0.2.1 (PyPI), @microsoft/fetch-event-source 2.0.1 (npm):
+# event streams that break in the middle of an event.
 #
-# Expected: a client forgets the half event, connects again with the id of the last complete one, and gets the event
-# once more.
-# Seen: the two clients for Python keep the half and join it with the first event of the new connection.
-# fetch-event-source asks for what follows event 8, which it never had, so that event is lost: it notes an id when
-# it reads its line, and not at the end of the event.
+# Expected: a client forgets the half event, connects again with the id of the last complete one,
+# and gets the event once more.
+# Seen: the two clients for Python keep the half and join it with the first event of the new
+# connection. fetch-event-source asks for what follows event 8, which it never had, so that event is
+# lost: it notes an id when it reads its line, and not at the end of the event.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check sseclient==0.0.27 aiohttp-sse-client==0.2.1

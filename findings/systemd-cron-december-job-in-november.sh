@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # A crontab line for December runs in November, and one for October never.
 #
-# systemd-cron 1.15.19, the version of Debian 12, turns crontabs into timers of systemd. October is missing in its list of months. The
-# last line is from its manual: on the 1st, on the 15th, and on every Friday. The timer starts it only if one of these days is a Friday.
+# systemd-cron 1.15.19, the version of Debian 12, turns crontabs into timers of systemd. October is
+# missing in its list of months. The last line is from its manual: on the 1st, on the 15th, and on
+# every Friday. The timer starts it only if one of these days is a Friday.
 # Expected: *-12-24, *-10-31, and a second timer for Fridays.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# A drop-in lets a service also succeed with exit code 75. Merged by a library, it no longer succeeds with 24.
+# A drop-in lets a service also succeed with exit code 75. Merged by a library, it no longer
+# succeeds with 24.
 #
-# systemd-unit-edit 0.1.0 (PyPI) adds the values of a drop-in to some lists, and replaces others. By systemd.service(5), the lines of
-# SuccessExitStatus are merged, and a second ExecStart of a oneshot service runs after the first.
+# systemd-unit-edit 0.1.0 (PyPI) adds the values of a drop-in to some lists, and replaces others. By
+# systemd.service(5), the lines of SuccessExitStatus are merged, and a second ExecStart of a oneshot
+# service runs after the first.
 # Expected: two values of each setting.
 set -euo pipefail
 folder=$(mktemp -d)

@@ -2,8 +2,9 @@
 # systemdunitparser 0.4 (PyPI): a unit that is read and written again runs another command.
 #
 # Expected: a backslash continues a line, as systemd.syntax(7) says, or the file is refused.
-# Seen: if the unit has several commands, the second half becomes a setting of its own. The first half keeps its
-# backslash, so systemd joins them again when it reads the new file, and passes "ExecStart=--all" to the program.
+# Seen: if the unit has several commands, the second half becomes a setting of its own. The first
+# half keeps its backslash, so systemd joins them again when it reads the new file, and passes
+# "ExecStart=--all" to the program.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check systemdunitparser==0.4

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # A meeting in Mazatlán at 9:00 is an hour early, and one in Bishkek an hour late.
 #
-# Outlook names time zones as Windows does. For these two, the list of windows-iana 5.1.0 (npm) begins with a city that has left the zone:
-# Chihuahua in 2022, and Almaty in 2024. icalendar 7.3.3 (PyPI) has one that has stayed.
+# Outlook names time zones as Windows does. For these two, the list of windows-iana 5.1.0 (npm)
+# begins with a city that has left the zone: Chihuahua in 2022, and Almaty in 2024. icalendar 7.3.3
+# (PyPI) has one that has stayed.
 # Expected: the same offsets from both.
 set -euo pipefail
 folder=$(mktemp -d)
