@@ -6,6 +6,9 @@
 # playbook restores that job and nothing else.
 # Seen: in the first case it overwrites the next job, which is not Ansible's. In the second it
 # overwrites the note, so its job runs twice.
+#
+# Affects: operators whose crontabs are edited both by Ansible and by hand. A playbook deletes
+# another job, or makes its own job run twice.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check ansible-core==2.18.6

@@ -6,6 +6,9 @@
 # backslash before the equals sign is text. @rocket.chat/message-parser 0.31.35 (npm), its own
 # parser, finds no link any more.
 # Expected: a link each time.
+#
+# Affects: operators who send alerts about jobs to Rocket.Chat through Apprise. The link to the
+# failed run cannot be clicked.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -6,6 +6,9 @@
 # interval counts on from there. Of two single dates, the second never comes, because its trigger
 # takes the first run for its own.
 # Expected: midnight on Wednesday and Thursday, and both dates.
+#
+# Affects: people who combine triggers in APScheduler. The job moves to another time of day, or
+# loses a run.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

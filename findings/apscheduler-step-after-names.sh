@@ -5,6 +5,9 @@
 # without an error. So the step of `jan-dec/3` is lost, and `mon#2`, the second Monday in other
 # crons, is every Monday.
 # Expected: the same days for names as for numbers, and the second Monday or an error.
+#
+# Affects: people who move crontab lines with names of months or weekdays to APScheduler. Their jobs
+# run too often, without an error.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

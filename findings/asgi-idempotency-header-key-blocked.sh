@@ -6,6 +6,9 @@
 # the key counts as new.
 # Seen: a key is marked as pending when it first comes, and the mark is not removed. A repeated
 # request gets 409 for ever, after a crash as well as after the expiry.
+#
+# Affects: people whose jobs retry requests to a service with this middleware. After one crash of
+# the handler, every retry with the same key fails.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv .

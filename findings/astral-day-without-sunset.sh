@@ -6,6 +6,9 @@
 # on the 28th, just after midnight and just before the next, astral 3.2 (PyPI), which Home Assistant
 # uses, returns only the second.
 # Expected: one sunset a day.
+#
+# Affects: people who schedule jobs at sunset where the sun sets around midnight. One day has an
+# error instead of a time, and one sunset has no run.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

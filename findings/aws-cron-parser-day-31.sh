@@ -5,6 +5,9 @@
 # takes the 31st for a day of the next month. cron-schedule-triggers 0.0.11 (PyPI) finds only
 # January, and only every twelfth one.
 # Expected: 31 January, March, May and July.
+#
+# Affects: people who compute the runs of a Quartz or AWS schedule for the 31st with these
+# libraries. They get runs on wrong days, or lose nearly all runs.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

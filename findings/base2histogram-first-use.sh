@@ -5,6 +5,9 @@
 # openraft 0.10.0-alpha.37 creates such histograms for each node, also without its feature
 # `runtime-stats`.
 # Expected: some KiB, as for the second one.
+#
+# Affects: operators of a cluster that is built on openraft, as sched is. Each node needs over
+# 20 MiB more memory.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -6,6 +6,9 @@
 # with a duration of "1.5e-050s", which the official library, protobuf 7.37.1 (PyPI), reads as a
 # second. In binary form, both values are right.
 # Expected: 07:30 and 0.000015 each time.
+#
+# Affects: people who send the times of runs to a scheduler as JSON with betterproto. A run moves by
+# the offset of its time zone.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -5,6 +5,9 @@
 # the week contains no day. The job then runs on the last one of the week. "After 10:00 pm and
 # before 5:00 am" is midnight on every 500th day.
 # Expected: four days a week, and every night.
+#
+# Affects: people who schedule Bree's jobs in words, over a weekend or a night. Most of the runs
+# never happen.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

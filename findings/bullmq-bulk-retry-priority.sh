@@ -7,6 +7,9 @@
 # Seen: so it is after job.retry() and job.promote(). After queue.retryJobs() and
 # queue.promoteJobs(), the order is reversed.
 # Needs micromamba, for Valkey.
+#
+# Affects: operators who retry or promote BullMQ's jobs in bulk, as after an outage. Urgent jobs
+# then wait behind minor ones.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'kill $(jobs -p) 2> /dev/null || true; wait; rm -rf "$folder"' EXIT

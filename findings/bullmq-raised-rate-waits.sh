@@ -7,6 +7,9 @@
 # Seen: the counter keeps its old expiry, so even a new worker gets nothing. removeRateLimitKey()
 # ends the wait.
 # Needs micromamba, for Valkey.
+#
+# Affects: operators who raise the rate of a throttled BullMQ queue. Its backlog waits until the old
+# window has ended.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'kill $(jobs -p) 2> /dev/null || true; wait; rm -rf "$folder"' EXIT

@@ -6,6 +6,9 @@
 # with it. Counting forward passes that instant, but counting back stops nine hours short of it. At
 # 09:00, the holiday is also a business day.
 # Expected: Thu Tue False at both times.
+#
+# Affects: people who schedule a job some business days before a deadline with this library. The job
+# can land on a holiday.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

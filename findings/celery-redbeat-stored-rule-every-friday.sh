@@ -5,6 +5,9 @@
 # celery-redbeat 2.4.2 (PyPI) keeps the schedules of Celery in Redis, as JSON. It writes a weekday
 # without its number in the month, and a time zone as the offset of the first day.
 # Expected: the same times before and after.
+#
+# Affects: people who schedule Celery tasks by a recurrence rule with RedBeat. A monthly job runs
+# every week, and at the wrong hour after a clock change.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

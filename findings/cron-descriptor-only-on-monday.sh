@@ -5,6 +5,9 @@
 # cron-descriptor 2.3.21 (PyPI), both day fields must match if one begins with *, as in Vixie's
 # cron. For croniter 8.0.0 (PyPI), one match is enough.
 # Expected: "or on Monday", as for the same days written as a range.
+#
+# Affects: people who check a schedule by its description, as Airflow shows it. The job runs on days
+# that the description excludes.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -7,6 +7,9 @@
 # at the first 02:30 of the night that has two, and overlooks that run when asked at the second
 # 02:15. It finds it again at the second 02:45.
 # Expected: the same run in both directions.
+#
+# Affects: people who detect or catch up missed runs by asking for the previous run. After a clock
+# change, they check the run of the day before.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -5,6 +5,9 @@
 # Debian's cron, a day field that begins with a star must match together with the weekday, not
 # instead of it. cronsim 2.9 (PyPI) counts by these rules.
 # Expected: the same number of days each time.
+#
+# Affects: people who edit crontabs with a tool that writes lines through one of these libraries. A
+# job with both days and a weekday can lose most of its runs.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

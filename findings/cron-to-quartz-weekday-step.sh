@@ -4,6 +4,9 @@
 # Quartz counts weekdays from 1 instead of 0. cron-to-quartz 1.4.9 (npm) adds one to each digit of
 # that field, also to a step. Sunday, if written as 7, becomes a day 8.
 # Expected: 2-6/2, */2 and 1.
+#
+# Affects: people who move cron jobs to Quartz with this converter. The jobs get other weekdays, or
+# a weekday that does not exist.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

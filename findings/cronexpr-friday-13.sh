@@ -4,6 +4,9 @@
 # For cronexpr 0.30.0 (PyPI), which contains the C library supertinycron, both day fields must
 # match. In leap years, it adds days that match neither. From 2027 to 2059, no other year has one.
 # Expected: only Fridays.
+#
+# Affects: people who schedule a job by both day and weekday with cronexpr. In a leap year, it can
+# run on a day that matches neither.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

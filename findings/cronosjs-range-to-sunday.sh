@@ -6,6 +6,9 @@
 # turns the range 0-7 into 0-0. @datasert/cronjs-matcher 1.4.0 (both npm) loses the 7 at the end of
 # a range.
 # Expected: Sun; Fri Sat Sun; all seven days.
+#
+# Affects: people who move crontab lines with a range of weekdays that ends in 7 to these libraries.
+# Their jobs skip days without an error.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

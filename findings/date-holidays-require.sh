@@ -5,6 +5,9 @@
 # date-holidays 3.39.2 (npm) computes the Chinese calendar with a table of astronomia 4.3.0, which
 # `require` returns in a different form. 13 other countries that need this calendar fail, too.
 # Expected: the same number for both.
+#
+# Affects: people whose CommonJS programs skip jobs on the holidays of Korea, or of another country
+# with the Chinese calendar. They get an error instead of the days.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

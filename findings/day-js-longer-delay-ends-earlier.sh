@@ -4,6 +4,9 @@
 # Day.js 1.11.23 (npm) splits a duration into months of 30 days and 10 hours, and a rest. It then
 # adds these months as months of the calendar. It reads the weeks of `P1W`, but does not add them.
 # Expected: 03-03 00:00, 03-04 00:00 and 02-08 00:00.
+#
+# Affects: people who compute the due time of a delayed job with Day.js's durations. The job can
+# start days early, or at once.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

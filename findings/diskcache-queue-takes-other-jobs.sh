@@ -5,6 +5,9 @@
 # the range of keys from `mail-000…` to `mail-999…`, compared as text, and the keys of "mail-2" lie
 # in it.
 # Expected: each queue returns its own job.
+#
+# Affects: people who keep several job queues in one diskcache, with names such as "mail" and
+# "mail-2". Jobs go to the worker of the wrong queue.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

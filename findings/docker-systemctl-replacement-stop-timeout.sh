@@ -6,6 +6,9 @@
 # the number as seconds, and ignores the unit after the space, although systemd.time(7) allows the
 # space.
 # Expected: both services save their work, which takes them 5 s.
+#
+# Affects: operators who run workers as units in a container with this tool. A stop kills a worker
+# before it has finished its job.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -5,6 +5,9 @@
 # Expected: in dramatiq 2.2.1 (PyPI), `on_failure` hears of each message that the broker gives up.
 # Seen: it hears of each try that raises. A message that is delayed beyond its `max_age` never runs,
 # and has no callback.
+#
+# Affects: people who alert or compensate in Dramatiq's `on_failure`. They act on jobs that later
+# succeed, and miss jobs that expire.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check dramatiq==2.2.1

@@ -7,6 +7,9 @@
 # Seen: only other groups stop. The worker goes on with the group of the job that it has just
 # finished.
 # Needs micromamba, for Valkey.
+#
+# Affects: operators who pause a GroupMQ queue, and people who delay its jobs. Jobs start during the
+# pause, and before they are due.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'kill $(jobs -p) 2> /dev/null || true; wait; rm -rf "$folder"' EXIT

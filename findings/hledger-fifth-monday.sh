@@ -5,6 +5,9 @@
 # In months with four Mondays, hledger 1.25, the version of Debian 12, takes the first one of the
 # next month. March has both then.
 # Expected: 2027-03-29 2027-05-31 2027-08-30.
+#
+# Affects: people who schedule recurring payments with hledger's periodic rules. The forecast has
+# payments on days that the rule does not name.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

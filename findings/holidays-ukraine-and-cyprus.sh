@@ -6,6 +6,9 @@
 # in March 2022. workalendar 17.0.0 (PyPI) has the western Easter for Cyprus, which celebrates the
 # orthodox one.
 # Expected: the same days from both. The dates shown are Easter Mondays.
+#
+# Affects: people who feed these holidays into schedules for Ukraine or Cyprus. The days on which
+# their jobs pause depend on the library.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

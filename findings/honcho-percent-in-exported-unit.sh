@@ -5,6 +5,9 @@
 # honcho 2.0.0 (PyPI) doubles each % when it exports to supervisord, but not when it exports to
 # systemd, which has the same rule. systemd 252, the version of Debian 12, then replaces %d.
 # Expected: date +%d in all three.
+#
+# Affects: people who export the jobs of a Procfile to systemd. A command with a % in it gets other
+# arguments.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

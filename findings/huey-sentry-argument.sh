@@ -5,6 +5,9 @@
 # trace, as it would ignore a header.
 # Seen: the SDK instruments Huey without being asked, and stores the trace as a keyword argument.
 # Only the SDK removes it again.
+#
+# Affects: people who run Huey with Sentry in only some of their processes. A task that is enqueued
+# with Sentry fails in a consumer without it.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check huey==3.6.0 sentry-sdk==3.1.0

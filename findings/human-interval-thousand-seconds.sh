@@ -7,6 +7,9 @@
 # Seen: the parser removes each "and", also that of "thousand", and splits numbers at commas. A job
 # of Bree 9.2.9 runs every second. It removes capitals, too: "Five minutes" is no time at all, and
 # Agenda 6.2.6 waits for 0 seconds between two runs.
+#
+# Affects: people who write intervals in words for Agenda or Bree. A job runs every second, or
+# without any pause.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 npm install --silent --no-audit --no-fund --prefix . human-interval@2.0.1 bree@9.2.9 agenda@6.2.6

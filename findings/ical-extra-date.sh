@@ -7,6 +7,9 @@
 # start. If the extra date is a period of three hours, ical gives it the one hour of the event.
 # recurring-ical-events 3.10.3 (PyPI) reads both files as the RFC says.
 # Expected: both days, and 10:00-13:00 for the period.
+#
+# Affects: people who feed calendars with extra dates into schedules through these libraries. One of
+# the two days is missing from the schedule.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -4,6 +4,9 @@
 # ical.js 2.2.1 (npm) writes jCal, the JSON form of iCalendar. The weekdays of BYDAY are text in it,
 # but WKST is a number, 1 for Sunday. icalendar 7.3.3 (PyPI) reads weekdays only as text.
 # Expected: "wkst": "SU", and one event in each calendar.
+#
+# Affects: people who pass calendars as jCal from JavaScript to a scheduler in Python. One rule with
+# WKST makes the whole calendar unreadable.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

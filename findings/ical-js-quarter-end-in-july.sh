@@ -5,6 +5,9 @@
 # which Thunderbird uses, is a day late in months of 30 days. "The 20th Monday of the year", an
 # example in RFC 5545, is a weekly event for it.
 # Expected: 06-30 and 09-30 in both years, and 1997-05-19 1998-05-18 1999-05-17.
+#
+# Affects: people who schedule jobs by a yearly rule that ical.js expands. A job for the end of a
+# quarter runs in the next quarter, and a yearly job every week.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -5,6 +5,9 @@
 # so the Z at its end makes them differ. The same meeting in a named zone is moved.
 # recurring-ical-events 3.8.2 (PyPI) moves both.
 # Expected: 15:00 only.
+#
+# Affects: people who start jobs or automations from a calendar that ical reads. A moved event
+# starts them twice.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

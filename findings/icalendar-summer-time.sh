@@ -4,6 +4,9 @@
 # icalendar 7.3.3 (PyPI) lists all clock changes of a zone in one RDATE. ical.js 2.2.1 (npm) reads
 # only the first value of that list, so that its Berlin has no summer time after 1981.
 # Expected: 07:00Z from both.
+#
+# Affects: people who publish a schedule with icalendar, or read such a calendar with ical.js.
+# Events in summer are an hour late.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

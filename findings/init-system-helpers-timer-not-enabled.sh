@@ -6,6 +6,9 @@
 # 12), which reads the unit by itself. It skips a line with spaces around `=`, which
 # systemd.syntax(7) allows, and takes the backslash of a continued line for a target.
 # Expected: the links of systemctl 252.
+#
+# Affects: people who ship a timer in a Debian package, and the operators who install it. The job
+# never runs, and the installation reports no error.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

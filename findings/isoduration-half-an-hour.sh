@@ -5,6 +5,9 @@
 # adds the duration to a time, it rounds hours, days and the other units to whole numbers. isodate
 # 0.7.2 (both PyPI) does not.
 # Expected: 09:30 and 10:30 from both, and 12:00 on the 2nd.
+#
+# Affects: people who compute delays or intervals of jobs from ISO 8601 durations with fractions.
+# The job starts at a rounded time.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -7,6 +7,9 @@
 # Seen: the client for JavaScript reads YAML 1.2, and sends the decimal number 400, which is octal
 # 0620. `0o400` is right there, but the client for Python reads YAML 1.1, and refuses it as text.
 # Only the decimal number 256 works in both.
+#
+# Affects: operators who create CronJobs from manifests with these clients. A mounted secret gets
+# the wrong permissions, or the manifest is refused.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check kubernetes==37.0.3

@@ -6,6 +6,9 @@
 # because it reads only whole numbers of a unit. kubernetes 37.0.3 (PyPI), the official client for
 # Python, reads that amount.
 # Expected: 200, and 1536.
+#
+# Affects: operators who plan the memory for their jobs' pods with topPods(). They see too high a
+# request, or no pod at all.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -6,6 +6,9 @@
 # cronsim 2.9 (PyPI) counts by the rules of Debian's cron. A job for 09:30 in India is converted to
 # 03:30 instead of 04:00, because only the hours are converted.
 # Expected: 52 days, and 0 4 * * *.
+#
+# Affects: people who convert schedules with local-crontab for a cron that runs in UTC. A weekly job
+# runs daily in March and November, and a job in India half an hour early.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -5,6 +5,9 @@
 # logfmter 0.0.12 (PyPI) writes the line break as \n in quotes, as Go programs do. logfmt 0.4 (PyPI)
 # then finds no value, and logfmt 1.4.0 (npm) drops the backslash, but keeps the n.
 # Expected: the message as it was, from both.
+#
+# Affects: operators who read the logs of failed jobs with these libraries. An error message of
+# several lines is lost or garbled.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -6,6 +6,9 @@
 # again. SpiffWorkflow 3.2.0 has its second run at the end, and goes on. aniso8601 10.0.1 (all PyPI)
 # starts at the end, and goes back by 30 days.
 # Expected: 01-08 01-09 01-10, and 01-31 02-28 03-31.
+#
+# Affects: people who give a workflow's timer a repeating interval with an end. The last run is
+# before that end, or after it.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -5,6 +5,9 @@
 # By RFC 5545, the first rule has times only in months with 31 days. node-ical 0.26.1 and ts-ics
 # 2.4.6 (both npm) continue from 28 February. For BYMONTHDAY=-1, ts-ics goes back one day too far.
 # Expected: 01-31 03-31 05-31 for the first rule, and 01-31 02-28 03-31 04-30 05-31 for the second.
+#
+# Affects: people who schedule work for the end of the month from a calendar that these libraries
+# read. It starts up to three days early.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -5,6 +5,9 @@
 # calendars: Temporal has the right days, and Intl others. rrule-temporal 2.3.0 (both npm) brings
 # its own Temporal, which asks Intl.
 # Expected: the same days from both.
+#
+# Affects: people who schedule jobs or holidays by the Chinese calendar in Node.js. In some years,
+# the day is off by one.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -5,6 +5,9 @@
 # nsyslog-parser 0.10.1 takes `--keep=7` for another field. For glossy 0.1.7 (both npm), the fields
 # end with the last closing bracket of the line, so that half of the message is missing.
 # Expected: backup --keep=7 | ended [status 0] after 3 s
+#
+# Affects: operators who read the commands and results of jobs from syslog with these libraries. The
+# record lacks an option, or the exit status.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -6,6 +6,9 @@
 # the steps from the last day of the month. oncalendar 1.2 (PyPI) counts them from the other end of
 # the range. Both agree if the last step ends at that end.
 # Expected: the same days from both.
+#
+# Affects: people who monitor or predict systemd's timers with oncalendar. They expect runs on days
+# on which the timer does not start.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -5,6 +5,9 @@
 # a range in February that ends with the last day of the month. Ranges to the 27th work, and so do
 # other months. opening-hours-py 2.1.4 (PyPI) reads both ranges correctly.
 # Expected: 28 days from both.
+#
+# Affects: people who limit jobs to a window that is written as opening hours. A window that ends on
+# 28 February opens only in leap years.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -6,6 +6,9 @@
 # exchange_calendars 4.13.4 for XEUR. The first one moves Boxing Day from Saturday to Monday, and is
 # open on the 24th and 31st. On these two days, Hong Kong closes at 16:00 or at 12:00.
 # Expected: the same days and times for both names.
+#
+# Affects: people who run jobs on trading days, or after an exchange closes. The days and times
+# depend on the name that they have chosen.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

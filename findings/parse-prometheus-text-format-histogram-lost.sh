@@ -5,6 +5,9 @@
 # count. @platformatic/promotel 0.2.2 (both npm), which converts metrics for OpenTelemetry, keeps
 # both queues, but not their buckets.
 # Expected: "mail" with 7 of 9 jobs within a second, and "video" with 0 of 4.
+#
+# Affects: operators who read the durations of jobs by queue through these libraries. They lose a
+# whole queue, or the buckets that percentiles need.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -6,6 +6,9 @@
 # queued again for the next day.
 # Seen: the second put() is ignored without an error. SQLite still has the acknowledged row, and its
 # text is unique in the table.
+#
+# Affects: people who enqueue a recurring job in a `UniqueAckQ`. It runs once, and is then dropped
+# without an error until the acknowledged rows are cleared.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check persist-queue==1.1.0

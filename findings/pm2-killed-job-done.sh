@@ -4,6 +4,9 @@
 # With `--stop-exit-codes 0`, pm2 7.0.4 (npm) restarts a program unless it exits with 0. A program
 # that a signal ends, as after a lack of memory, has no exit code. pm2 records 0 for it.
 # Expected: two starts of each job.
+#
+# Affects: people who let pm2 repeat a job until it succeeds. A killed job counts as a success, and
+# its work stays undone.
 set -euo pipefail
 folder=$(mktemp -d)
 export PM2_HOME=$folder/pm2 PATH=$folder/node_modules/.bin:$PATH

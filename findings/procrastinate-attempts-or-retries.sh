@@ -6,6 +6,9 @@
 # "3 retries".
 # Seen: in these four libraries it is the other way round. With better-queue, `maxRetries: 1` means
 # no retry.
+#
+# Affects: people who limit the retries of a job with one of these libraries. A failing job runs
+# once more, or once less, than they intend.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check procrastinate==3.10.0 taskiq==0.13.0

@@ -5,6 +5,9 @@
 # joins equal values into one point, and draws a line to the next one. If the short jobs differ by
 # microseconds, the result is right.
 # Expected: 1 1 each time.
+#
+# Affects: operators who alert on a summary of job durations from prom-client. If many durations are
+# equal, it reports times that no job took.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -5,6 +5,9 @@
 # nanoseconds: .900 becomes 900 ns. The JSON form of Protocol Buffers allows offsets, and
 # @bufbuild/protobuf 2.17.0 (npm) reads the same text correctly.
 # Expected: 650 ms each time. Seen: -250 ms with the offset.
+#
+# Affects: people who read the times of runs from JSON with this library. A time with an offset
+# loses its fraction, so short runs get wrong or negative durations.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 npm install --silent --no-audit --no-fund --ignore-scripts --prefix . proto3-json-serializer@4.2.0 protobufjs@7.5.4 @bufbuild/protobuf@2.17.0

@@ -6,6 +6,9 @@
 # pydantic 2.14.4, pytimeparse 1.1.10 and pytimeparse2 1.7.1 accept this form, but apply the sign to
 # all of it. tempora 5.13.0 (all PyPI) ignores the sign.
 # Expected: -5 minutes from each.
+#
+# Affects: people who pass a negative offset or lateness of a job as Python's text. The reader is
+# off by two days.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -6,6 +6,9 @@
 # when it writes JSON, even with `round_trip=True` and `warnings="error"`. It also cuts the seconds
 # off an offset from UTC (Liberia had -00:44:30 until 1972) without adjusting the time.
 # Expected: "True 00:44:30" twice, or an error.
+#
+# Affects: people whose job queue stores arguments as JSON with Pydantic. The job gets another
+# pattern or instant than its caller passed, without an error.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

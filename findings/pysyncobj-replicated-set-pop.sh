@@ -6,6 +6,9 @@
 # item, and Python goes by hashes that differ between processes. Their seeds are set here only to
 # get the same result each time.
 # Expected: three equal lines.
+#
+# Affects: people who share pending jobs between machines in a `ReplSet`. The replicas disagree
+# about which job was taken, so one job can run twice and another never.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -6,6 +6,9 @@
 # Whatever is not understood stays as it is.
 # Seen: the line is gone after a change of another job. All jobs below it then run without the
 # variable, here without the lock folder.
+#
+# Affects: operators who edit crontabs with python-crontab. A change of one job takes a variable
+# away from the other jobs.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check python-crontab==3.4.0

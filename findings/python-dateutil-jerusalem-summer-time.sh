@@ -5,6 +5,9 @@
 # tz.tzstr() of python-dateutil 4.0.0 (PyPI) reads the same rule, but goes 26 hours into March
 # first, and looks for the Thursday from there.
 # Expected: the same days from both.
+#
+# Affects: people who schedule jobs in Israel's time and give dateutil the zone as a TZ string. For
+# up to six days in March, the jobs are off by an hour.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

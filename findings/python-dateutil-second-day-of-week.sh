@@ -6,6 +6,9 @@
 # (PyPI), rrule 2.8.1 and rrule-rust 3.1.1 (npm) count those of the first week from the start of the
 # series. Of the four, only rrule-temporal 2.3.0 (npm) starts on the right day.
 # Expected: 01-06 01-13 01-20.
+#
+# Affects: people who schedule jobs by a weekly rule with BYSETPOS that starts in the middle of a
+# week. The first run is on the wrong day.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

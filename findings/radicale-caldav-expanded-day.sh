@@ -6,6 +6,9 @@
 # without a rule. For the same day, Radicale 3.9.0 (PyPI) finds them in a plain query, but not with
 # `expand`. Xandikos 0.4.10 (PyPI) never finds the extra date.
 # Expected: "all-day extra-date" each time.
+#
+# Affects: people who fetch a day's events from these CalDAV servers to start or suspend jobs. The
+# schedule misses events, and sees one on the wrong day.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -4,6 +4,9 @@
 # If a response has no header for the reset, ratelimit-header-parser 0.2.1 (npm) takes the seconds
 # of Retry-After for a Unix time. The other form of that header, a date, becomes an invalid one.
 # Expected: two minutes from now, and 2027-01-01T09:02:00.000Z.
+#
+# Affects: people whose jobs wait for the end of a rate limit that this library reports. The job
+# retries at once, while the limit still holds.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

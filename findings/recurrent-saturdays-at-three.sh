@@ -4,6 +4,9 @@
 # recurrent 0.4.1 (PyPI) turns English into rules of RFC 5545, and takes the 3 for the interval.
 # "Every day except Friday" leaves out one Friday, the next one; only "Fridays" means all.
 # Expected: BYHOUR=10,15, and the same rule for "Friday" and "Fridays".
+#
+# Affects: people who write schedules in English for recurrent. The job loses most of its runs, or
+# runs on days that they have excluded.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

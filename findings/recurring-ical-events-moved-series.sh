@@ -10,6 +10,9 @@
 # 10:00.
 # Expected: the same times, however the instant is written and whatever else is imported. Whoever
 # moved the meeting meant 09:00.
+#
+# Affects: people who feed a calendar with a moved series into a schedule. After a clock change, the
+# events can be an hour early or late.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

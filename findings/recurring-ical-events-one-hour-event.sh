@@ -5,6 +5,9 @@
 # PyPI) add it to the local time: 02:30 ends at 03:30, also in the night in which 02:30 is 03:30,
 # and in the one in which it comes twice.
 # Expected: 60 minutes each time.
+#
+# Affects: people who take nightly maintenance windows from a calendar with these libraries. When
+# clocks change, a window is empty or twice as long.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -5,6 +5,9 @@
 # order. Negative floats follow the positive ones, the lowest last, so that a search from -1.0
 # upwards finds no higher number.
 # Expected: -2 -1 0 1, then -2.0 -1.0 0.0 1.0, then -1.0 0.0 1.0
+#
+# Affects: people who keep a job queue in rocksdict, with a float as the priority. Jobs of negative
+# priority come last, and in reverse order.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -5,6 +5,9 @@
 # 2030, so it counts as the first week of 2029. 1 January 2027 is in week 53 of 2026, and counts as
 # the last week of 2027: its backup stays until December.
 # Expected: the last four Mondays.
+#
+# Affects: operators who rotate weekly backups with this tool. At the turn of some years, it deletes
+# the newest backup, or keeps an old one in place of a recent one.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

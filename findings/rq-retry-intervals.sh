@@ -6,6 +6,9 @@
 # Seen: so it is for a job that returns Retry(max=4, interval=[10, 60]). For one that was queued
 # with it and raises, the first interval is repeated, and the long pause comes last: 10, 10, 10, 60
 # seconds.
+#
+# Affects: people who give RQ's `enqueue()` more retries than intervals. The retries follow each
+# other faster than intended, and are used up sooner.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check rq==3.1.0 redis==5.3.1 fakeredis==2.41.0

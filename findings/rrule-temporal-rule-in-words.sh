@@ -4,6 +4,9 @@
 # rrule-temporal 2.3.0 (npm) computes the right days. Its text names the last weekday or day of the
 # month for every negative number.
 # Expected: a text that tells -2 from -1.
+#
+# Affects: people who check a job's recurrence rule by this description. They approve a schedule
+# that runs on other days.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -4,6 +4,9 @@
 # Schedule::Cron 1.05 counts in threes from 0, and adds January. Schedule::Cron::Events 1.96 does
 # the same without January. Both are Perl modules, here from Debian 12.
 # Expected: 01-01 04-01 07-01 10-01, as cron has it.
+#
+# Affects: people who move crontab lines with a step in the month to these Perl modules. A quarterly
+# job runs in the wrong months.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -7,6 +7,9 @@
 # Expected: that pair is accepted, and 15:00+01:00 with 09:00-05:00 (both 14:00 UTC) is refused, as
 # they are for a weekly job.
 # Seen: for a daily job it is the other way round, and the job runs twice for 14:00 UTC.
+#
+# Affects: people who give one daily job times in several zones. A valid schedule is refused, and a
+# duplicate time runs the job twice.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check scheduler==0.8.11 typeguard==4.8.0

@@ -7,6 +7,9 @@
 # Seen: the two clients for Python keep the half and join it with the first event of the new
 # connection. fetch-event-source asks for what follows event 8, which it never had, so that event is
 # lost: it notes an id when it reads its line, and not at the end of the event.
+#
+# Affects: people who follow a scheduler's event stream with these clients. After a broken
+# connection, the event of a run is garbled or lost.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check sseclient==0.0.27 aiohttp-sse-client==0.2.1

@@ -5,6 +5,9 @@
 # missing in its list of months. The last line is from its manual: on the 1st, on the 15th, and on
 # every Friday. The timer starts it only if one of these days is a Friday.
 # Expected: *-12-24, *-10-31, and a second timer for Fridays.
+#
+# Affects: operators who run their crontabs with systemd-cron on Debian 12. Jobs with the name of a
+# late month run a month early or never, and jobs with both day fields lose runs.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -6,6 +6,9 @@
 # systemd.service(5), the lines of SuccessExitStatus are merged, and a second ExecStart of a oneshot
 # service runs after the first.
 # Expected: two values of each setting.
+#
+# Affects: operators who read the services of their timers with this library, for example to move
+# them to another scheduler. The job loses a command, and an exit code that meant success.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT

@@ -5,6 +5,9 @@
 # Seen: if the unit has several commands, the second half becomes a setting of its own. The first
 # half keeps its backslash, so systemd joins them again when it reads the new file, and passes
 # "ExecStart=--all" to the program.
+#
+# Affects: operators who edit the services of their timers with this library. A job with a continued
+# line then runs with a wrong argument.
 set -euo pipefail
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && cd "$dir"
 python3 -m venv . && bin/pip install -q --disable-pip-version-check systemdunitparser==0.4

@@ -5,6 +5,9 @@
 # begins with a city that has left the zone: Chihuahua in 2022, and Almaty in 2024. icalendar 7.3.3
 # (PyPI) has one that has stayed.
 # Expected: the same offsets from both.
+#
+# Affects: people who feed Outlook's calendars into schedules, and take the first zone that this
+# library lists. In these two zones, events are off by an hour.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -r "$folder"' EXIT
