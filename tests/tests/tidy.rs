@@ -582,3 +582,50 @@ fn command_lines_are_found_in_documents() {
     assert_eq!(found, expected);
     assert!(has_flag("  --in <D>", "--in") && !has_flag("  --initial", "--in"));
 }
+
+#[test]
+fn findings_match_the_index_and_say_whom_they_affect() -> Result<()> {
+    let sources = sources();
+    let index = std::fs::read_to_string(binaries::repository().join("findings/README.md"))?;
+
+    let mut violations = Vec::new();
+    for source in &sources {
+        let Some(name) = source.path.strip_prefix("findings/") else {
+            continue;
+        };
+        if !name.ends_with(".sh") {
+            continue;
+        }
+
+        let mut header = source.text.lines().take_while(|line| line.starts_with('#'));
+        if !header.any(|line| line.starts_with("# Affects: ")) {
+            violations.push(format!("{name}: its header has no line `# Affects: …`"));
+        }
+
+        let first_cell = format!("| [{name}]({name}) |");
+        let rows: Vec<&str> = index.lines().filter(|line| line.starts_with(&first_cell)).collect();
+        if rows.len() != 1 {
+            violations.push(format!("{name}: the index has {} rows for it", rows.len()));
+            continue;
+        }
+
+        // The text before the row's first `|` is empty, so this is the second cell.
+        let software = rows[0].split('|').nth(2).unwrap_or_default();
+        let prefix = finding_name_prefix(software);
+        if !name.starts_with(&prefix) {
+            violations.push(format!("{name}: its name must begin with `{prefix}`"));
+        }
+    }
+
+    assert_no_violations("a finding has one row, its software's name and `# Affects:`", violations);
+    Ok(())
+}
+
+/// Returns the start of a finding's name, given the list of software in its row of the index. For
+/// `@scope/Some.Name (npm), other`, that is `scope-some-name-`.
+fn finding_name_prefix(software: &str) -> String {
+    let first = software.split([',', '(']).next().unwrap_or_default().to_lowercase();
+    let words: Vec<&str> =
+        first.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
+    format!("{}-", words.join("-"))
+}
