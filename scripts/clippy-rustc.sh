@@ -5,7 +5,8 @@
 # optimised a little, because the random tests spend their time in it. For the other crates, that
 # costs more than it saves.
 #
-# This needs bash: dash drops variables whose name has a hyphen, such as CARGO_BIN_EXE_sched-supervise-8.
+# This needs bash: dash drops variables whose name has a hyphen, such as
+# CARGO_BIN_EXE_sched-supervise-8.
 case " $* " in
     *" --test "*) ;;
     *" --crate-name sched_core "*) set -- "$@" -Copt-level=1 -Cdebug-assertions=on -Clto=off ;;

@@ -3,9 +3,11 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-target=${1:-} seconds=${2:-60}
+target=${1:-}
+seconds=${2:-60}
 if [ -z "$target" ] || [ ! -d "tests/fuzz/corpus/$target" ]; then
-    echo "fuzz: unknown target '$target'; expected one of: $(ls tests/fuzz/corpus | tr '\n' ' ')" >&2
+    echo "fuzz: unknown target '$target';" \
+        "expected one of: $(ls tests/fuzz/corpus | tr '\n' ' ')" >&2
     exit 2
 fi
 

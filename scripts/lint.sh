@@ -11,15 +11,22 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
 ADVISORIES_GIT=${ADVISORIES_GIT:-https://github.com/RustSec/advisory-db.git}
 failed=()
 
+# Runs a command, and prints its verdict and duration: `check NAME COMMAND…`.
 check() {
-    local name=$1 start=$SECONDS verdict=ok; shift
-    "$@" || { verdict=FAILED; failed+=("$name"); }
+    local name=$1 start=$SECONDS verdict=ok
+    shift
+
+    if ! "$@"; then
+        verdict=FAILED
+        failed+=("$name")
+    fi
     printf 'lint: %-10s %s, %d s\n' "$name" $verdict $((SECONDS - start))
 }
 
 scripts_parse() {
     local file
-    for file in scripts/*.sh deploy/*.sh tests/*.sh tests/*/*.sh deploy/*/*.sh findings/*.sh .ci/run; do
+    for file in scripts/*.sh deploy/*.sh tests/*.sh tests/*/*.sh deploy/*/*.sh findings/*.sh \
+        .ci/run; do
         bash -n "$file" || return 1
     done
 }
@@ -48,30 +55,39 @@ rustdoc() {
     RUSTDOCFLAGS='-D warnings' cargo doc --quiet --locked --workspace --no-deps
 }
 
-# Unchecked advisories fail only a proof.
+# Returns 0 if the audit passes, 1 if it fails, and 2 if the advisories cannot be fetched.
 advisories() {
     local db status=0
     db=$(mktemp -d)
+
     if [ -n "${ADVISORIES:-}" ]; then
-        tar -xzf "$ADVISORIES" -C "$db" && audit "$db" || status=1
+        if ! tar -xzf "$ADVISORIES" -C "$db" || ! audit "$db"; then
+            status=1
+        fi
     elif timeout 120 git clone --quiet --depth 1 "$ADVISORIES_GIT" "$db" 2>/dev/null; then
         audit "$db" || status=1
     else
         status=2
     fi
+
     rm -rf "$db"
     return $status
 }
 
 audit() { .tools/bin/cargo-audit audit --quiet --no-fetch --stale --deny warnings --db "$1"; }
 
+# Unchecked advisories fail only a proof.
 check_advisories() {
     advisories
     case $? in
         0) echo "lint: advisories ok" ;;
-        1) echo "lint: advisories FAILED"; failed+=(advisories) ;;
+        1)
+            echo "lint: advisories FAILED"
+            failed+=(advisories)
+            ;;
         *)
-            echo "lint: advisories UNCHECKED: $ADVISORIES_GIT cannot be fetched; ADVISORIES=FILE names an archive"
+            echo "lint: advisories UNCHECKED: $ADVISORIES_GIT cannot be fetched;" \
+                "ADVISORIES=FILE names an archive"
             [ -z "${PROVE:-}" ] || failed+=(advisories)
             ;;
     esac
@@ -92,11 +108,15 @@ for stage in "$@"; do
             check licenses .tools/bin/cargo-deny --log-level warn check bans licenses sources
             check_advisories
             ;;
-        *) echo "lint: unknown stage '$stage': expected style, clippy, rustdoc or dependencies" >&2; exit 2 ;;
+        *)
+            echo "lint: unknown stage '$stage': expected style, clippy, rustdoc or dependencies" >&2
+            exit 2
+            ;;
     esac
 done
 
 if [ ${#failed[@]} -gt 0 ]; then
-    echo "lint: ${failed[*]} failed; 'make fix' corrects formatting and applies clippy's suggestions" >&2
+    echo "lint: ${failed[*]} failed;" \
+        "'make fix' corrects formatting and applies clippy's suggestions" >&2
     exit 1
 fi

@@ -9,7 +9,10 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 
 ./setup.sh build
 export PGO=${PGO:-0}
+
 # This takes longer than a part may. The part `build` then finds the programs up to date.
-if [ "$PGO" != 0 ] && [[ " $* " != *" --status "* ]]; then ./release.sh; fi
+if [ "$PGO" != 0 ] && [[ " $* " != *" --status "* ]]; then
+    ./release.sh
+fi
 
 exec python3 -B -m runner.prove "$@"
