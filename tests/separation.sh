@@ -1,4 +1,5 @@
-# A command for the worker of the compose file or the chart. It fails unless it is separate from nodes, worker and cluster key.
+# A command for the worker of the compose file or the chart. It fails unless it is separate from
+# nodes, worker and cluster key.
 #
 #   schedcli enqueue --wait -- sh -c "$(cat tests/separation.sh)" sh KEY_FILE
 set -eux
@@ -22,7 +23,8 @@ is_denied "/proc/$worker/mem"
 for process in /proc/[0-9]*; do [ ! -r "$process/root$1" ]; done
 if kill -0 "$worker"; then exit 1; fi
 
-# It can write to its own folder, but cannot replace the data of the worker or temporary files of others.
+# It can write to its own folder, but cannot replace the data of the worker or temporary files of
+# others.
 touch probe
 for folder in /var/lib/sched*; do [ ! -w "$folder" ]; done
 [ -k /tmp ]

@@ -12,48 +12,72 @@ install_manifests() {
 # Submits a Job: `job NAME SCRIPT [JQ FILTER ON THE POD'S SPEC [ARGUMENT…]]`.
 job() {
     local manifest
-    manifest=$(jq -nc --arg script "$2" 'def container($name; $script): {name: $name, image: "busybox:1", command: ["sh", "-c", $script],
-        resources: {requests: {cpu: "10m"}}}; {spec: {template: {spec: ({containers: [container("main"; $script)]} | '"${3:-.}"')}}}')
+    manifest=$(jq -nc --arg script "$2" 'def container($name; $script):
+            {name: $name, image: "busybox:1", command: ["sh", "-c", $script],
+            resources: {requests: {cpu: "10m"}}};
+        {spec: {template: {spec: ({containers: [container("main"; $script)]} | '"${3:-.}"')}}}')
     sc enqueue --name "$1" --keep-failed 10 "${@:4}" --kubernetes "$manifest"
 }
 
-# Waits until the run of a task has ended with a state, and a reason that matches: `ends NAME STATE [PATTERN [SECONDS]]`.
+# Waits until the run of a task has ended with a state, and a reason that matches:
+# `ends NAME STATE [PATTERN [SECONDS]]`.
 ends() {
-    within "${4:-90}" eval "sc -o json runs $1 | jq -e '.[0].state | IN(\"FINISHED\", \"FAILED\", \"LOST\", \"TERMINATED\")' >/dev/null"
-    sc -o json runs "$1" | jq -e --arg state "$2" --arg reason "${3:-}" '.[0] | debug | .state == $state and (.reason // "" | test($reason))'
+    within "${4:-90}" eval "sc -o json runs $1 |
+        jq -e '.[0].state | IN(\"FINISHED\", \"FAILED\", \"LOST\", \"TERMINATED\")' >/dev/null"
+    sc -o json runs "$1" |
+        jq -e --arg state "$2" --arg reason "${3:-}" \
+            '.[0] | debug | .state == $state and (.reason // "" | test($reason))'
 }
 
 # What keeps a pod from starting, and what Kubernetes says about it.
 declare -A STUCK=(
     [image]='.containers[0].image = "missing:1" | .containers[0].imagePullPolicy = "Never"'
     [account]='.serviceAccountName = "missing"'
-    [volume]='.volumes = [{name: "v", secret: {secretName: "missing"}}] | .containers[0].volumeMounts = [{name: "v", mountPath: "/v"}]'
+    [volume]='.volumes = [{name: "v", secret: {secretName: "missing"}}]
+        | .containers[0].volumeMounts = [{name: "v", mountPath: "/v"}]'
     [variable]='.containers[0].envFrom = [{secretRef: {name: "missing"}}]'
     [policy]='.hostNetwork = true'
-    [second]='.containers += [container("a"; "true") | .image = "missing:1" | .imagePullPolicy = "Never"]'
+    [second]='.containers += [container("a"; "true")
+        | .image = "missing:1" | .imagePullPolicy = "Never"]'
 )
-declare -A REASON=([image]=ErrImageNeverPull [account]='serviceaccount .*missing.* not found' [volume]='FailedMount.*missing'
-    [variable]='secret .*missing.* not found' [policy]='violates PodSecurity' [second]=ErrImageNeverPull)
+declare -A REASON=(
+    [image]=ErrImageNeverPull
+    [account]='serviceaccount .*missing.* not found'
+    [volume]='FailedMount.*missing'
+    [variable]='secret .*missing.* not found'
+    [policy]='violates PodSecurity'
+    [second]=ErrImageNeverPull
+)
 
 stuck_jobs_say_why() {
     local name
     for name in "${!STUCK[@]}"; do job "$name" true "${STUCK[$name]}"; done
     job unscheduled true '.nodeSelector = {disk: "none"}'
+
     for name in "${!STUCK[@]}"; do
         within 90 prints "the pod has not started: .*${REASON[$name]}" sc explain "$name"
-        sc -o json runs "$name" | jq -e --arg reason "${REASON[$name]}" '.[0].progress.message | test($reason)'
+        sc -o json runs "$name" |
+            jq -e --arg reason "${REASON[$name]}" '.[0].progress.message | test($reason)'
     done
     within 90 prints 'the pod has not started: Unschedulable' sc runs unscheduled
+
     local address token
-    address=$(kubectl -n sched get pod sched-0 -o jsonpath='{.status.podIP}') token=$(sc token create dashboard --role viewer --program)
-    prints 'the pod has not started: Unschedulable' "$lab" run curl -sk --noproxy '*' -H "Authorization: Bearer $token" \
+    address=$(kubectl -n sched get pod sched-0 -o jsonpath='{.status.podIP}') \
+        token=$(sc token create dashboard --role viewer --program)
+    prints 'the pod has not started: Unschedulable' "$lab" run curl -sk --noproxy '*' \
+        -H "Authorization: Bearer $token" \
         "https://$address:7400/ui/runs/$(sc -o json get unscheduled | jq -r .id):1"
 }
 
 stuck_jobs_fail_and_are_deleted() {
     local name
-    for name in "${!STUCK[@]}"; do ends "$name" FAILED "has not started within 5m: .*${REASON[$name]}" 400; done
-    kubectl -n sched-jobs get jobs -o json | jq -e '[.items[] | select(.status.conditions == null and (.spec.template.spec.containers[0].command[2] == "true"))] | length == 1'
+    for name in "${!STUCK[@]}"; do
+        ends "$name" FAILED "has not started within 5m: .*${REASON[$name]}" 400
+    done
+    kubectl -n sched-jobs get jobs -o json |
+        jq -e '[.items[] | select(.status.conditions == null and
+            (.spec.template.spec.containers[0].command[2] == "true"))] | length == 1'
+
     kubectl label node lab disk=none
     ends unscheduled FINISHED
 }
@@ -63,10 +87,13 @@ results() {
     job code 'echo broken; exit 3'
     job init true '.initContainers = [container("i"; "echo migration failed; exit 9")]'
     job other 'echo of main' '.containers += [container("a"; "echo of a; exit 4")]'
-    job sidecar 'echo done' '.initContainers = [container("s"; "trap \"exit 1\" TERM; sleep 999 & wait") | .restartPolicy = "Always"]'
+    job sidecar 'echo done' \
+        '.initContainers = [container("s"; "trap \"exit 1\" TERM; sleep 999 & wait")
+            | .restartPolicy = "Always"]'
     job program true '.containers[0].command = ["missing"]'
     job misspelt true '.containers[0].envs = []'
     job late 'sleep 999' '.terminationGracePeriodSeconds = 1' --time-limit 10s
+
     ends success FINISHED
     prints 'run [0-9]+:1' sc logs success
     ends code FAILED '^exit code 3$'
@@ -83,6 +110,7 @@ results() {
 a_deleted_pod_is_not_replaced() {
     job deleted 'echo started; sleep 999' '.terminationGracePeriodSeconds = 1'
     within 90 prints started sc logs deleted
+
     local run
     run=$(sc -o json get deleted | jq -r .id)-1
     kubectl -n sched-jobs delete pod -l "sched.run=$run"
@@ -91,31 +119,41 @@ a_deleted_pod_is_not_replaced() {
 }
 
 an_evicted_try_is_repeated_and_a_cancelled_job_is_deleted() {
-    job evicted 'echo started; sleep 999' '.terminationGracePeriodSeconds = 1' --tries 2 --retry-delay 1s
+    job evicted 'echo started; sleep 999' '.terminationGracePeriodSeconds = 1' --tries 2 \
+        --retry-delay 1s
     within 90 prints started sc logs evicted
+
     local id pod
     id=$(sc -o json get evicted | jq -r .id)
-    pod=$(kubectl -n sched-jobs get pods -l "sched.run=$id-1" -o jsonpath='{.items[0].metadata.name}')
-    echo "{\"apiVersion\": \"policy/v1\", \"kind\": \"Eviction\", \"metadata\": {\"name\": \"$pod\"}}" |
+    pod=$(kubectl -n sched-jobs get pods -l "sched.run=$id-1" \
+        -o jsonpath='{.items[0].metadata.name}')
+    echo "{\"apiVersion\": \"policy/v1\", \"kind\": \"Eviction\"," \
+        "\"metadata\": {\"name\": \"$pod\"}}" |
         kubectl create --raw "/api/v1/namespaces/sched-jobs/pods/$pod/eviction" -f -
-    within 90 eval "kubectl -n sched-jobs get pods -l sched.run=$id-1 --no-headers | grep -v $pod | grep Running"
+    within 90 eval "kubectl -n sched-jobs get pods -l sched.run=$id-1 --no-headers |
+        grep -v $pod | grep Running"
+
     sc cancel "$id:1"
     ends evicted TERMINATED
     within 90 prints 'No resources found' kubectl -n sched-jobs get pods -l "sched.run=$id-1"
 }
 
 a_job_outlives_its_workers() {
-    job long 'echo first; until [ -e /tmp/end ]; do sleep 1; done; echo last' . --delivery at-most-once
+    job long 'echo first; until [ -e /tmp/end ]; do sleep 1; done; echo last' . \
+        --delivery at-most-once
     within 90 prints first sc logs long
+
     local pod
-    pod=$(kubectl -n sched-jobs get pods -l "sched.run=$(sc -o json get long | jq -r .id)-1" -o name)
+    pod=$(kubectl -n sched-jobs get pods \
+        -l "sched.run=$(sc -o json get long | jq -r .id)-1" -o name)
     kubectl -n sched delete pods -l app.kubernetes.io/name=sched-job-worker
     kubectl -n sched-jobs exec "$pod" -- touch /tmp/end || true
     ends long FINISHED
     prints '^first.last$' sc logs long
 }
 
-# CronJobs by name: changes of the specification, the script of the pod, and which of its events are compared.
+# CronJobs by name: changes of the specification, the script of the pod, and which of its events are
+# compared.
 declare -A CRON_JOBS=(
     [allow]='.|say start; sleep 75 & wait; say end|0:3'
     [forbid]='.concurrencyPolicy = "Forbid"|say start; sleep 75 & wait; say end|0:3'
@@ -125,16 +163,23 @@ declare -A CRON_JOBS=(
     [deadline]='.jobTemplate.spec.activeDeadlineSeconds = 20|say start; sleep 75 & wait; say end|0:4'
 )
 
-# Gives the same manifests to the controller of Kubernetes and to the import. Their pods report events to the receiver.
+# Gives the same manifests to the controller of Kubernetes and to the import. Their pods report
+# events to the receiver.
 start_cron_jobs() {
     local name change script say
     for name in "${!CRON_JOBS[@]}"; do
         IFS='|' read -r change script _ <<<"${CRON_JOBS[$name]}"
-        say="side=\${SCHED_RUN:+imported}; say() { wget -qO- http://$HOST:8001/$name/\${side:-original}/\$1; }; trap 'say stopped; exit 1' TERM"
-        jq -n --arg name "cron-$name" --arg script "$say; $script" '{apiVersion: "batch/v1", kind: "CronJob", metadata: {name: $name,
-            namespace: "sched-jobs"}, spec: ({schedule: "* * * * *", jobTemplate: {spec: {backoffLimit: 0, template: {spec: {restartPolicy: "Never",
-            containers: [{name: "main", image: "busybox:1", command: ["sh", "-c", $script]}]}}}}} | '"$change"')}'
+        say="side=\${SCHED_RUN:+imported}; "
+        say+="say() { wget -qO- http://$HOST:8001/$name/\${side:-original}/\$1; }; "
+        say+="trap 'say stopped; exit 1' TERM"
+        jq -n --arg name "cron-$name" --arg script "$say; $script" '{apiVersion: "batch/v1",
+            kind: "CronJob", metadata: {name: $name, namespace: "sched-jobs"},
+            spec: ({schedule: "* * * * *", jobTemplate: {spec: {backoffLimit: 0,
+                template: {spec: {restartPolicy: "Never",
+                containers: [{name: "main", image: "busybox:1",
+                    command: ["sh", "-c", $script]}]}}}}} | '"$change"')}'
     done | jq -s '{apiVersion: "v1", kind: "List", items: .}' >cron-jobs.json
+
     # Both must begin within one minute.
     within 60 eval '[ "$(date +%-S)" -lt 45 ]'
     kubectl create -f cron-jobs.json
@@ -144,8 +189,10 @@ start_cron_jobs() {
 imported_cron_jobs_behave_like_the_originals() {
     local name
     for name in "${!CRON_JOBS[@]}"; do
-        within 240 eval 'sleep 3; python3 "$top/tests/kubernetes/receiver.py" compare events "$name" "${CRON_JOBS[$name]##*|}"'
+        within 240 eval 'sleep 3; python3 "$top/tests/kubernetes/receiver.py"' \
+            'compare events "$name" "${CRON_JOBS[$name]##*|}"'
     done
+
     kubectl delete -f cron-jobs.json
     for name in "${!CRON_JOBS[@]}"; do sc dequeue --namespace sched-jobs "cron-$name"; done
 }
@@ -153,7 +200,8 @@ imported_cron_jobs_behave_like_the_originals() {
 # A node or a worker for Jobs that takes commands would get this one.
 a_command_waits_for_the_workers() {
     kubectl -n sched scale deployment/sched-worker --replicas 0
-    within 90 prints 'No resources found' kubectl -n sched get pods -l app.kubernetes.io/name=sched-worker
+    within 90 prints 'No resources found' kubectl -n sched get pods \
+        -l app.kubernetes.io/name=sched-worker
     sc enqueue --name waiting -- sh -c 'hostname | grep ^sched-worker-'
     kubectl -n sched scale deployment/sched-worker --replicas 2
     ends waiting FINISHED
@@ -169,6 +217,7 @@ workers_follow_a_new_key() {
     sc cluster rotate-key
     within 60 eval "sc -o json cluster keys | jq -e '.waiting_for == []'"
     new_workers_run_a_command
+
     sc cluster rotate-key --now --yes
     within 60 eval "sc -o json cluster keys | jq -e '.waiting_for == []'"
     printed 'A new key'

@@ -1,8 +1,10 @@
 #!/bin/sh
-# The command that tests.sh runs as a task. It prints numbered lines until the file `end` appears, and exits with 7.
+# The command that tests.sh runs as a task. It prints numbered lines until the file `end` appears,
+# and exits with 7.
 #
 #   job.sh FOLDER SECONDS_PER_LINE
 cd "$1" || exit
+
 echo $$ >>starts
 env >environment
 umask >umask
@@ -13,7 +15,11 @@ temporary=$(mktemp)
 # Takes its time, so that systemd would remove mount and address meanwhile if nothing made it wait.
 terminated() {
     sleep 2
-    { echo SIGTERM; cat /srv/remote/file; ip -oneline address show dev lo | grep -o 192.0.2.1; } >terminated
+    {
+        echo SIGTERM
+        cat /srv/remote/file
+        ip -oneline address show dev lo | grep -o 192.0.2.1
+    } >terminated
     exit 9
 }
 trap terminated TERM
@@ -24,6 +30,7 @@ until [ -e end ]; do
     echo >>progress
     sleep "$2"
 done
+
 # More than a pipe holds.
 seq $((lines + 1)) 30000
 rm "$temporary" && mktemp >/dev/null && echo 'temporary files work'

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Lives through the first month of three servers, with real cron, Ansible, restic and ntfy. All chapters take about 25 minutes.
-# Each due time at which a server is up must have exactly one start. Each fault must send one message and one at its end, and nothing else
-# may send any.
+# Lives through the first month of three servers, with real cron, Ansible, restic and ntfy. All
+# chapters take about 25 minutes. Each due time at which a server is up must have exactly one start.
+# Each fault must send one message and one at its end, and nothing else may send any.
 #
 #   month.sh NEW_FOLDER PACKAGE CHAPTER…   the caller halts the machines in NEW_FOLDER/*
 #
@@ -50,7 +50,11 @@ halt() { halted_at[$1]=$(minute); $lab halt "$servers/$1"; }
 note_up() { down[$1]+=" $(seq $((halted_at[$1] + 1)) "$(minute)" | xargs) "; }
 boot() { $lab boot "$servers/$1"; note_up "$1"; }
 connect() { $lab connect "$servers"/{a,b,c}; }
-run_playbook() { on "$1" 'ansible-playbook --connection local --inventory localhost, /srv/jobs.yaml </dev/null 2>&1 | tail -n 2'; }
+
+run_playbook() {
+    on "$1" 'ansible-playbook --connection local --inventory localhost, /srv/jobs.yaml \
+        </dev/null 2>&1 | tail -n 2'
+}
 
 create() {
     local root=$servers/$1/root
@@ -58,22 +62,29 @@ create() {
     $lab create "$servers/$1" "$1"
     cp "$package" "$root/srv/sched.deb"
     cp .tools/bin/ntfy tests/systemd/jobs.yaml "$root/srv"
+
     # The library lets the test set the clock of the node, which a container shares with its host.
     cc -shared -fPIC -o "$root/usr/lib/shim.so" tests/src/chaos/tools/shim.c -ldl
     head -c 32 /dev/zero | install -m 0666 /dev/stdin "$root/srv/clock"
     printf '[Service]\nEnvironment=LD_PRELOAD=/usr/lib/shim.so CHAOS_SHIM=/srv/clock\nReadWritePaths=/srv/clock\n' |
         install -D -m 0644 /dev/stdin "$root/etc/systemd/system/schednode.service.d/clock.conf"
+
     $lab boot "$servers/$1"
     on "$1" 'dpkg -i /srv/sched.deb >/dev/null'
 }
 
-set_clock() { perl -e 'print pack("q", shift() * 1e9)' "$2" | dd of="$servers/$1/root/srv/clock" conv=notrunc status=none; }
+set_clock() {
+    perl -e 'print pack("q", shift() * 1e9)' "$2" |
+        dd of="$servers/$1/root/srv/clock" conv=notrunc status=none
+}
 
-# Installs a version of a package with a cron file on b. Without a terminal, dpkg fails if both sides have changed that file.
+# Installs a version of a package with a cron file on b. Without a terminal, dpkg fails if both
+# sides have changed that file.
 install_statistics() {
     on b "mkdir -p /srv/p/{DEBIAN,etc/cron.d}; cd /srv/p
         printf 'Package: statistics\nVersion: $1\nArchitecture: all\nMaintainer: nobody\nDescription: test\n' >DEBIAN/control
-        echo /etc/cron.d/statistics >DEBIAN/conffiles; echo '* * * * * root true $1' >etc/cron.d/statistics
+        echo /etc/cron.d/statistics >DEBIAN/conffiles
+        echo '* * * * * root true $1' >etc/cron.d/statistics
         dpkg-deb --build . /srv/p.deb; dpkg -i /srv/p.deb </dev/null" >/dev/null
 }
 
@@ -93,14 +104,22 @@ on a 'systemd-run --quiet /srv/ntfy serve --listen-http :8080 --visitor-request-
     systemctl enable --quiet --now backup.timer'
 
 step "the take-over"
-join=$(on a 'schednode setup --members a,b,c --allow-users root' | sed -n 's/^ *\(echo .* --read-key .*\)/\1/p')
+join=$(on a 'schednode setup --members a,b,c --allow-users root' |
+    sed -n 's/^ *\(echo .* --read-key .*\)/\1/p')
 # A repeated setup keeps the members.
 on a 'schednode setup --allow-users root' >/dev/null
 for host in b c; do on $host "$join"; done
-on a 'schedcli namespace set default --users root; schedcli channel set ops http://a:8080/ops --format ntfy; schedcli config set notify=ops' >/dev/null
-for host in a b c; do on $host 'schedcli import crontab --take-over; schedcli import systemd --take-over'; done
+
+on a 'schedcli namespace set default --users root
+    schedcli channel set ops http://a:8080/ops --format ntfy
+    schedcli config set notify=ops' >/dev/null
+for host in a b c; do
+    on $host 'schedcli import crontab --take-over; schedcli import systemd --take-over'
+done
 # Without a time limit, a job that keeps a daemon alive is reported as hanging after ten minutes.
-for host in a b c; do on $host "schedcli update $host.root~keep-alive --time-limit 30d" >/dev/null; done
+for host in a b c; do
+    on $host "schedcli update $host.root~keep-alive --time-limit 30d" >/dev/null
+done
 
 deployments() {
     step "a package with a cron file is upgraded, and removed"
@@ -176,6 +195,7 @@ on b 'dpkg --purge sched'
 on c 'systemctl stop schednode'
 expect_message '*no quorum*'
 for host in a c; do on $host 'dpkg --purge sched'; done
+
 backups=$(snapshots) last=$(($(minute) + 1))
 for host in a b c; do
     eventually grep -qx "$last cron" "$servers/$host/root/srv/ticks"
@@ -189,6 +209,7 @@ for host in a b c; do
     echo "$host: $(cut -d ' ' -f 2 "$ticks" | uniq -c | xargs)"
     for ((due = $(cut -d ' ' -f 1 "$ticks" | sed -n 1p); due <= last; due++)); do
         starts=$(grep -c "^$due " "$ticks" || true)
-        [[ $starts = 1 || $starts = 0 && ${down[$host]:-} = *" $due "* ]] || die "$host has $starts starts at $(date -d @$((due * 60)))"
+        [[ $starts = 1 || $starts = 0 && ${down[$host]:-} = *" $due "* ]] ||
+            die "$host has $starts starts at $(date -d @$((due * 60)))"
     done
 done

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Types the commands with a prompt in docs/tutorials/cron.md on three new machines, and checks that their jobs have moved.
+# Types the commands with a prompt in docs/tutorials/cron.md on three new machines, and checks that
+# their jobs have moved.
 #
 #   moving_in.sh NEW_FOLDER PACKAGE     the caller halts the machines in NEW_FOLDER/*
 set -euo pipefail
@@ -24,15 +25,20 @@ $lab connect "$servers"/{a,b,c}
 on a 'echo entry >/var/log/shop.log
     printf "/var/log/shop.log {\nsize 1\nrotate 3\n}\n" >/etc/logrotate.d/shop'
 on b 'pg_ctlcluster $(pg_lsclusters --no-header | cut -d " " -f 1,2) start
-    cd /; su postgres -c "createdb shop && psql --quiet shop -c \"create table orders as select 4711 as id\""
+    cd /
+    su postgres -c "createdb shop &&
+        psql --quiet shop -c \"create table orders as select 4711 as id\""
     install -d -o postgres /var/backups/postgres
     echo "30 2 * * * pg_dump shop >/var/backups/postgres/shop.sql" | crontab -u postgres -'
+
 on b 'timedatectl set-timezone Asia/Tokyo'
-refusal=$(on b '! TZ=Europe/Lisbon sudo schedcli import crontab 2>&1') || die "the import takes the zone of a login"
+refusal=$(on b '! TZ=Europe/Lisbon sudo schedcli import crontab 2>&1') ||
+    die "the import takes the zone of a login"
 [[ $refusal = *Europe/Lisbon*Asia/Tokyo* ]] || die "$refusal"
 
 mapfile -t lines < <(sed -n 's/^\([abc]\)\$ /\1 /p' docs/tutorials/cron.md)
-[[ ${#lines[@]} -gt 0 && ${#lines[@]} -le $COMMANDS_MAX ]] || die "the page has ${#lines[@]} commands"
+[[ ${#lines[@]} -gt 0 && ${#lines[@]} -le $COMMANDS_MAX ]] ||
+    die "the page has ${#lines[@]} commands"
 for line in "${lines[@]}"; do
     host=${line%% *} command=${line#* }
     if [[ $command = *…* ]]; then
@@ -40,6 +46,7 @@ for line in "${lines[@]}"; do
         [[ $pasted = ${command//…/*} ]] || die "the page shows '$command' for '$pasted'"
         command=$pasted
     fi
+
     echo "$host\$ ${command:0:100}"
     output=$(on "$host" "$command") || die "$output"
     echo "$output"
@@ -47,19 +54,30 @@ for line in "${lines[@]}"; do
 done
 
 ! on a 'schedcli get a.logrotate' 2>/dev/null || die "the timer of a package was taken over unasked"
-for host in a b; do on $host 'schedcli import systemd /lib/systemd/system/logrotate.timer --take-over'; done
+for host in a b; do
+    on $host 'schedcli import systemd /lib/systemd/system/logrotate.timer --take-over'
+done
 on a 'schedcli run a.logrotate --wait'
 same "the rotated log" entry "$(on a 'cat /var/log/shop.log.1')"
-dump=$(on c 'schedcli --output json list --label taken-over=b' | grep -o 'b\.postgres~pg_dump[^"]*' | sed -n 1p)
-same "the time of the dump" '02:30 JST' "$(on c 'schedcli list' | grep -F "$dump" | grep -o '02:30 [A-Z]*')"
+
+dump=$(on c 'schedcli --output json list --label taken-over=b' |
+    grep -o 'b\.postgres~pg_dump[^"]*' | sed -n 1p)
+same "the time of the dump" '02:30 JST' \
+    "$(on c 'schedcli list' | grep -F "$dump" | grep -o '02:30 [A-Z]*')"
 on c "schedcli run $dump --wait"
-same "the dump" 'postgres 644 1' "$(on b 'cd /var/backups/postgres; echo $(stat --format "%U %a" shop.sql) $(grep -cx 4711 shop.sql)')"
+same "the dump" 'postgres 644 1' "$(on b 'cd /var/backups/postgres
+    echo $(stat --format "%U %a" shop.sql) $(grep -cx 4711 shop.sql)')"
+
 on b 'schedcli run clean --wait'
-for host in a b c; do same "temporary files of $host" new "$(on $host 'cd /var/tmp; ls -d new old 2>/dev/null || true')"; done
+for host in a b c; do
+    same "temporary files of $host" new \
+        "$(on $host 'cd /var/tmp; ls -d new old 2>/dev/null || true')"
+done
 
 timer() { on "$1" 'systemctl show --value --property ActiveState logrotate.timer'; }
 same "logrotate.timer on a, b and c" 'inactive inactive active' "$(timer a) $(timer b) $(timer c)"
-same "active lines of the crontab of postgres" 0 "$(on b 'crontab -l -u postgres | grep -vc "^#" || true')"
+same "active lines of the crontab of postgres" 0 \
+    "$(on b 'crontab -l -u postgres | grep -vc "^#" || true')"
 on b 'schedcli import undo'
 same "logrotate.timer on a and b after b's undo" 'inactive active' "$(timer a) $(timer b)"
 on a 'schedcli check'

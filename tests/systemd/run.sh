@@ -1,9 +1,12 @@
 #!/usr/bin/env bash
-# Tests the Debian package under a real systemd, on a new machine for each daemon. Needs root. docs/contributing/proof.md lists the tests.
+# Tests the Debian package under a real systemd, on a new machine for each daemon. Needs root.
+# docs/contributing/proof.md lists the tests.
 #
-#   tests/systemd/run.sh [TEST…]    only the tests with these names, such as `restart`, `schedworker` or `schedworker/shutdown`
+#   tests/systemd/run.sh [TEST…]    only the tests with these names, such as `restart`,
+#                                   `schedworker` or `schedworker/shutdown`
 #   TARGET_DIR=…                    folder of the programs (default: target/debug)
-#   PACKAGES=…                      folder that keeps the packages; those that it already has are not built again
+#   PACKAGES=…                      folder that keeps the packages; those that it already has are
+#                                   not built again
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -26,7 +29,9 @@ finish() {
 
 clean_up() {
     local status=$? machine
-    for machine in "$work" "$work"/{servers,month}/*/; do [ ! -d "$machine" ] || $lab halt "$machine" || status=1; done
+    for machine in "$work" "$work"/{servers,month}/*/; do
+        [ ! -d "$machine" ] || $lab halt "$machine" || status=1
+    done
     rm -rf "$work"
     exit $status
 }
@@ -59,7 +64,8 @@ build_packages() {
     local version forms='deb tar'
     for version in "${VERSIONS[@]}"; do
         compgen -G "$packages/sched_${version}_*.deb" >/dev/null ||
-            TARGET_DIR=${TARGET_DIR:-target/debug} OUT=$packages VERSION=$version FORMS=$forms FAST=1 scripts/package.sh 2>"$work/log" ||
+            TARGET_DIR=${TARGET_DIR:-target/debug} OUT=$packages VERSION=$version FORMS=$forms \
+                FAST=1 scripts/package.sh 2>"$work/log" ||
             { cat "$work/log" >&2; exit 1; }
         forms=deb
     done
@@ -68,19 +74,23 @@ build_packages() {
 archive_has_the_files() {
     local file
     tar -tzf "$packages"/sched-*.tar.gz >"$work/files" || return
-    for file in bin/schednode 'bin/sched-supervise-[0-9]*' lib/systemd/system/schednode.service etc/sched/schednode.env \
-        share/man/man1/schedcli-enqueue.1.gz; do
+    for file in bin/schednode 'bin/sched-supervise-[0-9]*' lib/systemd/system/schednode.service \
+        etc/sched/schednode.env share/man/man1/schedcli-enqueue.1.gz; do
         grep -q "/$file\$" "$work/files" || { echo "no $file in the archive"; return 1; }
     done
 }
 
 symbols_are_separate() {
     local package program id
-    for package in sched sched-dbgsym; do dpkg-deb --extract "$packages/${package}_${VERSIONS[0]}"_*deb "$work/unpacked" || return; done
+    for package in sched sched-dbgsym; do
+        dpkg-deb --extract "$packages/${package}_${VERSIONS[0]}"_*deb "$work/unpacked" || return
+    done
+
     for program in "$work"/unpacked/usr/bin/*; do
         [ -z "$(nm "$program" 2>/dev/null)" ] || { echo "$program is not stripped"; return 1; }
         id=$(LC_ALL=C readelf --notes "$program" | sed -n 's/.*Build ID: //p')
-        nm "$work/unpacked/usr/lib/debug/.build-id/${id:0:2}/${id:2}.debug" | grep ' main$' || return
+        nm "$work/unpacked/usr/lib/debug/.build-id/${id:0:2}/${id:2}.debug" | grep ' main$' ||
+            return
     done
 }
 
@@ -89,8 +99,10 @@ new_machine() {
     $lab halt "$work"
     rm -rf "$work/root"
     $lab create "$work"
+
     mkdir -p "$files/next"
-    cp tests/systemd/{tests,job,hosts,probe,take_over}.sh README.md "$packages/sched_${VERSIONS[0]}"_*.deb "$files"
+    cp tests/systemd/{tests,job,hosts,probe,take_over}.sh README.md \
+        "$packages/sched_${VERSIONS[0]}"_*.deb "$files"
     cp "$packages/sched_${VERSIONS[1]}"_*.deb "$files/next"
     $lab boot "$work"
 }
@@ -98,11 +110,14 @@ new_machine() {
 # Runs a function of tests.sh for the current daemon.
 inside() { $lab exec "$work" /srv/lab/tests.sh "$daemon" "$1"; }
 
-across_shutdown() { inside before_shutdown && $lab halt "$work" && $lab boot "$work" && inside after_shutdown; }
+across_shutdown() {
+    inside before_shutdown && $lab halt "$work" && $lab boot "$work" && inside after_shutdown
+}
 
 emulated() {
     inside before_emulation && $lab halt "$work" &&
-        $lab emulate "$work" sh -c '"$@" && echo passed' sh /srv/lab/tests.sh "$daemon" "$1" | tee "$work/emulated" &&
+        $lab emulate "$work" sh -c '"$@" && echo passed' sh /srv/lab/tests.sh "$daemon" "$1" |
+        tee "$work/emulated" &&
         grep -qx passed "$work/emulated"
 }
 
@@ -121,7 +136,8 @@ is_any_wanted() {
 }
 
 reason=$($lab missing)
-command -v dh_builddeb >/dev/null || reason=${reason:-"debhelper is missing (scripts/setup.sh package installs it)"}
+command -v dh_builddeb >/dev/null ||
+    reason=${reason:-"debhelper is missing (scripts/setup.sh package installs it)"}
 [ -z "$reason" ] || { cannot_run "$reason"; finish; }
 
 # Not in /tmp, which often forbids programs and devices.
@@ -130,6 +146,7 @@ work=$(mktemp -d "$PWD/target/systemd.XXXXXX")
 trap clean_up EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
+
 packages=${PACKAGES:-$work/packages}
 build_packages
 check archive archive_has_the_files
@@ -137,19 +154,26 @@ check symbols symbols_are_separate
 
 for daemon in schednode schedworker; do
     tests=(restart sigkill upgrade invalid_setting repeated_failures)
-    if [ $daemon = schednode ]; then tests+=(readme no_quorum bad_setup)
-    else tests+=(end_while_stopped needrestart removal systemctl_kill priorities journal cgroups separation root_needs_both join like_cron
-        take_over_cron take_over_timers take_over_running_service take_over_bad_input take_over_services compare_journal); fi
+    if [ $daemon = schednode ]; then
+        tests+=(readme no_quorum bad_setup)
+    else
+        tests+=(end_while_stopped needrestart removal systemctl_kill priorities journal cgroups
+            separation root_needs_both join like_cron take_over_cron take_over_timers
+            take_over_running_service take_over_bad_input take_over_services compare_journal)
+    fi
+
     is_any_wanted "${tests[@]}" shutdown out_of_memory || continue
     new_machine
     for name in "${tests[@]}"; do check "$daemon/$name" inside "test_$name"; done
 done
+
 check $daemon/shutdown across_shutdown
 if is_wanted $daemon/out_of_memory; then
     reason=$($lab missing emulate)
     if [ -n "$reason" ]; then cannot_run "$daemon/out_of_memory: $reason"
     else check $daemon/out_of_memory emulated test_out_of_memory; fi
 fi
+
 $lab halt "$work"
 check moving_in tests/systemd/moving_in.sh "$work/servers" "$packages/sched_${VERSIONS[0]}"_*.deb
 for chapter in deployments partition outages; do check month/$chapter month $chapter; done
