@@ -21,10 +21,24 @@ from typing import cast
 
 from drivers import LIBRARIES, Client, DriverError, Process
 
-#: Mean time between two calls, and between two kills of a worker, in seconds.
-CALL_INTERVAL, KILL_INTERVAL = 0.15, 25
-#: Time for all calls to end after the load, and further time to read each result.
-END_TIMEOUT, READ_TIME = 90, 0.01
+#: Mean time between two calls, in seconds.
+CALL_INTERVAL = 0.15
+#: Time between two kills of a worker, in seconds.
+KILL_INTERVAL = 25
+#: Time for all calls to end after the load, in seconds.
+END_TIMEOUT = 90
+#: Further time to read each result, in seconds.
+READ_TIME = 0.01
+
+#: The job and the options of each kind of call, and how often each kind is chosen.
+KINDS = [
+    ("mark", {}),
+    ("mark", {"delay": "2s"}),
+    ("limited", {}),
+    ("span", {"key": "k"}),
+    ("steps", {}),
+]
+WEIGHTS = [9, 3, 1, 3, 1]
 #: The program of the job `steps`, and its result.
 PROGRAM = [
     {"run": "a"},
@@ -38,6 +52,8 @@ PROGRAM_RESULT = ["a", None, [["b"]], "c"]
 def run_load(
     language: str, folder: Path, rng: random.Random, stack: ExitStack
 ) -> list[str]:
+    """Enqueues calls and kills workers until there is input. Returns the violations."""
+
     def environment(**settings: int) -> dict[str, str]:
         common = {
             "app": language,
@@ -50,99 +66,93 @@ def run_load(
         return {"CONFORMANCE": json.dumps(common | settings)}
 
     def start_worker(prefetch: int) -> Process:
-        return stack.enter_context(
-            Process(
-                [*LIBRARIES[language], "worker"],
-                environment(prefetch=prefetch),
-                stdout=DEVNULL,
-                stderr=log,
-            )
-        )
+        command = [*LIBRARIES[language], "worker"]
+        env = environment(prefetch=prefetch)
+        return stack.enter_context(Process(command, env, stdout=DEVNULL, stderr=log))
 
     log = stack.enter_context(open(folder / "workers.log", "w"))
     client = stack.enter_context(
         Client([*LIBRARIES[language], "client"], environment(), stdout=PIPE)
     )
-    workers, calls = (
-        {prefetch: start_worker(prefetch) for prefetch in (0, 8)},
-        dict[str, tuple[str, str]](),
-    )
-    kinds = [
-        ("mark", {}),
-        ("mark", {"delay": "2s"}),
-        ("limited", {}),
-        ("span", {"key": "k"}),
-        ("steps", {}),
-    ]
+    workers = {prefetch: start_worker(prefetch) for prefetch in (0, 8)}
+
+    # The job and the tag of each acknowledged call. Calls of `span` share a key, so the
+    # tag that runs is not known.
+    calls: dict[str, tuple[str, str]] = {}
     kill_at = time.monotonic() + rng.uniform(0, KILL_INTERVAL)
     while not select.select([sys.stdin], [], [], rng.expovariate(1 / CALL_INTERVAL))[0]:
         if time.monotonic() > kill_at:
-            prefetch, kill_at = (
-                rng.choice(list(workers)),
-                time.monotonic() + KILL_INTERVAL,
-            )
+            prefetch = rng.choice(list(workers))
+            kill_at = time.monotonic() + KILL_INTERVAL
             workers[prefetch].kill()
             workers[prefetch] = start_worker(prefetch)
-        job, options = rng.choices(kinds, [9, 3, 1, 3, 1])[0]
+
+        job, options = rng.choices(KINDS, WEIGHTS)[0]
         tag = os.urandom(6).hex()
-        args: dict[str, object] = (
-            {"tag": tag, "program": PROGRAM} if job == "steps" else {"tag": tag}
-        )
+        args: dict[str, object] = {"tag": tag}
+        if job == "steps":
+            args["program"] = PROGRAM
         with suppress(DriverError):
-            calls.setdefault(
-                client.enqueue(job, args, **options),
-                (job, "" if job == "span" else tag),
-            )
+            call = client.enqueue(job, args, **options)
+            calls.setdefault(call, (job, "" if job == "span" else tag))
+
     # Without a line, the test has failed or was interrupted, and its cluster is gone.
     if not cast(BufferedReader, sys.stdin.buffer).peek():
         return []
 
-    wrongs, results, deleted, until = (
-        [],
-        [],
-        [],
-        time.monotonic() + END_TIMEOUT + READ_TIME * len(calls),
-    )
-    for call, (job, tag) in calls.items():
-        try:
-            result, expected = (
-                client.result(call, max(0, until - time.monotonic())),
-                PROGRAM_RESULT if job == "steps" else tag,
-            )
-            results.append(tag or result)
-            wrongs += (
-                [f"run {call} has the result {result}, not {expected}"]
-                if tag and result != expected
-                else []
-            )
-        except DriverError as error:
-            if os.environ.get("DELETES_CALLS") == "true" and "does not exist" in str(
-                error
-            ):
-                deleted.append(tag)
-            else:
-                wrongs.append(f"run {call}: {error}")
+    violations, finished, deleted = read_results(client, calls)
+
     events = [line.split() for line in (folder / "events").read_text().splitlines()]
-    wrongs += [
-        f"{tag} has finished and never started"
-        for tag in set(results) - {tag for _, tag in events}
-    ]
-    wrongs += [
-        f"{tag} was deleted and never started"
-        for tag in set(deleted) - {tag for _, tag in events}
-        if tag
-    ]
-    wrongs += [
-        f"a worker has exited with {code}"
-        for worker in workers.values()
-        if (code := worker.popen.poll()) is not None
-    ]
-    wrongs += [f"only {len(calls)} calls were acknowledged"] if len(calls) < 10 else []
+    started = {tag for _, tag in events}
+    for tag in set(finished) - started:
+        violations.append(f"{tag} has finished and never started")
+    for tag in set(deleted) - started:
+        if tag:
+            violations.append(f"{tag} was deleted and never started")
+
+    for worker in workers.values():
+        code = worker.popen.poll()
+        if code is not None:
+            violations.append(f"a worker has exited with {code}")
+    if len(calls) < 10:
+        violations.append(f"only {len(calls)} calls were acknowledged")
+
     print(
-        f"{language}: {len(calls)} calls, {len(results)} results, {len(deleted)} deleted",
+        f"{language}: {len(calls)} calls, {len(finished)} results, "
+        f"{len(deleted)} deleted",
         file=sys.stderr,
     )
-    return wrongs + find_overlaps(events)
+    return violations + find_overlaps(events)
+
+
+def read_results(
+    client: Client, calls: dict[str, tuple[str, str]]
+) -> tuple[list[str], list[str], list[str]]:
+    """Waits for all calls. Returns the violations, the tags of the finished calls, and
+    the tags of the deleted calls.
+    """
+    violations = []
+    finished = []
+    deleted = []
+    may_delete = os.environ.get("DELETES_CALLS") == "true"
+    until = time.monotonic() + END_TIMEOUT + READ_TIME * len(calls)
+
+    for call, (job, tag) in calls.items():
+        try:
+            result = client.result(call, max(0, until - time.monotonic()))
+        except DriverError as error:
+            if may_delete and "does not exist" in str(error):
+                deleted.append(tag)
+            else:
+                violations.append(f"run {call}: {error}")
+            continue
+
+        finished.append(tag or result)
+        expected = PROGRAM_RESULT if job == "steps" else tag
+        if tag and result != expected:
+            violations.append(f"run {call} has the result {result}, not {expected}")
+
+    return violations, finished, deleted
 
 
 def find_overlaps(events: list[list[str]]) -> list[str]:
@@ -157,12 +167,13 @@ def find_overlaps(events: list[list[str]]) -> list[str]:
 
 
 def check(language: str) -> None:
-    (folder := Path(sys.argv[1], language)).mkdir()
+    folder = Path(sys.argv[1], language)
+    folder.mkdir()
+    rng = random.Random(sys.argv[2] + language)
+
     with ExitStack() as stack:
-        for wrong in run_load(
-            language, folder, random.Random(sys.argv[2] + language), stack
-        )[:20]:
-            print(f"{language}: {wrong}")
+        for violation in run_load(language, folder, rng, stack)[:20]:
+            print(f"{language}: {violation}")
 
 
 if __name__ == "__main__":

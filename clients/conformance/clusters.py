@@ -29,7 +29,8 @@ BINARIES = Path(os.environ.get("TARGET_DIR", REPOSITORY / "target" / "debug"))
 SOON = 30.0
 #: First and longest pause between two checks of a condition. Most checks cost a node a
 #: TLS handshake, and frequent ones starve it.
-PAUSE_MIN, PAUSE_MAX = 0.05, 0.4
+PAUSE_MIN = 0.05
+PAUSE_MAX = 0.4
 
 # The tests start Python hundreds of times. Without a shared cache of compiled modules,
 # each start would take a second.
@@ -39,16 +40,23 @@ os.environ.update(
 
 
 def eventually(what: str, look: Callable[[], Any], limit: float = SOON) -> Any:
-    """Looks until it returns something; what it raised last is shown when time is up."""
-    until, last, pause = time.monotonic() + limit, None, PAUSE_MIN
+    """Calls `look` until it returns a true value, and returns that value.
+
+    After `limit` seconds, it fails with the last value or exception.
+    """
+    until = time.monotonic() + limit
+    last = None
+    pause = PAUSE_MIN
+
     while True:
         try:
-            found = look()
-            if found:
-                return found
-            last = found
+            value = look()
+            if value:
+                return value
+            last = value
         except Exception as error:  # noqa: BLE001 - shown below
             last = error
+
         if time.monotonic() >= until:
             raise AssertionError(f"{what}: not within {limit} s: {last!r}")
         time.sleep(pause)
@@ -88,6 +96,7 @@ class Node:
             assert self.process is not None and self.process.poll() is None, (
                 self.log.read_text()
             )
+
             words = (
                 line.split()
                 for line in self.log.read_text(errors="replace").splitlines()
@@ -99,7 +108,7 @@ class Node:
         return str(eventually(f"{self.name} prints {key}", look))
 
     def kill(self) -> None:
-        """kill -9, of what it runs too."""
+        """Kills the node and the processes in its group with SIGKILL."""
         if self.process is not None:
             try:
                 os.killpg(self.process.pid, signal.SIGKILL)
@@ -138,11 +147,12 @@ class Cluster:
             self.addresses.append(node.printed("clients"))
         else:
             ports = _free_ports(2 * nodes)
-            clients, peers = ports[:nodes], ports[nodes:]
+            clients = ports[:nodes]
+            peers = ports[nodes:]
             members = ",".join(f"127.0.0.1:{port}" for port in peers)
-            for number, (client, peer) in enumerate(
-                zip(clients, peers, strict=True), 1
-            ):
+
+            pairs = zip(clients, peers, strict=True)
+            for number, (client, peer) in enumerate(pairs, 1):
                 node = Node(
                     folder,
                     f"n{number}",
@@ -157,6 +167,7 @@ class Cluster:
                 self.nodes.append(node)
                 self.addresses.append(f"127.0.0.1:{client}")
                 node.start()
+
         self.endpoints = ",".join(self.addresses)
         eventually(
             "the cluster is ready",
@@ -174,6 +185,7 @@ class Cluster:
             "--deadline=50s",
             *arguments,
         ]
+
         # Linux shares processors among sessions. In ours, it would split one share with
         # all tests, and could miss its timeout.
         done = subprocess.run(
@@ -184,6 +196,7 @@ class Cluster:
             timeout=60,
             start_new_session=True,
         )
+
         assert done.returncode == 0, (
             f"{command}: {done.returncode}\n{done.stdout}\n{done.stderr}"
         )
@@ -242,6 +255,7 @@ class Cluster:
         """Returns a connection to a node that runs."""
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.load_verify_locations(self.ca_file)
+
         connection = http.client.HTTPConnection(self._live_address(), timeout=2 * SOON)
         connection.connect()
         connection.sock = tls.wrap_socket(
@@ -255,6 +269,7 @@ class Cluster:
             "Authorization": f"Bearer {self._admin_token}",
             "Content-Type": "application/json",
         }
+
         with closing(self.connect()) as connection:
             connection.request(
                 method,
@@ -264,6 +279,7 @@ class Cluster:
             )
             answer = connection.getresponse()
             text = answer.read().decode()
+
         assert answer.status < 300, f"{method} {path}: {text}"
         return (
             json.loads(text) if "json" in answer.getheader("Content-Type", "") else text
@@ -283,22 +299,13 @@ class ShiftedClock:
     """The wall clock of all programs that get this environment."""
 
     def __init__(self, folder: Path) -> None:
-        library, self._controls, self._seconds = (
-            folder / "shim.so",
-            folder / "shim",
-            0.0,
-        )
-        subprocess.run(
-            [
-                "cc",
-                "-shared",
-                "-fPIC",
-                "-o",
-                library,
-                REPOSITORY / "tests/src/chaos/tools/shim.c",
-            ],
-            check=True,
-        )
+        library = folder / "shim.so"
+        source = REPOSITORY / "tests/src/chaos/tools/shim.c"
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+
+        self._controls = folder / "shim"
+        self._seconds = 0.0
+
         self._controls.write_bytes(bytes(32))
         self.environment = {
             "LD_PRELOAD": str(library),
@@ -313,9 +320,7 @@ class ShiftedClock:
 
 @pytest.fixture
 def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ShiftedClock:
-    """It holds for the programs that start afterwards, so name it before other
-    fixtures.
-    """
+    """A clock for the programs that start afterwards. List it before other fixtures."""
     shifted = ShiftedClock(tmp_path)
     for name, value in shifted.environment.items():
         monkeypatch.setenv(name, value)
@@ -325,12 +330,12 @@ def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ShiftedClock:
 def _free_ports(count: int) -> list[int]:
     sockets = [socket.socket() for _ in range(count)]
     try:
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [one.getsockname()[1] for one in sockets]
+        for listener in sockets:
+            listener.bind(("127.0.0.1", 0))
+        return [listener.getsockname()[1] for listener in sockets]
     finally:
-        for one in sockets:
-            one.close()
+        for listener in sockets:
+            listener.close()
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -340,6 +345,7 @@ def own_settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """
     # Some tests crash their workers.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+
     with pytest.MonkeyPatch.context() as environment:
         for name in [name for name in os.environ if name.startswith("SCHED_")]:
             environment.delenv(name)

@@ -32,6 +32,7 @@ def postgresql_server() -> Iterator[str]:
             "stdout": subprocess.DEVNULL,
             "start_new_session": True,
         }
+
         subprocess.run(
             [
                 PROGRAMS / "initdb",
@@ -47,6 +48,7 @@ def postgresql_server() -> Iterator[str]:
             check=True,
             **options,
         )
+
         with subprocess.Popen(
             [PROGRAMS / "postgres", "-D", "data", "-k", folder, "-h", "", "-F"],
             **options,
@@ -59,7 +61,7 @@ def postgresql_server() -> Iterator[str]:
 def postgresql(
     postgresql_server: str, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[psycopg.Connection]:
-    """A connection to an empty database, which the environment names for all programs."""
+    """A connection to an empty database. The environment names it for all programs."""
     name = f"test_{os.urandom(4).hex()}"
     for variable, value in {
         "PGHOST": postgresql_server,
@@ -67,10 +69,12 @@ def postgresql(
         "PGDATABASE": name,
     }.items():
         monkeypatch.setenv(variable, value)
+
     with eventually(
         "PostgreSQL is ready",
         lambda: psycopg.connect(dbname="postgres", autocommit=True),
     ) as connection:
         connection.execute(f"CREATE DATABASE {name}")
+
     with psycopg.connect(autocommit=True) as connection:
         yield connection

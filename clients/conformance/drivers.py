@@ -124,6 +124,7 @@ class Application:
         self.token = cluster.create_token(self.name, "app")
         self.settings: dict[str, Any] = {}
         """Settings for all workers and clients that start later."""
+
         self._processes: list[Process] = []
         self._policies: dict[str, Any] = {}
         self._keepers: list[threading.Thread] = []
@@ -175,6 +176,7 @@ class Application:
             }
         else:
             command = [*LIBRARIES[self.language], "worker"]
+
         self._processes.append(Process(command, env, stdout=stdout, stderr=stderr))
         return self._processes[-1]
 
@@ -212,7 +214,11 @@ class Application:
         if self.language == "shell":
             # This worker publishes no jobs, so it gets a task in its queue.
             action = {"queue": self.name, "payload": {"job": job, "args": args or {}}}
-            return f"{self.cluster.api('POST', '/tasks', {'action': action, 'policy': policy})['id']}:1"
+            task = self.cluster.api(
+                "POST", "/tasks", {"action": action, "policy": policy}
+            )
+            return f"{task['id']}:1"
+
         options = {
             name: policy.pop(name)
             for name in ("delay", "priority", "tries")
@@ -220,19 +226,16 @@ class Application:
         }
         if policy:
             self.update(job, **policy)
-        return str(
-            self.cluster.api(
-                "POST",
-                "/calls",
-                [{"job": f"{self.name}.{job}", "args": args or {}, **options}],
-            )["runs"][0]
-        )
+
+        call = {"job": f"{self.name}.{job}", "args": args or {}, **options}
+        return str(self.cluster.api("POST", "/calls", [call])["runs"][0])
 
     def update(self, job: str, **policy: Any) -> None:
         """Sets policies of a job, as an operator does."""
         if job not in self._policies:
             # A call creates the job, in case no worker has published it yet.
             self.cluster.api("POST", f"/runs/{self.submit(job, delay='1h')}/cancel")
+
         if self._policies.get(job) != policy:
             self.cluster.api("PATCH", f"/tasks/{self.name}.{job}", {"policy": policy})
             self._policies[job] = policy

@@ -94,20 +94,23 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(length)
         if len(body) < length:
             raise ConnectionAbortedError
+
         request = Request(self.path, dict(self.headers), json.loads(body or "null"))
         self.server.requests.append(request)
         fault = None if self.path == "/trust" else self.server.choose_fault(request)
+
         if fault is Fault.SILENCE:
             self.server.closed.wait()
         if fault in (Fault.SILENCE, Fault.DROP_REQUEST):
             raise ConnectionAbortedError
         if fault is Fault.UNAVAILABLE:
-            problem = b'{"status": 503, "code": "no_quorum", "detail": "no quorum"}'
+            error = b'{"status": 503, "code": "no_quorum", "detail": "no quorum"}'
             self.wfile.write(
-                b"HTTP/1.1 503 \r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"
-                % (len(problem), problem)
+                b"HTTP/1.1 503 \r\nContent-Type: application/json\r\n"
+                b"Content-Length: %d\r\n\r\n%b" % (len(error), error)
             )
             return
+
         if fault is Fault.FORGET_TOKEN:
             del self.headers["Authorization"]
         if fault is Fault.DELAY_REQUEST:
@@ -115,10 +118,12 @@ class _Handler(BaseHTTPRequestHandler):
         if fault is Fault.REPEAT:
             self._forward(body)
         answer, content = self._forward(body)
+
         if fault is Fault.DROP_ANSWER:
             raise ConnectionAbortedError
         if fault is Fault.DELAY_ANSWER:
             time.sleep(DELAY)
+
         self.server.on_answer(content)
         self.send_response_only(answer.status)
         for name, value in answer.getheaders():
@@ -140,9 +145,14 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def _create_certificate(folder: Path, is_impostor: bool) -> ssl.SSLContext:
-    key, certificate = folder / "proxy.key", folder / "proxy.crt"
+    key = folder / "proxy.key"
+    certificate = folder / "proxy.crt"
     cluster_key = Path(os.environ["XDG_STATE_HOME"], "sched/cluster.key")
-    command = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=sched.internal"
+
+    command = (
+        "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 "
+        "-subj /CN=sched.internal"
+    )
     extensions = [
         "-addext",
         "subjectAltName=DNS:sched.internal",
@@ -155,6 +165,7 @@ def _create_certificate(folder: Path, is_impostor: bool) -> ssl.SSLContext:
         check=True,
         capture_output=True,
     )
+
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certificate, key)
     return tls

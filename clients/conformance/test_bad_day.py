@@ -60,11 +60,8 @@ def alerts(three: Cluster) -> Iterator[list[Any]]:
 
     class Webhook(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
-            received.extend(
-                json.loads(self.rfile.read(int(self.headers["Content-Length"])))[
-                    "problems"
-                ]
-            )
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            received.extend(json.loads(body)["problems"])
             self.send_response_only(204)
             self.end_headers()
 
@@ -140,15 +137,15 @@ def test_bad_deployment_is_repaired_from_the_command_line(
 
         # Each error sends an alert of its own.
         old = deploy("bad")
-        python(
-            f"app.enqueue_many(charge.prepare(order) for order in range({FAILING + FLOOD}))"
-        )
+        orders = f"range({FAILING + FLOOD})"
+        python(f"app.enqueue_many(charge.prepare(order) for order in {orders})")
         check_other_job()
         eventually(
             "the calls fail, and others reach the API",
             lambda: job()["failed"] == FAILING and charged(),
             BACKLOG_LIMIT,
         )
+
         eventually(
             "two alerts",
             lambda: alerted("opened", "TimeoutError") and alerted("opened", "KeyError"),
@@ -166,12 +163,14 @@ def test_bad_deployment_is_repaired_from_the_command_line(
         assert len(before) < FLOOD
         python(f"charge.enqueue({FAILING + FLOOD})")
         waiting = FLOOD + 1 - len(before)
+
         schedcli("update shop.charge --rate 5/1h")
         rows = schedcli("list").splitlines()
         assert max(map(len, rows)) <= 100
         assert ["shop.charge", "(paused)", "0", str(waiting), "0", str(FAILING)] in [
             row.split()[1:7] for row in rows
         ]
+
         details = schedcli("get shop.charge")
         assert f"{half} \N{MULTIPLICATION SIGN} KeyError in charge" in details
         calls = schedcli("runs shop.charge --error KeyError --limit 3")
@@ -186,6 +185,7 @@ def test_bad_deployment_is_repaired_from_the_command_line(
         assert schedcli("cancel shop.charge --error KeyError --yes").startswith(
             f"{half} "
         )
+
         check_other_job()
         assert (job()["waiting"], job()["failed"], charged()) == (
             waiting + half,
@@ -211,6 +211,7 @@ def test_bad_deployment_is_repaired_from_the_command_line(
             BACKLOG_LIMIT,
         )
         assert charged() == expected
+
         assert not any(
             job()[field]
             for field in ("scheduled", "waiting", "running", "failed", "overrides")

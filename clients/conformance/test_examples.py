@@ -54,6 +54,7 @@ def run_through_kills(
             "the worker has a result",
             lambda: any(request.has_results for request in proxy.requests),
         )
+
     with Process(worker, env, cwd=cwd) as survivor:
         cluster.kill_leader()
         for number in range(CALLS // 2, CALLS):
@@ -101,9 +102,8 @@ def test_typescript_example_delivers_every_webhook(
         """Fails the first delivery of each event."""
 
         def do_POST(self) -> None:
-            order = json.loads(self.rfile.read(int(self.headers["Content-Length"])))[
-                "order"
-            ]
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            order = json.loads(body)["order"]
             self.send_response_only(204 if order in received else 503)
             received.append(order)
             self.end_headers()
@@ -139,6 +139,7 @@ def test_typescript_example_delivers_every_webhook(
                 "webhooks.delete_old_receipts",
             )
         subscriber.shutdown()
+
     receipts = [
         json.loads(file.read_text()) for file in (tmp_path / "receipts").iterdir()
     ]
@@ -182,11 +183,9 @@ def python_worker(target: str) -> list[str]:
 def test_python_example_for_fastapi_writes_every_invoice(
     three: Cluster, tmp_path: Path
 ) -> None:
-    folder, env, ids = (
-        REPOSITORY / "examples/fastapi",
-        cluster_env(three) | {"ARCHIVE": str(tmp_path)},
-        [],
-    )
+    folder = REPOSITORY / "examples/fastapi"
+    env = cluster_env(three) | {"ARCHIVE": str(tmp_path)}
+    ids = []
     with python_server(folder, env, "web:api") as address:
 
         def enqueue(number: int) -> None:

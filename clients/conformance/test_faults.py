@@ -14,18 +14,18 @@ def test_enqueue_takes_effect_once_when_answers_are_lost(
 ) -> None:
     faults = itertools.cycle([Fault.DROP_ANSWER, Fault.DROP_REQUEST, Fault.REPEAT])
     proxy.choose_fault = lambda _: next(faults)
+
     client = app.start_client(proxy.address)
     calls = [
         client.enqueue("mark", {"tag": "a"}),
         client.enqueue("mark", {"tag": "b"}, delay="1ms"),
     ]
     calls += client.call("enqueue_many", job="mark", args=[{"tag": "c"}, {"tag": "d"}])
+
     app.start_worker()
     assert [client.result(call) for call in calls] == list("abcd")
-    assert sorted(
-        run["run"]
-        for run in app.cluster.api("GET", f"/tasks/{app.name}.mark/runs")["runs"]
-    ) == sorted(calls)
+    runs = app.cluster.api("GET", f"/tasks/{app.name}.mark/runs")["runs"]
+    assert sorted(run["run"] for run in runs) == sorted(calls)
 
 
 def test_killed_leader_interrupts_neither_handlers_nor_calls(
@@ -33,12 +33,14 @@ def test_killed_leader_interrupts_neither_handlers_nor_calls(
 ) -> None:
     app.start_worker(slots=2)
     held = app.hold("held", lease="1m")
+
     for tag in "ab":
         before = app.client.enqueue("echo", {"value": tag})
         leader = three.kill_leader()
         after = app.client.enqueue("echo", {"value": tag})
         assert app.client.result(before) == app.client.result(after) == tag
         leader.start()
+
     app.release("held")
     assert eventually("the end", lambda: app.wait_for_end(held))["attempts"] == 1
     assert app.events() == ["start held"]
@@ -55,10 +57,9 @@ def test_silent_node_is_passed_over(app: Application) -> None:
 
 def test_handler_that_blocks_beyond_its_lease_runs_once(app: Application) -> None:
     app.start_worker()
-    assert (
-        app.wait_for_end(app.submit("block", {"tag": "a", "seconds": 13}))["attempts"]
-        == 1
-    )
+    call = app.submit("block", {"tag": "a", "seconds": 13})
+    assert app.wait_for_end(call)["attempts"] == 1
+
     app.wait_for_end(app.submit("mark", {"tag": "b"}))
     assert app.events() == ["start a", "end a", "start b"]
 
@@ -86,12 +87,12 @@ def test_prefetched_job_starts_neither_after_its_cancel_nor_without_contact(
 ) -> None:
     app.start_worker(proxy.address, prefetch=2)
     app.hold("a", group=f"{app.name}:1")
-    cancelled, waiting = (
-        prefetch(app, proxy, "cancelled"),
-        prefetch(app, proxy, "waiting"),
-    )
+    cancelled = prefetch(app, proxy, "cancelled")
+    waiting = prefetch(app, proxy, "waiting")
+
     app.cluster.api("POST", f"/runs/{cancelled}/cancel")
     app.wait_for_end(cancelled, "TERMINATED")
+
     proxy.choose_fault = lambda _: Fault.SILENCE
     eventually("the lease ends", lambda: app.run(waiting)["state"] == "PENDING")
     assert app.events() == ["start a", "stop a"]
@@ -104,6 +105,7 @@ def test_default_prefetch_grows_with_quick_jobs_and_is_given_back_behind_slow_on
         app.client.call("enqueue_many", job="mark", args=[{"tag": "quick"}] * 100)
     app.update("hold", priority=-1)
     app.client.call("enqueue_many", job="hold", args=[{"tag": "slow"}] * 80)
+
     app.start_worker(proxy.address, slots=40)
     app.wait_for_event("start slow")
 
@@ -124,8 +126,10 @@ def test_sigterm_finishes_running_jobs_and_gives_back_the_others(
     worker = app.start_worker(proxy.address, prefetch=1)
     running = app.hold("a")
     waiting = prefetch(app, proxy, "b")
+
     worker.popen.terminate()
     eventually("it is given back", lambda: app.run(waiting)["state"] == "PENDING")
+
     app.release("a")
     assert worker.popen.wait(SOON) == 0
     assert (app.run(running)["state"], app.events(), app.workers()) == (
@@ -141,6 +145,7 @@ def test_job_that_outlasts_the_grace_moves_without_using_a_try(
     worker = app.start_worker(grace=0.2)
     call = app.hold("a", tries=1, lease="5m")
     worker.stop()
+
     app.release("a")
     app.start_worker()
     assert app.wait_for_end(call)["losses"] == 0
@@ -161,6 +166,7 @@ def test_revoked_token_ends_the_worker_with_a_message(
 ) -> None:
     worker = app.start_worker()
     eventually("it connects", app.workers)
+
     app.cluster.api("DELETE", f"/tokens/{app.token.split('_')[2]}")
     assert worker.popen.wait(SOON) != 0
     printed = capfd.readouterr().err
@@ -173,9 +179,8 @@ def test_impostor_with_the_public_certificate_gets_no_token(app: Application) ->
         app.start_worker(endpoints)
         client = app.start_client(endpoints)
         assert client.result(client.enqueue("add", {"a": 1, "b": 2})) == 3
-        assert {request.path for request in impostor.requests} == {
-            "/trust"
-        } and "sched_" not in str(impostor.requests)
+        assert {request.path for request in impostor.requests} == {"/trust"}
+        assert "sched_" not in str(impostor.requests)
 
 
 def test_node_of_another_cluster_gets_no_token(
@@ -184,9 +189,8 @@ def test_node_of_another_cluster_gets_no_token(
     app.token = f"sched_{'a' * 26}_7_{'a' * 52}"
     with pytest.raises(DriverError, match="does not belong to cluster"):
         app.start_client(proxy.address).enqueue("add", {"a": 1, "b": 2})
-    assert {request.path for request in proxy.requests} == {
-        "/trust"
-    } and "sched_" not in str(proxy.requests)
+    assert {request.path for request in proxy.requests} == {"/trust"}
+    assert "sched_" not in str(proxy.requests)
 
 
 def test_refusal_by_one_node_does_not_end_the_worker(

@@ -18,12 +18,11 @@ def test_hooks_surround_the_process_and_each_try_and_pass_a_tenant(
     app: Application,
 ) -> None:
     app.settings["hooks"] = True
-    call, worker = (
-        app.client.enqueue("flaky", {"tag": "a", "failures": 1}),
-        app.start_worker(),
-    )
+    call = app.client.enqueue("flaky", {"tag": "a", "failures": 1})
+    worker = app.start_worker()
     assert app.client.result(call) == 2
     worker.stop()
+
     tries = [
         "enter flaky ann",
         "start a",
@@ -43,8 +42,10 @@ def test_a_faulty_hook_is_reported_and_loses_no_call(
     call = app.client.enqueue("mark", {"tag": "a"})
     printed = capfd.readouterr().err
     assert "a faulty hook" in printed and "is left out" in printed
+
     app.start_worker()
     assert "a faulty hook" in app.wait_for_end(call, "FAILED")["reason"]
+
     (app.folder / "faulty").unlink()
     app.cluster.api("POST", f"/runs/{call}/retry")
     assert app.client.result(call) == "a" and "enter mark ann" in app.events()
@@ -57,25 +58,28 @@ def test_each_last_failure_reaches_its_hook_once_even_if_the_worker_has_died(
     first = app.start_worker()
     lost = app.hold("lost", delivery="at-most-once")
     first.kill()
+
     app.update("hold", time_limit="50ms")
     app.start_worker()
+    raised = app.client.enqueue("flaky", {"tag": "raised", "failures": 9})
+    slow = app.client.enqueue("hold", {"tag": "slow"})
     expected = {
         f"hold {lost} lost": "",
-        f"flaky {app.client.enqueue('flaky', {'tag': 'raised', 'failures': 9})} raised": "try 3 failed",
-        f"hold {app.client.enqueue('hold', {'tag': 'slow'})} slow": "time limit",
+        f"flaky {raised} raised": "try 3 failed",
+        f"hold {slow} slow": "time limit",
     }
     app.client.call(
         "cancel", id=app.client.enqueue("mark", {"tag": "cancelled"}, delay="1h")
     )
+
     eventually("three hooks finish", lambda: app.job("on_failure")["finished"] == 3)
-    found = [
+    failures = [
         event.removeprefix("failure ").split(": ", 1)
         for event in app.events()
         if event.startswith("failure ")
     ]
-    assert sorted(run for run, _ in found) == sorted(expected) and all(
-        expected[run] in reason for run, reason in found
-    )
+    assert sorted(run for run, _ in failures) == sorted(expected)
+    assert all(expected[run] in reason for run, reason in failures)
     assert app.events().count("enter on_failure ann") == 2
 
 
@@ -91,12 +95,10 @@ def sentry(app: Application) -> Iterator[list[Any]]:
                 chunk := self.rfile.read(int(self.rfile.readline(), 16) + 2)[:-2]
             ):
                 body += chunk
-            items = map(
-                json.loads,
-                (
-                    gzip.decompress(body) if self.headers["Content-Encoding"] else body
-                ).splitlines(),
-            )
+            if self.headers["Content-Encoding"]:
+                body = gzip.decompress(body)
+
+            items = map(json.loads, body.splitlines())
             events.extend(item for item in items if item.get("level") == "error")
             self.send_response_only(200)
             self.end_headers()
@@ -119,6 +121,7 @@ def test_sentry_gets_one_event_for_each_failure_in_the_trace_of_its_request(
         "options": {"hold": {"time_limit": "200ms"}},
         "has_older_packages": is_older,
     }
+
     worker = app.start_worker()
     app.client.result(app.client.enqueue("snooze"))
     app.client.result(
@@ -127,6 +130,7 @@ def test_sentry_gets_one_event_for_each_failure_in_the_trace_of_its_request(
             {"tag": "suspended", "program": [{"sleep": "pause", "for": "100ms"}]},
         )
     )
+
     raised, first = app.client.call(
         "request", job="flaky", args={"tag": "a", "failures": 9}
     )
@@ -136,18 +140,19 @@ def test_sentry_gets_one_event_for_each_failure_in_the_trace_of_its_request(
         lambda: app.job("on_failure")["finished"] == 2 and len(sentry) >= 4,
     )
     worker.stop()
+
     found = sorted(
         (event["tags"]["run"], event["contexts"]["trace"]["trace_id"])
         for event in sentry
     )
     assert first != second and found == sorted([(raised, first)] * 3 + [(slow, second)])
+
     texts = sorted(
         event.get("message") or event["exception"]["values"][-1]["value"]
         for event in sentry
     )
-    assert "hold: exceeded its time limit" in texts[0] and texts[1:] == [
-        f"try {number} failed" for number in (1, 2, 3)
-    ]
+    assert "hold: exceeded its time limit" in texts[0]
+    assert texts[1:] == [f"try {number} failed" for number in (1, 2, 3)]
 
 
 def test_sentry_gets_equal_failures_of_different_runs_and_groups_them_as_usual(
@@ -171,6 +176,7 @@ def test_uncaught_errors_fail_their_jobs_beside_sentry_and_each_reaches_it(
     assert all(
         "uncaught" in app.wait_for_end(call, "FAILED")["reason"] for call in calls
     )
+
     eventually(
         "the events",
         lambda: (
@@ -185,17 +191,20 @@ def test_one_trace_leads_from_a_request_into_each_try_in_the_other_language(
 ) -> None:
     app.settings["opentelemetry"] = True
     app.start_worker()
+
     client = app.start_client(
         language="python" if app.language == "typescript" else "typescript"
     )
     call, trace = client.call("request", job="flaky", args={"tag": "a", "failures": 1})
     app.wait_for_end(call)
+
     spans = [
         json.loads(event.removeprefix("span "))
         for event in app.events()
         if event.startswith("span ")
     ]
-    names, job = {span["id"]: span["name"] for span in spans}, f"{app.name}.flaky"
+    names = {span["id"]: span["name"] for span in spans}
+    job = f"{app.name}.flaky"
     assert {span["trace"] for span in spans} == {trace}
     assert sorted(
         (span["name"], names.get(span.get("parent")), span["is_error"])

@@ -21,6 +21,7 @@ def test_every_library_calls_the_jobs_of_this_one_and_shares_its_keys(
 ) -> None:
     app.start_worker()
     clients = [app.start_client(language=language) for language in LIBRARIES]
+
     for client in clients:
         assert client.result(client.enqueue("add", {"a": 1, "b": 2})) == 3
         for value in (
@@ -30,10 +31,11 @@ def test_every_library_calls_the_jobs_of_this_one_and_shares_its_keys(
             {"😀": "\0"},
         ):
             assert client.result(client.enqueue("echo", {"value": value})) == value
+
         unsorted = {"name": 1, "city": {"z": 1, "a": 2}, "age": 3}
-        assert json.dumps(
-            client.result(client.enqueue("echo", {"value": unsorted}))
-        ) == json.dumps(unsorted)
+        echoed = client.result(client.enqueue("echo", {"value": unsorted}))
+        assert json.dumps(echoed) == json.dumps(unsorted)
+
     (call,) = {
         client.enqueue("mark", {"tag": "a"}, key="é, 5%:42", delay="1h")
         for client in clients
@@ -53,10 +55,12 @@ def test_wrong_argument_is_named_and_nothing_is_sent(
             client.call(
                 "enqueue_many", job="flaky", args=[{"tag": "b", "failures": 0}, args]
             )
+
     with pytest.raises(DriverError, match=r"(?s)^arguments: .*1 MiB"):
         client.call(
             "enqueue_many", job="echo", args=[{"value": 1}, {"value": "é" * 2**19}]
         )
+
     assert proxy.requests == []
 
 
@@ -66,6 +70,7 @@ def test_arguments_and_results_of_almost_a_mebibyte_arrive(app: Application) -> 
     calls = app.client.call(
         "enqueue_many", job="echo", args=[{"value": value} for value in values]
     )
+
     app.start_worker(prefetch=5)
     assert all(
         app.client.result(call) == value
@@ -89,12 +94,15 @@ def test_exception_uses_a_try_and_snooze_does_not(app: Application) -> None:
     # With a key, because a retry is no duplicate of itself.
     call = app.client.enqueue("flaky", {"tag": "a", "failures": 2}, key="a")
     assert app.client.result(call) == 3
+
     first, second, third = sorted(
         seconds(attempt["assigned_at"]) for attempt in app.run(call)["attempt_list"]
     )
     assert second - first >= 0.199 and third - second >= 0.399
+
     with pytest.raises(DriverError, match=r"(?s)^failed: .*try 3 failed"):
         app.client.result(app.client.enqueue("flaky", {"tag": "b", "failures": 3}))
+
     assert app.client.result(app.client.enqueue("snooze")) == [2, 1]
 
 
@@ -119,10 +127,8 @@ def test_result_that_cannot_be_stored_fails_only_its_readers(app: Application) -
 
 def test_negative_delay_means_now(app: Application) -> None:
     app.start_worker()
-    assert app.client.result(app.client.enqueue("snooze", {"delay": -5}, delay=-5)) == [
-        2,
-        1,
-    ]
+    call = app.client.enqueue("snooze", {"delay": -5}, delay=-5)
+    assert app.client.result(call) == [2, 1]
 
 
 @pytest.mark.in_turns("language")
@@ -131,6 +137,7 @@ def test_unknown_job_waits_for_a_newer_worker(app: Application) -> None:
     call = app.submit("from_next_release")
     app.wait_for_end(app.submit("mark", {"tag": "a"}))
     assert app.run(call)["attempts"] == 0
+
     # The job must reach a worker of the next release while the old one is still there.
     app.start_worker(periodic={"from_next_release": {"cron": "@yearly"}})
     assert app.wait_for_end(call)["attempts"] == 1
@@ -143,10 +150,12 @@ def test_progress_and_output_of_concurrent_jobs_are_visible_and_apart(
     calls = {tag: app.hold(tag) for tag in "ab"}
     progress = eventually("progress", lambda: app.run(calls["a"])["progress"])
     assert (progress["percent"], progress["message"]) == (50, "half way")
+
     eventually(
         "output",
         lambda: app.cluster.api("GET", f"/runs/{calls['a']}/output") == "holding a\n",
     )
+
     for tag, call in calls.items():
         app.release(tag)
         assert app.wait_for_end(call)["output_tail"] == f"holding {tag}\n"
@@ -161,10 +170,12 @@ def test_handle_cancels_a_job_that_has_not_ended(app: Application) -> None:
     app.start_worker()
     finished = app.client.enqueue("echo", {"value": 1}, key="k")
     app.client.result(finished)
+
     running = app.client.enqueue("hold", {"tag": "a"})
     app.wait_for_event("start a")
     with pytest.raises(DriverError, match=r"^timeout"):
         app.client.result(running, timeout=0.2)
+
     for call in (
         app.client.enqueue("mark", {"tag": "b"}, delay="1h"),
         app.client.enqueue("mark", {"tag": "c"}),
@@ -175,9 +186,12 @@ def test_handle_cancels_a_job_that_has_not_ended(app: Application) -> None:
             app.client.result(call)
     app.wait_for_event("stop a")
     assert app.events() == ["start a", "stop a"]
+
     app.client.call("cancel", id=finished)
     assert app.client.result(finished) == 1
-    app.wait_for_end(failed := app.client.enqueue("give_up"), "FAILED")
+
+    failed = app.client.enqueue("give_up")
+    app.wait_for_end(failed, "FAILED")
     app.client.call("cancel", id=failed)
     assert app.job("give_up")["failed"] == 1
 
@@ -197,6 +211,7 @@ def test_jobs_start_by_priority_and_then_by_due_time(app: Application) -> None:
     app.client.enqueue("mark", {"tag": "delayed"}, delay="100ms")
     app.client.enqueue("mark", {"tag": "high"}, priority=1)
     eventually("the delay ends", lambda: app.job("mark")["scheduled"] == 1)
+
     app.start_worker()
     app.wait_for_end(last)
     assert app.events() == ["start high", "start older", "start delayed", "start low"]
@@ -207,15 +222,15 @@ def test_key_keeps_the_first_call_of_one_job_until_it_ends(app: Application) -> 
     first = app.client.enqueue("mark", {"tag": "first"}, key="42")
     assert app.client.enqueue("mark", {"tag": "second"}, key="42") == first
     other = app.client.enqueue("echo", {"value": "other job"}, key="42")
+
     app.start_worker()
     assert (app.client.result(first), app.client.result(other)) == (
         "first",
         "other job",
     )
-    assert (
-        app.client.result(app.client.enqueue("mark", {"tag": "third"}, key="42"))
-        == "third"
-    )
+
+    third = app.client.enqueue("mark", {"tag": "third"}, key="42")
+    assert app.client.result(third) == "third"
     assert app.client.result(first) == "first"
 
 
@@ -230,6 +245,7 @@ def test_debounce_keeps_the_newest_arguments_and_delay(app: Application) -> None
         assert seconds(app.run(call)["scheduled_at"]) == pytest.approx(
             before + 3600 * hours, abs=SOON
         )
+
     app.client.enqueue(
         "mark", {"tag": "newest"}, key="k", if_exists="replace", delay="100ms"
     )
@@ -253,17 +269,14 @@ def test_debounce_has_a_longest_wait_and_replaces_a_call_that_waits_for_its_next
         for tag in "ab"
     }
     assert app.client.result(call) == "b"
+
     app.update("flaky", retry_delay="10m")
     wrong = app.client.enqueue("flaky", {"tag": "wrong", "failures": 3}, key="k")
     eventually("its first try fails", lambda: app.job("flaky")["scheduled"])
-    assert (
-        app.client.result(
-            app.client.enqueue(
-                "flaky", {"tag": "right", "failures": 0}, key="k", if_exists="replace"
-            )
-        )
-        == 1
+    right = app.client.enqueue(
+        "flaky", {"tag": "right", "failures": 0}, key="k", if_exists="replace"
     )
+    assert app.client.result(right) == 1
     assert app.wait_for_end(wrong, "TERMINATED")["attempts"] == 1
 
 
@@ -272,8 +285,10 @@ def test_calls_during_a_run_get_one_successor(app: Application) -> None:
     app.start_worker(slots=2)
     first = app.client.enqueue("hold", {"tag": "a"}, key="k")
     app.wait_for_event("start a")
+
     (successor,) = {app.client.enqueue("hold", {"tag": tag}, key="k") for tag in "bc"}
     app.client.result(app.client.enqueue("mark", {"tag": "between"}))
+
     app.release("a")
     app.release("b")
     assert (app.client.result(first), app.client.result(successor)) == ("a", "b")
@@ -289,6 +304,7 @@ def test_rate_holds_in_every_window_over_all_workers(app: Application) -> None:
     calls = app.client.call(
         "enqueue_many", job="limited", args=[{"tag": str(tag)} for tag in range(7)]
     )
+
     starts = sorted(seconds(app.wait_for_end(call)["assigned_at"]) for call in calls)
     assert all(
         round(later - earlier, 3) >= 1
@@ -297,12 +313,13 @@ def test_rate_holds_in_every_window_over_all_workers(app: Application) -> None:
 
 
 def periodic_tasks(app: Application) -> dict[str, Any]:
-    page = app.cluster.api("GET", path := f"/tasks?label=app={app.name}")
+    path = f"/tasks?label=app={app.name}"
+    page = app.cluster.api("GET", path)
     tasks = page["tasks"]
     while page["next_cursor"]:
-        tasks += (
-            page := app.cluster.api("GET", f"{path}&cursor={page['next_cursor']}")
-        )["tasks"]
+        page = app.cluster.api("GET", f"{path}&cursor={page['next_cursor']}")
+        tasks += page["tasks"]
+
     # These fields change when workers of another version come and go.
     ignored = {"job": None, "generation": None}
     return {
@@ -325,6 +342,7 @@ def test_periodic_jobs_follow_a_deployment_when_the_last_old_worker_has_gone(
         "changed": {"cron": "0 14 1 1 *", "tz": "Asia/Tokyo"},
         "added": {"every": "24h"},
     }
+
     answers: list[bytes] = []
     proxy.on_answer = answers.append
     old_workers = [app.start_worker(periodic=old) for _ in range(2)]
@@ -348,6 +366,7 @@ def test_periodic_jobs_follow_a_deployment_when_the_last_old_worker_has_gone(
         during.keys() == old.keys() | new.keys()
         and during["changed"]["next_run"] == before["changed"]["next_run"]
     )
+
     for worker in old_workers:
         worker.stop()
     eventually(
@@ -377,17 +396,16 @@ def test_restart_keeps_a_due_run_and_the_last_periodic_job_can_be_removed(
     worker = app.start_worker(periodic=periodic)
     eventually("a run", lambda: periodic_tasks(app)["tick"]["finished"])
     worker.stop()
-    due = eventually(
-        "a due run",
-        lambda: app.cluster.api("GET", f"/tasks/{app.name}.tick/runs?state=pending")[
-            "runs"
-        ],
-    )[0]
+
+    path = f"/tasks/{app.name}.tick/runs?state=pending"
+    due = eventually("a due run", lambda: app.cluster.api("GET", path)["runs"])[0]
+
     worker = app.start_worker(periodic=periodic)
     assert (
         app.cluster.api("GET", f"/runs/{due['run']}?wait={SOON}s")["state"]
         == "FINISHED"
     )
+
     worker.stop()
     app.start_worker()
     eventually("the task is removed", lambda: not periodic_tasks(app))
@@ -396,10 +414,8 @@ def test_restart_keeps_a_due_run_and_the_last_periodic_job_can_be_removed(
 def test_wrong_schedule_ends_the_worker_with_a_message(
     app: Application, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    assert (
-        app.start_worker(periodic={"tick": {"cron": "61 * * * *"}}).popen.wait(SOON)
-        != 0
-    )
+    worker = app.start_worker(periodic={"tick": {"cron": "61 * * * *"}})
+    assert worker.popen.wait(SOON) != 0
     assert "schedule.cron" in capfd.readouterr().err
 
 
@@ -411,6 +427,7 @@ def test_only_listed_errors_are_retried_and_a_job_can_choose_the_delay(
         app.client.enqueue("picky", {"error": error})
         for error in ("unlisted", "listed", "retry")
     )
+
     assert app.wait_for_end(unlisted, "FAILED")["attempts"] == 1
     run = app.wait_for_end(chosen, "FAILED")
     assert run["attempts"] == 3 and run["reason"].startswith("TypeError in ")
@@ -440,20 +457,21 @@ def test_logs_say_when_the_output_of_one_attempt_is_gone(app: Application) -> No
     retried = app.client.enqueue("picky", {"error": "retry"})
     app.wait_for_end(retried, "FAILED")
     newest = app.wait_for_end(with_steps, "FINISHED")["attempts"]
-    assert "all attempts" in message(with_steps, 1) and "all attempts" in message(
-        with_steps, newest
-    )
+
+    assert "all attempts" in message(with_steps, 1)
+    assert "all attempts" in message(with_steps, newest)
+
     headers = {"Authorization": f"Bearer {app.cluster._admin_token}"}
     for run, is_joined in [(with_steps, True), (retried, False)]:
         with closing(app.cluster.connect()) as connection:
             connection.request("GET", f"/ui/runs/{run}", headers=headers)
-            assert (
-                b"output of all attempts" in connection.getresponse().read()
-            ) == is_joined
+            page = connection.getresponse().read()
+            assert (b"output of all attempts" in page) == is_joined
+
             connection.request("GET", f"/v1/runs/{run}/output", headers=headers)
-            assert (
-                connection.getresponse().getheader("sched-all-attempts") == "true"
-            ) == is_joined
+            header = connection.getresponse().getheader("sched-all-attempts")
+            assert (header == "true") == is_joined
+
     assert "the newest is attempt 3" in message(retried, 4)
     worker.stop()
     eventually(
@@ -466,12 +484,16 @@ def test_state_and_progress_are_found_by_key(app: Application) -> None:
         return app.client.call("find", job="hold", key=key)
 
     assert find() is None
+
     call = app.client.enqueue("hold", {"tag": "a"}, key="export/1")
     assert (find(), find("other")) == ([call, "PENDING", None, ""], None)
+
     app.start_worker()
     eventually("its progress", lambda: find() == [call, "RUNNING", 50, "half way"])
+
     successor = app.client.enqueue("hold", {"tag": "a"}, key="export/1")
     assert find()[0] == successor
+
     app.release("a")
     eventually("its end", lambda: find() == [successor, "FINISHED", None, ""])
 
@@ -492,9 +514,11 @@ def test_each_customer_gets_a_schedule_of_calls(app: Application) -> None:
         args={"tag": "bob"},
         times={"every": "1s"},
     )
+
     app.start_worker()
     for tag in ("ann", "bob"):
         app.wait_for_event(f"start {tag}", 2)
+
     for name in ("ann", "ann", "bob@example.org"):
         app.client.call("unschedule", job="mark", name=name)
     assert all(
@@ -506,18 +530,16 @@ def test_each_customer_gets_a_schedule_of_calls(app: Application) -> None:
         and "enter mark ann" in app.events()
         and app.job("mark")["finished"] > 0
     )
+
     # Other names, which another token may own, reach no job.
     task = {
         "name": f"x{app.name[1:]}.mark",
         "action": {"queue": app.name},
         "policy": {"require": {"app": app.name}},
     }
-    assert (
-        "neither a job nor a schedule"
-        in app.wait_for_end(
-            f"{app.cluster.api('POST', '/tasks', task)['id']}:1", "FAILED"
-        )["reason"]
-    )
+    task_id = app.cluster.api("POST", "/tasks", task)["id"]
+    run = app.wait_for_end(f"{task_id}:1", "FAILED")
+    assert "neither a job nor a schedule" in run["reason"]
 
 
 @pytest.mark.parametrize(

@@ -67,16 +67,19 @@ def test_healthy_jobs_finish_in_their_only_try_beside_a_bad_one(
         for _ in range(10 if kind == "leak_memory" else 1)
     ]
     healthy += submit_healthy(app, 6)
+
     app.keep_worker(
         slots=2 if app.language == "python" else 4,
         prefetch=prefetch,
         stdout=subprocess.DEVNULL,
     )
+
     for call in bad:
         run = app.wait_for_end(call, "FAILED" if reason else "FINISHED", PATIENCE)
         assert reason in f"{run['reason_code']}: {run['reason']}"
     if kind in ("subprocess", "daemon", "orphan", "fork"):
         assert not is_alive(int((app.folder / "pids").read_text()))
+
     for call in healthy + submit_healthy(app, 4):
         app.wait_for_end(call, limit=PATIENCE)
     if kind == "block_natively":
@@ -98,6 +101,7 @@ def test_next_try_does_not_start_beside_a_handler_that_ignores_its_stop(
         retry_delay="10ms",
         **policy,
     )
+
     first, second = eventually(
         "two tries", lambda: len(app.events()) == 2 and app.events(), PATIENCE
     )
@@ -114,10 +118,12 @@ def open_bad_log(fault: str, request: pytest.FixtureRequest) -> int:
             while True:
                 os.write(log, bytes(4096))
         os.set_blocking(log, True)
+
         if fault == "closed":
             os.close(reader)
         else:
             request.addfinalizer(lambda: os.close(reader))
+
     request.addfinalizer(lambda: os.close(log))
     return log
 
@@ -130,23 +136,20 @@ def test_bad_log_fails_no_job_and_hides_no_output(
     log = open_bad_log(fault, request)
     app.start_worker(slots=2, stdout=log, stderr=log)
     held = app.hold("a", group=f"{app.name}:1")
-    assert (
-        "broken"
-        in app.wait_for_end(app.submit("misbehave", {"kind": "throw"}), "FAILED")[
-            "output_tail"
-        ]
-    )
-    assert (
-        LIMIT
-        in app.wait_for_end(
-            app.submit("misbehave", {"kind": "flood"}, time_limit="1s"), "FAILED"
-        )["reason"]
-    )
+
+    throwing = app.submit("misbehave", {"kind": "throw"})
+    assert "broken" in app.wait_for_end(throwing, "FAILED")["output_tail"]
+
+    flooding = app.submit("misbehave", {"kind": "flood"}, time_limit="1s")
+    assert LIMIT in app.wait_for_end(flooding, "FAILED")["reason"]
+
     app.wait_for_end(
         app.submit("misbehave", {"kind": "chatty_program"}, time_limit="20s")
     )
+
     for call in submit_healthy(app, 3):
         assert app.wait_for_end(call)["output_tail"] == "working\n"
+
     app.release("a")
     assert app.wait_for_end(held)["attempts"] == 1
 
@@ -158,9 +161,11 @@ def test_exclusive_job_dies_before_its_lease_ends_when_its_worker_is_frozen(
     worker = app.start_worker()
     call = app.submit("misbehave", {"kind": "daemon"}, group=f"{app.name}:1", tries=1)
     daemon = eventually("it starts", lambda: int(Path(app.folder, "pids").read_text()))
+
     worker.popen.send_signal(signal.SIGSTOP)
     eventually("the lease ends", lambda: app.run(call)["state"] == "PENDING")
     assert not is_alive(daemon)
+
     worker.popen.send_signal(signal.SIGCONT)
     eventually("it starts again", lambda: len(app.events()) == 2)
     assert app.run(call)["losses"] == 0

@@ -26,7 +26,8 @@ def test_calls_and_one_time_tasks_run_however_late_they_are(
     clock: ShiftedClock, app: Application, three: Cluster
 ) -> None:
     def submit(**fields: object) -> str:
-        return f"{three.api('POST', '/tasks', {'schedule': {'in': '10m'}, **fields})['id']}:1"
+        task = three.api("POST", "/tasks", {"schedule": {"in": "10m"}, **fields})
+        return f"{task['id']}:1"
 
     late = [
         app.client.enqueue("mark", {"tag": "a"}, delay="10m", **options)
@@ -38,9 +39,11 @@ def test_calls_and_one_time_tasks_run_however_late_they_are(
     ]
     strict = app.client.enqueue("mark", {"tag": "strict"}, delay="10m", expires="11m")
     missed = submit(action={"queue": "plain"}, policy={"grace": "1m"})
+
     three.api("POST", f"/tasks/{app.name}.echo/pause", {})
     three.api("POST", "/scheduler/shutdown", {})
     late.append(app.client.enqueue("mark", {"tag": "a"}))
+
     three.stop()
     clock.advance(80 * 60)
     three.restart()
@@ -48,6 +51,7 @@ def test_calls_and_one_time_tasks_run_however_late_they_are(
     eventually(
         "it is resumed", lambda: three.api("POST", f"/tasks/{app.name}.echo/resume")
     )
+
     app.start_worker()
     for call in late:
         app.wait_for_end(call)
@@ -76,12 +80,16 @@ def test_call_that_came_due_before_a_restore_runs(
     language: str, clock: ShiftedClock, tmp_path: Path
 ) -> None:
     with ExitStack() as stack:
-        stack.callback((old := Cluster(tmp_path, 1)).stop)
+        old = Cluster(tmp_path, 1)
+        stack.callback(old.stop)
         app = stack.enter_context(closing(Application(language, old, tmp_path)))
         call = app.client.enqueue("mark", {"tag": "a"}, delay="10m")
-        old.cli("cluster", "backup", backup := str(tmp_path / "backup"))
+
+        backup = str(tmp_path / "backup")
+        old.cli("cluster", "backup", backup)
         old.stop()
         clock.advance(86_400)
+
         subprocess.run(
             [
                 BINARIES / "schednode",
@@ -92,8 +100,10 @@ def test_call_that_came_due_before_a_restore_runs(
             ],
             check=True,
         )
-        stack.callback((restored := Cluster(tmp_path / "restored", 1)).stop)
+        restored = Cluster(tmp_path / "restored", 1)
+        stack.callback(restored.stop)
         restored.cli("start")
+
         app.cluster = restored
         app.start_worker()
         app.wait_for_end(call)
@@ -110,11 +120,14 @@ def test_jobs_outlast_an_outage_of_the_cluster_and_enqueue_fails_at_once(
     exclusive = app.client.enqueue("hold", {"tag": "exclusive"}, key="k")
     eventually("they start", lambda: len(app.events()) == 3)
     waiter.send("result", id=calls["short"], timeout=600)
+
     frozen = [three.nodes[(three.leader() + step) % 3] for step in (0, 1)]
     until = time.monotonic() + OUTAGE_SECONDS
-    three.stop() if fault == "all killed" else [
-        node.process.send_signal(signal.SIGSTOP) for node in frozen
-    ]
+    if fault == "all killed":
+        three.stop()
+    else:
+        for node in frozen:
+            node.process.send_signal(signal.SIGSTOP)
 
     with pytest.raises(DriverError, match="within 10"):
         app.client.enqueue("echo", {"value": 1})
@@ -125,11 +138,14 @@ def test_jobs_outlast_an_outage_of_the_cluster_and_enqueue_fails_at_once(
             app.client.enqueue("echo", {"value": 1})
         time.sleep(0.5)
 
-    three.restart() if fault == "all killed" else [
-        node.process.send_signal(signal.SIGCONT) for node in frozen
-    ]
+    if fault == "all killed":
+        three.restart()
+    else:
+        for node in frozen:
+            node.process.send_signal(signal.SIGCONT)
     assert waiter.receive() == "short"
     eventually("calls succeed again", lambda: app.client.enqueue("echo", {"value": 1}))
+
     app.release("long")
     app.release("exclusive")
     assert [app.wait_for_end(call)["attempts"] for call in calls.values()] == [1, 1]
@@ -140,12 +156,16 @@ def test_worker_that_was_cut_off_keeps_the_jobs_that_no_other_has_taken(
     app: Application, proxy: FaultProxy
 ) -> None:
     app.start_worker(proxy.address, slots=2)
-    short, long = app.hold("short"), app.hold("long")
+    short = app.hold("short")
+    long = app.hold("long")
+
     proxy.choose_fault = lambda _: Fault.DROP_REQUEST
     eventually("the leases end", lambda: app.run(long)["state"] == "PENDING")
+
     app.release("short")
     proxy.choose_fault = lambda _: None
     app.wait_for_end(short)
+
     app.release("long")
     assert app.wait_for_end(long)["losses"] == 0
     assert app.events() == ["start short", "start long"]
@@ -162,31 +182,30 @@ def test_jobs_of_a_killed_worker_run_elsewhere_within_30_seconds(
     daemon = eventually(
         "it starts a process", lambda: int((app.folder / "pids").read_text())
     )
+
     app.start_worker(slots=2)
     eventually("the second worker", lambda: len(app.workers()) == 2)
+
     killed_at = time.time()
     first.popen.kill()
     eventually("both start again", lambda: len(app.events()) == 4)
     assert not is_alive(daemon)
+
     for call in calls:
-        assert (
-            max(
-                datetime.fromisoformat(one["assigned_at"]).timestamp()
-                for one in app.run(call)["attempt_list"]
-            )
-            < killed_at + 30
+        last_start = max(
+            datetime.fromisoformat(attempt["assigned_at"]).timestamp()
+            for attempt in app.run(call)["attempt_list"]
         )
+        assert last_start < killed_at + 30
 
 
 def test_sighup_stops_a_worker_like_sigterm(
     app: Application, request: pytest.FixtureRequest
 ) -> None:
     # Under nohup, the worker would inherit that the signal is ignored.
-    request.addfinalizer(
-        partial(
-            signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, signal.SIG_DFL)
-        )
-    )
+    previous_handler = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    request.addfinalizer(partial(signal.signal, signal.SIGHUP, previous_handler))
+
     worker = app.start_worker()
     call = app.hold("a")
     worker.popen.send_signal(signal.SIGHUP)
@@ -198,12 +217,9 @@ def test_callers_of_one_client_share_a_budget_of_retries(
     app: Application, proxy: FaultProxy
 ) -> None:
     proxy.choose_fault = lambda _: Fault.UNAVAILABLE
-    assert (
-        app.start_client(proxy.address).call(
-            "crowd", callers=50, calls=1, is_patient=False
-        )
-        == 0
-    )
+    client = app.start_client(proxy.address)
+    assert client.call("crowd", callers=50, calls=1, is_patient=False) == 0
+
     # Each call, a full bucket, and its refill until the deadline. Without a budget,
     # each call is sent about 20 times.
     assert sum(request.body is not None for request in proxy.requests) < 150
@@ -222,47 +238,45 @@ def test_each_job_that_stands_still_has_one_problem_that_names_the_cause(
 
     with ExitStack() as stack:
         # Only a single node follows its clock at once.
-        stack.callback((node := Cluster(tmp_path, 1)).stop)
+        node = Cluster(tmp_path, 1)
+        stack.callback(node.stop)
 
         def start(**settings: int) -> Application:
             app = stack.enter_context(closing(Application(language, node, tmp_path)))
             app.start_worker(**settings)
             return app
 
-        hung, blocked, grouped, prefetching, unknown, moving = (
-            start(),
-            start(),
-            start(slots=2),
-            start(prefetch=4),
-            start(),
-            start(),
-        )
-        (
-            deserted := stack.enter_context(
-                closing(Application(language, node, tmp_path))
-            )
-        ).submit("hold", {"tag": "waits"})
+        hung = start()
+        blocked = start()
+        grouped = start(slots=2)
+        prefetching = start(prefetch=4)
+        unknown = start()
+        moving = start()
+        deserted = stack.enter_context(closing(Application(language, node, tmp_path)))
+
+        deserted.submit("hold", {"tag": "waits"})
+        hung_run = hung.hold("a")
+        blocked_run = blocked.submit("block", {"tag": "b", "seconds": 600})
+        grouped_run = grouped.hold("c", group="single:1")
+        prefetching_run = prefetching.hold("d")
         causes = {
             deserted: "cannot start: no worker",
-            hung: f"(run {hung.hold('a')}) on {hung.name}",
-            blocked: f"(run {blocked.submit('block', {'tag': 'b', 'seconds': 600})}) on {blocked.name}",
-            grouped: f"The group is held by {grouped.name}.hold (run {grouped.hold('c', group='single:1')})",
-            prefetching: f"(run {prefetching.hold('d')})",
+            hung: f"(run {hung_run}) on {hung.name}",
+            blocked: f"(run {blocked_run}) on {blocked.name}",
+            grouped: f"The group is held by {grouped.name}.hold (run {grouped_run})",
+            prefetching: f"(run {prefetching_run})",
             unknown: "cannot start: no worker",
         }
+
         blocked.wait_for_event("start b")
         unknown.submit("from_next_release")
         for app in (hung, blocked, grouped, prefetching) * 2:
-            app.submit(
-                "mark",
-                {"tag": "waits"},
-                **({"group": "single:1"} if app is grouped else {}),
-            )
-        moving.client.result(
-            moving.client.call(
-                "enqueue_many", job="block", args=[{"tag": "e", "seconds": 1.5}] * 100
-            )[0]
+            policy = {"group": "single:1"} if app is grouped else {}
+            app.submit("mark", {"tag": "waits"}, **policy)
+        backlog = moving.client.call(
+            "enqueue_many", job="block", args=[{"tag": "e", "seconds": 1.5}] * 100
         )
+        moving.client.result(backlog[0])
         assert problems() == []
 
         def step_and_look() -> list[str]:
@@ -273,15 +287,17 @@ def test_each_job_that_stands_still_has_one_problem_that_names_the_cause(
             if time.monotonic() >= stepped_at + PROBLEM_ROUND_SECONDS:
                 stepped_at = time.monotonic()
                 clock.advance(100)
-            assert len(texts := problems()) >= len(causes), texts
+
+            texts = problems()
+            assert len(texts) >= len(causes), texts
             return texts
 
         stepped_at = 0.0
         found = eventually("the problems", step_and_look, 3 * SOON)
         assert len(found) == len(causes)
-        assert node.api("GET", f"/runs?queue={moving.name}&state=pending&limit=1")[
-            "runs"
-        ], "the backlog that moves has ended too soon"
+        pending = node.api("GET", f"/runs?queue={moving.name}&state=pending&limit=1")
+        assert pending["runs"], "the backlog that moves has ended too soon"
+
         for app, cause in causes.items():
             assert any(app.name in text and cause in text for text in found), (
                 cause,
@@ -310,6 +326,7 @@ def test_each_job_that_stands_still_has_one_problem_that_names_the_cause(
                 f"{deserted.name}.hold stands still" in text for text in problems()
             ),
         )
+
         hung.release("next")
         eventually(
             "its problem closes",

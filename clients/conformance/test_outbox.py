@@ -31,13 +31,14 @@ def query(
         if kind == "sqlite"
         else request.getfixturevalue(kind)
     )
+
+    def execute(statement: str) -> list[Any]:
+        cursor = connection.execute(statement)
+        return list(cursor) if cursor.description else []
+
     with closing(connection):
         app.client.call("migrate")
-        yield (
-            lambda text: (
-                list(cursor) if (cursor := connection.execute(text)).description else []
-            )
-        )
+        yield execute
 
 
 def add(client: Client, tag: str, **options: Any) -> None:
@@ -54,7 +55,9 @@ def runs(app: Application) -> list[Any]:
 def test_committed_calls_run_in_their_order_and_others_never(
     app: Application, query: Query
 ) -> None:
-    worker, client = app.start_worker(), app.start_client("127.0.0.1:1")
+    worker = app.start_worker()
+    client = app.start_client("127.0.0.1:1")
+
     for step in [
         "BEGIN",
         "lost",
@@ -65,7 +68,11 @@ def test_committed_calls_run_in_their_order_and_others_never(
         "ROLLBACK TO S",
         *map(str, range(20)),
     ]:
-        client.call("sql", text=step) if step.isupper() else add(client, step)
+        if step.isupper():
+            client.call("sql", text=step)
+        else:
+            add(client, step)
+
     # Neither a wrong call nor a duplicate spoils the transaction.
     with pytest.raises(DriverError, match="^arguments"):
         client.call("add", job="add", args={"a": "x", "b": 1}, options={})
@@ -73,6 +80,7 @@ def test_committed_calls_run_in_their_order_and_others_never(
         add(client, "later", key="same", delay="1h")
     client.call("sql", text="COMMIT")
     client.kill()
+
     app.wait_for_event("start 19")
     eventually("the table is empty", lambda: not query("SELECT id FROM sched_outbox"))
     assert (app.events(), len(runs(app))) == (
@@ -88,10 +96,12 @@ def test_a_row_waits_for_the_cluster_and_becomes_one_run_under_any_token(
 ) -> None:
     add(app.client, "once", delay="1h")
     query("CREATE TABLE copy AS SELECT * FROM sched_outbox")
+
     app.token = app.cluster.create_token(f"{app.name}-viewer", "viewer")
     with pytest.raises(DriverError):
         app.start_client().call("flush")
     assert app.client.call("flush") == 1
+
     # As if the relay had died before its delete.
     query("INSERT INTO sched_outbox SELECT * FROM copy")
     app.token = app.cluster.create_token(f"{app.name}-next", "app")
@@ -100,6 +110,7 @@ def test_a_row_waits_for_the_cluster_and_becomes_one_run_under_any_token(
         len(runs(app)),
         query("SELECT id FROM sched_outbox"),
     ) == (1, 1, [])
+
     # A slow relay must not delete a new row by the id of an old one.
     add(app.client, "new")
     assert query("SELECT id FROM sched_outbox") != query("SELECT id FROM copy")
@@ -110,17 +121,16 @@ def test_options_and_times_are_those_at_the_call_however_late_the_relay_is(
     app: Application, query: Query
 ) -> None:
     app.settings["hooks"] = True
-    client, options = (
-        app.start_client(),
-        {
-            "delay": "1h",
-            "expires": "2h",
-            "priority": 7,
-            "queue": "other",
-            "tries": 4,
-            "group_key": "g",
-        },
-    )
+    client = app.start_client()
+    options = {
+        "delay": "1h",
+        "expires": "2h",
+        "priority": 7,
+        "queue": "other",
+        "tries": 4,
+        "group_key": "g",
+    }
+
     client.call("sql", text="BEGIN")
     client.enqueue("mark", {"tag": "x"}, **options)
     before = time.time()
@@ -128,9 +138,11 @@ def test_options_and_times_are_those_at_the_call_however_late_the_relay_is(
     after = time.time()
     add(client, "now")
     client.call("sql", text="COMMIT")
+
     app.start_worker()
     app.wait_for_event("enter mark ann")
     direct, relayed, _ = runs(app)
+
     for hours, instant in (
         (1, relayed["scheduled_at"]),
         (2, relayed["call"]["expires"]),
@@ -140,6 +152,7 @@ def test_options_and_times_are_those_at_the_call_however_late_the_relay_is(
             <= datetime.fromisoformat(instant).timestamp() - 3600 * hours
             <= after
         )
+
     assert direct["call"] | {"expires": 0} == relayed["call"] | {"expires": 0}
     assert (direct["priority"], direct["queue"]) == (
         relayed["priority"],
@@ -159,16 +172,16 @@ def test_a_refused_row_is_reported_and_holds_up_no_other(
     app.wait_for_event("start c")
 
     def check() -> Any:
-        return app.cluster.api(
-            "GET",
-            f"/runs/{app.cluster.api('POST', f'/tasks/{app.name}.outbox/run', {})['run']}?wait=10s",
-        )
+        run = app.cluster.api("POST", f"/tasks/{app.name}.outbox/run", {})["run"]
+        return app.cluster.api("GET", f"/runs/{run}?wait=10s")
 
     eventually(
         "the job fails", lambda: "priority: expected -100 to 100" in check()["reason"]
     )
+
     query(
-        """UPDATE sched_outbox SET document = replace(document, '"priority":101', '"priority":1')"""
+        "UPDATE sched_outbox SET document = "
+        """replace(document, '"priority":101', '"priority":1')"""
     )
     eventually("the job finishes", lambda: check()["state"] == "FINISHED")
     app.wait_for_event("start b")
@@ -191,12 +204,18 @@ def test_the_relay_finds_a_late_commit_after_it_has_lost_its_connection(
     add(app.client, "older")
     with app.start_client() as other:
         add(other, "newer")
+
     app.start_worker()
     app.wait_for_event("start newer")
-    relay = "FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'SELECT id%'"
+
+    relay = (
+        "FROM pg_stat_activity "
+        "WHERE datname = current_database() AND query LIKE 'SELECT id%'"
+    )
     eventually(
         "its connection ends",
         lambda: query(f"SELECT pg_terminate_backend(pid) {relay}"),
     )
+
     app.client.call("sql", text="COMMIT")
     app.wait_for_event("start older")

@@ -23,10 +23,10 @@ def place_order(address: str, number: int) -> float:
     """Places an order, of which each tenth is rolled back. Returns how many seconds
     that took.
     """
-    began, (count, status) = (
-        time.monotonic(),
-        (99, 409) if number % 10 == 0 else (1, 201),
-    )
+    began = time.monotonic()
+    count = 99 if number % 10 == 0 else 1
+    status = 409 if number % 10 == 0 else 201
+
     with closing(http.client.HTTPConnection(address, timeout=2 * SOON)) as connection:
         form = {"Content-Type": "application/x-www-form-urlencoded"}
         connection.request(
@@ -40,16 +40,15 @@ def place_order(address: str, number: int) -> float:
 def test_shop_gives_each_committed_order_one_job_whatever_dies(
     three: Cluster, postgresql: Any, tmp_path: Path
 ) -> None:
-    folder, env = (
-        REPOSITORY / "examples/django",
-        cluster_env(three)
-        | {"DATA": str(tmp_path), "DJANGO_SETTINGS_MODULE": "settings"},
-    )
-    worker, numbers, slowest = (
-        [*python_worker("sched_client.django:app"), "--prefetch=32"],
-        iter(range(1000)),
-        {},
-    )
+    folder = REPOSITORY / "examples/django"
+    env = cluster_env(three) | {
+        "DATA": str(tmp_path),
+        "DJANGO_SETTINGS_MODULE": "settings",
+    }
+    worker = [*python_worker("sched_client.django:app"), "--prefetch=32"]
+    numbers = iter(range(1000))
+    slowest = {}
+
     with ExitStack() as stack:
 
         def start(
@@ -61,13 +60,10 @@ def test_shop_gives_each_committed_order_one_job_whatever_dies(
 
         # The site gets a cluster that never answers, and must not even connect to it.
         # So no state of the real one can delay a request.
-        listener, silent = (
-            stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-            for _ in range(2)
-        )
-        address, nowhere = (
-            f"127.0.0.1:{one.getsockname()[1]}" for one in (listener, silent)
-        )
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        silent = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        nowhere = f"127.0.0.1:{silent.getsockname()[1]}"
         gunicorn = [
             sys.executable,
             "-m",
@@ -87,6 +83,7 @@ def test_shop_gives_each_committed_order_one_job_whatever_dies(
         with start(gunicorn, nowhere, pass_fds=[listener.fileno()]):
             take_orders("no worker, and the start of the site")
         start(gunicorn, nowhere, pass_fds=[listener.fileno()])
+
         # This worker dies after the cluster has taken its rows, and before it has
         # deleted them.
         with FaultProxy(three, three.folder) as proxy:
@@ -96,6 +93,7 @@ def test_shop_gives_each_committed_order_one_job_whatever_dies(
             with start(worker, proxy.address):
                 eventually("a mail", lambda: list(tmp_path.glob("mail/*")), 2 * SOON)
                 take_orders("answers are lost")
+
         three.cli("token", "revoke", "--name", "example")
         env |= cluster_env(three)
         workers = [start(worker), start(worker)]
@@ -104,6 +102,7 @@ def test_shop_gives_each_committed_order_one_job_whatever_dies(
             lambda: not postgresql.execute("SELECT id FROM sched_outbox").fetchone(),
             2 * SOON,
         )
+
         three.kill_leader()
         take_orders("the leader has died")
         three.stop()
@@ -129,6 +128,7 @@ def test_shop_gives_each_committed_order_one_job_whatever_dies(
             job()["runs_created"] == 900 and not select.select([silent], [], [], 0)[0]
         )
         workers[1].stop()
+
     print("the slowest requests, in seconds:", slowest)
     mailed = re.findall(
         r"To: (\d+)@", "".join(file.read_text() for file in tmp_path.glob("mail/*"))

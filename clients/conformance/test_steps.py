@@ -52,7 +52,8 @@ class Call:
     def __init__(
         self, app: Application, tag: str, *program: Any, **options: Any
     ) -> None:
-        self.app, self.tag = app, tag
+        self.app = app
+        self.tag = tag
         self.id = app.client.enqueue(
             "steps", {"tag": tag, "program": program}, **options
         )
@@ -156,8 +157,10 @@ def test_example_needs_one_slot_and_one_write_for_each_step_and_survives_lost_me
 ) -> None:
     app.settings["hooks"] = True
     app.start_worker(proxy.address, slots=1, options={"steps": {"concurrency": 1}})
-    approve([straight := Call(app, "straight", *EXAMPLE)])
+    straight = Call(app, "straight", *EXAMPLE)
+    approve([straight])
     check_example(straight, EXAMPLE_RESULT)
+
     bodies = [request.body for request in proxy.requests if is_of_steps(request)]
     assert sorted(body["name"] for body in bodies if body) == [
         "a",
@@ -181,7 +184,8 @@ def test_example_needs_one_slot_and_one_write_for_each_step_and_survives_lost_me
     proxy.choose_fault = lambda request: (
         next(faults[request.path]) if is_of_steps(request) else None
     )
-    approve([lossy := Call(app, "lossy", *EXAMPLE, tries=1)])
+    lossy = Call(app, "lossy", *EXAMPLE, tries=1)
+    approve([lossy])
     check_example(lossy, EXAMPLE_RESULT)
 
 
@@ -190,19 +194,24 @@ def test_killed_worker_repeats_only_the_steps_that_were_running(
 ) -> None:
     with closing(Application(app.language, app.cluster, app.folder)) as careful:
         careful.update("steps", delivery="at-most-once", tries=1)
-        workers, slow = [app.start_worker(), careful.start_worker()], B | GATE
-        once, inside = Call(careful, "once", A, slow), Call(app, "inside", A, slow)
+        workers = [app.start_worker(), careful.start_worker()]
+        slow = B | GATE
+        once = Call(careful, "once", A, slow)
+        inside = Call(app, "inside", A, slow)
         # The running step keeps the attempt from reporting its suspension.
         opened = Call(app, "opened", {"all": [slow, WAIT, gather([A], [A])]})
-        examples, until = start_examples(app), opened.step("approval", "open")["until"]
+        examples = start_examples(app)
+        until = opened.step("approval", "open")["until"]
         opened.step("parts", "finished")
         for call in (once, inside, opened):
             app.wait_for_event(f"b {call.tag}")
+
         for worker in workers:
             worker.kill()
         app.start_worker()
         careful.start_worker()
         finish_examples(app, examples)
+
         opened.wait_for_suspension()
         assert opened.step("approval", "open")["until"] == until
         opened.answer()
@@ -210,6 +219,7 @@ def test_killed_worker_repeats_only_the_steps_that_were_running(
             [["b", True, [["a"], ["a"]]]],
             ["a"],
         )
+
         eventually("the run is lost", lambda: app.run(once.id)["state"] == "LOST")
         app.cluster.cli("resolve", once.id, "--as", "retry")
         for call in (once, inside):
@@ -231,6 +241,7 @@ def test_new_code_after_each_step_changes_nothing(app: Application) -> None:
     worker = app.start_worker(grace=0.2)
     examples = start_examples(app)
     worker.stop()
+
     for n, call in enumerate(examples, 1):
         # The closed steps would now return other values, and a new step takes the place
         # of the gate.
@@ -242,6 +253,7 @@ def test_new_code_after_each_step_changes_nothing(app: Application) -> None:
             gather() | {"gather": "new"},
             *EXAMPLE[n:],
         )
+
     app.start_worker(is_newer=True)
     finish_examples(app, examples, at_gate=[])
 
@@ -250,15 +262,15 @@ def test_sigterm_stops_before_the_next_step_and_tries_outlast_the_process(
     app: Application, proxy: FaultProxy
 ) -> None:
     worker = app.start_worker(proxy.address)
-    call, failing = (
-        Call(app, "x", A | GATE, B, tries=1),
-        Call(app, "failing", A | GATE | {"fail": 9}),
-    )
+    call = Call(app, "x", A | GATE, B, tries=1)
+    failing = Call(app, "failing", A | GATE | {"fail": 9})
     for tag in ("x", "failing"):
         app.wait_for_event(f"a {tag}")
+
     terminate(worker, proxy)
     app.release("go")
     assert (worker.popen.wait(SOON), call.effects()) == (0, ["a"])
+
     app.start_worker()
     assert (call.result(), call.effects()) == (["a", "b"], ["a", "b"])
     assert (failing.failure()["attempts"], failing.effects()) == (3, ["a"] * 3)
@@ -270,26 +282,29 @@ def test_outage_uses_no_try_and_a_refused_attempt_stops(
     app.start_worker(proxy.address, options={"steps": {"concurrency": 1}})
     patient = Call(app, "patient", A | GATE, B, tries=1)
     app.wait_for_event("a patient")
+
     proxy.choose_fault = lambda _: Fault.UNAVAILABLE
     app.release("go")
     eventually(
         "the lease stops the attempt",
         lambda: any(request.has_results for request in proxy.requests),
     )
+
     proxy.choose_fault = lambda _: None
     assert patient.result() == ["a", "b"]
 
     stale = Call(app, "stale", {"try": A | {"gate": "late"}}, B)
     app.wait_for_event("a stale")
     # Without polls, only the refusal of its step tells the worker of the cancel.
-    proxy.choose_fault, sent = (
-        lambda request: None if is_of_steps(request) else Fault.UNAVAILABLE,
-        len(proxy.requests),
+    proxy.choose_fault = lambda request: (
+        None if is_of_steps(request) else Fault.UNAVAILABLE
     )
+    sent = len(proxy.requests)
     eventually(
         "the open poll ends",
         lambda: sum("/poll" in request.path for request in proxy.requests[sent:]) > 1,
     )
+
     stale.post("cancel")
     app.release("late")
     report = eventually(
@@ -298,6 +313,7 @@ def test_outage_uses_no_try_and_a_refused_attempt_stops(
             request for request in proxy.requests[sent:] if request.has_results
         ),
     ).body["ended"][-1]
+
     assert (
         report["outcome"],
         stale.effects(),
@@ -354,6 +370,7 @@ def test_programs_have_these_results_and_effects(app: Application) -> None:
             [],
         ),
     }
+
     app.start_worker()
     calls = [Call(app, tag, *program) for tag, (program, _, _) in cases.items()]
     assert {call.tag: (call.result(), sorted(call.effects())) for call in calls} == {
@@ -375,9 +392,11 @@ def test_mistakes_and_uncaught_failures_end_the_run_and_name_the_step(
         "out-of-tries": ([culprit | {"fail": 9}], "culprit", 3),
         "timed-out": ([BRIEF_WAIT], "brief", 2),
     }
+
     app.start_worker()
     for call in [Call(app, tag, *program, C) for tag, (program, _, _) in cases.items()]:
-        run, (_, text, attempts) = call.failure(), cases[call.tag]
+        run = call.failure()
+        _, text, attempts = cases[call.tag]
         assert (
             text in run["reason"]
             and run["attempts"] == attempts
@@ -385,18 +404,18 @@ def test_mistakes_and_uncaught_failures_end_the_run_and_name_the_step(
         ), (call.tag, run)
 
 
-def test_running_steps_are_stored_before_the_attempt_ends_and_the_first_closed_step_wakes(
+def test_running_steps_are_stored_before_attempt_ends_and_first_closed_step_wakes(
     app: Application,
 ) -> None:
     app.start_worker()
-    waiting, failing = (
-        Call(app, "waiting", {"all": [A | GATE, WAIT]}),
-        Call(app, "failing", {"all": [A | GATE, B | {"fail": 1}]}),
-    )
+    waiting = Call(app, "waiting", {"all": [A | GATE, WAIT]})
+    failing = Call(app, "failing", {"all": [A | GATE, B | {"fail": 1}]})
     sleeping = Call(app, "sleeping", {"all": [{"sleep": "long", "for": "1h"}, NAP]})
+
     waiting.step("approval", "open")
     failing.step("b", "retrying")
     app.release("go")
+
     waiting.wait_for_suspension()
     waiting.answer()
     assert (waiting.result(), waiting.effects()) == ([["a", True]], ["a"])
@@ -404,6 +423,7 @@ def test_running_steps_are_stored_before_the_attempt_ends_and_the_first_closed_s
         [["a", "b"]],
         ["a", "b", "b"],
     )
+
     app.wait_for_event("attempt sleeping", 2)
     sleeping.step("nap", "finished")
     sleeping.wait_for_suspension()
@@ -419,7 +439,10 @@ def test_early_answer_is_kept_and_late_or_forbidden_answers_are_refused(
         early.answer(None)
     with pytest.raises(DriverError):
         early.answer("second")
-    (misdirected := Call(app, "misdirected", {"run": "approval"})).answer()
+
+    misdirected = Call(app, "misdirected", {"run": "approval"})
+    misdirected.answer()
+
     app.start_worker()
     during = Call(app, "during", A | GATE, WAIT)
     late = Call(
@@ -429,6 +452,7 @@ def test_early_answer_is_kept_and_late_or_forbidden_answers_are_refused(
         WAIT | {"prompt": "Ship it?"},
         key="é &/",
     )
+
     app.wait_for_event("a during")
     during.answer(RECEIPT)
     app.release("go")
@@ -439,6 +463,7 @@ def test_early_answer_is_kept_and_late_or_forbidden_answers_are_refused(
     with pytest.raises(DriverError):
         late.answer(name="brief")
     assert Call(app, "joined", key="é &/", if_exists="join").id == late.id
+
     successor = Call(app, "successor", WAIT, key="é &/")
     by_key = {"job": "steps", "key": "é &/", "name": "approval"}
     app.token = app.cluster.create_token(f"{app.name}-viewer", "viewer")
@@ -455,14 +480,17 @@ def test_changed_steps_get_their_own_values_or_fail_until_the_code_is_mended(
     app: Application,
 ) -> None:
     app.start_worker()
-    first, second = WAIT | {"wait": "first"}, WAIT | {"wait": "second"}
+    first = WAIT | {"wait": "first"}
+    second = WAIT | {"wait": "second"}
     old = [A, B, gather([]), first, second, WAIT]
-    moved, renamed, same, kind, length = calls = [
+    calls = [
         Call(app, tag, *old) for tag in ("moved", "renamed", "same", "kind", "length")
     ]
+    moved, renamed, same, kind, length = calls
     for call in calls:
         call.answer(1, "first")
         call.answer(2, "second")
+
     programs = [
         [second, first, C, B, A],
         [A, C],
@@ -475,9 +503,11 @@ def test_changed_steps_get_their_own_values_or_fail_until_the_code_is_mended(
         call.wait_for_suspension()
         call.deploy(*program)
         call.post("retry")
+
     assert (moved.result(), moved.effects()) == ([2, 1, "c", "b", "a"], ["a", "b", "c"])
     assert (renamed.result(), renamed.effects()) == (["a", "c"], ["a", "b", "c"])
     same.wait_for_suspension()
+
     for call in (kind, length):
         assert "parts" in call.failure()["reason"]
         call.deploy(*old[:3])
@@ -489,28 +519,29 @@ def test_changed_steps_get_their_own_values_or_fail_until_the_code_is_mended(
 def test_retry_repeats_only_the_failed_steps_and_subtasks(app: Application) -> None:
     app.start_worker()
     parts = gather([A], [B, GIVE_UP_ONCE])
-    plain, rewound = (
-        Call(app, "plain", A, B, GIVE_UP_ONCE),
-        Call(app, "rewound", A, B, GIVE_UP_ONCE),
-    )
-    parent, caught, timed_out = (
-        Call(app, "parent", parts),
-        Call(app, "caught", {"try": parts}, NAP),
-        Call(app, "timed-out", BRIEF_WAIT),
-    )
+    plain = Call(app, "plain", A, B, GIVE_UP_ONCE)
+    rewound = Call(app, "rewound", A, B, GIVE_UP_ONCE)
+    parent = Call(app, "parent", parts)
+    caught = Call(app, "caught", {"try": parts}, NAP)
+    timed_out = Call(app, "timed-out", BRIEF_WAIT)
+
     for call in (plain, rewound, parent, timed_out):
         call.failure()
+
     details, _ = caught.result()
     assert (
         details["results"] == [["a"], None]
         and details["errors"][0] is None
         and "boom" in details["errors"][1]
     )
+
     # The two failed subtasks count too.
     assert app.job("steps")["failed"] == 6
+
     timed_out.deploy(WAIT | {"wait": "brief"})
     for call in (plain, rewound, parent, timed_out):
         call.post("retry?from=b" if call is rewound else "retry")
+
     assert plain.result() == rewound.result() == ["a", "b", "bad"]
     assert (plain.effects(), rewound.effects()) == (
         ["a", "b", "bad", "bad"],
@@ -532,8 +563,10 @@ def test_status_counts_only_the_calls_that_still_count_as_failed(
     calls = [Call(app, tag, GIVE_UP_ONCE) for tag in "abc"]
     for call in calls:
         call.failure()
+
     calls[0].post("retry")
     calls[0].result()
+
     problems = [
         str(problem) for problem in app.cluster.api("GET", "/status")["problems"]
     ]
@@ -547,15 +580,18 @@ def test_failed_subtask_reaches_on_failure_like_any_call(app: Application) -> No
     app.settings["hooks"] = True
     app.start_worker()
     parts = gather([A], [GIVE_UP_ONCE])
-    parent, caught = Call(app, "parent", parts), Call(app, "caught", {"try": parts})
+    parent = Call(app, "parent", parts)
+    caught = Call(app, "caught", {"try": parts})
     parent.failure()
     assert "boom" in caught.result()[0]["errors"][1]
+
     # A failure and the call of its hook are stored together, so no further call can
     # follow.
     assert (
         len(app.cluster.api("GET", f"/tasks/{app.name}.on_failure/runs")["runs"]) == 3
     )
     eventually("the hooks finish", lambda: app.job("on_failure")["finished"] == 3)
+
     (failure,) = (
         event
         for event in app.events()
@@ -569,23 +605,27 @@ def test_end_of_a_run_cancels_its_subtasks_and_a_cancelled_subtask_fails_its_gat
     app: Application,
 ) -> None:
     app.start_worker()
-    cancelled, failed, finished, bereft = calls = [
+    calls = [
         Call(app, tag, gather([WAIT]), A)
         for tag in ("cancelled", "failed", "finished", "bereft")
     ]
+    cancelled, failed, finished, bereft = calls
     subtasks = [call.step("parts", "open")["subtasks"][0]["run"] for call in calls]
     for call in calls:
         call.wait_for_suspension()
+
     # A subtask with steps fails with its parent, so that retention keeps them.
     kept = subtasks.pop(1)
     eventually(
         "the subtask has a step", lambda: app.run(kept)["pending"] == "suspended"
     )
+
     cancelled.post("cancel")
     for call, step in [(failed, GIVE_UP_ONCE), (finished, B)]:
         call.deploy(step)
         call.post("retry")
     app.cluster.api("POST", f"/runs/{subtasks[-1]}/cancel")
+
     for run in [cancelled.id, *subtasks]:
         app.wait_for_end(run, "TERMINATED")
     app.wait_for_end(kept, "FAILED")
@@ -605,23 +645,19 @@ def test_steps_close_during_a_pause_and_outlast_their_subtasks(
     call = Call(app, "x", {"try": gather([A], [B], [GIVE_UP_ONCE])}, WAIT)
     call.step("approval", "open")
     call.wait_for_suspension()
+
+    finished_runs = f"/tasks/{app.name}.steps/runs?state=finished"
     eventually(
-        "retention",
-        lambda: (
-            len(
-                app.cluster.api("GET", f"/tasks/{app.name}.steps/runs?state=finished")[
-                    "runs"
-                ]
-            )
-            < 2
-        ),
+        "retention", lambda: len(app.cluster.api("GET", finished_runs)["runs"]) < 2
     )
+
     app.update("steps", keep_finished=100)
     app.cluster.api("POST", f"/tasks/{app.name}.steps/pause", {})
     call.answer()
     call.step("approval", "finished")
     app.wait_for_end(app.submit("mark", {"tag": "other"}))
     assert app.run(call.id)["state"] == "PENDING"
+
     app.cluster.api("POST", f"/tasks/{app.name}.steps/resume")
     assert call.result()[0]["results"] == [["a"], ["b"], None]
 
@@ -635,11 +671,14 @@ def test_at_most_once_run_continues_after_sigterm(
     app: Application, proxy: FaultProxy
 ) -> None:
     app.update("steps", delivery="at-most-once", tries=1)
-    worker, call = app.start_worker(proxy.address), Call(app, "x", A | GATE, B)
+    worker = app.start_worker(proxy.address)
+    call = Call(app, "x", A | GATE, B)
     app.wait_for_event("a x")
+
     terminate(worker, proxy)
     app.release("go")
     assert (worker.popen.wait(SOON), call.effects()) == (0, ["a"])
+
     app.start_worker()
     assert (call.result(), call.effects()) == (["a", "b"], ["a", "b"])
 
@@ -649,17 +688,19 @@ def test_shutdown_holds_an_answered_run_back_and_a_dequeue_ends_a_suspended_one(
     app: Application, three: Cluster
 ) -> None:
     app.start_worker()
-    answered, dequeued = calls = [
-        Call(app, tag, WAIT, A) for tag in ("answered", "dequeued")
-    ]
+    calls = [Call(app, tag, WAIT, A) for tag in ("answered", "dequeued")]
+    answered, dequeued = calls
     for call in calls:
         call.wait_for_suspension()
+
     three.cli("shutdown")
     answered.answer()
     answered.step("approval", "finished")
     assert app.run(answered.id)["state"] == "PENDING"
+
     three.cli("start")
     assert answered.result() == [True, "a"]
+
     three.cli("dequeue", f"{app.name}.steps", "--yes")
     assert (
         app.wait_for_end(dequeued.id, "TERMINATED")["attempts"],
@@ -671,17 +712,17 @@ def test_shutdown_holds_an_answered_run_back_and_a_dequeue_ends_a_suspended_one(
 def test_restore_keeps_earlier_steps_and_repeats_later_ones(
     app: Application, three: Cluster, request: pytest.FixtureRequest
 ) -> None:
-    worker, call, backup = (
-        app.start_worker(),
-        Call(app, "x", A, WAIT, B),
-        app.folder / "backup",
-    )
+    worker = app.start_worker()
+    call = Call(app, "x", A, WAIT, B)
+    backup = app.folder / "backup"
     call.wait_for_suspension()
     three.cli("cluster", "backup", str(backup))
+
     call.answer("lost")
     assert call.result() == ["a", "lost", "b"]
     worker.stop()
     three.stop()
+
     subprocess.run(
         [
             BINARIES / "schednode",
@@ -695,6 +736,7 @@ def test_restore_keeps_earlier_steps_and_repeats_later_ones(
     app.cluster = Cluster(app.folder / "restored", 1)
     request.addfinalizer(app.cluster.stop)
     app.cluster.cli("start")
+
     app.start_worker()
     app.cluster.cli("answer", call.id, "approval", "again")
     assert (app.wait_for_end(call.id)["result"], call.effects()) == (

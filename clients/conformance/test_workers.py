@@ -22,9 +22,11 @@ def test_payloads_results_and_failures_arrive(app: Application) -> None:
         "x" * 16_000,
     ):
         assert app.wait_for_end(app.submit("echo", {"value": value}))["result"] == value
+
     assert app.wait_for_end(
         app.submit("flaky", {"tag": "a", "failures": 1}, tries=1), "FAILED"
     )["reason"]
+
     large = (
         ("echo", {"value": "x" * 17_000})
         if app.language == "shell"
@@ -63,11 +65,13 @@ def test_each_job_starts_once_when_messages_are_lost_repeated_and_late(
     # Requests with and without results each meet every fault.
     cycles = {True: itertools.cycle(faults), False: itertools.cycle(faults)}
     proxy.choose_fault = lambda request: next(cycles[request.has_results])
+
     calls = {
         str(tag): app.submit("mark", {"tag": str(tag)}, lease="1m")
         for tag in range(5 if app.language == "shell" else 40)
     }
     app.start_worker(proxy.address, slots=3, prefetch=3)
+
     for tag, call in calls.items():
         run = app.wait_for_end(call)
         assert (run["result"], run["stale_reports"]) == (tag, 0)
@@ -77,7 +81,8 @@ def test_each_job_starts_once_when_messages_are_lost_repeated_and_late(
 def test_run_that_is_cancelled_while_its_answer_is_late_never_starts(
     app: Application, proxy: FaultProxy
 ) -> None:
-    is_assigned, may_arrive = threading.Event(), threading.Event()
+    is_assigned = threading.Event()
+    may_arrive = threading.Event()
 
     def delay_assignment(answer: bytes) -> None:
         if b'"late"' in answer:
@@ -88,8 +93,10 @@ def test_run_that_is_cancelled_while_its_answer_is_late_never_starts(
     app.start_worker(proxy.address)
     call = app.submit("mark", {"tag": "late"}, lease="5m")
     assert is_assigned.wait(SOON)
+
     app.cluster.api("POST", f"/runs/{call}/cancel")
     app.wait_for_end(call, "TERMINATED")
+
     may_arrive.set()
     app.wait_for_end(app.submit("mark", {"tag": "next"}))
     assert app.events() == ["start next"]
@@ -100,6 +107,7 @@ def test_worker_without_contact_stops_an_exclusive_job_before_the_run_moves(
 ) -> None:
     app.start_worker(proxy.address)
     call = app.hold("a", group=f"{app.name}:1")
+
     proxy.choose_fault = lambda _: Fault.SILENCE
     app.start_worker()
     app.wait_for_event("start a", times=2)
@@ -118,14 +126,17 @@ def test_at_most_once_job_continues_without_contact(
 ) -> None:
     app.start_worker(proxy.address)
     call = app.hold("a", delivery="at-most-once")
+
     proxy.choose_fault = lambda _: Fault.SILENCE
     eventually("the lease ends", lambda: app.run(call)["state"] == "LOST")
+
     sent = len(proxy.requests)
     app.release("a")
     eventually(
         "the handler ends",
         lambda: any(request.has_results for request in proxy.requests[sent:]),
     )
+
     proxy.choose_fault = lambda _: None
     eventually("the result arrives", lambda: app.run(call)["state"] == "FINISHED")
     assert app.events() == ["start a"]

@@ -48,7 +48,8 @@ def pytest_collection_modifyitems(
     if wanted != "prove":
         selected = _take_turns(selected, config.getoption("turn"))
 
-    config.hook.pytest_deselected(items=[one for one in items if one not in selected])
+    deselected = [item for item in items if item not in selected]
+    config.hook.pytest_deselected(items=deselected)
     items[:] = selected
 
 
