@@ -22,4 +22,4 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 
 
 class RunnerError(Exception):
-    """A mistake in the call or in the checkout, with a message for the user."""
+    """A mistake in the arguments or in the checkout, with a message for the user."""

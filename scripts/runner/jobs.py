@@ -15,7 +15,7 @@ CORES = len(os.sched_getaffinity(0))
 #: Raft leader that is starved of processor time loses its leadership.
 SLOTS_MIN = 2 * CORES
 SLOTS_MAX = 4 * CORES
-#: One more job starts if a third of a processor was idle during this time.
+#: One more job starts if a third of a processor was idle during a sample this long.
 LOAD_SAMPLE_SECONDS = 0.5
 #: Time between SIGTERM and SIGKILL for a job that has exceeded its limit.
 GRACE_SECONDS = 10
@@ -28,7 +28,7 @@ class TestResult:
 
     name: str
     has_passed: bool
-    #: Unknown if the framework runs many tests in one process and does not say.
+    #: None if the framework runs many tests in one process and reports no such time.
     processor_seconds: float | None = None
     tier: Tier = Tier.QUICK
 
@@ -45,7 +45,7 @@ class Job:
     seconds_max: float | None = None
     #: How many tests it runs at a time.
     slots: int = 1
-    #: Returns its tests, given its output. None if the job is a single test.
+    #: Parses the job's output into its test results. None if the job is a single test.
     read_results: Callable[[str], list[TestResult]] | None = None
 
 
@@ -59,7 +59,7 @@ class Outcome:
     processor_seconds: float
 
     def results(self) -> list[TestResult]:
-        """Returns its tests. At least one has failed if the process has failed."""
+        """Returns the job's test results. They include a failure if the job failed."""
         has_passed = self.exit_code == 0
         if self.job.read_results is None:
             tier = self.job.placement.tier
@@ -116,7 +116,7 @@ class _LoadMeter:
         return float(Path("/proc/uptime").read_text().split()[1])
 
     def was_idle(self) -> bool:
-        """Whether a sample has just ended in which the machine had time to spare."""
+        """Whether a sample has just ended and shows idle processor time."""
         if time.monotonic() < self._sampled_at + LOAD_SAMPLE_SECONDS:
             return False
 
@@ -137,7 +137,7 @@ def run_jobs(jobs: list[Job], *, alone: bool = False) -> Iterator[Outcome]:
 
     try:
         while waiting or running:
-            slots_used = sum(one.job.slots for one in running)
+            slots_used = sum(started.job.slots for started in running)
             slots = 1 if alone else SLOTS_MIN
             if load.was_idle() and not alone:
                 slots = min(max(slots_used + 1, SLOTS_MIN), SLOTS_MAX)
@@ -148,12 +148,12 @@ def run_jobs(jobs: list[Job], *, alone: bool = False) -> Iterator[Outcome]:
                 slots_used += job.slots
 
             time.sleep(POLL_SECONDS)
-            for one in list(running):
-                if outcome := one.poll():
-                    running.remove(one)
+            for started in list(running):
+                if outcome := started.poll():
+                    running.remove(started)
                     yield outcome
     finally:
-        for one in running:
-            one.process.terminate()
-        for one in running:
-            one.process.wait()
+        for started in running:
+            started.process.terminate()
+        for started in running:
+            started.process.wait()

@@ -31,8 +31,9 @@ class PytestSuite:
     """A folder with tests for pytest."""
 
     folder: str
-    #: Parts of `scripts/setup.sh` that its quick tests need, and that all need.
+    #: Parts of `scripts/setup.sh` that its quick tests need.
     quick_needs: frozenset[str]
+    #: Parts of `scripts/setup.sh` that its tests of any tier need.
     all_needs: frozenset[str]
     #: Whether its tests are independent and mostly wait, so that several run at a time.
     is_parallel: bool
@@ -58,7 +59,7 @@ PYTEST_SUITES = [
 class PytestOptions:
     """How pytest runs."""
 
-    #: Text that picks among the combinations that are taken in turns.
+    #: Seed that picks the parameter values to run for tests marked `in_turns`.
     turn: str
     #: Folder for its reports.
     scratch: Path
@@ -79,6 +80,7 @@ def list_jobs(selection: Selection, options: PytestOptions) -> Iterator[Job]:
 def _pytest_jobs(
     suite: PytestSuite, selection: Selection, options: PytestOptions
 ) -> Iterator[Job]:
+    """Yields a run of pytest for each path or name that selects tests of the suite."""
     folder = REPOSITORY / suite.folder
 
     # The arguments that select tests, and the highest tier of these tests.
@@ -130,20 +132,23 @@ def _read_pytest_report(report: Path, _output: str) -> list[TestResult]:
 
     results = []
     for case in ElementTree.parse(report).iter("testcase"):
-        noted = {one.get("name"): one.get("value") for one in case.iter("property")}
+        properties = {
+            tag.get("name"): tag.get("value") for tag in case.iter("property")
+        }
         # No test skips itself, so a skip counts as a failure.
-        has_failed = any(one.tag in ("failure", "error", "skipped") for one in case)
+        has_failed = any(child.tag in ("failure", "error", "skipped") for child in case)
         result = TestResult(
             name=case.get("name", ""),
             has_passed=not has_failed,
-            processor_seconds=float(noted.get("processor_seconds") or 0),
-            tier=Tier[(noted.get("tier") or "quick").upper()],
+            processor_seconds=float(properties.get("processor_seconds") or 0),
+            tier=Tier[(properties.get("tier") or "quick").upper()],
         )
         results.append(result)
     return results
 
 
 def _node_jobs(folder: str, source: Path, selection: Selection) -> Iterator[Job]:
+    """Yields the job for one file of Node.js tests, if any of them is selected."""
     placement = read_tier_comments(source).head or Placement()
     is_inside = any(
         source.is_relative_to(path) and placement.tier <= selection.tier_for(path)
@@ -151,7 +156,7 @@ def _node_jobs(folder: str, source: Path, selection: Selection) -> Iterator[Job]
     )
 
     titles = re.findall(r'(?m)^test\("(.*?)",', source.read_text())
-    names = [name for name in selection.names if any(name in one for one in titles)]
+    names = [name for name in selection.names if any(name in title for title in titles)]
     if not is_inside and not names:
         return
 
@@ -183,6 +188,7 @@ def _read_tap(output: str) -> list[TestResult]:
 
 
 def _own_jobs(selection: Selection) -> Iterator[Job]:
+    """Yields the job for the runner's own tests, if they are selected."""
     folder = Path(__file__).parent
     if not any(folder.is_relative_to(path) for path in selection.roots()):
         return

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from datetime import date
 
-#: A part that takes longer is stopped, and has failed. Split it.
+#: Time limit of a part. A part that needs longer fails, and should be split.
 MINUTES_MAX = 20
 
 #: The sources of the programs. A change here makes `build` stale. Other parts become
@@ -35,7 +35,7 @@ class Part:
     tests_programs: bool = True
     #: Whether it needs the whole machine.
     is_alone: bool = False
-    #: Parts that must have passed before, apart from `build`.
+    #: Parts that must pass before this part starts, apart from `build`.
     after: list[str] = field(default_factory=list)
     #: Parts of `scripts/setup.sh` that it needs.
     needs: list[str] = field(default_factory=list)
@@ -45,7 +45,10 @@ class Part:
 
     @property
     def lab(self) -> str:
-        """Parts of one lab share files or addresses, and so never run together."""
+        """The name up to its first hyphen.
+
+        Parts of one lab share files or addresses, and so never run together.
+        """
         return self.name.partition("-")[0]
 
     @property
@@ -63,7 +66,10 @@ def _runner(tests: list[str], *flags: str) -> list[str]:
 
 
 def _in_process(name: str, tests: list[str], **environment: str) -> Part:
-    """Returns a part whose tests link the product, optimised and with assertions."""
+    """Returns a part whose tests contain the product's code, and start no program.
+
+    The tests are compiled with optimisation and assertions.
+    """
     return Part(
         name,
         _runner(tests, "--profile=prove"),
@@ -100,7 +106,7 @@ def _with_clusters(
 
 
 def _measurement(name: str, *files: str) -> Part:
-    """Returns a part that measures. Its load generator is optimised too."""
+    """Returns a part that measures performance, with an optimised load generator."""
     tests = [f"tests/tests/measured/{file}.rs" for file in files]
     return Part(
         name,

@@ -15,7 +15,7 @@ from .parts import MINUTES_MAX, PARTS, Part
 from .records import BUILD, PROGRAMS_FOLDER, Record, Records, Status
 
 PARTS_AT_A_TIME = 2
-#: Time between SIGTERM and SIGKILL. A lab needs it to halt its machines.
+#: Time between SIGTERM and SIGKILL. A lab needs this time to halt its machines.
 GRACE_SECONDS = 60
 POLL_SECONDS = 0.05
 #: Lines at the end of a log that are printed after a failure.
@@ -48,7 +48,7 @@ class RunningPart:
             "TARGET_DIR": programs,
             "SCHED_TEST_BINARIES": programs,
         }
-        # A seed of the caller reaches only the parts that record it.
+        # The caller's seed must reach only random parts, because only they record it.
         environment.pop("SEED", None)
         for name, value in part.environment.items():
             environment[name] = value.replace("{seed}", str(seed))
@@ -114,7 +114,7 @@ class Prover:
         self._seed = seed
         self._seconds_max = seconds_max
         self._running: list[RunningPart] = []
-        #: Whether each part that is over has passed, by name.
+        #: Maps the name of each part that has ended to whether it has passed.
         self._verdicts: dict[str, bool] = {}
 
     def run(self, parts: list[Part]) -> None:
@@ -145,8 +145,8 @@ class Prover:
         )
 
     def _start_unless_passed(self, part: Part) -> None:
-        # Only now is the status certain, because `build` may have left the programs as
-        # they were.
+        # Check the status only now, after `build`. If the new programs equal the old
+        # programs, the part's record still holds.
         if self._records.status(part) == Status.PASSED:
             self._verdicts[part.name] = True
             return
@@ -186,7 +186,7 @@ class Prover:
 
 
 def select_parts(parts: list[Part], names: list[str]) -> list[Part]:
-    """Returns the named parts or labs and what they need. No names select all.
+    """Returns the named parts or labs and their prerequisites, or all without names.
 
     Raises:
         RunnerError: A name is unknown.
@@ -211,10 +211,12 @@ def select_parts(parts: list[Part], names: list[str]) -> list[Part]:
 def print_table(parts: list[Part], records: Records) -> bool:
     """Prints the status of each part, and returns whether all have passed."""
     print(f"{'part':24}{'status':9}{'minutes':>7}  {'seed':6}coverage")
+
     passed = 0
     for part in parts:
         status = records.status(part)
-        passed += status == Status.PASSED
+        if status == Status.PASSED:
+            passed += 1
 
         row = f"{part.name:24}{status:9}"
         if record := records.read(part):

@@ -22,7 +22,7 @@ BUILD = "build"
 class Status(StrEnum):
     PASSED = "passed"
     FAILED = "failed"
-    #: It has run, but on other files, programs or seeds.
+    #: The part has run, but on other files or programs, or with another seed.
     STALE = "stale"
     MISSING = "missing"
 
@@ -38,7 +38,7 @@ class Record:
     programs: str
     seed: int | None
     seconds: int
-    #: What it has covered, in its own words.
+    #: How much the part has covered, as its log reports it.
     coverage: str
 
 
@@ -62,7 +62,7 @@ class Records:
         return self._folder / f"{part.name}.log"
 
     def read(self, part: Part) -> Record | None:
-        """Returns the record of a part. A damaged record counts as none."""
+        """Returns the record of a part, or None if it is missing or damaged."""
         try:
             text = (self._folder / f"{part.name}.json").read_text()
             return Record(**json.loads(text))
@@ -90,7 +90,7 @@ class Records:
         if part.is_random and self._wanted_seed not in (None, record.seed):
             return False
 
-        # Programs that are older than their sources prove nothing about these.
+        # A result counts only if the programs were built from the current sources.
         if part.tests_programs:
             return self.status(self._parts[BUILD]) == Status.PASSED
         return True

@@ -6,7 +6,7 @@ from pathlib import Path
 from .jobs import Job, Outcome, TestResult
 from .tiers import BUDGET_SECONDS
 
-#: Tests print this about a check that cannot run on this machine.
+#: A test prints this text if one of its checks cannot run on this machine.
 NOT_RUN = "NOT RUN"
 
 
@@ -47,15 +47,17 @@ class Report:
         seconds = self._processor_seconds[suite]
         line = f"{verdict:6} {suite:22} {len(results):4} tests {seconds:6.1f} s busy"
 
-        dear = [
+        over_budget = [
             f"{result.name} ({result.processor_seconds:.0f} s)"
             for result in results
             if (result.processor_seconds or 0) > BUDGET_SECONDS[result.tier]
         ]
-        return f"{line}; over budget: {', '.join(dear)}" if dear else line
+        if over_budget:
+            line += f"; over budget: {', '.join(over_budget)}"
+        return line
 
     def write_costs(self, path: Path) -> None:
-        """Writes the tests with their tier and processor time, the dearest first."""
+        """Writes each test's processor time, tier and name, the costliest first."""
         rows = [
             (result.processor_seconds or 0, result, suite)
             for suite, results in self._results.items()
@@ -72,7 +74,8 @@ class Report:
 
     def finish(self) -> bool:
         """Prints the totals, and returns whether tests ran and all have passed."""
-        passed = failed = 0
+        passed = 0
+        failed = 0
         for suite, results in self._results.items():
             for result in results:
                 if result.has_passed:

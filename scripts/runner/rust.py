@@ -16,9 +16,9 @@ from .jobs import Job
 from .selection import Selection
 from .tiers import Placement, Tier, read_tier_comments
 
-#: Cargo chooses the features of dependencies by the packages in its command line, and
-#: other features compile everything above them again. These two packages together
-#: have the features of the whole workspace; see `tests/features`.
+#: Cargo chooses the features of dependencies by the packages in its command line. If
+#: the features of a crate change, it recompiles all crates that depend on it. These two
+#: packages together have the features of the whole workspace; see `tests/features`.
 FEATURE_PACKAGES = ["sched-features", "schedcli"]
 #: The tests of a package with one of these dependencies start the built programs.
 PROGRAM_USERS = {"sched-tests", "sched-supervisor"}
@@ -34,7 +34,7 @@ _TEST_NAME = re.compile(
 
 
 def test_functions(source: Path) -> list[str]:
-    """Returns the names of the tests in a file, as far as its text shows them."""
+    """Returns the names of the tests that a search of the file's text finds."""
     return [name or row for name, row in _TEST_NAME.findall(source.read_text())]
 
 
@@ -53,7 +53,7 @@ class Program:
     starts_programs: bool
     #: The placement of the tests that have no comment of their own.
     default: Placement = field(init=False)
-    #: The other placements, by the name of the test function.
+    #: The placements that differ from the default, by the name of the test function.
     placements: dict[str, Placement] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -73,7 +73,7 @@ class Program:
 
     @property
     def suite(self) -> str:
-        """The line of the report that counts these tests."""
+        """The name under which the report counts this program's tests."""
         folder = str(self.folder.relative_to(REPOSITORY))
         return f"{folder}/{self.name}" if folder == "tests" else folder
 
@@ -84,10 +84,14 @@ class Program:
         return self.placements.get(test.rpartition("::")[2], self.default)
 
     def lowest_tier(self) -> Tier:
-        return min(one.tier for one in [self.default, *self.placements.values()])
+        placements = [self.default, *self.placements.values()]
+        return min(placement.tier for placement in placements)
 
     def module_prefix(self, path: Path) -> str | None:
-        """Returns how the tests in `path` are prefixed, or None if it has none."""
+        """Returns the module path that begins the names of the tests in `path`.
+
+        Returns None if `path` contains no source of this program.
+        """
         if self.home.is_relative_to(path) or path == self.root:
             return ""
         if not path.is_relative_to(self.home):
@@ -97,7 +101,7 @@ class Program:
         return "".join(f"{name}::" for name in modules if name != "mod")
 
     def may_have(self, selection: Selection) -> bool:
-        """Whether the sources suggest a selected test, so that it must be compiled."""
+        """Whether the sources may contain a selected test, and so must be compiled."""
         lowest_tier = self.lowest_tier()
         for path in selection.roots():
             is_inside = self.module_prefix(path) is not None
@@ -111,7 +115,7 @@ class Program:
         return any(part in function for part in wanted for function in functions)
 
     def selects(self, test: str, selection: Selection) -> bool:
-        """Whether the selection takes a test, which is given by its full name."""
+        """Whether the selection includes the test with this full name."""
         if selection.skips(test):
             return False
 
@@ -127,17 +131,19 @@ class Program:
 
 
 def find_programs() -> list[Program]:
-    """Returns all test programs of the workspace, also those of the proofs."""
+    """Returns the workspace's test programs, including those for `make prove`."""
     command = ["cargo", "metadata", "--locked", "--no-deps", "--format-version=1"]
     metadata = json.loads(subprocess.check_output(command, cwd=REPOSITORY))
 
     programs = []
     for package in metadata["packages"]:
-        names = {package["name"], *(one["name"] for one in package["dependencies"])}
+        dependencies = [dependency["name"] for dependency in package["dependencies"]]
+        names = {package["name"], *dependencies}
         for target in package["targets"]:
             (kind,) = target["kind"]
             if kind != "test" and not target["test"]:
                 continue
+
             program = Program(
                 package=package["name"],
                 folder=Path(package["manifest_path"]).parent,

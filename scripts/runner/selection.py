@@ -1,4 +1,4 @@
-"""Which tests a run takes: those of its tier that the words of `ONLY` select."""
+"""Selects the tests of a run by its tier and by the words of `ONLY`."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -9,14 +9,14 @@ from .tiers import Tier
 
 @dataclass(frozen=True)
 class Selection:
-    """The tests that a run takes. Without paths and names, it takes its whole tier."""
+    """The tests to run. Without paths and names, these are all tests of the tier."""
 
     tier: Tier
     #: Files and folders whose tests run.
     paths: list[Path] = field(default_factory=list)
-    #: Parts of the names of tests that run.
+    #: A test runs if its name contains one of these texts.
     names: list[str] = field(default_factory=list)
-    #: Parts of the names of Rust tests that do not run.
+    #: A Rust test is skipped if its name contains one of these texts.
     skipped_names: list[str] = field(default_factory=list)
 
     @classmethod
@@ -43,11 +43,11 @@ class Selection:
 
     @property
     def tier_for_names(self) -> Tier:
-        """The highest tier of a test that is asked for by its name or its file."""
+        """The highest tier that runs for a test that is selected by name or by file."""
         return max(self.tier, Tier.CI)
 
     def tier_for(self, path: Path) -> Tier:
-        """Returns the highest tier that one of `paths` selects."""
+        """Returns the highest tier that runs in this selected file or folder."""
         return self.tier_for_names if path.is_file() else self.tier
 
     def roots(self) -> list[Path]:

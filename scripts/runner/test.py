@@ -43,9 +43,9 @@ def start_setup(jobs: list[Job]) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, cwd=REPOSITORY)
 
 
-def wait_for_success(process: subprocess.Popen[bytes], what: str) -> None:
+def wait_for_success(process: subprocess.Popen[bytes], description: str) -> None:
     if process.wait() != 0:
-        raise RunnerError(f"{what} has failed")
+        raise RunnerError(f"{description} has failed")
 
 
 def prepare_jobs(
@@ -55,7 +55,9 @@ def prepare_jobs(
     turn = arguments.turn or current_commit()
     options = libraries.PytestOptions(turn, scratch, arguments.alone)
     library_jobs = list(libraries.list_jobs(selection, options))
-    programs = [one for one in rust.find_programs() if one.may_have(selection)]
+    programs = [
+        program for program in rust.find_programs() if program.may_have(selection)
+    ]
 
     # Downloads mostly wait, so they run beside the compiler.
     with start_setup(library_jobs) as setup:
@@ -75,6 +77,7 @@ def prepare_jobs(
             rust_jobs.append(job)
             rust_tests.append((program, job.name))
     rust_jobs += rust.list_doc_test_jobs(selection)
+
     check_words(arguments.only, selection.tier, rust_tests, options)
     wait_for_success(start_setup(rust_jobs), "the set-up")
 
@@ -87,13 +90,15 @@ def check_words(
     rust_tests: list[tuple[rust.Program, str]],
     options: libraries.PytestOptions,
 ) -> None:
-    """Fails for a word that selects no test. Otherwise a typing error would pass."""
+    """Fails if a word selects no test, so that a typing error cannot go unnoticed."""
     for word in words:
         selection = Selection.from_words(tier, [word])
         if selection.skipped_names:
             continue
 
-        is_in_rust = any(one.selects(name, selection) for one, name in rust_tests)
+        is_in_rust = any(
+            program.selects(name, selection) for program, name in rust_tests
+        )
         if not is_in_rust and not any(libraries.list_jobs(selection, options)):
             raise RunnerError(
                 f"no test of the tier {tier} has the path or name {word}; "
@@ -104,8 +109,8 @@ def check_words(
 def order_jobs(rust_jobs: list[Job], library_jobs: list[Job]) -> list[Job]:
     """Puts long jobs first, so that short ones fill the end of the run.
 
-    A job with several slots comes last. Beside it, the starts of other tests could take
-    half a minute.
+    A job with several slots comes last, because it slows down other jobs: they could
+    take half a minute to start.
     """
     jobs = library_jobs + sorted(
         rust_jobs, key=lambda job: (not job.suite.startswith("tests/"), job.suite)
@@ -118,7 +123,7 @@ def run(arguments: argparse.Namespace, scratch: Path) -> bool:
     selection = Selection.from_words(Tier[arguments.tier.upper()], arguments.only)
     is_proof = selection.tier == Tier.PROVE
     if is_proof:
-        # Tests with random input then do more, and those with a delay check it.
+        # With it, tests try more random input, and tests of delays check their limits.
         os.environ["PROVE"] = "1"
 
     print("test: compiling", flush=True)

@@ -1,9 +1,9 @@
 """The three tiers of tests, and the comments that put a test into one.
 
-A run of one tier includes the tiers below it. In Rust, a comment above a test names
-its tier. A comment at the head of a file names that of the file's other tests, and
-in the root of a test program that of all its other tests. A file of Node.js tests
-has only a comment at its head::
+A run of one tier includes the tiers below it. In Rust, a comment above a test sets the
+tier of that test. A comment at the head of a file sets the default for the file. In the
+root module of a test program, it sets the default for the whole program. A file of
+Node.js tests has only a comment at its head::
 
     // Tier: ci.
     // Tier: ci, with browser and python.
@@ -44,8 +44,8 @@ class Tier(IntEnum):
         return self.name.lower()
 
 
-#: Processor seconds above which the report names a test. The quick tier has a few real
-#: scenarios; any other test there should stay below 2 s.
+#: The report names each test that uses more processor seconds than this. The quick tier
+#: has a few real scenarios; any other test there should stay below 2 s.
 BUDGET_SECONDS = {Tier.QUICK: 8, Tier.CI: 45, Tier.PROVE: 1200}
 
 
@@ -59,7 +59,7 @@ class Placement:
 
 @dataclass(frozen=True)
 class TierComments:
-    """What the comments of one file say."""
+    """The placements that the tier comments of one file set."""
 
     #: The placement at the head of the file, if there is one.
     head: Placement | None
@@ -68,7 +68,7 @@ class TierComments:
 
 
 def read_tier_comments(path: Path) -> TierComments:
-    """Returns the tiers that a source file names.
+    """Reads the tier comments of a source file.
 
     Raises:
         RunnerError: A comment is malformed, or stands above no test.
@@ -91,14 +91,15 @@ def read_tier_comments(path: Path) -> TierComments:
 
 
 def _parse_comment(line: str, place: str) -> Placement:
-    found = _COMMENT.fullmatch(line)
-    if not found:
+    match = _COMMENT.fullmatch(line)
+    if not match:
         raise RunnerError(
             f"{place}: expected `// Tier: quick.`, `// Tier: prove.` or "
             f"`// Tier: ci, with browser.`, found `{line.strip()}`"
         )
-    needs = found["needs"].split(" and ") if found["needs"] else []
-    return Placement(Tier[found["tier"].upper()], frozenset(needs))
+
+    needs = match["needs"].split(" and ") if match["needs"] else []
+    return Placement(Tier[match["tier"].upper()], frozenset(needs))
 
 
 def _name_of_next_test(lines: list[str], place: str) -> str:

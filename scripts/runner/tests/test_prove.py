@@ -1,4 +1,4 @@
-"""`make prove` repeats what is not passed, and nothing else."""
+"""`make prove` runs only the parts that have not passed on their current inputs."""
 
 import io
 import re
@@ -19,7 +19,7 @@ from runner.tiers import Tier
 
 
 def shell_part(name: str, script: str, inputs: list[str], **fields: bool) -> Part:
-    """Returns a part that notes its start in the file `started`."""
+    """Returns a part that appends its name to the file `started` when it starts."""
     command = ["sh", "-c", f"echo {name} >>started; {script}"]
     return Part(name, command, inputs, is_alone=True, **fields)
 
@@ -164,7 +164,9 @@ class PartsTest(unittest.TestCase):
                     test = f"{prefix}{name}"
                     if program.placement(test).tier != Tier.PROVE:
                         continue
-                    has_part = any(program.selects(test, one) for one in selections)
+                    has_part = any(
+                        program.selects(test, selection) for selection in selections
+                    )
                     self.assertTrue(has_part, f"{source}: {name}")
 
     def test_each_python_test_that_ci_leaves_out_has_a_part(self) -> None:
