@@ -2,13 +2,19 @@
 """Random pairs of schedules with the occurrences that python-dateutil pairs, as JSON
 lines: needs_oracle.py SEED COUNT
 
-Each line: {"own": SCHEDULE, "needed": SCHEDULE, "closed": [FROM, TO], "pairs": [[time
-of a run, needed time or null], …]} Times are seconds since 1970. The runs lie around a
-change of the clocks. `closed` is a time that a calendar of the needed task closes.
+Each line:
+  {"own": SCHEDULE, "needed": SCHEDULE, "closed": [FROM, TO],
+   "pairs": [[time of a run, needed time or null], …]}
+
+Times are seconds since 1970. The runs lie around a change of the clocks. `closed` is a
+time that a calendar of the needed task closes.
 """
 
-import json, random, sys
-from datetime import datetime, timedelta, timezone
+import json
+import random
+import sys
+from datetime import UTC, datetime, timedelta
+
 from dateutil import rrule, tz
 
 ZONES = [
@@ -31,6 +37,7 @@ def schedule(rng, change):
     """
     name = rng.choice(ZONES)
     zone = tz.gettz(name)
+
     days = rng.choice(
         [
             "DAILY",
@@ -40,28 +47,33 @@ def schedule(rng, change):
             "MONTHLY;BYMONTHDAY=1,-1",
         ]
     )
-    rule = f"FREQ={days};BYHOUR={rng.choice([0, 1, 2, 2, 3, 14, 23])};BYMINUTE={rng.choice([0, 0, 15, 30])};BYSECOND=0"
+    hour = rng.choice([0, 1, 2, 2, 3, 14, 23])
+    minute = rng.choice([0, 0, 15, 30])
+    rule = f"FREQ={days};BYHOUR={hour};BYMINUTE={minute};BYSECOND=0"
+
     start = change - timedelta(days=rng.choice([2, 20, 70]), hours=12)
-    times = rrule.rrulestr(rule, dtstart=start).between(
-        start, change + timedelta(days=40), inc=True
-    )
-    seconds = lambda local: int(
-        tz.resolve_imaginary(local.replace(tzinfo=zone)).timestamp()
-    )
-    dtstart = datetime.fromtimestamp(seconds(start), timezone.utc).isoformat()
-    return {"rule": rule, "dtstart": dtstart, "zone": name}, [
-        seconds(time) for time in times
-    ]
+    end = change + timedelta(days=40)
+    times = rrule.rrulestr(rule, dtstart=start).between(start, end, inc=True)
+
+    def seconds(local):
+        return int(tz.resolve_imaginary(local.replace(tzinfo=zone)).timestamp())
+
+    dtstart = datetime.fromtimestamp(seconds(start), UTC).isoformat()
+    occurrences = [seconds(time) for time in times]
+    return {"rule": rule, "dtstart": dtstart, "zone": name}, occurrences
 
 
 rng = random.Random(int(sys.argv[1]))
 for _ in range(int(sys.argv[2])):
     change = rng.choice(CHANGES)
-    (own, runs), (needed, occurrences) = schedule(rng, change), schedule(rng, change)
-    middle = int(change.replace(tzinfo=timezone.utc).timestamp())
+    own, runs = schedule(rng, change)
+    needed, occurrences = schedule(rng, change)
+
+    middle = int(change.replace(tzinfo=UTC).timestamp())
     begin = middle + rng.randint(-5, 5) * 86400
     closed = [begin, begin + rng.choice([1, 3 * 86400])]
     occurrences = [at for at in occurrences if not closed[0] <= at < closed[1]]
+
     pairs = [
         [run, max((at for at in occurrences if at <= run), default=None)]
         for run in runs
