@@ -4,6 +4,9 @@ SECRET REDIRECT_URL.
 It prints its issuer, and ends with its input. It knows Ann, who is in the group ops.
 """
 
+# Django's models can be imported only after `django.setup()`.
+# ruff: noqa: E402
+
 import sys
 import threading
 
@@ -71,6 +74,7 @@ urlpatterns = [
     path("admin/", admin.site.urls),
     path("o/", include("oauth2_provider.urls")),
 ]
+
 call_command("migrate", verbosity=0)
 User.objects.create_user("ann", password="secret", is_staff=True).groups.create(
     name="ops"
@@ -84,6 +88,7 @@ Application.objects.create(
     algorithm="RS256",
     skip_authorization=True,
 )
+
 server = ThreadedWSGIServer(("127.0.0.1", 0), WSGIRequestHandler)
 server.set_app(WSGIHandler())
 threading.Thread(target=server.serve_forever, daemon=True).start()

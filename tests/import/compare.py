@@ -17,7 +17,8 @@ START_VARIABLES = {"$INVOCATION_ID", "$JOURNAL_STREAM", "$SYSTEMD_EXEC_PID", "$M
 # explained by its name.
 EXPLANATIONS = {"starts": "may not run there", "arguments": "carriage return"}
 
-step, folder = sys.argv[1], Path(sys.argv[2])
+step = sys.argv[1]
+folder = Path(sys.argv[2])
 
 
 def read_lines(name):
@@ -38,6 +39,7 @@ def write_tasks():
         task["schedule"] = {"manual": True}
         task["name"] += "." + task["labels"]["imported"]
         task["policy"]["require"] = {"host": "lab"}
+
     (folder / "tasks.json").write_text(json.dumps(tasks))
     (folder / "names").write_text("".join(task["name"] + "\n" for task in tasks))
     (folder / "users").write_text(
@@ -53,8 +55,9 @@ def read_records(side):
             bytes.fromhex(field[1:]).decode(errors="backslashreplace")
             for field in line.split()
         ]
-        record = dict(zip(fields[::2], fields[1::2]))
+        record = dict(zip(fields[::2], fields[1::2], strict=False))
         jobs[record.pop("job")].append(record)
+
     for records in jobs.values():
         records.sort(key=lambda record: int(record.pop("pid")))
     return jobs
@@ -67,27 +70,25 @@ def read_plan(system):
     )
     common = re.search(r"^As there.*?\n\n", plan, re.M | re.S)[0]
     imported = re.findall(r"^(\S+) \((\S+)\)\n  as .*\n((?:  .*\n)*)", plan, re.M)
-    for name, source, text in imported + re.findall(
-        r"^  (\S+) \((\S+)\): (.*)", skipped, re.M
-    ):
-        yield (
-            source if system == "crontab" else re.sub("@.*", "@", name) + ".timer",
-            name,
-            text,
-            common,
-        )
+    not_imported = re.findall(r"^  (\S+) \((\S+)\): (.*)", skipped, re.M)
+
+    for name, source, text in imported + not_imported:
+        key = source if system == "crontab" else re.sub("@.*", "@", name) + ".timer"
+        yield key, name, text, common
 
 
 def find_differences(there, here, succeeded_there, succeeded_here):
     """Yields the kind of each difference, and both values."""
     if len(there) != len(here):
         yield "starts", len(there), len(here)
-    for one, other in zip(there, here):
+
+    for one, other in zip(there, here, strict=False):
         for key in sorted(
             (one.keys() | other.keys()) - SHELL_VARIABLES - START_VARIABLES
         ):
             if one.get(key) != other.get(key):
                 yield key, one.get(key), other.get(key)
+
     if succeeded_there is None:
         # Cron has no result. A run may fail only if a program has.
         if not succeeded_here and not any(
@@ -116,7 +117,8 @@ def is_explained(kind, text):
 
 
 def compare():
-    there, here = read_records("there"), read_records("here")
+    there = read_records("there")
+    here = read_records("here")
     results = {
         side: {
             key: word == "true"
@@ -127,63 +129,78 @@ def compare():
     package_of = {
         file: package for package, file in map(str.split, read_lines("packages"))
     }
-    counts, packages, unplanned = (
-        Counter(),
-        set(),
-        (there.keys() | results["there"].keys()) - {""},
-    )
+
+    counts = Counter()
+    packages = set()
+    unplanned = (there.keys() | results["there"].keys()) - {""}
     for system in ("crontab", "systemd"):
         for key, name, text, common in read_plan(system):
             unplanned.discard(key)
             name += "." + system
+
             if name not in results["here"]:
                 is_wrong = there[key] and re.search(
                     "not run there|masked|not enabled|there ignores", text
                 )
-                verdict, details = "FAILED" if is_wrong else "not imported", [text]
+                verdict = "FAILED" if is_wrong else "not imported"
+                details = [text]
             else:
-                found = find_differences(
-                    there[key],
-                    here[key],
-                    results["there"].get(key),
-                    results["here"][name],
-                )
-                found = [
+                differences = [
                     difference
-                    for difference in found
+                    for difference in find_differences(
+                        there[key],
+                        here[key],
+                        results["there"].get(key),
+                        results["here"][name],
+                    )
                     if not is_common(*difference, common)
                 ]
-                silent = [
-                    difference
-                    for difference in found
-                    if not is_explained(difference[0], text)
-                ]
-                verdict = (
-                    "FAILED"
-                    if silent
-                    else "differs as planned"
-                    if found
-                    else "the same"
-                    if there[key]
-                    else "idle on both sides"
-                )
-                details = [
-                    f"{kind}: {one!r} there, {other!r} here"
-                    for kind, one, other in silent or found
-                ]
+                verdict, details = judge(differences, text, bool(there[key]))
                 packages.add(package_of.get(Path(key.split(":")[0]).name))
+
             counts[verdict] += 1
             if verdict != "the same":
                 print(f"{verdict}: {name} ({key})", *details, sep="\n    ")
+
     for key in unplanned:
         counts["FAILED"] += 1
         print(f"FAILED: {key} runs there, and is not in the plan")
+
     packages.discard(None)
+    starts = sum(map(len, there.values()))
     print(
-        f"{sum(counts.values())} jobs, {len(packages)} packages, {sum(map(len, there.values()))} starts of the probe:",
+        f"{sum(counts.values())} jobs, {len(packages)} packages, "
+        f"{starts} starts of the probe:",
         dict(counts),
     )
     sys.exit(counts["FAILED"] > 0 or len(packages) < PACKAGES_MIN)
 
 
-write_tasks() if step == "tasks" else compare()
+def judge(differences, text, has_started):
+    """Returns the verdict on an imported job, and a line for each difference to show.
+
+    `text` is the job's part of the plan, which must explain each difference.
+    """
+    unexplained = [
+        difference
+        for difference in differences
+        if not is_explained(difference[0], text)
+    ]
+    details = [
+        f"{kind}: {one!r} there, {other!r} here"
+        for kind, one, other in unexplained or differences
+    ]
+
+    if unexplained:
+        return "FAILED", details
+    if differences:
+        return "differs as planned", details
+    if has_started:
+        return "the same", details
+    return "idle on both sides", details
+
+
+if step == "tasks":
+    write_tasks()
+else:
+    compare()

@@ -1,9 +1,14 @@
 """Receives the requests of tasks and pods, and judges them.
 
-receiver.py serve PORT FILE           appends a line for each request: its time, and the number of its run or else its path
-receiver.py judge FILE SINCE          for a task that is due every 100 ms: prints the longest pause since a time; fails if it is too
-                                      long, or if a run is missing or doubled
-receiver.py compare FILE NAME FROM:TO fails unless these events of a CronJob and of its import are the same, at the same intervals
+receiver.py serve PORT FILE
+    Appends a line for each request: its time, and the number of its run or else its
+    path.
+receiver.py judge FILE SINCE
+    For a task that is due every 100 ms: prints the longest pause since a time. Fails if
+    it is too long, or if a run is missing or doubled.
+receiver.py compare FILE NAME FROM:TO
+    Fails unless these events of a CronJob and of its import are the same, at the same
+    intervals.
 """
 
 import http.server
@@ -22,9 +27,9 @@ def serve(port, path):
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_GET(self):
                 key = self.headers["Idempotency-Key"]
-                file.write(
-                    f"{time.time()} {key.split('-')[0].split(':')[1] if key else self.path}\n"
-                )
+                event = key.split("-")[0].split(":")[1] if key else self.path
+                file.write(f"{time.time()} {event}\n")
+
                 self.send_response(204)
                 self.end_headers()
 
@@ -42,15 +47,21 @@ def judge(path, since):
     with open(path) as file:
         lines = [line.split() for line in file if line.endswith("\n")]
     starts = sorted((float(at), int(number)) for at, number in lines)
+
     times = [since] + [at for at, _ in starts if since < at < end] + [end]
-    pause = max(later - earlier for earlier, later in zip(times, times[1:]))
+    pause = max(
+        later - earlier for earlier, later in zip(times, times[1:], strict=False)
+    )
+
     numbers = [number for _, number in starts]
     settled = max(number for at, number in starts if at < end - PAUSE_S_MAX)
     missing = sorted(set(range(1, settled)) - set(numbers))
     doubled = len(numbers) - len(set(numbers))
+
     # An occurrence without a run has no number, so later runs would be behind the
     # clock.
     behind = (starts[-1][0] - starts[0][0]) - (max(numbers) - 1) * PERIOD_S
+
     print(f"longest pause {pause:.2f} s")
     if pause > PAUSE_S_MAX or missing or doubled or behind > PAUSE_S_MAX:
         sys.exit(
@@ -70,11 +81,12 @@ def compare(path, name, start, end):
         ][start:end]
         return sorted((what, round(at - found[0][1])) for what, at in found)
 
-    original, imported = events("original"), events("imported")
+    original = events("original")
+    imported = events("imported")
     is_complete = len(original) == len(imported) == end - start
     if not is_complete or any(
         one[0] != other[0] or abs(one[1] - other[1]) > DRIFT_S_MAX
-        for one, other in zip(original, imported)
+        for one, other in zip(original, imported, strict=False)
     ):
         sys.exit(f"{name}: original {original}, imported {imported}")
 

@@ -1,7 +1,8 @@
 """A call of every route of the HTTP API, on a new node, through clients that are
 generated from its description.
 
-calls.py python URL       makes them with the package `generated`, from openapi-python-client
+calls.py python URL       makes them with the package `generated`, from
+                          openapi-python-client
 calls.py typescript URL   prints a program that makes them with openapi-fetch
 """
 
@@ -28,9 +29,11 @@ PATH = {
 }
 PATH |= {"app": "shop", "queue": "q", "channel": "chat", "problem": "failing:999"}
 POLL = {"worker": "w", "instance": "7" * 32, "queues": ["q"], "slots": 1}
+
+OK = True
+REFUSED = False
 # Method, path, body, query, and whether the node accepts it. A single node refuses
 # changes of its members.
-OK, REFUSED = True, False
 CALLS = [
     ("post", "/tasks", {**TASK, "name": "a"}, {}, OK),
     ("post", "/batch", [TASK, {**TASK, "name": "a"}], {}, OK),
@@ -133,8 +136,10 @@ CALLS = [
     ("post", "/tasks", TASK, {}, OK),
     *[
         ("get", f"/{name}", None, {}, OK)
-        for name in "audit calendars check config namespaces nodes openapi.json runs secrets spool status tasks tokens "
-        "trust workers".split()
+        for name in (
+            "audit calendars check config namespaces nodes openapi.json runs secrets "
+            "spool status tasks tokens trust workers"
+        ).split()
     ],
     ("delete", "/spool", None, {}, OK),
     ("post", "/scheduler/start", None, {}, OK),
@@ -195,6 +200,7 @@ def python(url):
     client = importlib.import_module("generated").AuthenticatedClient(
         url, os.environ["SCHED_TOKEN"], verify_ssl="cluster.crt"
     )
+
     wrong = []
     for method, path, body, query, is_ok in CALLS:
         function = importlib.import_module(
@@ -203,6 +209,7 @@ def python(url):
         arguments = {**in_path(path), **query}
         if body is not None:
             arguments["body"] = model(typing.get_type_hints(function)["body"], body)
+
         answer = function(client=client, **arguments)
         is_problem = type(answer.parsed).__name__ == "HttpError"
         if (
@@ -213,17 +220,17 @@ def python(url):
             wrong.append(
                 f"{method} {path}: {answer.status_code} {answer.content[:300]}"
             )
+
     sys.exit("\n".join(wrong) or None)
 
 
 def typescript(url):
-    print(
-        'import createClient from "openapi-fetch";\nimport type { paths } from "./api.js";'
-    )
+    print('import createClient from "openapi-fetch";')
+    print('import type { paths } from "./api.js";')
     headers = {"authorization": f"Bearer {os.environ['SCHED_TOKEN']}"}
-    print(
-        f"const client = createClient<paths>({json.dumps({'baseUrl': url, 'headers': headers})});"
-    )
+    settings = json.dumps({"baseUrl": url, "headers": headers})
+    print(f"const client = createClient<paths>({settings});")
+
     for method, path, body, query, is_ok in CALLS:
         options = {
             "params": {
@@ -233,15 +240,18 @@ def typescript(url):
             },
             "parseAs": "text",
         }
-        options.update({} if body is None else {"body": body})
+        if body is not None:
+            options["body"] = body
+
         call = f'await client.{method.upper()}("{path}", {json.dumps(options)})'
         print(
-            f'if (({call}).response.ok !== {json.dumps(is_ok)}) throw new Error("{method} {path}");'
+            f"if (({call}).response.ok !== {json.dumps(is_ok)}) "
+            f'throw new Error("{method} {path}");'
         )
+
         if path == "/batch":
-            print(
-                f'const id: number | undefined = (await client.POST("/tasks", {json.dumps({"body": TASK})})).data?.id;'
-            )
+            submit = f'await client.POST("/tasks", {json.dumps({"body": TASK})})'
+            print(f"const id: number | undefined = ({submit}).data?.id;")
             print('if (!id) throw new Error("no id");')
 
 

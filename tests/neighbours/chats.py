@@ -12,7 +12,8 @@ from slack_sdk.models.blocks import Block
 
 CHECK_CARD = """
 globalThis.self = globalThis;
-const { AdaptiveCard, SerializationContext, Versions } = require('adaptivecards/dist/adaptivecards.js');
+const { AdaptiveCard, SerializationContext, Versions } =
+  require('adaptivecards/dist/adaptivecards.js');
 const source = JSON.parse(fs.readFileSync(0)).attachments[0].content;
 const [card, context] = [new AdaptiveCard(), new SerializationContext(Versions.v1_2)];
 card.parse(source, context);
@@ -32,6 +33,7 @@ class Receiver(BaseHTTPRequestHandler):
             subprocess.run(
                 ["node", "-e", CHECK_CARD], input=body, cwd=sys.argv[2], check=True
             )
+
         Path(self.path[1:] + ".json").write_bytes(body)
         self.send_response(204)
         self.end_headers()

@@ -32,6 +32,7 @@ def receive(is_wanted):
 schema, *files = (pathlib.Path(name).resolve() for name in sys.argv[1:])
 send(id=1, method="initialize", params={"capabilities": {}})
 receive(lambda message: message.get("id") == 1)
+
 for file in files:
     text = f"# yaml-language-server: $schema={schema}\n{file.read_text()}"
     send(
@@ -45,9 +46,11 @@ for file in files:
             }
         },
     )
+
     answer = receive(
         lambda message: message.get("method") == "textDocument/publishDiagnostics"
     )
     for complaint in answer["params"]["diagnostics"]:
         print(f"{file.name}: {complaint['message']}")
+
 server.kill()

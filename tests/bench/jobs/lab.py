@@ -42,13 +42,15 @@ def usage(roots):
     """Returns the processor seconds of process trees, with those of ended children, and
     their proportional memory in KiB.
     """
-    seconds = memory = 0
+    seconds = 0
+    memory = 0
     for pid in (member for root in roots for member in family(root)):
         with suppress(OSError):
             # The id of a process's clock, as in clock_getcpuclockid(3).
             seconds += time.clock_gettime(ctypes.c_int((~pid << 3) | 2).value)
             stat = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             seconds += (int(stat[13]) + int(stat[14])) / TICK
+
             lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
             memory += sum(
                 int(line.split()[1]) for line in lines if line.startswith("Pss:")
@@ -68,6 +70,7 @@ def until(condition, seconds=120, step=0.2):
         except Exception:
             if time.time() > end:
                 raise
+
         if time.time() > end:
             raise TimeoutError(f"not met within {seconds} s")
         time.sleep(step)
@@ -85,11 +88,15 @@ class Lab:
     def __init__(self):
         self.dir = Path(tempfile.mkdtemp(prefix="sched-bench-"))
         self.dir.chmod(0o755)
-        self.servers, self.others, self.disks = [], [], []
+        self.servers = []
+        self.others = []
+        self.disks = []
         self.sync_delay_us = 0
+
         self.syncs = self.dir / "syncs"
         self.syncs.write_bytes(bytes(8))
         self.syncs.chmod(0o666)
+
         subprocess.run(
             [
                 "cc",
@@ -102,6 +109,7 @@ class Lab:
             ],
             check=True,
         )
+
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 
     def __enter__(self):
@@ -113,6 +121,7 @@ class Lab:
                 with suppress(OSError):
                     os.kill(pid, signal.SIGKILL)
             process.wait()
+
         for disk in self.disks:
             subprocess.run(["umount", "--lazy", disk], check=False)
         shutil.rmtree(self.dir, ignore_errors=True)
@@ -173,22 +182,18 @@ class Lab:
         def end(jobs):
             after = read()
             seconds, syncs, processor, _ = (
-                new - old for new, old in zip(after, before)
+                new - old for new, old in zip(after, before, strict=False)
             )
-            whole = {
+
+            figures = {
                 "seconds": seconds,
                 "core_percent": 100 * processor / seconds,
                 "mib": after[-1] >> 10,
             }
-            return (
-                {
-                    **whole,
-                    "jobs_s": jobs / seconds,
-                    "us": 1e6 * processor / jobs,
-                    "syncs": syncs / jobs,
-                }
-                if jobs
-                else whole
-            )
+            if jobs:
+                figures["jobs_s"] = jobs / seconds
+                figures["us"] = 1e6 * processor / jobs
+                figures["syncs"] = syncs / jobs
+            return figures
 
         return end

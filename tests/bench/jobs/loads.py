@@ -20,8 +20,9 @@ from pathlib import Path
 
 import systems
 from lab import Lab, quantile, until, usage
-from sched_client import Client, SchedError
 from systems import daily, every_ten_seconds, instant, lateness_ms, now_ms, task
+
+from sched_client import Client, SchedError
 
 # ---- for all systems ----
 
@@ -36,21 +37,24 @@ def steady(lab, start, rate=100, seconds=10, slots=16):
 
 def feed(system, jobs, rate, seconds):
     """Measures the jobs that a worker starts while a client enqueues at this rate."""
-    known, client = (
-        len(jobs),
-        system.lab.other(*system.command("feed", rate, seconds + 60)),
-    )
+    known = len(jobs)
+    client = system.lab.other(*system.command("feed", rate, seconds + 60))
+
     # Jobs pile up while the programs start. Measure those that are enqueued three
     # seconds after the first one.
     until(lambda: jobs[-1][0] - jobs[-1][1] > jobs[known][0] + 3000, step=0.02)
-    first, end = len(jobs), system.lab.meter()
+
+    first = len(jobs)
+    end = system.lab.meter()
     until(lambda: len(jobs) >= first + rate * seconds, seconds + 120, 0.02)
+
     lateness = [late for _, late in jobs[first:]]
     row = {
         **end(len(lateness)),
         "p50_ms": quantile(lateness, 0.5),
         "p99_ms": quantile(lateness, 0.99),
     }
+
     client.kill()
     return row
 
@@ -63,10 +67,14 @@ def ordinary(lab, start, count=10_000):
     system.fill(systems.HISTORY + count)
     jobs = system.worker(16)
     until(lambda: len(jobs) >= systems.HISTORY, step=0.02)
-    first, end = len(jobs), lab.meter()
+
+    first = len(jobs)
+    end = lab.meter()
     until(lambda: len(jobs) >= systems.HISTORY + count, step=0.02)
     drained = end(len(jobs) - first)
-    busy, quiet = (feed(system, jobs, rate, 10) for rate in (100, 20))
+
+    busy = feed(system, jobs, 100, 10)
+    quiet = feed(system, jobs, 20, 10)
     time.sleep(15)
     return {
         "backlog_us": drained["us"],
@@ -83,13 +91,20 @@ def backlog(lab, start, count=10_000, slots=16, prefetch=0, seconds=120):
     system.fill(count)
     jobs = system.worker(slots, prefetch)
     until(lambda: len(jobs) >= 200, step=0.02)
-    first, end, latest = len(jobs), lab.meter(), time.time() + seconds
+
+    first = len(jobs)
+    end = lab.meter()
+    latest = time.time() + seconds
     until(lambda: len(jobs) >= count or time.time() > latest, 2 * seconds, 0.02)
-    row, starts = end(len(jobs) - first), sorted(started for started, _ in jobs)
+
+    row = end(len(jobs) - first)
+    starts = sorted(started for started, _ in jobs)
     tenth = len(starts) // 10
-    first_ms, last_ms = starts[tenth] - starts[0], starts[-1] - starts[-1 - tenth]
+    first_ms = starts[tenth] - starts[0]
+    last_ms = starts[-1] - starts[-1 - tenth]
     # By the jobs' own times, because the reports of a fast worker come in large steps.
     row["jobs_s"] = 1000 * (len(starts) - 1 - tenth) / (starts[-1] - starts[tenth])
+
     return {
         **row,
         "last_to_first": first_ms / max(last_ms, 1),
@@ -108,11 +123,10 @@ def prefetch(lab, start):
 def cron(lab, start, count=20_000, lead=25):
     """Daily schedules are due in the same second, for one worker."""
     system = start(lab)
-    jobs, due = (
-        system.worker(64, verb="poll"),
-        int(time.time()) + (lead // 2 if start is systems.Sched else lead),
-    )
+    jobs = system.worker(64, verb="poll")
+    due = int(time.time()) + (lead // 2 if start is systems.Sched else lead)
     system.schedule(count, daily(due))
+
     wait_for(due)
     end = lab.meter()
     until(lambda: len(jobs) >= count, 300, 0.02)
@@ -126,17 +140,19 @@ def steps(lab, start, count=5000, slots=16, seconds=20):
     os.environ["BENCH_JOB"] = "steps"
     system = start(lab)
     system.fill(count)
-    jobs, worker = system.worker(slots), [lab.others[-1].pid]
+    jobs = system.worker(slots)
+    worker = [lab.others[-1].pid]
     until(lambda: len(jobs) >= count // 10, step=0.02)
-    first, end, before, latest = (
-        len(jobs),
-        lab.meter(),
-        usage(worker)[0],
-        time.time() + seconds,
-    )
+
+    first = len(jobs)
+    end = lab.meter()
+    before = usage(worker)[0]
+    latest = time.time() + seconds
     until(lambda: len(jobs) >= count or time.time() > latest, 2 * seconds, 0.02)
+
     done = 10 * (len(jobs) - first)
-    row, worker_us = end(done), 1e6 * (usage(worker)[0] - before) / done
+    row = end(done)
+    worker_us = 1e6 * (usage(worker)[0] - before) / done
     return {
         "steps_s": row["jobs_s"],
         "step_us": row["us"] + worker_us,
@@ -156,13 +172,17 @@ def wait_for(due):
 def watch(cluster, seconds):
     """Returns the cost of each run that finishes in this time."""
     leader = cluster.leader()
-    before, end = cluster.metrics(leader), cluster.lab.meter()
+    before = cluster.metrics(leader)
+    end = cluster.lab.meter()
     time.sleep(seconds)
     after = cluster.metrics(leader)
-    runs, entries = (
-        after[name] - before[name] for name in ("runs_finished", "proposed_entries")
-    )
-    return {**end(runs), **({"entries": entries / runs} if runs else {})}
+
+    runs = after["runs_finished"] - before["runs_finished"]
+    entries = after["proposed_entries"] - before["proposed_entries"]
+    row = end(runs)
+    if runs:
+        row["entries"] = entries / runs
+    return row
 
 
 def midnight(lab, start, count=100_000):
@@ -175,22 +195,21 @@ def midnight(lab, start, count=100_000):
     urgent = cluster.submit(
         [task(schedule={"at": instant(1000 * due + 500)}, priority=100)]
     )[0]["id"]
+
     term = cluster.status()["term"]
     wait_for(due)
     end = lab.meter()
 
     def is_over():
         status = cluster.status()
-        return (
-            status["finished"] - systems.HISTORY + status["missed"] > count and status
-        )
+        ended = status["finished"] - systems.HISTORY + status["missed"]
+        return ended > count and status
 
     status = until(is_over, 900)
+
     # A missed occurrence is cheaper than a run, so only runs count.
-    row, run = (
-        end(count - status["missed"]),
-        cluster.client.request("GET", f"/v1/runs/{urgent}:1"),
-    )
+    row = end(count - status["missed"])
+    run = cluster.client.request("GET", f"/v1/runs/{urgent}:1")
     return {
         **row,
         "missed": status["missed"],
@@ -216,6 +235,7 @@ def recurring(lab, start, rate=300):
     cluster.submit(
         task(schedule=every_ten_seconds(1000 * n // rate)) for n in range(10 * rate)
     )
+
     time.sleep(3)
     row = watch(cluster, 10)
     runs = cluster.client.request("GET", "/v1/runs?state=finished&limit=1000")["runs"]
@@ -223,7 +243,7 @@ def recurring(lab, start, rate=300):
 
 
 def history(lab, start, count=20_000, keep=3):
-    """Tasks recur every 10 s. The measurement begins when each run deletes an old one."""
+    """Tasks recur every 10 s. The meter starts when each run deletes an old one."""
     cluster = start(lab)
     cluster.submit(
         task(
@@ -243,20 +263,29 @@ def unserved(lab, start, queues=1000):
     """
     cluster = start(lab)
     cluster.submit(task(f"q{n}") for n in range(queues))
-    jobs, waits = cluster.worker(1, verb="poll"), []
+    jobs = cluster.worker(1, verb="poll")
+    waits = []
     until(lambda: cluster.status()["workers"] == 4)
+
     for _ in range(3):
-        begin, known = time.time(), len(jobs)
+        begin = time.time()
+        known = len(jobs)
         cluster.submit([task("t")])
-        until(lambda: len(jobs) > known or time.time() > begin + 3, step=0.02)
+        until(
+            lambda known=known, begin=begin: (
+                len(jobs) > known or time.time() > begin + 3
+            ),
+            step=0.02,
+        )
         waits.append(jobs[known][1] if len(jobs) > known else 3000)
     return {"wait_ms": max(waits)}
 
 
 def expiry(lab, start):
-    """Runs with `--keep-for 2s` follow the history. They are given up after a minute."""
+    """Runs with `--keep-for 2s` follow the history. The wait ends after a minute."""
     cluster = start(lab)
     cluster.submit([task(keep_for="2s")] * 100)
+
     until(lambda: cluster.finished() > 0, step=0.02)
     begin = time.time()
     until(lambda: cluster.finished() == 0 or time.time() > begin + 60)
@@ -264,19 +293,22 @@ def expiry(lab, start):
 
 
 def keys(lab, start, count=3_000_000):
-    """One namespace enqueues under its own request keys. Then another one tries a key."""
-    cluster, accepted = start(lab), 0
+    """One namespace enqueues under its own request keys. Then another tries a key."""
+    cluster = start(lab)
+    accepted = 0
     spec = task(schedule={"at": instant(now_ms() + 86_400_000)})
+
     for first in range(0, count, 10_000):
         results = cluster.submit(
             {**spec, "request_id": f"order-{n}"}
             for n in range(first, min(first + 10_000, count))
         )
         accepted += sum("id" in result for result in results)
-    other = cluster.submit([{**task(), "namespace": "other", "request_id": "order-0"}])[
-        0
-    ]
-    return {"refused": count + 1 - accepted - ("id" in other)}
+
+    foreign = {**task(), "namespace": "other", "request_id": "order-0"}
+    if "id" in cluster.submit([foreign])[0]:
+        accepted += 1
+    return {"refused": count + 1 - accepted}
 
 
 def disk(lab, start, count=50_000, slots=0):
@@ -287,12 +319,11 @@ def disk(lab, start, count=50_000, slots=0):
     before = cluster.table_bytes()
     if slots:
         cluster.worker(slots)
+
     for first in range(0, count, 1000):
         cluster.fill(min(1000, count - first))
-        until(
-            lambda: cluster.finished() >= min(first + 1000, count) or not slots,
-            step=0.05,
-        )
+        total = min(first + 1000, count)
+        until(lambda total=total: cluster.finished() >= total or not slots, step=0.05)
     return {"bytes": (cluster.table_bytes() - before) / count}
 
 
@@ -301,14 +332,16 @@ def gather(lab, start, count=1000, rounds=7):
     from the enqueue until the last end is stored.
     """
     os.environ["BENCH_JOB"] = "gather"
-    cluster, args = start(lab), {"due": 0, "pad": systems.PAD}
+    cluster = start(lab)
+    args = {"due": 0, "pad": systems.PAD}
     request = cluster.client.request
     cluster.worker(16)
 
     def milliseconds(calls):
         # After this rest, the worker has stopped prefetching, so all turns begin alike.
         time.sleep(1)
-        before, begin = cluster.finished(), time.time()
+        before = cluster.finished()
+        begin = time.time()
         last = request("POST", "/v1/calls", calls)["runs"][-1]
         until(
             lambda: request("GET", f"/v1/runs/{last}?wait=5s")["state"] == "FINISHED",
@@ -324,7 +357,10 @@ def gather(lab, start, count=1000, rounds=7):
     _warm_up, *times = (
         [milliseconds(calls) for calls in turns] for _ in range(1 + rounds)
     )
-    plain_ms, gather_ms = (quantile(column, 0.5) for column in zip(*times))
+
+    plain_ms, gather_ms = (
+        quantile(column, 0.5) for column in zip(*times, strict=False)
+    )
     return {
         "plain_ms": plain_ms,
         "gather_ms": gather_ms,
@@ -343,21 +379,23 @@ def sleepers(lab, start, count=20_000):
 
     def rest():
         time.sleep(15)
-        return watch(cluster, 10)["core_percent"], max(
-            usage([node.pid])[1] for node in lab.servers
-        ) >> 10
+        core_percent = watch(cluster, 10)["core_percent"]
+        node_mib = max(usage([node.pid])[1] for node in lab.servers) >> 10
+        return core_percent, node_mib
 
-    before = dict(zip(("before_percent", "before_mib"), rest()))
+    before_percent, before_mib = rest()
+
     for first in range(0, count, 20_000):
         cluster.fill(min(20_000, count - first))
-        until(lambda: len(jobs) >= min(first + 20_000, count), 600)
-    (core_percent, node_mib), job = (
-        rest(),
-        cluster.client.request("GET", "/v1/tasks/t.t")["job"],
-    )
+        total = min(first + 20_000, count)
+        until(lambda total=total: len(jobs) >= total, 600)
+
+    core_percent, node_mib = rest()
+    job = cluster.client.request("GET", "/v1/tasks/t.t")["job"]
     assert job["failed"] == job["finished"] == 0, f"some runs do not sleep: {job}"
     return {
-        **before,
+        "before_percent": before_percent,
+        "before_mib": before_mib,
         "core_percent": core_percent,
         "node_mib": node_mib,
         "slots": job["running"],
@@ -385,8 +423,10 @@ def deep(lab, start, count=100_000):
     """One job has a deep backlog. A part is drained; then come a pause, a rate, a
     failover, a new node, and a cancel of the rest.
     """
-    cluster, row = start(lab), {}
-    request, job = cluster.client.request, "/v1/tasks/t.t"
+    cluster = start(lab)
+    row = {}
+    request = cluster.client.request
+    job = "/v1/tasks/t.t"
 
     def enqueue(numbers):
         due = now_ms()
@@ -395,6 +435,10 @@ def deep(lab, start, count=100_000):
             "/v1/calls",
             [{"job": "t.t", "args": {"due": due, "order": n}} for n in numbers],
         )
+
+    def enqueue_all():
+        for first in range(0, count, 1000):
+            enqueue(range(count)[first : first + 1000])
 
     def seconds(*steps):
         begin = time.time()
@@ -409,38 +453,38 @@ def deep(lab, start, count=100_000):
         begin = now_ms()
         request(*change)
         time.sleep(3)
-        return max(
-            [0]
-            + [
-                at - begin
-                for (before, _), (at, _) in zip(jobs, jobs[1:])
-                if at - before < gap_ms
-            ]
-        )
+
+        delays = [
+            at - begin
+            for (before, _), (at, _) in zip(jobs, jobs[1:], strict=False)
+            if at - before < gap_ms
+        ]
+        return max([0, *delays])
 
     cluster.cli("namespace", "set", "default", "--backlog-max", "100GiB")
-    row["enqueued_s"] = count / seconds(
-        lambda: [
-            enqueue(range(count)[first : first + 1000])
-            for first in range(0, count, 1000)
-        ]
-    )
-    jobs, part = cluster.worker(16), min(count // 2, 50_000)
+    row["enqueued_s"] = count / seconds(enqueue_all)
+
+    jobs = cluster.worker(16)
+    part = min(count // 2, 50_000)
     until(lambda: len(jobs) >= part, step=0.02)
     row["jobs_s"] = 900 * part / (jobs[part - 1][0] - jobs[part // 10][0])
+
     row["pause_ms"] = holds_after_ms(float("inf"), "POST", f"{job}/pause", {})
     row["node_mib"] = max(usage([node.pid])[1] for node in lab.servers) >> 10
+
     known = len(jobs)
     request("POST", f"{job}/resume")
     until(lambda: len(jobs) > known + part // 10, step=0.02)
     row["rate_ms"] = holds_after_ms(500, "PATCH", job, {"policy": {"rate": "1/s"}})
+
     row["failover_s"] = seconds(
         lab.servers[cluster.addresses.index(cluster.leader())].kill,
         lambda: enqueue([count]),
     )
     row["join_s"] = seconds(cluster.add_node)
 
-    lateness, begin = small_calls(cluster), time.time()
+    lateness = small_calls(cluster)
+    begin = time.time()
     sweep = request("POST", f"{job}/calls/cancel")
     while not sweep["done"] and time.time() < begin + 15:
         time.sleep(0.1)
@@ -461,15 +505,15 @@ def large(lab, start, rate=20, seconds=30):
     def term():
         return system.status()["term"] if start is systems.Sched else 0
 
-    before, jobs, lateness = term(), system.worker(16), small_calls(system)
+    before = term()
+    jobs = system.worker(16)
+    lateness = small_calls(system)
     end = lab.meter()
-    assert (
-        lab.other(*system.command("feed", rate, seconds, 2**20 - 64)).wait(
-            seconds + 120
-        )
-        == 0
-    )
-    row, late = end(len(jobs)), lateness()
+    feeder = lab.other(*system.command("feed", rate, seconds, 2**20 - 64))
+    assert feeder.wait(seconds + 120) == 0
+
+    row = end(len(jobs))
+    late = lateness()
     return {
         **row,
         "p50_ms": quantile(late, 0.5),
@@ -489,6 +533,7 @@ def outbox(lab, start, count=20_000):
     direct, relayed = map(
         float, subprocess.check_output(cluster.command("race", count)).split()
     )
+
     cluster.cli("cancel", "t.t", "--all", "--yes")
     return {
         **steady(lab, lambda _: cluster, 17, 10, 4),
@@ -503,8 +548,12 @@ def small_disks(lab, start, rounds=8):
     """
     for n in range(3):
         lab.mount_disk(f"n{n}", "700m")
-    cluster, row = start(lab, history=0), {"refused": 0, "free_mib": 700}
-    caller, jobs, accepted = Client(deadline=2), cluster.worker(16), 0
+
+    cluster = start(lab, history=0)
+    row = {"refused": 0, "free_mib": 700}
+    caller = Client(deadline=2)
+    jobs = cluster.worker(16)
+    accepted = 0
 
     def is_accepted(namespace, count, size):
         calls = [
@@ -524,9 +573,11 @@ def small_disks(lab, start, rounds=8):
         until(lambda: caller.request("POST", "/v1/tasks/t.t/pause", {}))
         while is_accepted("default", 20, 30 << 10):
             accepted += 20
-        row["refused"] += not is_accepted("other", 1, 0)
+        if not is_accepted("other", 1, 0):
+            row["refused"] += 1
+
         cluster.client.request("POST", "/v1/tasks/t.t/resume")
-        until(lambda: len(jobs) >= accepted)
+        until(lambda accepted=accepted: len(jobs) >= accepted)
     return {**row, "accepted": accepted / rounds}
 
 
@@ -535,8 +586,11 @@ def distant(lab, start, seconds=600, count=30_000):
     of ten from 32 callers.
     """
     cluster = start(lab, history=0, round_trip_ms=30)
-    term, row = cluster.status()["term"], feed(cluster, cluster.worker(16), 20, seconds)
-    calls, end = [{"job": "other.t", "args": {"pad": systems.PAD}}] * 10, lab.meter()
+    term = cluster.status()["term"]
+    row = feed(cluster, cluster.worker(16), 20, seconds)
+
+    calls = [{"job": "other.t", "args": {"pad": systems.PAD}}] * 10
+    end = lab.meter()
     with ThreadPoolExecutor(32) as callers:
         list(
             callers.map(
@@ -544,6 +598,7 @@ def distant(lab, start, seconds=600, count=30_000):
                 range(count // len(calls)),
             )
         )
+
     return {
         **row,
         "enqueued_s": end(count)["jobs_s"],
@@ -556,33 +611,32 @@ def failover(lab, start):
     without a start.
     """
     cluster = start(lab, history=0)
-    jobs, leader = (
-        cluster.worker(16),
-        lab.servers[cluster.addresses.index(cluster.leader())],
-    )
+    jobs = cluster.worker(16)
+    leader = lab.servers[cluster.addresses.index(cluster.leader())]
     lab.other(*cluster.command("feed", 100, 60))
     until(lambda: len(jobs) >= 400, step=0.02)
+
     leader.kill()
     until(lambda: len(jobs) >= 500, step=0.02)
-    return {
-        "gap_ms": max(
-            at - before for (before, _), (at, _) in zip(jobs[300:], jobs[301:])
-        )
-    }
+
+    pairs = zip(jobs[300:], jobs[301:], strict=False)
+    return {"gap_ms": max(at - before for (before, _), (at, _) in pairs)}
 
 
 def idle(lab, start, count=200):
     """A cluster has nothing to do; then it gets library workers that have nothing to
     do. Traffic is that of the whole loopback device.
     """
-    cluster, counter = (
-        start(lab, history=0),
-        Path("/sys/class/net/lo/statistics/tx_bytes"),
-    )
+    cluster = start(lab, history=0)
+    counter = Path("/sys/class/net/lo/statistics/tx_bytes")
+
     time.sleep(5)
-    before, end = int(counter.read_text()), lab.meter()
+    before = int(counter.read_text())
+    end = lab.meter()
     time.sleep(10)
-    row, sent = end(0), int(counter.read_text()) - before
+    row = end(0)
+    sent = int(counter.read_text()) - before
+
     cluster.worker(count, verb="idle")
     until(lambda: cluster.status()["workers"] == 3 + count, 600, 1)
     time.sleep(3)
@@ -596,33 +650,36 @@ def idle(lab, start, count=200):
 
 def idle_workers(lab, start, count=500):
     """Workers of a queue without runs poll, each on a connection of its own."""
-    cluster, answered = start(lab), set()
-    address, token = (
-        cluster.leader(),
-        cluster.client.request(
-            "POST", "/v1/tokens", {"name": "idle", "role": "worker"}
-        )["token"],
-    )
-    trusted = (
-        urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        .open(f"http://{address}/trust")
-        .read()
-    )
+    cluster = start(lab)
+    answered = set()
+    address = cluster.leader()
+    token = cluster.client.request(
+        "POST", "/v1/tokens", {"name": "idle", "role": "worker"}
+    )["token"]
+
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    trusted = opener.open(f"http://{address}/trust").read()
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.load_verify_locations(cadata=trusted.decode())
-    head = f"POST /v1/poll HTTP/1.1\r\nHost: sched.internal\r\nAuthorization: Bearer {token}\r\n"
+    head = (
+        "POST /v1/poll HTTP/1.1\r\n"
+        "Host: sched.internal\r\n"
+        f"Authorization: Bearer {token}\r\n"
+    )
 
     async def worker(n):
         await asyncio.sleep(n / 250)
         reader, writer = await asyncio.open_connection(
             *address.split(":"), ssl=tls, server_hostname="sched.internal"
         )
+
         poll = {
             "worker": f"w{n}",
             "instance": secrets.token_hex(16),
             "queues": ["none"],
             "slots": 4,
         }
+
         for seq in range(60):
             body = json.dumps({**poll, "seq": seq})
             writer.write(f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode())
@@ -645,11 +702,6 @@ def idle_workers(lab, start, count=500):
 if __name__ == "__main__":
     name, *numbers = sys.argv[2].split(":")
     with Lab() as lab:
-        print(
-            json.dumps(
-                globals()[name](
-                    lab, getattr(systems, sys.argv[1].capitalize()), *map(int, numbers)
-                )
-            ),
-            flush=True,
-        )
+        load = globals()[name]
+        start = getattr(systems, sys.argv[1].capitalize())
+        print(json.dumps(load(lab, start, *map(int, numbers))), flush=True)

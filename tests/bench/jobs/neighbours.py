@@ -29,7 +29,9 @@ SYSTEMS = {
     "sandbox": "BullMQ, sandboxed",
 }
 #: Healthy jobs before the bad one, behind it, and after its time limit.
-BEFORE, BEHIND, LATER = 1, 5, 4
+BEFORE = 1
+BEHIND = 5
+LATER = 4
 #: Time for a case. BullMQ notices a dead worker after 30 to 60 s, and gives up at the
 #: second time.
 SECONDS_MAX = 130
@@ -45,96 +47,99 @@ def work(kind: str, tag: int):
 
 
 if system := os.environ.get("BENCH_SYSTEM"):
-    jobs, queue = (
-        run_path(str(ROOT / "clients/python/tests/neighbours.py")),
-        Path(os.environ["BENCH_FOLDER"]).name,
-    )
+    jobs = run_path(str(ROOT / "clients/python/tests/neighbours.py"))
+    queue = Path(os.environ["BENCH_FOLDER"]).name
+
 if system == "python":
     from sched_client import App
 
     app = App(queue)
-    good, bad = (
-        app.job(name="good")(work).enqueue,
-        app.job(name="bad", time_limit=2)(work).enqueue,
-    )
+    good = app.job(name="good")(work).enqueue
+    bad = app.job(name="bad", time_limit=2)(work).enqueue
 elif system == "celery":
     from celery import Celery
 
     app = Celery(broker=f"redis://127.0.0.1:{os.environ['BENCH_PORT']}")
     app.conf.update(task_default_queue=queue, task_acks_late=True)
-    good, bad = (
-        app.task(work, name="good").delay,
-        app.task(work, name="bad", soft_time_limit=2, time_limit=5).delay,
-    )
+    good = app.task(work, name="good").delay
+    bad = app.task(work, name="bad", soft_time_limit=2, time_limit=5).delay
 
 
 def run_case(lab, system, kind):
     """Returns the harm that a job has done. A worker that dies is started again."""
-    (folder := lab.dir / f"{system}-{kind}").mkdir()
+    folder = lab.dir / f"{system}-{kind}"
+    folder.mkdir()
     quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
     options = {
         "env": {**os.environ, "BENCH_SYSTEM": system, "BENCH_FOLDER": str(folder)},
         "cwd": HERE,
     }
-    client = worker = ["node", "--max-old-space-size=128", "neighbours.js"]
+
+    client = ["node", "--max-old-space-size=128", "neighbours.js"]
+    worker = client
     if system in ("python", "celery"):
-        celery = "celery -A neighbours worker -c 2 --without-gossip --without-mingle"
+        if system == "celery":
+            line = "celery -A neighbours worker -c 2 --without-gossip --without-mingle"
+        else:
+            line = "sched_client worker neighbours:app --processes 2"
         client = [sys.executable, "neighbours.py"]
-        worker = [
-            sys.executable,
-            "-m",
-            *(
-                celery
-                if system == "celery"
-                else "sched_client worker neighbours:app --processes 2"
-            ).split(),
-        ]
+        worker = [sys.executable, "-m", *line.split()]
+
     calls = (
         ["healthy"] * BEFORE
         + [kind] * (10 if kind == "leak_memory" else 1)
         + ["healthy"] * BEHIND
     )
     subprocess.run([*client, *calls], check=True, **options)
-    process, has_later, end = (
-        lab.other(*worker, **options, **quiet),
-        False,
-        time.time() + SECONDS_MAX,
-    )
+
+    process = lab.other(*worker, **options, **quiet)
+    end = time.time() + SECONDS_MAX
     until((folder / "started").exists)
+
+    has_later = False
     later_at = time.time() + 6
-    while (
-        missing := BEFORE + BEHIND + LATER - len(list(folder.glob("done*")))
-    ) and time.time() < end:
+    while True:
+        missing = BEFORE + BEHIND + LATER - len(list(folder.glob("done*")))
+        if not missing or time.time() >= end:
+            break
+
         if process.poll() is not None:
             process = lab.other(*worker, **options, **quiet)
         if not has_later and time.time() > later_at:
-            has_later = subprocess.run(
-                [*client, *["healthy"] * LATER], check=True, **options
-            )
+            subprocess.run([*client, *["healthy"] * LATER], check=True, **options)
+            has_later = True
+
         # A job that spins must not starve the other cases.
-        for pid in family(process.pid) if has_later and kind == "spin" else []:
-            with suppress(OSError):
-                os.setpriority(os.PRIO_PROCESS, pid, 19)
+        if has_later and kind == "spin":
+            for pid in family(process.pid):
+                with suppress(OSError):
+                    os.setpriority(os.PRIO_PROCESS, pid, 19)
         time.sleep(0.5)
-    left = []
-    for pid in (
-        pid for file in folder.glob("pids") for pid in file.read_text().split()
-    ):
-        with suppress(OSError):
-            left += (
-                [] if ") Z " in Path(f"/proc/{pid}/stat").read_text() else [int(pid)]
-            )
-    for pid in left + family(process.pid):
+
+    survivors = find_survivors(folder)
+    for pid in survivors + family(process.pid):
         with suppress(OSError):
             os.kill(pid, signal.SIGKILL)
-    harm = (
-        ", ".join(
-            [f"{missing} not done"] * bool(missing) + ["left running"] * bool(left)
-        )
-        or "none"
-    )
+
+    harms = []
+    if missing:
+        harms.append(f"{missing} not done")
+    if survivors:
+        harms.append("left running")
+    harm = ", ".join(harms) or "none"
     print(system, kind, harm, file=sys.stderr)
     return harm
+
+
+def find_survivors(folder):
+    """Returns the processes that the bad job has started and that still run."""
+    survivors = []
+    for file in folder.glob("pids"):
+        for pid in file.read_text().split():
+            with suppress(OSError):
+                if ") Z " not in Path(f"/proc/{pid}/stat").read_text():
+                    survivors.append(int(pid))
+    return survivors
 
 
 def main():
@@ -143,6 +148,7 @@ def main():
 
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
+
     with Lab() as lab, ThreadPoolExecutor(12) as threads:
         node, valkey = free_ports(2)
         os.environ.update(
@@ -158,6 +164,7 @@ def main():
         os.environ["PATH"] = (
             f"{PEERS}/servers/bin:{ROOT}/target/release:{os.environ['PATH']}"
         )
+
         lab.server(
             "valkey-server", "--bind", "127.0.0.1", "--port", valkey, "--save", ""
         )
@@ -176,10 +183,12 @@ def main():
                 ["schedcli", "status"], capture_output=True, check=True
             )
         )
+
         rows = {
             kind: [threads.submit(run_case, lab, system, kind) for system in SYSTEMS]
             for kind in sys.argv[1:] or KINDS
         }
+
         print(
             f"| bad job | {' | '.join(SYSTEMS.values())} |\n"
             + "|---" * (1 + len(SYSTEMS))

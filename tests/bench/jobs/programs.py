@@ -9,9 +9,11 @@ import sys
 import threading
 import time
 
-SYSTEM, PORT = os.environ["BENCH_SYSTEM"], os.environ["BENCH_PORT"]
+SYSTEM = os.environ["BENCH_SYSTEM"]
+PORT = os.environ["BENCH_PORT"]
 PAD = "x" * 256
-jobs, reporter = [], None
+jobs = []
+reporter = None
 
 
 def report():
@@ -51,13 +53,11 @@ if SYSTEM == "python":
 
     if "BENCH_DATABASE" in os.environ:
         import sqlalchemy
+
         from sched_client.outbox import Outbox
 
-        outbox = Outbox(
-            app,
-            engine := sqlalchemy.create_engine(os.environ["BENCH_DATABASE"]),
-            sqlalchemy.MetaData(),
-        )
+        engine = sqlalchemy.create_engine(os.environ["BENCH_DATABASE"])
+        outbox = Outbox(app, engine, sqlalchemy.MetaData())
 
         def add(count=1, **call):
             with engine.begin() as connection:
@@ -75,7 +75,8 @@ elif SYSTEM == "celery":
 
     def workers(slots):
         return [
-            f"celery -q -A programs worker -c {slots} --without-gossip --without-mingle --without-heartbeat"
+            f"celery -q -A programs worker -c {slots} "
+            "--without-gossip --without-mingle --without-heartbeat"
         ]
 
 else:
@@ -123,15 +124,19 @@ def race(count):
     ten turns.
     """
     outbox.table.create(engine)
-    direct = relayed = 0
+    direct = 0
+    relayed = 0
     for _ in range(10):
         add(count // 10, due=0, pad=PAD)
+
         begin = time.time()
         fill(count // 10)
         middle = time.time()
         while outbox.flush():
             pass
-        direct, relayed = direct + middle - begin, relayed + time.time() - middle
+
+        direct = direct + middle - begin
+        relayed = relayed + time.time() - middle
     print(direct, relayed)
 
 

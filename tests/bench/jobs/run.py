@@ -186,6 +186,7 @@ def measure(system, checkout, load):
         "NODE_PATH": str(peers / "node_modules"),
         "PATH": f"{peers / 'servers/bin'}:{os.environ['PATH']}",
     }
+
     own = "python" if load.startswith("python") else "sched"
     command = [
         sys.executable,
@@ -206,11 +207,11 @@ def measure(system, checkout, load):
             "sh",
             *command,
         ]
-    row = json.loads(
-        subprocess.run(
-            command, env=environment, check=True, stdout=subprocess.PIPE
-        ).stdout
+
+    process = subprocess.run(
+        command, env=environment, check=True, stdout=subprocess.PIPE
     )
+    row = json.loads(process.stdout)
     print(
         load,
         system,
@@ -234,6 +235,7 @@ def table(results, columns):
         f"| load | figure | {' | '.join(columns.values())} |",
         "|---" * (2 + len(columns)) + "|",
     ]
+
     for load, rounds in results.items():
         title, figures, _ = {**LOADS, **LONG}[load]
         for figure in figures.split():
@@ -242,13 +244,15 @@ def table(results, columns):
                 values = [row[figure] for row in rounds.get(system, [])]
                 ratios = [
                     row[figure] / value
-                    for row, value in zip(rounds["sched"], values)
+                    for row, value in zip(rounds["sched"], values, strict=False)
                     if value and system != "sched"
                 ]
+
                 cell = short(statistics.median(values)) if values else ""
-                cells.append(
-                    cell + (f" ({statistics.median(ratios):.2f}×)" if ratios else "")
-                )
+                if ratios:
+                    cell += f" ({statistics.median(ratios):.2f}×)"
+                cells.append(cell)
+
             lines.append(f"| {title} | {FIGURES[figure]} | {' | '.join(cells)} |")
             title = ""
     return "\n".join(lines)
@@ -258,31 +262,35 @@ def picture(rounds, columns):
     """Draws how a backlog drains, from the last round."""
     curves = {system: rows[-1]["curve"] for system, rows in rounds.items()}
     longest = int(max(curve[-1] for curve in curves.values()))
+
+    # The background, the axes and their labels.
     parts = [
-        '<rect width="640" height="240" fill="#fff"/><path d="M60 30V200H620" fill="none" stroke="#57606a"/>'
+        '<rect width="640" height="240" fill="#fff"/>'
+        '<path d="M60 30V200H620" fill="none" stroke="#57606a"/>',
+        '<text x="60" y="18">Jobs left of a backlog of 10,000, with 16 slots</text>'
+        '<text x="8" y="36">10,000</text>',
     ]
-    parts.append(
-        '<text x="60" y="18">Jobs left of a backlog of 10,000, with 16 slots</text><text x="8" y="36">10,000</text>'
-    )
     parts += [
         f'<text x="{60 + 560_000 * s / longest:.0f}" y="220">{s} s</text>'
         for s in range(0, longest // 1000, longest // 8000 + 1)
     ]
+
     for n, (system, curve) in enumerate(curves.items()):
         points = " ".join(
             f"{60 + 560 * at / longest:.0f},{30 + 170 * step / len(curve):.0f}"
             for step, at in enumerate(curve)
         )
+        colour = COLOURS[system]
+        label = columns[system].strip("`")
         parts.append(
-            f'<polyline points="{points}" fill="none" stroke="{COLOURS[system]}" stroke-width="2"/>'
+            f'<polyline points="{points}" fill="none" stroke="{colour}" '
+            'stroke-width="2"/>'
         )
-        parts.append(
-            f'<text x="500" y="{44 + 18 * n}" fill="{COLOURS[system]}">{columns[system].strip("`")}</text>'
-        )
+        parts.append(f'<text x="500" y="{44 + 18 * n}" fill="{colour}">{label}</text>')
+
     return (
-        '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 240" font-family="sans-serif" font-size="13">\n'
-        + "\n".join(parts)
-        + "\n</svg>\n"
+        '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 240" '
+        'font-family="sans-serif" font-size="13">\n' + "\n".join(parts) + "\n</svg>\n"
     )
 
 
@@ -306,13 +314,16 @@ def main():
         "--peers", action="store_true", help=f"also measure {', '.join(PEERS.values())}"
     )
     flags = parser.parse_args()
+
     if unknown := set(flags.loads) - {*LOADS, *LONG}:
         parser.error(f"unknown loads: {', '.join(unknown)}")
+
     columns = {
         "sched": "`sched`",
         **({"before": "before"} if flags.against else {}),
         **(PEERS if flags.peers else {}),
     }
+
     results = {}
     (ROOT / "target").mkdir(exist_ok=True)
     for load in flags.loads or LOADS:
@@ -325,19 +336,16 @@ def main():
             and route not in (flags.against / "docs/openapi.json").read_text()
         ):
             turns.remove("before")
+
         results[load] = {system: [] for system in turns}
         for _ in range(flags.rounds):
             for system in turns:
-                results[load][system].append(
-                    measure(
-                        system,
-                        flags.against.resolve() if system == "before" else ROOT,
-                        load,
-                    )
-                )
+                checkout = flags.against.resolve() if system == "before" else ROOT
+                results[load][system].append(measure(system, checkout, load))
             # So that none always finds the caches of the same other one.
             turns.reverse()
         (ROOT / "target/bench-jobs.json").write_text(json.dumps(results))
+
     print(table(results, columns))
     if "backlog" in results:
         (ROOT / "target/benchmarks-backlog.svg").write_text(

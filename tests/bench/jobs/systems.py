@@ -12,6 +12,7 @@ from pathlib import Path
 from urllib.request import Request, urlopen
 
 from lab import HERE, free_ports, until
+
 from sched_client import Client
 
 PAD = "x" * 256
@@ -29,13 +30,9 @@ def instant(ms):
 
 
 def lateness_ms(run):
-    return (
-        1000
-        * (
-            datetime.fromisoformat(run["started_at"])
-            - datetime.fromisoformat(run["scheduled_at"])
-        ).total_seconds()
-    )
+    started = datetime.fromisoformat(run["started_at"])
+    scheduled = datetime.fromisoformat(run["scheduled_at"])
+    return 1000 * (started - scheduled).total_seconds()
 
 
 def task(queue=None, schedule=None, **policy):
@@ -81,7 +78,8 @@ class System:
         """Starts a worker. Returns the list to which it adds the start of each job and
         its lateness, in milliseconds.
         """
-        starts, jobs = (self.lab.dir / f"starts-{app}").open("a+"), []
+        starts = (self.lab.dir / f"starts-{app}").open("a+")
+        jobs = []
         self.lab.other(
             *self.command(verb, slots, prefetch, app=app),
             stdout=subprocess.DEVNULL,
@@ -94,7 +92,7 @@ class System:
                 time.sleep(0.05)
                 lines, _, rest = (rest + starts.read()).rpartition("\n")
                 numbers = [float(word) for word in lines.split()]
-                jobs.extend(zip(numbers[::2], numbers[1::2]))
+                jobs.extend(zip(numbers[::2], numbers[1::2], strict=False))
 
         threading.Thread(target=read, daemon=True).start()
         return jobs
@@ -106,15 +104,17 @@ class Sched(System):
     """
 
     def __init__(self, lab, history=HISTORY, round_trip_ms=0):
-        self.lab, self.ports, self.history = lab, free_ports(9), history
+        self.lab = lab
+        self.ports = free_ports(9)
+        self.history = history
         addresses = [f"127.0.0.1:{port}" for port in self.ports]
-        self.addresses, peers = (
-            addresses[:3],
-            addresses[6:] if round_trip_ms else addresses[3:6],
-        )
+        self.addresses = addresses[:3]
+        peers = addresses[6:] if round_trip_ms else addresses[3:6]
+
         for name in ("HOME", "XDG_STATE_HOME", "XDG_CONFIG_HOME"):
             os.environ[name] = str(lab.dir)
         os.environ["SCHED_ENDPOINT"] = ",".join(self.addresses)
+
         for n in range(3):
             places = [
                 "--data-dir",
@@ -140,6 +140,7 @@ class Sched(System):
                 "--initial-cluster",
                 ",".join(peers),
             )
+
         self.client = Client(deadline=120)
         until(lambda: self.status()["workers"] == 3)
         self.submit([task()] * history)
@@ -170,7 +171,7 @@ class Sched(System):
         return file.stat().st_size
 
     def add_node(self):
-        """Starts a further node, and waits until it has nearly all entries of the log."""
+        """Starts another node, and waits until it has nearly all entries of the log."""
         address, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
         places = [
             "--data-dir",
@@ -237,7 +238,8 @@ class Floor(System):
     """
 
     def __init__(self, lab):
-        self.lab, self.ports = lab, free_ports(2)
+        self.lab = lab
+        self.ports = free_ports(2)
         os.environ["BENCH_WORKER_PORT"] = str(self.ports[1])
         subprocess.run(
             ["cc", "-O2", "-o", lab.dir / "floor", HERE / "floor.c"], check=True
@@ -252,7 +254,8 @@ class Bullmq(System):
     """
 
     def __init__(self, lab):
-        self.lab, self.ports = lab, free_ports(3)
+        self.lab = lab
+        self.ports = free_ports(3)
         for n, port in enumerate(self.ports):
             (lab.dir / str(n)).mkdir()
             durable = [
@@ -279,23 +282,24 @@ class Bullmq(System):
                 *durable,
                 *follow,
             )
+
         info = ["valkey-cli", "-p", str(self.ports[0]), "info", "replication"]
-        until(
-            lambda: (
-                subprocess.check_output(info, stderr=subprocess.DEVNULL).count(
-                    b"state=online"
-                )
-                == 2
-            )
-        )
+
+        def count_replicas():
+            output = subprocess.check_output(info, stderr=subprocess.DEVNULL)
+            return output.count(b"state=online")
+
+        until(lambda: count_replicas() == 2)
 
 
 class Graphile(System):
     """PostgreSQL with two standbys. A commit waits for one of them."""
 
     def __init__(self, lab, standbys=2):
-        self.lab, self.ports = lab, free_ports(3)
-        folder, user = lab.dir / "pg", {"user": "nobody"} if os.geteuid() == 0 else {}
+        self.lab = lab
+        self.ports = free_ports(3)
+        folder = lab.dir / "pg"
+        user = {"user": "nobody"} if os.geteuid() == 0 else {}
         folder.mkdir()
         if user:
             subprocess.run(["chown", "nobody", folder], check=True)
@@ -329,6 +333,7 @@ class Graphile(System):
         run("initdb", "-U", "postgres", "--no-sync", folder / "0")
         serve(0, "-c", f"synchronous_standby_names={'ANY 1 (*)' if standbys else ''}")
         until(lambda: run("pg_isready", *reach))
+
         for n in range(1, standbys + 1):
             run(
                 "pg_basebackup",
@@ -341,17 +346,9 @@ class Graphile(System):
                 "--no-sync",
             )
             serve(n)
-        until(
-            lambda: (
-                run(
-                    "psql",
-                    *reach,
-                    "-Atc",
-                    "select count(*) from pg_stat_replication where sync_state = 'quorum'",
-                ).strip()
-                == str(standbys)
-            )
-        )
+
+        query = "select count(*) from pg_stat_replication where sync_state = 'quorum'"
+        until(lambda: run("psql", *reach, "-Atc", query).strip() == str(standbys))
 
 
 class Dbos(Graphile):
@@ -386,7 +383,8 @@ class Restate(System):
     """Three nodes. A record is committed when two of them have synced it."""
 
     def __init__(self, lab):
-        self.lab, self.ports = lab, free_ports(10)
+        self.lab = lab
+        self.ports = free_ports(10)
         ingress, admin, peers = (
             [f"127.0.0.1:{port}" for port in self.ports[n : n + 3]] for n in (0, 3, 6)
         )
@@ -395,12 +393,14 @@ class Restate(System):
             BENCH_WORKER_PORT=str(self.ports[9]),
             RESTATE_LOGGING="ERROR",
         )
+
         # The package's launcher would add a process of Node.js to each node.
         server = next(
             Path(os.environ["NODE_PATH"]).glob(
                 "@restatedev/restate-server-*/bin/restate-server"
             )
         )
+
         for n in range(3):
             (lab.dir / f"n{n}.toml").write_text(f"""
                 node-name = "n{n}"
@@ -414,6 +414,7 @@ class Restate(System):
                 metadata-client.addresses = {[f"http://{peer}" for peer in peers]}
             """)
             lab.server(server, "--config-file", f"n{n}.toml")
+
         # This query needs all partitions.
         query = (
             b'{"query": "select count(*) from state"}',
