@@ -9,7 +9,7 @@ type Json<Body> = Body extends { content: { "application/json": infer Document }
   ? Document
   : never;
 
-export type Problem = Schemas["HttpError"];
+export type HttpError = Schemas["HttpError"];
 export type TaskDocument = Schemas["TaskDocument"];
 export type RunDetails = Schemas["RunDetails"];
 export type Step = Schemas["StepView"];

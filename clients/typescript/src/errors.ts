@@ -1,4 +1,4 @@
-import type { Problem } from "./api.js";
+import type { HttpError } from "./api.js";
 import { type Duration, notNegative, toMilliseconds } from "./duration.js";
 import type { Handle } from "./handle.js";
 
@@ -100,8 +100,8 @@ export class Unreachable extends SchedError {}
 
 /** The cluster has rejected a call. */
 export class Refused extends SchedError {
-  constructor(readonly problem: Problem) {
-    super(problem.detail);
+  constructor(readonly httpError: HttpError) {
+    super(httpError.detail);
   }
 }
 

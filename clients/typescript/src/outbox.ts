@@ -101,7 +101,8 @@ export class Outbox {
     try {
       await this.#app.backend.send(rows.map(({ document }) => document));
     } catch (error) {
-      if (!(error instanceof Refused && FINAL_STATUSES.includes(error.problem.status))) throw error;
+      if (!(error instanceof Refused && FINAL_STATUSES.includes(error.httpError.status)))
+        throw error;
       if (rows.length === 1)
         return client.query("UPDATE sched_outbox SET error = $2 WHERE id = ANY($1)", [
           ids,

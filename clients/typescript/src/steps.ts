@@ -294,9 +294,9 @@ export class Steps {
         const reply = await Promise.race([host.requestSteps(run, body, calls), this.#aborted]);
         if (!signal.aborted) return reply as Reply;
       } catch (error) {
-        const problem = error instanceof Refused ? error.problem : undefined;
-        if (problem?.code === "stale_attempt") this.#context.abort(new Stopped(problem.detail));
-        else if (problem ? isTemporary(problem) : error instanceof Unreachable)
+        const httpError = error instanceof Refused ? error.httpError : undefined;
+        if (httpError?.code === "stale_attempt") this.#context.abort(new Stopped(httpError.detail));
+        else if (httpError ? isTemporary(httpError) : error instanceof Unreachable)
           await sleep(OUTAGE_PAUSE_MS);
         else throw error;
       }

@@ -7,7 +7,7 @@
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
-import type { Problem } from "../api.js";
+import type { HttpError } from "../api.js";
 import { now } from "../duration.js";
 import { CredentialsError, Refused, Unreachable, Untrusted } from "../errors.js";
 import { RetryBudget } from "./budget.js";
@@ -70,14 +70,14 @@ export interface TransportOptions {
 }
 
 /** Whether the same request may succeed at another node, or later. */
-export function isTemporary({ status }: Problem): boolean {
+export function isTemporary({ status }: HttpError): boolean {
   return status === 408 || status === 429 || (status >= 500 && status !== 501);
 }
 
 /** Returns a handler of errors that ignores a refusal with this status. */
 export function ignoring(status: number) {
   return (error: unknown): undefined => {
-    if (!(error instanceof Refused && error.problem.status === status)) throw error;
+    if (!(error instanceof Refused && error.httpError.status === status)) throw error;
   };
 }
 
@@ -163,13 +163,14 @@ export class Transport {
         this.#budget.recordAnswer();
         return answer;
       } catch (error) {
-        const problem = error instanceof Refused ? error.problem : undefined;
-        if (error instanceof CredentialsError || (problem && !isTemporary(problem))) throw error;
+        const httpError = error instanceof Refused ? error.httpError : undefined;
+        if (error instanceof CredentialsError || (httpError && !isTemporary(httpError)))
+          throw error;
         errors.set(address, error as Error);
         if (this.addresses.every((address) => errors.get(address) instanceof Untrusted))
           throw error;
-        if (await this.#waitForRetry(tries, problem?.retry_after_ms ?? 0, until)) continue;
-        if (problem?.status === 429) throw error;
+        if (await this.#waitForRetry(tries, httpError?.retry_after_ms ?? 0, until)) continue;
+        if (httpError?.status === 429) throw error;
         break;
       }
     }
@@ -252,14 +253,14 @@ export class Transport {
       this.#disconnect(address, connection);
       throw new Error("the token has been replaced");
     }
-    const problem = document as Problem;
+    const httpError = document as HttpError;
     if (
       [403, 404].includes(answer.status) &&
       request.path.endsWith(`namespace=${process.env.SCHED_NAMESPACE}`)
     ) {
-      problem.detail += `; SCHED_NAMESPACE is ${process.env.SCHED_NAMESPACE}`;
+      httpError.detail += `; SCHED_NAMESPACE is ${process.env.SCHED_NAMESPACE}`;
     }
-    throw new Refused(problem);
+    throw new Refused(httpError);
   }
 
   #disconnect(address: string, connection: Connection): void {

@@ -1,5 +1,5 @@
 import { setTimeout as sleep } from "node:timers/promises";
-import type { AppAnswer, Problem } from "../api.js";
+import type { AppAnswer, HttpError } from "../api.js";
 import { isTemporary, type Transport } from "../cluster/transport.js";
 import { Refused } from "../errors.js";
 import { type SessionOptions, warn } from "./threads.js";
@@ -32,7 +32,7 @@ export class Publisher {
     transport: Transport,
     { app, version, jobs }: SessionOptions,
     isWanted: () => boolean,
-  ): Promise<Problem | undefined> {
+  ): Promise<HttpError | undefined> {
     const path = transport.inNamespace(`/apps/${app}/tasks`, { version });
     let [warning, hasPublished] = ["", false];
     while (isWanted()) {
@@ -48,10 +48,11 @@ export class Publisher {
           /^\[(\d+)\]\./,
           (_, index) => `${jobs[index]?.name}: `,
         );
-        const problem = error instanceof Refused ? error.problem : undefined;
-        const advice = problem?.status === 403 ? "; a worker needs a token with the role app" : "";
+        const httpError = error instanceof Refused ? error.httpError : undefined;
+        const advice =
+          httpError?.status === 403 ? "; a worker needs a token with the role app" : "";
         const detail = `cannot publish the jobs of ${app}: ${cause}${advice}`;
-        if (problem && !isTemporary(problem) && !hasPublished) return { ...problem, detail };
+        if (httpError && !isTemporary(httpError) && !hasPublished) return { ...httpError, detail };
         if (detail !== warning) warn((warning = detail));
       }
       await sleep(isSettled ? SETTLED_INTERVAL_MS : UNSETTLED_INTERVAL_MS, undefined, {

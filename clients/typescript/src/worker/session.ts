@@ -5,10 +5,10 @@ import { randomBytes } from "node:crypto";
 import { type MessagePort, parentPort, workerData } from "node:worker_threads";
 import {
   type Assignment,
+  type HttpError,
   isExclusive,
   type PollAnswer,
   type PollRequest,
-  type Problem,
 } from "../api.js";
 import { isTemporary, Transport } from "../cluster/transport.js";
 import { now } from "../duration.js";
@@ -117,7 +117,7 @@ class Session {
   #warnedAt: number | undefined;
   #hasConnected = false;
   #isBlocked = false;
-  #drain: { abortAt: number; closeAt: number; problem: Problem | undefined } | undefined;
+  #drain: { abortAt: number; closeAt: number; httpError: HttpError | undefined } | undefined;
   #checkedAt = now();
   #unobstructedAt = now();
   #isReplacing = false;
@@ -265,10 +265,14 @@ class Session {
     const nodeCount = this.#transport.addresses.length;
     // Status 409 means that another worker has this name. Keep trying, because that worker may go
     // away.
-    if (error instanceof Refused && !isTemporary(error.problem) && error.problem.status !== 409) {
+    if (
+      error instanceof Refused &&
+      !isTemporary(error.httpError) &&
+      error.httpError.status !== 409
+    ) {
       // Give up only after a majority of nodes has rejected the worker, because a single node may
       // lag behind and not know the token yet.
-      if (2 * this.#refusers.add(address).size > nodeCount) return this.#close(error.problem);
+      if (2 * this.#refusers.add(address).size > nodeCount) return this.#close(error.httpError);
       this.#transport.moveOnFrom(address);
     }
     // Warn only after contact is lost, so that the brief failures during a leader change cause no
@@ -328,8 +332,8 @@ class Session {
   }
 
   async #publish(): Promise<void> {
-    const problem = await this.#publisher.run(this.#transport, this.#options, () => !this.#drain);
-    if (problem) this.#beginDrain(problem);
+    const httpError = await this.#publisher.run(this.#transport, this.#options, () => !this.#drain);
+    if (httpError) this.#beginDrain(httpError);
   }
 
   #accept(assignment: Assignment): Offer | undefined {
@@ -401,7 +405,7 @@ class Session {
       this.#drain.closeAt,
       Math.max(time, this.#ended.size > 0 ? this.#drain.abortAt : 0) + LEAVE_MS,
     );
-    if (time >= this.#drain.closeAt) this.#close(this.#drain.problem);
+    if (time >= this.#drain.closeAt) this.#close(this.#drain.httpError);
   }
 
   #checkAttempt(held: HeldAttempt, time: number, contactAt: number): void {
@@ -481,10 +485,10 @@ class Session {
     if (this.#ended.size > 0) this.#pollSoon();
   }
 
-  #beginDrain(problem?: Problem, graceMs = this.#options.graceMs): void {
+  #beginDrain(httpError?: HttpError, graceMs = this.#options.graceMs): void {
     if (this.#drain)
       return void (this.#drain.abortAt = Math.min(this.#drain.abortAt, now() + graceMs));
-    this.#drain = { abortAt: now() + graceMs, closeAt: Infinity, problem };
+    this.#drain = { abortAt: now() + graceMs, closeAt: Infinity, httpError };
     for (const held of this.#held.values()) this.#refuse(held);
     this.#pollSoon();
   }
@@ -497,10 +501,10 @@ class Session {
     await this.#transport
       .send({ method: "POST", path: "/poll", body: JSON.stringify(request) }, LEAVE_MS)
       .catch(() => {});
-    this.#close(this.#drain?.problem);
+    this.#close(this.#drain?.httpError);
   }
 
-  #close(problem: Problem | undefined): void {
+  #close(httpError: HttpError | undefined): void {
     if (this.#killAt < Infinity) this.#killProcess();
     if (this.#ended.size > 0)
       warn(
@@ -511,7 +515,7 @@ class Session {
     // Advance the sequence number, so that the response to a pending poll is ignored.
     this.#seq++;
     this.#shared.markClosed();
-    this.#send(this.#isReplacing ? { kind: "replace" } : { kind: "closed", problem });
+    this.#send(this.#isReplacing ? { kind: "replace" } : { kind: "closed", httpError });
   }
 
   /** Kills all processes that the worker has started, and then the worker's own process. */

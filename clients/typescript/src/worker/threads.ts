@@ -5,7 +5,7 @@
 // the event loop. Such a handler can delay messages between the threads for a long time. The
 // threads therefore use shared memory to agree on whether a waiting attempt may still start.
 
-import type { Assignment, EndedReport, Problem, TaskDocument } from "../api.js";
+import type { Assignment, EndedReport, HttpError, TaskDocument } from "../api.js";
 import type { TransportOptions } from "../cluster/transport.js";
 import { now } from "../duration.js";
 import { BackgroundWriter } from "./log.js";
@@ -68,7 +68,7 @@ export type FromSession =
   | { kind: "offer"; offers: Offer[] }
   | { kind: "abort"; attempt: string; reason: string }
   | { kind: "replace" }
-  | { kind: "closed"; problem: Problem | undefined };
+  | { kind: "closed"; httpError: HttpError | undefined };
 
 /** State in shared memory. */
 export class SharedState {

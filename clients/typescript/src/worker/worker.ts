@@ -178,7 +178,7 @@ export class Worker {
           case "replace":
             return process.exit(REPLACE_EXIT_CODE);
           case "closed":
-            return message.problem ? reject(new Refused(message.problem)) : resolve();
+            return message.httpError ? reject(new Refused(message.httpError)) : resolve();
         }
       });
     });
