@@ -14,10 +14,10 @@ export type TaskDocument = Schemas["TaskDocument"];
 export type RunDetails = Schemas["RunDetails"];
 export type Step = Schemas["StepView"];
 export type EnqueuedCalls = Schemas["EnqueuedCalls"];
-export type AppAnswer = Json<paths["/apps/{app}/tasks"]["put"]["responses"][200]>;
+export type AppReply = Json<paths["/apps/{app}/tasks"]["put"]["responses"][200]>;
 export type PollRequest = Json<Poll["requestBody"]>;
-export type PollAnswer = Json<Poll["responses"][200]>;
-export type Assignment = PollAnswer["start"][number];
+export type PollReply = Json<Poll["responses"][200]>;
+export type Assignment = PollReply["start"][number];
 export type RunningReport = NonNullable<PollRequest["running"]>[number];
 export type EndedReport = NonNullable<PollRequest["ended"]>[number];
 

@@ -184,11 +184,11 @@ export class App {
    * Calls any route of the HTTP API below `/v1`, with the same failover as `enqueue`. The name of a
    * task in the path is looked up in the application's namespace, unless the path names another.
    */
-  async request<Answer = unknown>(
+  async request<Reply = unknown>(
     method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE",
     path: string,
     body?: unknown,
-  ): Promise<Answer> {
+  ): Promise<Reply> {
     if (!/^\/[!-~]*$/.test(path))
       throw new RangeError(`path "${path}": expected an encoded path, such as /tasks/7`);
     const [{ transport }, query] = [this.#cluster(), new URLSearchParams(path.split("?")[1])];

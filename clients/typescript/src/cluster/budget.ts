@@ -11,7 +11,7 @@ const TOKENS_PER_SECOND = 4;
  * Tokens added by each successful call. Each success pays for two retries, so after the cluster
  * recovers, each wave of retries is twice as large as the last.
  */
-const TOKENS_PER_ANSWER = 2;
+const TOKENS_PER_REPLY = 2;
 
 /**
  * The retry budget that all calls of a client share, as a token bucket. One token allows a call to
@@ -21,8 +21,8 @@ export class RetryBudget {
   #tokens = TOKENS_MAX;
   #refilledAt = now();
 
-  recordAnswer(): void {
-    this.#tokens += TOKENS_PER_ANSWER;
+  recordReply(): void {
+    this.#tokens += TOKENS_PER_REPLY;
   }
 
   tryWithdraw(): boolean {

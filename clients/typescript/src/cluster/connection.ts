@@ -17,7 +17,7 @@ import { FILE_BYTES_MAX, fingerprintOf, parseCertificates, type Token } from "./
  */
 const CLUSTER_NAME = "sched.internal";
 /** Maximum size of a response. It is below the length of the longest string in Node.js. */
-const ANSWER_BYTES_MAX = 400 * 1024 * 1024;
+const REPLY_BYTES_MAX = 400 * 1024 * 1024;
 /**
  * Maximum number of concurrent TLS handshakes. Handshakes are expensive for a node, so a burst of
  * calls completes sooner if the calls reuse existing sockets.
@@ -44,7 +44,7 @@ export interface Request {
   idempotencyKey?: string;
 }
 
-export interface Answer {
+export interface Reply {
   status: number;
   headers: IncomingHttpHeaders;
   text: string;
@@ -135,7 +135,7 @@ export class Connection {
     { method, path, body, idempotencyKey }: Request,
     timeoutMs: number,
     until: number,
-  ): Promise<Answer> {
+  ): Promise<Reply> {
     const headers: Record<string, string> = { authorization: `Bearer ${this.#token.text}` };
     if (body !== undefined) headers["content-type"] = "application/json";
     if (idempotencyKey) headers["idempotency-key"] = idempotencyKey;
@@ -149,7 +149,7 @@ export class Connection {
         if (now() >= until) return reject(new Error("no socket became free in time"));
         const outgoing = request({ ...this.#options, method, path: `/v1${path}`, headers, agent });
         this.#countHandshake(agent, outgoing);
-        resolve(exchange(outgoing, body, Math.min(timeoutMs, until - now()), ANSWER_BYTES_MAX));
+        resolve(exchange(outgoing, body, Math.min(timeoutMs, until - now()), REPLY_BYTES_MAX));
       });
       this.#admit(agent);
     });
@@ -187,7 +187,7 @@ function exchange(
   body: Request["body"],
   timeoutMs: number,
   bytesMax: number,
-): Promise<Answer> {
+): Promise<Reply> {
   return new Promise((resolve, reject) => {
     outgoing.once("response", (incoming) => {
       const chunks: Buffer[] = [];

@@ -17,7 +17,7 @@ const WAIT_MS_MAX = 5000;
  * How much longer to wait for the last response after the caller's timeout has expired. With this
  * extra time, `result` can return the result of an ended job even if the timeout is 0.
  */
-const LAST_ANSWER_MS = 2000;
+const LAST_REPLY_MS = 2000;
 /** Poll interval while the cluster is unreachable. `result` keeps waiting through an outage. */
 const OUTAGE_PAUSE_MS = 500;
 /** Longest delay that `setTimeout` accepts. If the delay is longer, the timer fires at once. */
@@ -42,7 +42,7 @@ export class ClusterHandle implements Handle<unknown> {
     const { timeout } = options;
     const timeoutMs = timeout === undefined ? Infinity : toMilliseconds("timeout", timeout);
     const subject = `${this.#job.name} (run ${this.id})`;
-    const ended = await within(timeoutMs + LAST_ANSWER_MS, this.#waitForEnd(now() + timeoutMs));
+    const ended = await within(timeoutMs + LAST_REPLY_MS, this.#waitForEnd(now() + timeoutMs));
     if (!ended)
       throw new ResultTimeout(
         `${subject} has not ended within ${timeoutMs} ms; \`schedcli explain ${this.id}\` says why`,

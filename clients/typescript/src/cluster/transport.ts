@@ -11,7 +11,7 @@ import type { HttpError } from "../api.js";
 import { now } from "../duration.js";
 import { CredentialsError, Refused, Unreachable, Untrusted } from "../errors.js";
 import { RetryBudget } from "./budget.js";
-import { type Answer, Connection, type Request } from "./connection.js";
+import { Connection, type Reply, type Request } from "./connection.js";
 import { findEndpoints, findToken } from "./credentials.js";
 import { Limiter } from "./limiter.js";
 
@@ -94,7 +94,7 @@ export class Transport {
   readonly #shortCalls = new Limiter(CALLS_MAX);
   readonly #bulkCalls = new Limiter(BULK_CALLS_MAX);
   readonly #waitingCalls = new Limiter(CALLS_MAX);
-  readonly #answeredAt = new Map<string, number>();
+  readonly #repliedAt = new Map<string, number>();
   readonly #budget = new RetryBudget();
   /** The node that gets the next request. */
   address: string;
@@ -155,13 +155,13 @@ export class Transport {
     for (let tries = 1; now() < until; tries++) {
       const address = this.address;
       try {
-        const answer = await this.send<T>(
+        const reply = await this.send<T>(
           request,
           waitMs + tryMs * Math.ceil(tries / this.addresses.length),
           until,
         );
-        this.#budget.recordAnswer();
-        return answer;
+        this.#budget.recordReply();
+        return reply;
       } catch (error) {
         const httpError = error instanceof Refused ? error.httpError : undefined;
         if (error instanceof CredentialsError || (httpError && !isTemporary(httpError)))
@@ -174,8 +174,8 @@ export class Transport {
         break;
       }
     }
-    if (Math.max(...this.#answeredAt.values()) < now() - this.#options.deadlineMs / 2)
-      void this.#probeUntilAnswered();
+    if (Math.max(...this.#repliedAt.values()) < now() - this.#options.deadlineMs / 2)
+      void this.#probeUntilReply();
     const details = [...errors]
       .map(([address, error]) => `; ${address}: ${error.message}`)
       .join("");
@@ -201,7 +201,7 @@ export class Transport {
    * Opens the circuit breaker, so that calls fail at once, and probes the nodes in turn. Any
    * response with a status below 500 closes the breaker.
    */
-  async #probeUntilAnswered(): Promise<void> {
+  async #probeUntilReply(): Promise<void> {
     if (now() < this.#brokenUntil) return;
     do {
       this.#brokenUntil = now() + BREAKER_MS;
@@ -220,42 +220,42 @@ export class Transport {
       new Connection(address, findToken(this.#options.token), timeoutMs);
     this.#connections.set(address, connection);
     const sentAt = now();
-    let answer: Answer;
+    let reply: Reply;
     let document: unknown;
     try {
-      answer = await connection.send(request, timeoutMs, until);
-      const isJson = answer.headers["content-type"]?.includes("json");
-      if (!isJson && answer.status >= 300)
-        throw new Error(`unexpected answer with status ${answer.status}`);
-      document = isJson ? JSON.parse(answer.text) : answer.text;
+      reply = await connection.send(request, timeoutMs, until);
+      const isJson = reply.headers["content-type"]?.includes("json");
+      if (!isJson && reply.status >= 300)
+        throw new Error(`unexpected answer with status ${reply.status}`);
+      document = isJson ? JSON.parse(reply.text) : reply.text;
     } catch (error) {
       // If the node has responded to other calls meanwhile, only this socket is bad. Keep the
       // node's other sockets, because handshakes are expensive.
-      if ((this.#answeredAt.get(address) ?? 0) > sentAt) throw error;
+      if ((this.#repliedAt.get(address) ?? 0) > sentAt) throw error;
       this.#avoidedUntil.set(address, now() + AVOID_MS);
       this.#disconnect(address, connection);
       this.moveOnFrom(address);
       throw error;
     }
-    if (answer.status < 500) {
-      this.#answeredAt.set(address, now());
+    if (reply.status < 500) {
+      this.#repliedAt.set(address, now());
       this.#avoidedUntil.delete(address);
       this.#brokenUntil = 0;
     }
-    if (answer.status < 300) {
-      const leader = String(answer.headers["sched-leader"]);
+    if (reply.status < 300) {
+      const leader = String(reply.headers["sched-leader"]);
       if (this.addresses.includes(leader) && now() >= (this.#avoidedUntil.get(leader) ?? 0))
         this.address = leader;
       return document as T;
     }
-    if (answer.status >= 500) this.moveOnFrom(address);
-    if (answer.status === 401 && !connection.hasToken(findToken(this.#options.token))) {
+    if (reply.status >= 500) this.moveOnFrom(address);
+    if (reply.status === 401 && !connection.hasToken(findToken(this.#options.token))) {
       this.#disconnect(address, connection);
       throw new Error("the token has been replaced");
     }
     const httpError = document as HttpError;
     if (
-      [403, 404].includes(answer.status) &&
+      [403, 404].includes(reply.status) &&
       request.path.endsWith(`namespace=${process.env.SCHED_NAMESPACE}`)
     ) {
       httpError.detail += `; SCHED_NAMESPACE is ${process.env.SCHED_NAMESPACE}`;

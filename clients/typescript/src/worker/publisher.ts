@@ -1,5 +1,5 @@
 import { setTimeout as sleep } from "node:timers/promises";
-import type { AppAnswer, HttpError } from "../api.js";
+import type { AppReply, HttpError } from "../api.js";
 import { isTemporary, type Transport } from "../cluster/transport.js";
 import { Refused } from "../errors.js";
 import { type SessionOptions, warn } from "./threads.js";
@@ -39,9 +39,9 @@ export class Publisher {
       const { signal } = (this.#pause = new AbortController());
       let isSettled = false;
       try {
-        const answer = await transport.call<AppAnswer>("PUT", path, JSON.stringify(jobs));
-        for (const text of answer.warnings) warn(text);
-        isSettled = answer.waiting_for.length === 0;
+        const reply = await transport.call<AppReply>("PUT", path, JSON.stringify(jobs));
+        for (const text of reply.warnings) warn(text);
+        isSettled = reply.waiting_for.length === 0;
         hasPublished = true;
       } catch (error) {
         const cause = (error as Error).message.replace(

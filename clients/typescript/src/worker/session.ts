@@ -7,7 +7,7 @@ import {
   type Assignment,
   type HttpError,
   isExclusive,
-  type PollAnswer,
+  type PollReply,
   type PollRequest,
 } from "../api.js";
 import { isTemporary, Transport } from "../cluster/transport.js";
@@ -49,7 +49,7 @@ const PREFETCH_STEPS = [256, 64, 16];
  * short, so that the worker can reach another node before the loss of contact forces it to stop its
  * handlers.
  */
-const ANSWER_MS = 1500;
+const REPLY_MS = 1500;
 /** A handler counts as stuck if it has not ended this long after its abort signal. */
 const STUCK_MS = 5000;
 /**
@@ -218,13 +218,13 @@ class Session {
     const isUrgent = this.#failures > 0 || !this.#hasConnected || (this.#drain && isEmpty);
     const waitMs = isUrgent ? 0 : isEmpty ? 2000 : 1000;
     // Increase the timeout after each failure, in case the network is slow.
-    const timeoutMs = Math.min(waitMs + ANSWER_MS + 250 * this.#failures, CONTACT_MS);
+    const timeoutMs = Math.min(waitMs + REPLY_MS + 250 * this.#failures, CONTACT_MS);
     const address = this.#transport.address;
     const wasDraining = this.#drain !== undefined;
     this.#phase = this.#ended.size > 0 ? "reporting" : "listening";
-    let answer: PollAnswer;
+    let reply: PollReply;
     try {
-      answer = await this.#transport.send(
+      reply = await this.#transport.send(
         { method: "POST", path: isUrgent ? "/poll?wait=0s" : "/poll", body: this.#toRequest() },
         timeoutMs,
       );
@@ -234,7 +234,7 @@ class Session {
       return;
     }
     if (seq !== this.#seq) return;
-    this.#applyAnswer(answer, sentAt);
+    this.#applyReply(reply, sentAt);
     this.#phase = "gathering";
     if (wasDraining && this.#held.size + this.#ended.size === 0) await this.#leave();
     else this.#pollSoon();
@@ -293,8 +293,8 @@ class Session {
     );
   }
 
-  #applyAnswer(answer: PollAnswer, sentAt: number): void {
-    for (const attempt of answer.stop) {
+  #applyReply(reply: PollReply, sentAt: number): void {
+    for (const attempt of reply.stop) {
       const held = this.#held.get(attempt);
       if (held)
         this.#stop(held, {
@@ -303,11 +303,11 @@ class Session {
         });
       else if (!this.#ended.has(attempt)) this.#end({ attempt, outcome: "refused" });
     }
-    const offers = answer.start.flatMap((assignment) => this.#accept(assignment) ?? []);
-    for (const held of answer.recall.map((attempt) => this.#held.get(attempt)))
+    const offers = reply.start.flatMap((assignment) => this.#accept(assignment) ?? []);
+    for (const held of reply.recall.map((attempt) => this.#held.get(attempt)))
       if (held) this.#refuse(held);
-    for (const attempt of answer.recorded) this.#ended.delete(attempt);
-    this.#outputWanted = new Set(answer.send_output);
+    for (const attempt of reply.recorded) this.#ended.delete(attempt);
+    this.#outputWanted = new Set(reply.send_output);
     if (this.#isCutOff) this.#publisher.wake();
     // Update `contactAt` only after handling the stop requests above, because the update allows
     // waiting attempts to start. Then send the list of offers even if it is empty, to make the
