@@ -11,8 +11,15 @@ import { ignoring, Transport, type TransportOptions } from "./transport.js";
  * alone.
  */
 const BATCH_CALLS_MAX = 500;
+
 const BATCH_BYTES_MAX = 1024 * 1024;
 
+/** The part of a page of runs that `find` reads. */
+interface RunPage {
+  runs: { run: string }[];
+}
+
+/** The backend that sends calls, answers and schedules to a real cluster. */
 export class ClusterBackend implements Backend {
   // This field is private, so that logging an `App` does not reveal the token.
   readonly #options: TransportOptions;
@@ -31,7 +38,8 @@ export class ClusterBackend implements Backend {
    * environment is loaded.
    */
   get transport(): Transport {
-    return (this.#transport ??= new Transport(this.#options));
+    this.#transport ??= new Transport(this.#options);
+    return this.#transport;
   }
 
   handle(job: AnyJob, id: string): Handle<unknown> {
@@ -46,47 +54,59 @@ export class ClusterBackend implements Backend {
   ): Promise<Handle<unknown>[]> {
     const handles: Handle<unknown>[] = [];
     try {
-      for (const body of encodeBatches(encodeOptions(job, options, { headers }), calls)) {
-        handles.push(...(await this.#post(body)).map((id) => this.handle(job, id)));
+      const head = encodeOptions(job, options, { headers });
+      for (const body of encodeBatches(head, calls)) {
+        const runs = await this.#postCalls(body);
+        for (const run of runs) {
+          handles.push(this.handle(job, run));
+        }
       }
     } catch (error) {
       throw handles.length > 0 ? new PartlyEnqueued(handles, error as Error) : error;
     }
+
     return handles;
   }
 
   send(calls: string[]): Promise<string[]> {
-    return this.#post(`[${calls.join()}]`);
+    return this.#postCalls(`[${calls.join()}]`);
   }
 
-  async #post(body: string | Buffer): Promise<string[]> {
-    return (await this.#call<EnqueuedCalls>("POST", "/calls", {}, body)).runs;
+  /** Sends a JSON list of calls, and returns the ids of their runs. */
+  async #postCalls(body: string | Buffer): Promise<string[]> {
+    const { runs } = await this.#request<EnqueuedCalls>("POST", "/calls", {}, body);
+    return runs;
   }
 
   answer(job: AnyJob, body: string): Promise<unknown> {
-    return sendAnswer(
-      this.transport,
-      this.transport.inNamespace(`/tasks/${job.taskName}/answer`),
-      body,
-    );
+    const path = this.transport.inNamespace(`/tasks/${job.taskName}/answer`);
+    return sendAnswer(this.transport, path, body);
   }
 
   async find(job: AnyJob, key: string): Promise<Handle<unknown> | undefined> {
-    const page = await this.#call<{ runs: { run: string }[] }>("GET", "/runs", {
-      task: job.taskName,
-      key,
-      limit: "1",
-    }).catch(ignoring(404));
-    return page?.runs[0] && this.handle(job, page.runs[0].run);
+    const query = { task: job.taskName, key, limit: "1" };
+    const page = await this.#request<RunPage>("GET", "/runs", query).catch(ignoring(404));
+
+    const newest = page?.runs[0];
+    return newest ? this.handle(job, newest.run) : undefined;
   }
 
   async putTask(name: string, task?: TaskDocument): Promise<void> {
     const path = `/tasks/${encodeURIComponent(name)}`;
-    if (task) await this.#call("PUT", path, {}, JSON.stringify(task));
-    else await this.#call("DELETE", path).catch(ignoring(404));
+    if (task) {
+      await this.#request("PUT", path, {}, JSON.stringify(task));
+    } else {
+      await this.#request("DELETE", path).catch(ignoring(404));
+    }
   }
 
-  #call<Reply>(method: string, path: string, query = {}, body?: string | Buffer): Promise<Reply> {
+  /** Sends a request in the application's namespace. */
+  #request<Reply>(
+    method: string,
+    path: string,
+    query = {},
+    body?: string | Buffer,
+  ): Promise<Reply> {
     return this.transport.call(method, this.transport.inNamespace(path, query), body);
   }
 }
@@ -96,18 +116,26 @@ export class ClusterBackend implements Backend {
  */
 function* encodeBatches(head: string, calls: (string | undefined)[]): Generator<Buffer> {
   let batch: string[][] = [];
-  let bytes = 0;
+  let batchBytes = 0;
+
   for (const args of calls) {
     const pieces = args === undefined ? [head] : [`${head.slice(0, -1)},"args":`, args, "}"];
-    const size = pieces.reduce((sum, piece) => sum + Buffer.byteLength(piece), 0);
-    if (batch.length === BATCH_CALLS_MAX || (bytes > 0 && bytes + size > BATCH_BYTES_MAX)) {
-      yield encodeList(batch, bytes);
-      [batch, bytes] = [[], 0];
+    const callBytes = pieces.reduce((sum, piece) => sum + Buffer.byteLength(piece), 0);
+
+    const wouldOverflow = batchBytes > 0 && batchBytes + callBytes > BATCH_BYTES_MAX;
+    if (batch.length === BATCH_CALLS_MAX || wouldOverflow) {
+      yield encodeList(batch, batchBytes);
+      batch = [];
+      batchBytes = 0;
     }
+
     batch.push(pieces);
-    bytes += size;
+    batchBytes += callBytes;
   }
-  if (batch.length > 0) yield encodeList(batch, bytes);
+
+  if (batch.length > 0) {
+    yield encodeList(batch, batchBytes);
+  }
 }
 
 /**
@@ -115,11 +143,18 @@ function* encodeBatches(head: string, calls: (string | undefined)[]): Generator<
  * would copy a large argument repeatedly.
  */
 function encodeList(elements: string[][], bytes: number): Buffer {
+  // A bracket or a comma precedes each element, and a bracket follows the last one.
   const body = Buffer.allocUnsafe(bytes + elements.length + 1);
-  let end = 0;
+
+  let offset = 0;
   for (const pieces of elements) {
-    for (const piece of [end === 0 ? "[" : ",", ...pieces]) end += body.write(piece, end);
+    const separator = offset === 0 ? "[" : ",";
+    offset += body.write(separator, offset);
+    for (const piece of pieces) {
+      offset += body.write(piece, offset);
+    }
   }
-  body.write("]", end);
+
+  body.write("]", offset);
   return body;
 }

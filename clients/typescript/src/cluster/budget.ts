@@ -2,11 +2,13 @@ import { now } from "../duration.js";
 
 /** Capacity of the token bucket that limits retries. */
 const TOKENS_MAX = 32;
+
 /**
  * Tokens added each second. The rate is enough for a single call to keep retrying at the maximum
  * backoff.
  */
 const TOKENS_PER_SECOND = 4;
+
 /**
  * Tokens added by each successful call. Each success pays for two retries, so after the cluster
  * recovers, each wave of retries is twice as large as the last.
@@ -25,13 +27,17 @@ export class RetryBudget {
     this.#tokens += TOKENS_PER_REPLY;
   }
 
+  /** Takes a token from the bucket. Returns false if there is none. */
   tryWithdraw(): boolean {
     const time = now();
-    const tokens = Math.min(
-      this.#tokens + (TOKENS_PER_SECOND * (time - this.#refilledAt)) / 1000,
-      TOKENS_MAX,
-    );
-    [this.#tokens, this.#refilledAt] = [tokens >= 1 ? tokens - 1 : tokens, time];
-    return tokens >= 1;
+    const refill = (TOKENS_PER_SECOND * (time - this.#refilledAt)) / 1000;
+    this.#tokens = Math.min(this.#tokens + refill, TOKENS_MAX);
+    this.#refilledAt = time;
+
+    if (this.#tokens < 1) {
+      return false;
+    }
+    this.#tokens -= 1;
+    return true;
   }
 }

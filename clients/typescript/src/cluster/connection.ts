@@ -16,30 +16,40 @@ import { FILE_BYTES_MAX, fingerprintOf, parseCertificates, type Token } from "./
  * The host name in node certificates. It is the same for all nodes, regardless of their addresses.
  */
 const CLUSTER_NAME = "sched.internal";
+
 /** Maximum size of a response. It is below the length of the longest string in Node.js. */
 const REPLY_BYTES_MAX = 400 * 1024 * 1024;
+
 /**
  * Maximum number of concurrent TLS handshakes. Handshakes are expensive for a node, so a burst of
  * calls completes sooner if the calls reuse existing sockets.
  */
 const HANDSHAKES_MAX = 4;
+
 /**
  * If a request's timer fires this late, the process was stalled. The request then gets more time,
  * because its response may have arrived during the stall.
  */
 const STALL_MS = 250;
+
 /**
  * Bytes that mark a certificate as "trusted for servers" in OpenSSL. Without this mark, OpenSSL
  * accepts only a self-signed certificate as a trust anchor.
  */
 const TRUSTED_FOR_SERVERS = Buffer.from("300c300a06082b06010505070301", "hex");
+
+/**
+ * The two dates of a certificate's validity period in DER. Each has the short or the long format.
+ */
 const VALIDITY =
   /(?<=\x30[\x1e\x20\x22])(\x17\x0d\d{12}Z|\x18\x0f\d{14}Z)(\x17\x0d\d{12}Z|\x18\x0f\d{14}Z)/;
 
 export interface Request {
   method: string;
+
   /** URL path, relative to `/v1`. */
   path: string;
+
   body?: string | Buffer;
   idempotencyKey?: string;
 }
@@ -50,12 +60,15 @@ export interface Reply {
   text: string;
 }
 
+/** The sockets to one node, and the requests that wait for one. */
 export class Connection {
   readonly #options: RequestOptions;
   readonly #token: Token;
   readonly #agent: Promise<Agent>;
+
   /** Requests that wait for a free socket, or for their turn to open a new socket. */
   readonly #waiting = new Set<() => void>();
+
   #handshakes = 0;
   #isClosed = false;
 
@@ -70,24 +83,28 @@ export class Connection {
     this.#agent = this.#createAgent(address, timeoutMs);
   }
 
+  /** Downloads the cluster's certificate, and returns an agent that trusts only that. */
   async #createAgent(address: string, timeoutMs: number): Promise<Agent> {
-    const unverified = {
+    const trustRequest = request({
       ...this.#options,
       path: "/trust",
       agent: new Agent({ rejectUnauthorized: false }),
-    };
-    const { text } = await exchange(request(unverified), undefined, timeoutMs, FILE_BYTES_MAX);
+    });
+    const { text } = await exchange(trustRequest, undefined, timeoutMs, FILE_BYTES_MAX);
+
     // Select the certificate by its fingerprint, because a node sends several certificates after
     // the cluster key has changed.
-    const certificate = parseCertificates(text).find(
-      (certificate) => fingerprintOf(certificate) === this.#token.cluster,
-    );
+    const { cluster } = this.#token;
+    const certificates = parseCertificates(text);
+    const certificate = certificates.find((candidate) => fingerprintOf(candidate) === cluster);
     if (!certificate) {
       throw new Untrusted(
-        `${address} does not belong to cluster ${this.#token.cluster}; check the address and the token, make a proxy pass TCP through, ` +
+        `${address} does not belong to cluster ${cluster}; ` +
+          "check the address and the token, make a proxy pass TCP through, " +
           "or if the cluster has a new key, set SCHED_TRUST to its fingerprint",
       );
     }
+
     // Set `rejectUnauthorized` explicitly, so that `NODE_TLS_REJECT_UNAUTHORIZED` cannot turn off
     // certificate verification.
     const secureContext = createSecureContext({ ca: toTrustAnchor(certificate) });
@@ -97,27 +114,35 @@ export class Connection {
       keepAlive: true,
       noDelay: true,
     });
-    return agent.on("free", () => this.#admit(agent));
+    agent.on("free", () => this.#admit(agent));
+    return agent;
   }
 
   /** Starts queued requests, as long as a socket is free or another TLS handshake is allowed. */
   #admit(agent: Agent): void {
     for (const start of this.#waiting) {
-      if (this.#handshakes >= HANDSHAKES_MAX && Object.keys(agent.freeSockets).length === 0) return;
+      if (this.#handshakes >= HANDSHAKES_MAX && Object.keys(agent.freeSockets).length === 0) {
+        return;
+      }
+
       this.#waiting.delete(start);
       start();
     }
   }
 
+  /** Counts a request that needs a new socket, until its handshake has ended or failed. */
   #countHandshake(agent: Agent, outgoing: ClientRequest): void {
-    if (outgoing.reusedSocket) return;
+    if (outgoing.reusedSocket) {
+      return;
+    }
+
     this.#handshakes++;
-    const ended = new Promise((resolve) =>
-      outgoing
-        .once("close", resolve)
-        .once("socket", (socket) => socket.once("secureConnect", resolve)),
-    );
-    void ended.then(() => {
+    const handshakeEnded = new Promise((resolve) => {
+      outgoing.once("close", resolve);
+      outgoing.once("socket", (socket) => socket.once("secureConnect", resolve));
+    });
+
+    void handshakeEnded.then(() => {
       this.#handshakes--;
       this.#admit(agent);
     });
@@ -137,20 +162,36 @@ export class Connection {
     until: number,
   ): Promise<Reply> {
     const headers: Record<string, string> = { authorization: `Bearer ${this.#token.text}` };
-    if (body !== undefined) headers["content-type"] = "application/json";
-    if (idempotencyKey) headers["idempotency-key"] = idempotencyKey;
+    if (body !== undefined) {
+      headers["content-type"] = "application/json";
+    }
+    if (idempotencyKey) {
+      headers["idempotency-key"] = idempotencyKey;
+    }
+
     const agent = await this.#agent;
+
     // Queue the request until a socket is free or an earlier call fails. The time in the queue does
     // not count towards `timeoutMs`. If that time counted, the request would start with little time
     // left and probably time out, and a timeout destroys the socket.
     return new Promise((resolve, reject) => {
       this.#waiting.add(() => {
-        if (this.#isClosed) return reject(new Error("another call to it has just failed"));
-        if (now() >= until) return reject(new Error("no socket became free in time"));
+        if (this.#isClosed) {
+          reject(new Error("another call to it has just failed"));
+          return;
+        }
+        if (now() >= until) {
+          reject(new Error("no socket became free in time"));
+          return;
+        }
+
         const outgoing = request({ ...this.#options, method, path: `/v1${path}`, headers, agent });
         this.#countHandshake(agent, outgoing);
-        resolve(exchange(outgoing, body, Math.min(timeoutMs, until - now()), REPLY_BYTES_MAX));
+
+        const timeLeftMs = Math.min(timeoutMs, until - now());
+        resolve(exchange(outgoing, body, timeLeftMs, REPLY_BYTES_MAX));
       });
+
       this.#admit(agent);
     });
   }
@@ -158,10 +199,16 @@ export class Connection {
   /** Closes the idle sockets now. Each busy socket closes after its response has arrived. */
   async close(): Promise<void> {
     this.#isClosed = true;
+
     const agent = await this.#agent.catch(() => undefined);
-    if (!agent) return;
+    if (!agent) {
+      return;
+    }
+
     agent.maxFreeSockets = 0;
-    for (const socket of Object.values(agent.freeSockets).flat()) socket?.destroy();
+    for (const socket of Object.values(agent.freeSockets).flat()) {
+      socket?.destroy();
+    }
   }
 }
 
@@ -172,16 +219,26 @@ export class Connection {
  * verify a trust anchor's signature.
  */
 function toTrustAnchor(certificate: Buffer): string {
-  const replaceDate = (date: string, short: string, long: string) =>
-    date.slice(0, 2) + (date[0] === "\x17" ? short : long);
-  const widen = (_: string, start: string, end: string) =>
-    replaceDate(start, "700101000000Z", "19700101000000Z") +
-    replaceDate(end, "491231235959Z", "99991231235959Z");
-  const undated = Buffer.from(certificate.toString("latin1").replace(VALIDITY, widen), "latin1");
-  const base64 = Buffer.concat([undated, TRUSTED_FOR_SERVERS]).toString("base64");
-  return `-----BEGIN TRUSTED CERTIFICATE-----\n${base64.replace(/.{1,64}/g, "$&\n")}-----END TRUSTED CERTIFICATE-----\n`;
+  const original = certificate.toString("latin1");
+  const widened = original.replace(VALIDITY, (_, start: string, end: string) => {
+    const earliestStart = replaceDate(start, "700101000000Z", "19700101000000Z");
+    const latestEnd = replaceDate(end, "491231235959Z", "99991231235959Z");
+    return earliestStart + latestEnd;
+  });
+
+  const anchor = Buffer.concat([Buffer.from(widened, "latin1"), TRUSTED_FOR_SERVERS]);
+  const lines = anchor.toString("base64").replace(/.{1,64}/g, "$&\n");
+  return `-----BEGIN TRUSTED CERTIFICATE-----\n${lines}-----END TRUSTED CERTIFICATE-----\n`;
 }
 
+/** Replaces a date in DER with the text that has the same format. Its tag and length stay. */
+function replaceDate(date: string, shortText: string, longText: string): string {
+  const tagAndLength = date.slice(0, 2);
+  const isShort = date[0] === "\x17";
+  return tagAndLength + (isShort ? shortText : longText);
+}
+
+/** Sends a request, and reads its whole response. Any failure destroys the request's socket. */
 function exchange(
   outgoing: ClientRequest,
   body: Request["body"],
@@ -189,39 +246,59 @@ function exchange(
   bytesMax: number,
 ): Promise<Reply> {
   return new Promise((resolve, reject) => {
-    outgoing.once("response", (incoming) => {
-      const chunks: Buffer[] = [];
-      let bytes = 0;
-      incoming.on("error", fail).on("data", (chunk: Buffer) => {
-        bytes += chunk.length;
-        if (bytes > bytesMax) fail(new Error(`the answer has more than ${bytesMax} bytes`));
-        else chunks.push(chunk);
-      });
-      incoming.on("end", () => {
-        clearTimeout(timer);
-        resolve({
-          status: incoming.statusCode ?? 0,
-          headers: incoming.headers,
-          text: Buffer.concat(chunks).toString(),
-        });
-      });
+    const cancelTimeout = startTimeout(timeoutMs, () => {
+      fail(new Error(`no answer within ${timeoutMs} ms`));
     });
-    const [dueAt, giveUp] = [
-      now() + timeoutMs,
-      () => fail(new Error(`no answer within ${timeoutMs} ms`)),
-    ];
-    let timer: NodeJS.Timeout = setTimeout(
-      () => (now() > dueAt + STALL_MS ? (timer = setTimeout(giveUp, timeoutMs)) : giveUp()),
-      timeoutMs,
-    );
+
     function fail(error: NodeJS.ErrnoException): void {
-      clearTimeout(timer);
+      cancelTimeout();
       outgoing.destroy();
+
       // Fall back to the error code, because the message is empty if connecting to a host with
       // several addresses fails.
       error.message ||= String(error.code);
       reject(error);
     }
-    outgoing.on("error", fail).end(body);
+
+    outgoing.once("response", (incoming) => {
+      const chunks: Buffer[] = [];
+      let bytes = 0;
+
+      incoming.on("error", fail);
+      incoming.on("data", (chunk: Buffer) => {
+        bytes += chunk.length;
+        if (bytes > bytesMax) {
+          fail(new Error(`the answer has more than ${bytesMax} bytes`));
+        } else {
+          chunks.push(chunk);
+        }
+      });
+      incoming.on("end", () => {
+        cancelTimeout();
+        const text = Buffer.concat(chunks).toString();
+        resolve({ status: incoming.statusCode ?? 0, headers: incoming.headers, text });
+      });
+    });
+
+    outgoing.on("error", fail);
+    outgoing.end(body);
   });
+}
+
+/**
+ * Calls `onTimeout` after `timeoutMs`. If the process was stalled then, the time starts once more.
+ * Returns a function that cancels the timeout.
+ */
+function startTimeout(timeoutMs: number, onTimeout: () => void): () => void {
+  const dueAt = now() + timeoutMs;
+  let timer = setTimeout(() => {
+    const wasStalled = now() > dueAt + STALL_MS;
+    if (wasStalled) {
+      timer = setTimeout(onTimeout, timeoutMs);
+    } else {
+      onTimeout();
+    }
+  }, timeoutMs);
+
+  return () => clearTimeout(timer);
 }

@@ -20,47 +20,66 @@ import { Limiter } from "./limiter.js";
  * slow.
  */
 const TRY_MS = 2000;
+
 /**
  * Timeout for the first try of a large request. It is long, because an early retry would only add
  * to the load of a slow cluster.
  */
 const LARGE_TRY_MS = 8000;
+
+/** Size from which a request counts as large. */
 const LARGE_BYTES_MIN = 16 * 1024;
+
 /**
  * Lifetime of an idempotency key. It is long enough even if the client's clock is wrong by some
  * minutes.
  */
 const KEY_MS = 600_000;
+
 /**
  * After this client has failed to reach the leader, it sends its calls through the other nodes for
  * this long.
  */
 const AVOID_MS = 30_000;
+
 /** Maximum number of calls in progress, because each needs a socket. */
 const CALLS_MAX = 128;
+
 /**
  * Size from which the leader replicates calls one after the other. They wait apart, so that they
  * take no sockets from small calls.
  */
 const BULK_BYTES_MIN = 128 * 1024;
+
+/** Maximum number of bulk calls in progress. */
 const BULK_CALLS_MAX = 8;
+
 /**
  * After a failed probe, the circuit breaker blocks calls for at most this long. Some hosting
  * platforms freeze the process between requests, so no further probe can run. Without this timeout,
  * calls would stay blocked on those platforms.
  */
 const BREAKER_MS = 10_000;
+
 /**
  * The client stops probing an unreachable cluster if the application has made no call for this
  * long.
  */
 const PROBING_MS = 300_000;
+
 /**
  * The request that tests whether the cluster is available again. It is cheap, and succeeds only if
  * there is a quorum.
  */
 const PROBE: Request = { method: "GET", path: "/tasks?limit=1" };
+
+/** Longest pause between two probes. */
 const PROBE_PAUSE_MS_MAX = 1000;
+
+/** The pause before a retry doubles with each failure, from the base to the maximum. */
+const BACKOFF_BASE_MS = 10;
+
+const BACKOFF_MS_MAX = 400;
 
 export interface TransportOptions {
   endpoints?: string | readonly string[];
@@ -77,28 +96,73 @@ export function isTemporary({ status }: HttpError): boolean {
 /** Returns a handler of errors that ignores a refusal with this status. */
 export function ignoring(status: number) {
   return (error: unknown): undefined => {
-    if (!(error instanceof Refused && error.httpError.status === status)) throw error;
+    const isIgnored = error instanceof Refused && error.httpError.status === status;
+    if (!isIgnored) {
+      throw error;
+    }
   };
+}
+
+/** Returns a random time between half of `ms` and `ms`. */
+export function withJitter(ms: number): number {
+  return ms * (0.5 + Math.random() / 2);
 }
 
 /** Returns the delay before the next retry, given the number of consecutive failures. */
 function backOffMs(failures: number): number {
-  return Math.min(10 * 2 ** failures, 400) * (0.5 + Math.random() / 2);
+  return withJitter(Math.min(BACKOFF_BASE_MS * 2 ** failures, BACKOFF_MS_MAX));
 }
 
+/** Returns a unique idempotency key, which includes the time of its expiry. */
+function newIdempotencyKey(): string {
+  const expiresAt = Date.now() + KEY_MS;
+  const randomPart = randomUUID().replaceAll("-", "");
+  return `once-${expiresAt}-${randomPart}`;
+}
+
+/** Returns the parsed JSON of a reply, or else its text. Throws if an error has no JSON. */
+function parseBody(reply: Reply): unknown {
+  if (reply.headers["content-type"]?.includes("json")) {
+    return JSON.parse(reply.text);
+  }
+  if (reply.status >= 300) {
+    throw new Error(`unexpected answer with status ${reply.status}`);
+  }
+  return reply.text;
+}
+
+/** Returns the error for a refused request. It names `SCHED_NAMESPACE` if that may be the cause. */
+function toRefused(request: Request, status: number, httpError: HttpError): Refused {
+  const { SCHED_NAMESPACE } = process.env;
+  const isDeniedOrMissing = status === 403 || status === 404;
+  if (isDeniedOrMissing && request.path.endsWith(`namespace=${SCHED_NAMESPACE}`)) {
+    httpError.detail += `; SCHED_NAMESPACE is ${SCHED_NAMESPACE}`;
+  }
+  return new Refused(httpError);
+}
+
+/** Sends requests to the nodes of a cluster, with failover and retries. */
 export class Transport {
   readonly #options: TransportOptions;
   readonly addresses: string[];
+
+  // The state of each node, by its address.
   readonly #connections = new Map<string, Connection>();
   readonly #avoidedUntil = new Map<string, number>();
+  readonly #repliedAt = new Map<string, number>();
+
   readonly #shortCalls = new Limiter(CALLS_MAX);
   readonly #bulkCalls = new Limiter(BULK_CALLS_MAX);
   readonly #waitingCalls = new Limiter(CALLS_MAX);
-  readonly #repliedAt = new Map<string, number>();
   readonly #budget = new RetryBudget();
+
   /** The node that gets the next request. */
   address: string;
+
+  /** The time of the application's last call. */
   #calledAt = 0;
+
+  /** The time until which the circuit breaker is open. */
   #brokenUntil = 0;
 
   constructor(options: TransportOptions) {
@@ -107,11 +171,10 @@ export class Transport {
     this.address = this.addresses[0]!;
   }
 
-  /** What messages call the cluster. */
+  /** The name of the cluster in messages. */
   get cluster(): string {
-    return !this.#options.endpoints && process.env.SCHED_ENDPOINT
-      ? "the cluster in SCHED_ENDPOINT"
-      : "the cluster";
+    const isFromEnvironment = !this.#options.endpoints && process.env.SCHED_ENDPOINT;
+    return isFromEnvironment ? "the cluster in SCHED_ENDPOINT" : "the cluster";
   }
 
   get namespace(): string {
@@ -120,7 +183,8 @@ export class Transport {
 
   /** Appends a query string with `parameters` and the namespace to `path`. */
   inNamespace(path: string, parameters: Record<string, string> = {}): string {
-    return `${path}?${new URLSearchParams({ ...parameters, namespace: this.namespace })}`;
+    const query = new URLSearchParams({ ...parameters, namespace: this.namespace });
+    return `${path}?${query}`;
   }
 
   /**
@@ -128,60 +192,92 @@ export class Transport {
    * may wait `waitMs` to respond.
    */
   async call<T>(method: string, path: string, body?: Request["body"], waitMs?: number): Promise<T> {
-    if ((this.#calledAt = now()) < this.#brokenUntil) {
+    this.#calledAt = now();
+    if (this.#calledAt < this.#brokenUntil) {
       throw new Unreachable(
-        `not sent: ${this.cluster} at ${this.addresses.join(", ")} has not answered since an earlier call failed`,
+        `not sent: ${this.cluster} at ${this.addresses.join(", ")} ` +
+          "has not answered since an earlier call failed",
       );
     }
-    const idempotencyKey =
-      method === "GET"
-        ? undefined
-        : `once-${Date.now() + KEY_MS}-${randomUUID().replaceAll("-", "")}`;
+
+    const idempotencyKey = method === "GET" ? undefined : newIdempotencyKey();
     const request = { method, path, body, idempotencyKey };
     const { deadlineMs } = this.#options;
-    if (waitMs !== undefined)
-      return this.#waitingCalls.run(() =>
-        this.#repeat(request, now() + waitMs + deadlineMs, TRY_MS, waitMs),
-      );
-    const [until, size] = [now() + deadlineMs, body?.length ?? 0];
+
+    // The deadline of a long poll starts only when the limiter lets it run.
+    if (waitMs !== undefined) {
+      return this.#waitingCalls.run(() => {
+        const until = now() + waitMs + deadlineMs;
+        return this.#repeat(request, until, TRY_MS, waitMs);
+      });
+    }
+
+    const until = now() + deadlineMs;
+    const size = body?.length ?? 0;
+    const tryMs = size >= LARGE_BYTES_MIN ? LARGE_TRY_MS : TRY_MS;
     const limiter = size >= BULK_BYTES_MIN ? this.#bulkCalls : this.#shortCalls;
-    return limiter.run(() =>
-      this.#repeat(request, until, size >= LARGE_BYTES_MIN ? LARGE_TRY_MS : TRY_MS),
-    );
+    return limiter.run(() => this.#repeat(request, until, tryMs));
   }
 
+  /**
+   * Tries a request until the time `until`. The timeout of a try grows by `tryMs` with each round
+   * over all nodes.
+   */
   async #repeat<T>(request: Request, until: number, tryMs: number, waitMs = 0): Promise<T> {
-    const errors = new Map<string, Error>();
+    const errorsByAddress = new Map<string, Error>();
+
     for (let tries = 1; now() < until; tries++) {
       const address = this.address;
+      const round = Math.ceil(tries / this.addresses.length);
+
       try {
-        const reply = await this.send<T>(
-          request,
-          waitMs + tryMs * Math.ceil(tries / this.addresses.length),
-          until,
-        );
+        const reply = await this.send<T>(request, waitMs + tryMs * round, until);
         this.#budget.recordReply();
         return reply;
       } catch (error) {
+        errorsByAddress.set(address, error as Error);
+        if (this.#isFinal(error, errorsByAddress)) {
+          throw error;
+        }
+
         const httpError = error instanceof Refused ? error.httpError : undefined;
-        if (error instanceof CredentialsError || (httpError && !isTemporary(httpError)))
+        const mayRetry = await this.#waitForRetry(tries, httpError?.retry_after_ms ?? 0, until);
+        if (mayRetry) {
+          continue;
+        }
+
+        // A cluster that responds with 429 is reachable, so the caller gets its refusal.
+        if (httpError?.status === 429) {
           throw error;
-        errors.set(address, error as Error);
-        if (this.addresses.every((address) => errors.get(address) instanceof Untrusted))
-          throw error;
-        if (await this.#waitForRetry(tries, httpError?.retry_after_ms ?? 0, until)) continue;
-        if (httpError?.status === 429) throw error;
+        }
         break;
       }
     }
-    if (Math.max(...this.#repliedAt.values()) < now() - this.#options.deadlineMs / 2)
+
+    // Open the circuit breaker, unless a node has recently replied to another request.
+    const { deadlineMs } = this.#options;
+    const lastReplyAt = Math.max(...this.#repliedAt.values());
+    if (lastReplyAt < now() - deadlineMs / 2) {
       void this.#probeUntilReply();
-    const details = [...errors]
-      .map(([address, error]) => `; ${address}: ${error.message}`)
-      .join("");
-    throw new Unreachable(
-      `${this.cluster} has not answered within ${this.#options.deadlineMs} ms${details}`,
+    }
+
+    const details = [...errorsByAddress].map(
+      ([address, error]) => `; ${address}: ${error.message}`,
     );
+    throw new Unreachable(
+      `${this.cluster} has not answered within ${deadlineMs} ms${details.join("")}`,
+    );
+  }
+
+  /** Whether a further try cannot help, given this try's error and the last error of each node. */
+  #isFinal(error: unknown, errorsByAddress: Map<string, Error>): boolean {
+    if (error instanceof CredentialsError) {
+      return true;
+    }
+    if (error instanceof Refused && !isTemporary(error.httpError)) {
+      return true;
+    }
+    return this.addresses.every((address) => errorsByAddress.get(address) instanceof Untrusted);
   }
 
   /**
@@ -189,11 +285,19 @@ export class Transport {
    * budget allows another try. Returns false if too little time is left before `until`.
    */
   async #waitForRetry(tries: number, pauseMsMin: number, until: number): Promise<boolean> {
+    const needsBudget = tries % this.addresses.length === 0;
+
     for (let pauses = tries; ; pauses++) {
       const pauseMs = Math.max(backOffMs(pauses), pauseMsMin);
-      if (now() + 2 * pauseMs >= until) return false;
+      if (now() + 2 * pauseMs >= until) {
+        return false;
+      }
       await sleep(pauseMs);
-      if (tries % this.addresses.length !== 0 || this.#budget.tryWithdraw()) return true;
+
+      const isAllowed = needsBudget ? this.#budget.tryWithdraw() : true;
+      if (isAllowed) {
+        return true;
+      }
     }
   }
 
@@ -202,12 +306,16 @@ export class Transport {
    * response with a status below 500 closes the breaker.
    */
   async #probeUntilReply(): Promise<void> {
-    if (now() < this.#brokenUntil) return;
+    if (now() < this.#brokenUntil) {
+      return;
+    }
+
     do {
       this.#brokenUntil = now() + BREAKER_MS;
-      await sleep(PROBE_PAUSE_MS_MAX * (0.5 + Math.random() / 2), undefined, { ref: false });
+      await sleep(withJitter(PROBE_PAUSE_MS_MAX), undefined, { ref: false });
       await this.send(PROBE, 2 * TRY_MS).catch(() => {});
     } while (now() < Math.min(this.#brokenUntil, this.#calledAt + PROBING_MS));
+
     this.#brokenUntil = 0;
   }
 
@@ -215,61 +323,89 @@ export class Transport {
   async send<T>(request: Request, timeoutMs: number, until = Infinity): Promise<T> {
     timeoutMs = Math.min(timeoutMs, until - now());
     const address = this.address;
-    const connection =
-      this.#connections.get(address) ??
-      new Connection(address, findToken(this.#options.token), timeoutMs);
-    this.#connections.set(address, connection);
+    const connection = this.#connect(address, timeoutMs);
+
     const sentAt = now();
     let reply: Reply;
     let document: unknown;
     try {
       reply = await connection.send(request, timeoutMs, until);
-      const isJson = reply.headers["content-type"]?.includes("json");
-      if (!isJson && reply.status >= 300)
-        throw new Error(`unexpected answer with status ${reply.status}`);
-      document = isJson ? JSON.parse(reply.text) : reply.text;
+      document = parseBody(reply);
     } catch (error) {
-      // If the node has responded to other calls meanwhile, only this socket is bad. Keep the
-      // node's other sockets, because handshakes are expensive.
-      if ((this.#repliedAt.get(address) ?? 0) > sentAt) throw error;
-      this.#avoidedUntil.set(address, now() + AVOID_MS);
-      this.#disconnect(address, connection);
-      this.moveOnFrom(address);
+      this.#recordFailure(address, connection, sentAt);
       throw error;
     }
+
     if (reply.status < 500) {
       this.#repliedAt.set(address, now());
       this.#avoidedUntil.delete(address);
       this.#brokenUntil = 0;
+    } else {
+      this.moveOnFrom(address);
     }
+
     if (reply.status < 300) {
-      const leader = String(reply.headers["sched-leader"]);
-      if (this.addresses.includes(leader) && now() >= (this.#avoidedUntil.get(leader) ?? 0))
-        this.address = leader;
+      this.#followLeader(reply);
       return document as T;
     }
-    if (reply.status >= 500) this.moveOnFrom(address);
-    if (reply.status === 401 && !connection.hasToken(findToken(this.#options.token))) {
-      this.#disconnect(address, connection);
-      throw new Error("the token has been replaced");
+
+    // If the token has changed at its source, the next try connects with the new one.
+    if (reply.status === 401) {
+      const currentToken = findToken(this.#options.token);
+      if (!connection.hasToken(currentToken)) {
+        this.#disconnect(address, connection);
+        throw new Error("the token has been replaced");
+      }
     }
-    const httpError = document as HttpError;
-    if (
-      [403, 404].includes(reply.status) &&
-      request.path.endsWith(`namespace=${process.env.SCHED_NAMESPACE}`)
-    ) {
-      httpError.detail += `; SCHED_NAMESPACE is ${process.env.SCHED_NAMESPACE}`;
+
+    throw toRefused(request, reply.status, document as HttpError);
+  }
+
+  /** Returns the connection to a node, and creates it if there is none. */
+  #connect(address: string, timeoutMs: number): Connection {
+    let connection = this.#connections.get(address);
+    if (!connection) {
+      connection = new Connection(address, findToken(this.#options.token), timeoutMs);
+      this.#connections.set(address, connection);
     }
-    throw new Refused(httpError);
+    return connection;
+  }
+
+  /** Leaves a node that has given no usable reply to a request that was sent at `sentAt`. */
+  #recordFailure(address: string, connection: Connection, sentAt: number): void {
+    // If the node has responded to other calls meanwhile, only this socket is bad. Keep the node's
+    // other sockets, because handshakes are expensive.
+    const repliedAt = this.#repliedAt.get(address) ?? 0;
+    if (repliedAt > sentAt) {
+      return;
+    }
+
+    this.#avoidedUntil.set(address, now() + AVOID_MS);
+    this.#disconnect(address, connection);
+    this.moveOnFrom(address);
+  }
+
+  /** Sends further requests to the leader that a reply names, if it is known and not avoided. */
+  #followLeader(reply: Reply): void {
+    const leader = String(reply.headers["sched-leader"]);
+    const avoidedUntil = this.#avoidedUntil.get(leader) ?? 0;
+    if (this.addresses.includes(leader) && now() >= avoidedUntil) {
+      this.address = leader;
+    }
   }
 
   #disconnect(address: string, connection: Connection): void {
-    if (this.#connections.get(address) === connection) this.#connections.delete(address);
+    if (this.#connections.get(address) === connection) {
+      this.#connections.delete(address);
+    }
     void connection.close();
   }
 
+  /** Sends further requests to the next node, unless they no longer go to `address`. */
   moveOnFrom(address: string): void {
-    if (this.address === address)
-      this.address = this.addresses[(this.addresses.indexOf(address) + 1) % this.addresses.length]!;
+    if (this.address === address) {
+      const nextIndex = (this.addresses.indexOf(address) + 1) % this.addresses.length;
+      this.address = this.addresses[nextIndex]!;
+    }
   }
 }
