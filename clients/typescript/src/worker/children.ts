@@ -7,15 +7,20 @@
 
 import { type ChildProcess, execFileSync, spawn, type StdioOptions } from "node:child_process";
 import { closeSync, constants, fstatSync, mkdtempSync, openSync, rmSync } from "node:fs";
-import { constants as system, tmpdir } from "node:os";
+import { constants as osConstants, tmpdir } from "node:os";
 import { join } from "node:path";
 import { isatty } from "node:tty";
 import { findProcesses, ignoringErrors, killAll, markOf, signalAll } from "./processes.js";
 import { scopes } from "./scope.js";
+import type { ToSupervisor } from "./supervisor.js";
 import { warn } from "./threads.js";
 
 /** Delay before replacing a supervisor that was killed or could not start. */
 const RESTART_MS = 1000;
+
+const STDIN = 0;
+const STDOUT = 1;
+const STDERR = 2;
 
 /**
  * A child process that has not started yet. Its `spawn` method is undocumented in Node.js. The
@@ -26,54 +31,53 @@ type Unstarted = ChildProcess & {
   spawn(options: { envPairs?: string[]; stdio?: unknown }): unknown;
 };
 
+/** A pipe that takes the output of child programs. The supervisor copies it to the worker's log. */
+interface Relay {
+  /** The worker's descriptors that the pipe replaces: stdout, stderr, or both. */
+  logs: number[];
+
+  readEnd: number;
+  writeEnd: number;
+}
+
 /**
  * Starts and controls the supervisor process (`supervisor.ts`). The worker keeps both ends of the
  * output pipes open, so that child programs survive a restart of the supervisor.
  */
 class Supervisor {
   #process: ChildProcess | undefined;
+
+  /** The process ids of each attempt, by the attempt's mark. */
   readonly #watched = new Map<string, number[]>();
-  /**
-   * The pipes that replace stdout and stderr. If stdout and stderr go to the same log, they share
-   * one pipe, so that their lines stay in order.
-   */
-  readonly #relays = (fstatSync(1).ino === fstatSync(2).ino ? [[1, 2]] : [[1], [2]])
-    .filter((logs) => !logs.some(isatty))
-    .flatMap((logs) => {
-      try {
-        return { logs, ...openPipe() };
-      } catch (error) {
-        warn(
-          `the handlers' programs write directly to descriptor ${logs[0]}, so a closed or stalled log can harm them: ${error}`,
-        );
-        return [];
-      }
-    });
+
+  /** The pipes that replace stdout and stderr. */
+  readonly #relays = openRelays();
 
   constructor() {
     this.#start();
   }
 
+  /** Starts the supervisor process, and tells it about all watched attempts. */
   #start(): void {
-    const stdio: StdioOptions = [
-      "pipe",
-      "ignore",
-      "ignore",
-      ...this.#relays.flatMap(({ exit, logs }) => [exit, logs[0]]),
-    ];
+    const args = [join(__dirname, "supervisor.js"), String(this.#relays.length)];
+    const relayDescriptors = this.#relays.flatMap(({ readEnd, logs }) => [readEnd, logs[0]]);
+    const stdio: StdioOptions = ["pipe", "ignore", "ignore", ...relayDescriptors];
     const options = { stdio, env: { ...process.env, NODE_OPTIONS: "" }, detached: true };
-    this.#process = ignoringErrors(() =>
-      spawn(
-        process.execPath,
-        [join(__dirname, "supervisor.js"), `${this.#relays.length}`],
-        options,
-      ),
-    );
-    if (!this.#process) return this.#handleEnd(null);
-    this.#process.on("error", () => {}).on("close", (code) => this.#handleEnd(code));
+
+    this.#process = ignoringErrors(() => spawn(process.execPath, args, options));
+    if (!this.#process) {
+      this.#handleEnd(null);
+      return;
+    }
+
+    this.#process.on("error", () => {});
+    this.#process.on("close", (code) => this.#handleEnd(code));
     this.#process.stdin?.on("error", () => {});
     this.#process.unref();
-    for (const [mark, pids] of this.#watched) this.watch(mark, pids);
+
+    for (const [mark, pids] of this.#watched) {
+      this.watch(mark, pids);
+    }
   }
 
   /**
@@ -81,13 +85,21 @@ class Supervisor {
    * a negative `errno` if the process could not start.
    */
   #handleEnd(code: number | null): void {
-    if (code === null || code === -system.errno.EMFILE || code === -system.errno.EAGAIN) {
-      return void setTimeout(() => this.#start(), RESTART_MS).unref();
+    const { EMFILE, EAGAIN } = osConstants.errno;
+    const isTemporary = code === null || code === -EMFILE || code === -EAGAIN;
+    if (isTemporary) {
+      setTimeout(() => this.#start(), RESTART_MS).unref();
+      return;
     }
+
     warn(
-      `the supervisor of the handlers' programs cannot run (code ${code}), so they can outlive this worker`,
+      `the supervisor of the handlers' programs cannot run (code ${code}), ` +
+        "so they can outlive this worker",
     );
-    for (const { exit, entry } of this.#relays.splice(0)) [exit, entry].forEach(closeSync);
+    for (const { readEnd, writeEnd } of this.#relays.splice(0)) {
+      closeSync(readEnd);
+      closeSync(writeEnd);
+    }
   }
 
   /**
@@ -95,23 +107,34 @@ class Supervisor {
    * stderr are replaced by pipes to the supervisor.
    */
   withRelays<T>(stdio: unknown, start: (stdio: unknown) => T): T {
-    const opened: number[] = [];
-    const redirect = (target: any, index: number) => {
-      const relay = this.#relays.find(({ logs }) =>
-        logs.includes(target === "inherit" ? index : (target?.fd ?? target)),
-      );
-      // Reopen the pipe instead of sharing its descriptor. Otherwise a program that makes its
-      // output non-blocking would also affect the other programs.
-      const own = relay && ignoringErrors(() => openSync(`/proc/self/fd/${relay.entry}`, "w"));
-      if (own) opened.push(own);
-      return own ?? target;
-    };
-    const targets = stdio === "inherit" ? [0, 1, 2] : stdio;
-    try {
-      return start(Array.isArray(targets) ? targets.map(redirect) : stdio);
-    } finally {
-      opened.forEach(closeSync);
+    const targets = stdio === "inherit" ? [STDIN, STDOUT, STDERR] : stdio;
+    if (!Array.isArray(targets)) {
+      return start(stdio);
     }
+
+    const pipes = targets.map((target, index) => this.#openRelayFor(target, index));
+    try {
+      return start(targets.map((target, index) => pipes[index] ?? target));
+    } finally {
+      for (const pipe of pipes) {
+        if (pipe) {
+          closeSync(pipe);
+        }
+      }
+    }
+  }
+
+  /** Opens the pipe that replaces an entry of a `stdio` option, if there is such a pipe. */
+  #openRelayFor(target: any, index: number): number | undefined {
+    const descriptor = target === "inherit" ? index : (target?.fd ?? target);
+    const relay = this.#relays.find(({ logs }) => logs.includes(descriptor));
+    if (!relay) {
+      return undefined;
+    }
+
+    // Reopen the pipe instead of sharing its descriptor. Otherwise a program that makes its output
+    // non-blocking would also affect the other programs.
+    return ignoringErrors(() => openSync(`/proc/self/fd/${relay.writeEnd}`, "w"));
   }
 
   /**
@@ -119,9 +142,14 @@ class Supervisor {
    * omitted, the supervisor forgets the attempt.
    */
   watch(mark: string, pids?: number[]): void {
-    if (pids) this.#watched.set(mark, pids);
-    else this.#watched.delete(mark);
-    this.#process?.stdin?.write(`${JSON.stringify({ mark, pids })}\n`);
+    if (pids) {
+      this.#watched.set(mark, pids);
+    } else {
+      this.#watched.delete(mark);
+    }
+
+    const message: ToSupervisor = { mark, pids };
+    this.#process?.stdin?.write(`${JSON.stringify(message)}\n`);
   }
 }
 
@@ -132,17 +160,44 @@ class Supervisor {
 let supervisor: Supervisor | undefined;
 
 /**
+ * Creates the pipes that replace stdout and stderr, except for a terminal. If both go to the same
+ * log, they share one pipe, so that their lines stay in order.
+ */
+function openRelays(): Relay[] {
+  const isSameLog = fstatSync(STDOUT).ino === fstatSync(STDERR).ino;
+  const logGroups = isSameLog ? [[STDOUT, STDERR]] : [[STDOUT], [STDERR]];
+
+  const relays: Relay[] = [];
+  for (const logs of logGroups) {
+    if (logs.some(isatty)) {
+      continue;
+    }
+
+    try {
+      relays.push({ logs, ...openPipe() });
+    } catch (error) {
+      warn(
+        `the handlers' programs write directly to descriptor ${logs[0]}, ` +
+          `so a closed or stalled log can harm them: ${error}`,
+      );
+    }
+  }
+  return relays;
+}
+
+/**
  * Creates a real pipe. The pipes of Node.js are sockets, and a script cannot open /dev/stderr if
  * that is a socket.
  */
-function openPipe(): { exit: number; entry: number } {
+function openPipe(): { readEnd: number; writeEnd: number } {
   const folder = mkdtempSync(join(tmpdir(), "sched-"));
   const path = join(folder, "log");
+
   try {
     execFileSync("mkfifo", [path], { stdio: "ignore" });
     return {
-      exit: openSync(path, constants.O_RDONLY | constants.O_NONBLOCK),
-      entry: openSync(path, "w"),
+      readEnd: openSync(path, constants.O_RDONLY | constants.O_NONBLOCK),
+      writeEnd: openSync(path, "w"),
     };
   } finally {
     rmSync(folder, { recursive: true });
@@ -153,11 +208,13 @@ function openPipe(): { exit: number; entry: number } {
 export class Children {
   readonly #mark: string;
   readonly #pids = new Set<number>();
+
   /**
    * Processes that were sent SIGTERM. They are remembered for the later SIGKILL, because processes
    * are found through their parents, and the parents may have exited by then.
    */
   #terminated: number[] = [];
+
   #isReleased = false;
 
   constructor(attempt: string) {
@@ -168,27 +225,45 @@ export class Children {
    * Tracks a child process that is about to start: marks its environment, and relays its output.
    */
   adopt(child: ChildProcess): void {
-    const start = (child as Unstarted).spawn.bind(child);
-    (child as Unstarted).spawn = (options) => {
+    const unstarted = child as Unstarted;
+    const start = unstarted.spawn.bind(child);
+
+    unstarted.spawn = (options) => {
       options.envPairs?.push(this.#mark);
-      if (process.platform === "linux")
+
+      // Start the supervisor outside of the attempt's scope, which would otherwise adopt it.
+      if (process.platform === "linux") {
         supervisor ??= scopes.run(undefined, () => new Supervisor());
+      }
+
       const result = supervisor
         ? supervisor.withRelays(options.stdio, (stdio) => start({ ...options, stdio }))
         : start(options);
-      if (child.pid) this.#pids.add(child.pid);
+
+      if (child.pid) {
+        this.#pids.add(child.pid);
+      }
       this.#updateSupervisor();
       return result;
     };
-    child.once("exit", () => this.#pids.delete(child.pid!) && this.#updateSupervisor());
+
+    child.once("exit", () => {
+      const wasTracked = this.#pids.delete(child.pid!);
+      if (wasTracked) {
+        this.#updateSupervisor();
+      }
+    });
   }
 
   terminate(): void {
-    signalAll((this.#terminated = findProcesses([...this.#pids], [this.#mark])), "SIGTERM");
+    this.#terminated = findProcesses([...this.#pids], [this.#mark]);
+    signalAll(this.#terminated, "SIGTERM");
   }
 
   kill(): void {
-    killAll([...this.#pids, ...this.#terminated.splice(0)], [this.#mark]);
+    const roots = [...this.#pids, ...this.#terminated];
+    this.#terminated = [];
+    killAll(roots, [this.#mark]);
   }
 
   /**
@@ -200,6 +275,8 @@ export class Children {
   }
 
   #updateSupervisor(): void {
-    if (!this.#isReleased) supervisor?.watch(this.#mark, [...this.#pids]);
+    if (!this.#isReleased) {
+      supervisor?.watch(this.#mark, [...this.#pids]);
+    }
   }
 }

@@ -16,11 +16,15 @@ let collectedAt = -Infinity;
  * settle, because any timer or socket that could settle it would have kept it alive.
  */
 export function isGarbage(reference: WeakRef<object>): boolean {
-  if (!collect) setFlagsFromString("--expose-gc");
-  collect ??= runInNewContext("globalThis.gc") as typeof collect;
+  if (!collect) {
+    setFlagsFromString("--expose-gc");
+    collect = runInNewContext("globalThis.gc") as typeof collect;
+  }
+
   if (now() - collectedAt >= COLLECTION_INTERVAL_MS) {
     collect?.();
     collectedAt = now();
   }
+
   return reference.deref() === undefined;
 }

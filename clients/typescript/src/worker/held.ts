@@ -6,6 +6,7 @@ import type { Ending } from "./threads.js";
 export interface StopCause {
   outcome: "stopped" | "failed" | "crashed";
   reason: string;
+
   /**
    * Whether the attempt stops only because the worker has lost contact with the cluster. In that
    * case, the cluster may still want the attempt's work done.
@@ -17,11 +18,14 @@ export interface StopCause {
 export class HeldAttempt {
   /** The time at which the session first saw that the handler had started. */
   startedAt: number | undefined;
+
   /** The same moment on the wall clock, which `excuse` does not move. */
   startedAtMs: number | undefined;
+
   progress: (Pick<RunningReport, "progress" | "message"> & { at: number }) | undefined;
   output: OutputTail | undefined;
   stop: (StopCause & { at: number }) | undefined;
+
   /** Whether the handler has ignored the request to stop. */
   isStuck = false;
 
@@ -32,8 +36,12 @@ export class HeldAttempt {
 
   /** Extends the attempt's time limit and progress timeout by `ms`. */
   excuse(ms: number): void {
-    if (this.startedAt !== undefined) this.startedAt += ms;
-    if (this.progress) this.progress.at += ms;
+    if (this.startedAt !== undefined) {
+      this.startedAt += ms;
+    }
+    if (this.progress) {
+      this.progress.at += ms;
+    }
   }
 
   /**
@@ -43,10 +51,12 @@ export class HeldAttempt {
   findExceededLimit(time: number, contactAt: number): StopCause | undefined {
     const { time_limit_ms, progress_timeout_ms, stop_after_ms } = this.assignment;
     const startedAt = this.startedAt ?? time;
+    const progressAt = this.progress?.at ?? startedAt;
+
     if (time_limit_ms && time - startedAt >= time_limit_ms) {
       return { outcome: "failed", reason: `exceeded its time limit of ${time_limit_ms} ms` };
     }
-    if (progress_timeout_ms && time - (this.progress?.at ?? startedAt) >= progress_timeout_ms) {
+    if (progress_timeout_ms && time - progressAt >= progress_timeout_ms) {
       return { outcome: "failed", reason: `reported no progress for ${progress_timeout_ms} ms` };
     }
     if (stop_after_ms && time - contactAt >= stop_after_ms) {
@@ -59,41 +69,55 @@ export class HeldAttempt {
     return undefined;
   }
 
-  toRunningReport(withOutput: boolean): string {
+  /** Returns the report for a poll while the attempt waits or runs, as JSON. */
+  toRunningReport({ withOutput }: { withOutput: boolean }): string {
     const report: RunningReport = {
       attempt: this.assignment.attempt,
       progress: this.progress?.progress,
       message: this.progress?.message,
     };
-    return JSON.stringify(
-      withOutput ? { ...report, output: "", output_size: 0, ...this.output?.toReport() } : report,
-    );
+    if (!withOutput) {
+      return JSON.stringify(report);
+    }
+
+    const output = this.output?.toReport() ?? { output: "", output_size: 0 };
+    return JSON.stringify({ ...report, ...output });
   }
 
-  toEndedReport(ending: Ending): string {
-    // If the handler has not returned, the session ends the attempt, and the ending has no times.
-    const { attempt, started_at_ms = this.startedAtMs, ended_at_ms = Date.now() } = ending;
-    // A handler that reacts to the abort signal may return normally without having finished its
-    // work. So an attempt that was asked to stop counts as finished only if the signal did not
-    // affect its handler.
-    const isDone =
-      this.stop?.outcome === "stopped" && ending.outcome === "finished" && !ending.isDisturbed;
-    if (this.stop && !isDone)
-      ending = {
-        attempt,
-        started_at_ms,
-        ended_at_ms,
-        outcome: this.stop.outcome,
-        reason: this.stop.reason,
-      };
+  /** Returns the report of the attempt's end, as JSON. */
+  toEndedReport(handlerEnding: Ending): string {
+    const ending = this.#applyStop(handlerEnding);
     const report = JSON.stringify({
       ...ending,
       ...this.output?.toReport(),
       result: undefined,
       isDisturbed: undefined,
     });
-    return ending.result === undefined
-      ? report
-      : `${report.slice(0, -1)},"result":${ending.result}}`;
+
+    // The result is JSON already, so it is appended as text.
+    if (ending.result === undefined) {
+      return report;
+    }
+    return `${report.slice(0, -1)},"result":${ending.result}}`;
+  }
+
+  /** Replaces the handler's outcome with that of the stop, if the attempt was asked to stop. */
+  #applyStop(ending: Ending): Ending {
+    if (!this.stop) {
+      return ending;
+    }
+
+    // A handler that reacts to the abort signal may return normally without having finished its
+    // work. So an attempt that was asked to stop counts as finished only if the signal did not
+    // affect its handler.
+    const hasFinishedWork = ending.outcome === "finished" && !ending.isDisturbed;
+    if (this.stop.outcome === "stopped" && hasFinishedWork) {
+      return ending;
+    }
+
+    // If the handler has not returned, the session ends the attempt, and the ending has no times.
+    const { attempt, started_at_ms = this.startedAtMs, ended_at_ms = Date.now() } = ending;
+    const { outcome, reason } = this.stop;
+    return { attempt, started_at_ms, ended_at_ms, outcome, reason };
   }
 }

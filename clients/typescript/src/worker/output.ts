@@ -21,18 +21,33 @@ export function wrapStream(
   stream: NodeJS.WriteStream & { fd: number },
   findReceiver: () => { write(text: string): void } | undefined,
 ): void {
-  const write = stream.write;
-  const background =
-    stream instanceof Socket && !stream.isTTY ? new BackgroundWriter(stream.fd) : undefined;
+  const originalWrite = stream.write;
+  const isPipe = stream instanceof Socket && !stream.isTTY;
+  const backgroundWriter = isPipe ? new BackgroundWriter(stream.fd) : undefined;
   stream.on("error", () => {});
+
   stream.write = (...args: [string | Uint8Array, ...unknown[]]) => {
     const receiver = findReceiver();
-    if (!receiver) return Reflect.apply(write, stream, args);
-    receiver.write(stripVTControlCharacters(Buffer.from(args[0]).toString()));
-    if (typeof args.at(-1) === "function") setImmediate(args.pop() as () => void);
+    if (!receiver) {
+      return Reflect.apply(originalWrite, stream, args);
+    }
+
+    const chunk = args[0];
+    const text = Buffer.from(chunk).toString();
+    receiver.write(stripVTControlCharacters(text));
+
+    // The writer's callback does not wait for the log.
+    if (typeof args.at(-1) === "function") {
+      const callback = args.pop() as () => void;
+      setImmediate(callback);
+    }
+
     try {
-      if (background && isBlocking(stream.fd)) background.write(Buffer.from(args[0]));
-      else if (stream.writableLength < BACKLOG_BYTES_MAX) Reflect.apply(write, stream, args);
+      if (backgroundWriter && isBlocking(stream.fd)) {
+        backgroundWriter.write(Buffer.from(chunk));
+      } else if (stream.writableLength < BACKLOG_BYTES_MAX) {
+        Reflect.apply(originalWrite, stream, args);
+      }
     } catch {
       // Ignore a failed write to the worker's log, because the same text was already added to the
       // run's output.
@@ -47,10 +62,9 @@ export function wrapStream(
  */
 function isBlocking(descriptor: number): boolean {
   try {
-    const flags = /flags:\s+(\d+)/.exec(
-      readFileSync(`/proc/self/fdinfo/${descriptor}`, "utf8"),
-    )![1]!;
-    return (parseInt(flags, 8) & constants.O_NONBLOCK) === 0;
+    const info = readFileSync(`/proc/self/fdinfo/${descriptor}`, "utf8");
+    const octalFlags = /flags:\s+(\d+)/.exec(info)![1]!;
+    return (parseInt(octalFlags, 8) & constants.O_NONBLOCK) === 0;
   } catch {
     return false;
   }
@@ -64,11 +78,15 @@ export class OutputTail {
   append(text: string, bytes: number): void {
     this.#bytes += bytes;
     this.#text += text;
-    if (this.#text.length > 2 * TAIL_BYTES_MAX) this.#text = this.#text.slice(-TAIL_BYTES_MAX);
+    if (this.#text.length > 2 * TAIL_BYTES_MAX) {
+      this.#text = this.#text.slice(-TAIL_BYTES_MAX);
+    }
   }
 
   toReport(): { output: string; output_size: number } {
     const tail = Buffer.from(this.#text).subarray(-TAIL_BYTES_MAX);
+
+    // Skip the continuation bytes of a UTF-8 character whose start was cut off.
     const firstCharacter = tail.findIndex((byte) => (byte & 0xc0) !== 0x80);
     return { output: tail.subarray(firstCharacter).toString(), output_size: this.#bytes };
   }

@@ -21,21 +21,53 @@ export function markOf(attempt: string): string {
  * all their descendants. If `/proc` is not available, it returns only `roots`.
  */
 export function findProcesses(roots: number[], marks: string[]): number[] {
-  const [found, parents] = [new Set(roots), new Map<number, number>()];
-  for (const pid of ignoringErrors(() => readdirSync("/proc").map(Number).filter(Boolean)) ?? []) {
-    const [stat, environment] = ["stat", "environ"].map((name) =>
-      ignoringErrors(() => readFileSync(`/proc/${pid}/${name}`, "latin1")),
-    );
-    if (stat) parents.set(pid, Number(stat.slice(stat.lastIndexOf(")")).split(" ")[2]));
-    if (environment?.split("\0").some((entry) => marks.includes(entry))) found.add(pid);
+  const matches = new Set(roots);
+  const parents = new Map<number, number>();
+
+  for (const pid of listProcesses()) {
+    const stat = readProcessFile(pid, "stat");
+    if (stat) {
+      parents.set(pid, parseParent(stat));
+    }
+
+    const environment = readProcessFile(pid, "environ")?.split("\0");
+    if (environment?.some((entry) => marks.includes(entry))) {
+      matches.add(pid);
+    }
   }
-  for (const ancestor of found)
-    for (const [pid, parent] of parents) if (parent === ancestor) found.add(pid);
-  return [...found];
+
+  // The loop also visits the processes that it adds, and so finds all descendants.
+  for (const ancestor of matches) {
+    for (const [pid, parent] of parents) {
+      if (parent === ancestor) {
+        matches.add(pid);
+      }
+    }
+  }
+
+  return [...matches];
+}
+
+function listProcesses(): number[] {
+  const names = ignoringErrors(() => readdirSync("/proc")) ?? [];
+  return names.map(Number).filter(Boolean);
+}
+
+function readProcessFile(pid: number, name: string): string | undefined {
+  return ignoringErrors(() => readFileSync(`/proc/${pid}/${name}`, "latin1"));
+}
+
+/** Returns the parent's id from `PID (NAME) STATE PARENT …`. The name may contain any character. */
+function parseParent(stat: string): number {
+  const afterName = stat.slice(stat.lastIndexOf(")"));
+  const [, , parent] = afterName.split(" ");
+  return Number(parent);
 }
 
 export function signalAll(pids: number[], signal: NodeJS.Signals): void {
-  for (const pid of pids) ignoringErrors(() => process.kill(pid, signal));
+  for (const pid of pids) {
+    ignoringErrors(() => process.kill(pid, signal));
+  }
 }
 
 /**
@@ -43,16 +75,20 @@ export function signalAll(pids: number[], signal: NodeJS.Signals): void {
  * the search until no new process appears, because a running process could start more children.
  */
 export function killAll(roots: number[], marks: string[]): void {
-  const frozen: number[] = [];
+  const frozenPids: number[] = [];
+
   for (let round = 0; round < FREEZE_ROUNDS_MAX; round++) {
-    const found = findProcesses([...roots, ...frozen], marks).filter(
-      (pid) => pid !== process.pid && !frozen.includes(pid),
-    );
-    if (found.length === 0) break;
-    signalAll(found, "SIGSTOP");
-    frozen.push(...found);
+    const pids = findProcesses([...roots, ...frozenPids], marks);
+    const newPids = pids.filter((pid) => pid !== process.pid && !frozenPids.includes(pid));
+    if (newPids.length === 0) {
+      break;
+    }
+
+    signalAll(newPids, "SIGSTOP");
+    frozenPids.push(...newPids);
   }
-  signalAll(frozen, "SIGKILL");
+
+  signalAll(frozenPids, "SIGKILL");
 }
 
 /** Returns the result of `work`, or `undefined` if it throws. */

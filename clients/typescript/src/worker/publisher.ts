@@ -4,7 +4,9 @@ import { isTemporary, type Transport } from "../cluster/transport.js";
 import { Refused } from "../errors.js";
 import { type SessionOptions, warn } from "./threads.js";
 
+/** Interval at which the jobs are published while all workers agree on them. */
 const SETTLED_INTERVAL_MS = 10_000;
+
 /** Interval after an error, and while other workers disagree about a job. */
 const UNSETTLED_INTERVAL_MS = 2000;
 
@@ -34,13 +36,19 @@ export class Publisher {
     isWanted: () => boolean,
   ): Promise<HttpError | undefined> {
     const path = transport.inNamespace(`/apps/${app}/tasks`, { version });
-    let [warning, hasPublished] = ["", false];
+    let lastWarning = "";
+    let hasPublished = false;
+
     while (isWanted()) {
-      const { signal } = (this.#pause = new AbortController());
+      this.#pause = new AbortController();
+      const { signal } = this.#pause;
+
       let isSettled = false;
       try {
         const reply = await transport.call<AppReply>("PUT", path, JSON.stringify(jobs));
-        for (const text of reply.warnings) warn(text);
+        for (const text of reply.warnings) {
+          warn(text);
+        }
         isSettled = reply.waiting_for.length === 0;
         hasPublished = true;
       } catch (error) {
@@ -52,13 +60,21 @@ export class Publisher {
         const advice =
           httpError?.status === 403 ? "; a worker needs a token with the role app" : "";
         const detail = `cannot publish the jobs of ${app}: ${cause}${advice}`;
-        if (httpError && !isTemporary(httpError) && !hasPublished) return { ...httpError, detail };
-        if (detail !== warning) warn((warning = detail));
+
+        if (httpError && !isTemporary(httpError) && !hasPublished) {
+          return { ...httpError, detail };
+        }
+        if (detail !== lastWarning) {
+          lastWarning = detail;
+          warn(detail);
+        }
       }
-      await sleep(isSettled ? SETTLED_INTERVAL_MS : UNSETTLED_INTERVAL_MS, undefined, {
-        signal,
-      }).catch(() => {});
+
+      // The sleep rejects if `wake` ends it early.
+      const intervalMs = isSettled ? SETTLED_INTERVAL_MS : UNSETTLED_INTERVAL_MS;
+      await sleep(intervalMs, undefined, { signal }).catch(() => {});
     }
+
     return undefined;
   }
 }

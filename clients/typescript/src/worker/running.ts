@@ -23,26 +23,36 @@ import type { Ending, ToSession } from "./threads.js";
  * session.
  */
 const SAME_PROGRESS_MS = 50;
+
 /**
  * Time between SIGTERM and SIGKILL for the processes of a stopped handler. It is short enough that
  * the processes are killed before even the shortest lease expires.
  */
 const KILL_DELAY_MS = 1500;
+
 /** A line of a stack trace, with the function if it has a name, the file and the line number. */
 const FRAME = /^ +at (?:async )?(?:(.+?) \()?(.+):(\d+):\d+\)?$/gm;
+
 const LIBRARY_FOLDER = join(__dirname, "../");
 
+/** An attempt whose handler has started, with its context, its child processes and its outcome. */
 export class RunningAttempt implements Scope {
   readonly context: AttemptContext;
   readonly ending: Ending;
+
   /** Whether `ending` was sent to the session. After that, no event can change the outcome. */
   isReported = false;
+
   #children: Children | undefined;
+
   /** The original working directory, saved if the handler changes directory. */
   #folder: string | undefined;
+
   #isStopped = false;
+
   /** The promise that the handler returned. This field is cleared when the attempt is stopped. */
   #handler: Promise<string | undefined> | undefined;
+
   #stopWaiting: (() => void) | undefined;
   #lastProgress: { progress: number; text: string | undefined; at: number } | undefined;
 
@@ -53,11 +63,8 @@ export class RunningAttempt implements Scope {
     private readonly send: (message: ToSession) => void,
     host: StepHost,
   ) {
-    this.context = new AttemptContext(
-      assignment,
-      (percent, text) => this.#reportProgress(percent, text),
-      host,
-    );
+    const progress = (percent: number, text?: string) => this.#reportProgress(percent, text);
+    this.context = new AttemptContext(assignment, progress, host);
     this.ending = { attempt: assignment.attempt, outcome: "finished", started_at_ms: Date.now() };
   }
 
@@ -82,30 +89,47 @@ export class RunningAttempt implements Scope {
         this.#printFailure(Retry.causeOf(error));
       }
     }
-    if (this.#isStopped)
+
+    if (this.#isStopped) {
       this.ending.isDisturbed = this.context.hasReadSignal || this.#children !== undefined;
-    // Kill the child processes only if the attempt was stopped, or if an exclusive attempt failed.
-    // After an ordinary failure they keep running, because a child may be a helper that all jobs
-    // share.
-    if (
-      this.#isStopped ||
-      (isExclusive(this.context.assignment) && this.ending.outcome === "failed")
-    )
-      this.killProcesses();
-    this.#children?.release();
-    if (this.#folder) ignoringErrors(() => process.chdir(this.#folder!));
+    }
+
+    this.#cleanUp();
     this.ending.ended_at_ms = Date.now();
   }
 
+  /** Kills or releases the handler's child processes, and restores the working folder. */
+  #cleanUp(): void {
+    // Kill the child processes only if the attempt was stopped, or if an exclusive attempt failed.
+    // After an ordinary failure they keep running, because a child may be a helper that all jobs
+    // share.
+    const hasFailed = this.ending.outcome === "failed";
+    if (this.#isStopped || (hasFailed && isExclusive(this.context.assignment))) {
+      this.killProcesses();
+    }
+    this.#children?.release();
+
+    if (this.#folder) {
+      ignoringErrors(() => process.chdir(this.#folder!));
+    }
+  }
+
+  /** Asks the handler and its processes to stop. Only the first request has an effect. */
   stop(reason: string): void {
-    if (this.#isStopped) return;
+    if (this.#isStopped) {
+      return;
+    }
     this.#isStopped = true;
+
     // Terminate the child processes before the abort signal fires. The signal can end a shell, and
     // the shell's children would then be harder to find.
     this.#children?.terminate();
+
+    // Keep only a weak reference, so that a promise that can never settle becomes garbage.
     const handler = this.#handler && new WeakRef(this.#handler);
     this.#handler = undefined;
     setTimeout(() => this.#enforceStop(handler), KILL_DELAY_MS).unref();
+
     // Abort within this attempt's scope, so that an error thrown by a listener of the signal is
     // attributed to this attempt.
     scopes.run(this, () => this.context.abort(new Stopped(reason)));
@@ -117,7 +141,9 @@ export class RunningAttempt implements Scope {
    */
   #enforceStop(handler: WeakRef<object> | undefined): void {
     this.killProcesses();
-    if (!this.isReported && handler && isGarbage(handler)) this.#stopWaiting?.();
+    if (!this.isReported && handler && isGarbage(handler)) {
+      this.#stopWaiting?.();
+    }
   }
 
   killProcesses(): void {
@@ -125,25 +151,37 @@ export class RunningAttempt implements Scope {
   }
 
   adopt(child: ChildProcess): void {
-    (this.#children ??= new Children(this.ending.attempt)).adopt(child);
-    if (this.ending.ended_at_ms) this.#children.release();
+    this.#children ??= new Children(this.ending.attempt);
+    this.#children.adopt(child);
+
+    // A callback can start a program after the handler has returned.
+    if (this.ending.ended_at_ms) {
+      this.#children.release();
+    }
   }
 
   prepareFolderChange(target: string): void {
     // Avoid `process.cwd`: graceful-fs would cache its result, and still return it after the folder
     // has changed.
     const folder = ignoringErrors(() => realpathSync.native("."));
-    if (target === folder) return;
+    if (target === folder) {
+      return;
+    }
+
     if (this.hasNeighbours || this.ending.ended_at_ms) {
       throw new Error(
-        "process.chdir would also move other jobs; use absolute paths and the option `cwd`, or a worker with one slot",
+        "process.chdir would also move other jobs; " +
+          "use absolute paths and the option `cwd`, or a worker with one slot",
       );
     }
     this.#folder ??= folder;
   }
 
   write(text: string): void {
-    if (this.isReported) return;
+    if (this.isReported) {
+      return;
+    }
+
     this.send({
       kind: "output",
       attempt: this.ending.attempt,
@@ -152,43 +190,45 @@ export class RunningAttempt implements Scope {
     });
   }
 
+  /** Fails the attempt with an uncaught error. If the attempt is reported, only logs the error. */
   contain(error: unknown): void {
-    if (this.isReported)
-      return console.error(
+    if (this.isReported) {
+      console.error(
         "sched: uncaught error in what run %s has left behind:",
         this.context.run,
         formatError(error),
       );
-    if (this.#isStopped) return;
+      return;
+    }
+    if (this.#isStopped) {
+      return;
+    }
+
     this.#printFailure(error);
+
     const reason = `uncaught ${describeError(error).reason}`;
     this.send({ kind: "failed", attempt: this.ending.attempt, reason });
     this.stop(reason);
   }
 
   #printFailure(error: unknown): void {
-    console.error(
-      "sched: try %d of run %s has failed:",
-      this.context.tryNumber,
-      this.context.run,
-      formatError(error),
-    );
+    const { tryNumber, run } = this.context;
+    console.error("sched: try %d of run %s has failed:", tryNumber, run, formatError(error));
   }
 
   #reportProgress(percent: number, text: string | undefined): void {
-    const [progress, last] = [
-      Math.min(Math.max(Math.round(percent) || 0, 0), 100),
-      this.#lastProgress,
-    ];
-    if (last?.progress === progress && last.text === text && now() < last.at + SAME_PROGRESS_MS)
+    const wholePercent = Math.round(percent) || 0;
+    const progress = Math.min(Math.max(wholePercent, 0), 100);
+
+    const previous = this.#lastProgress;
+    const isUnchanged = previous?.progress === progress && previous.text === text;
+    if (isUnchanged && now() < previous.at + SAME_PROGRESS_MS) {
       return;
+    }
     this.#lastProgress = { progress, text, at: now() };
-    this.send({
-      kind: "progress",
-      attempt: this.ending.attempt,
-      progress,
-      message: text === undefined ? text : shorten(String(text)),
-    });
+
+    const message = text === undefined ? undefined : shorten(String(text));
+    this.send({ kind: "progress", attempt: this.ending.attempt, progress, message });
   }
 }
 
@@ -197,18 +237,32 @@ export class RunningAttempt implements Scope {
  * a few lines of output, and these frames would crowd out the useful lines.
  */
 export function formatError(error: unknown): string {
-  const isForeign = (line: string) =>
-    /^\s+at .*[^{]$/.test(line) &&
-    (line.includes(LIBRARY_FOLDER) || /[ (]node:|at (new|async) Promise\b/.test(line));
   const lines = inspect(error).split("\n");
-  return lines.filter((line) => !isForeign(line)).join("\n");
+  return lines.filter((line) => !isForeignFrame(line)).join("\n");
 }
 
+/** Whether a line is a stack frame of this library or of Node.js. */
+function isForeignFrame(line: string): boolean {
+  // A frame that ends with a brace stays, because the brace opens the error's properties.
+  const isFrame = /^\s+at .*[^{]$/.test(line);
+  if (!isFrame) {
+    return false;
+  }
+  return line.includes(LIBRARY_FOLDER) || /[ (]node:|at (new|async) Promise\b/.test(line);
+}
+
+/** Returns how an attempt ends whose handler has thrown `error`. */
 function describeError(error: unknown): Omit<Ending, "attempt"> {
-  if (error instanceof Interrupted) return { outcome: "stopped", reason: shorten(error.message) };
-  if (error instanceof Snooze)
+  if (error instanceof Interrupted) {
+    return { outcome: "stopped", reason: shorten(error.message) };
+  }
+  if (error instanceof Snooze) {
     return { outcome: "snoozed", delay: `${error.delayMs}ms`, reason: shorten(error.message) };
-  if (error instanceof UnfitArguments) return { outcome: "unfit", reason: shorten(String(error)) };
+  }
+  if (error instanceof UnfitArguments) {
+    return { outcome: "unfit", reason: shorten(String(error)) };
+  }
+
   const delay = error instanceof Retry ? `${error.delayMs}ms` : undefined;
   error = Retry.causeOf(error);
   return {
@@ -221,8 +275,9 @@ function describeError(error: unknown): Omit<Ending, "attempt"> {
 /** Returns the innermost place of an error in the application's own code. */
 function findPlace(error: Error): string {
   for (const [, name = "<anonymous>", file = "", line] of String(error.stack).matchAll(FRAME)) {
-    if (!file.includes(LIBRARY_FOLDER) && !/^node:|\bnode_modules\b/.test(file))
+    if (!file.includes(LIBRARY_FOLDER) && !/^node:|\bnode_modules\b/.test(file)) {
       return ` in ${name} (${basename(file)}:${line})`;
+    }
   }
   return "";
 }

@@ -13,15 +13,19 @@ export interface Scope {
   readonly ticket: number;
   write(text: string): void;
   adopt(child: ChildProcess): void;
+
   /** Throws if the attempt must not change the working folder. */
   prepareFolderChange(target: string): void;
+
   /** Handles an uncaught error, which would otherwise end the process. */
   contain(error: unknown): void;
 }
 
 export const scopes = new AsyncLocalStorage<Scope | undefined>();
+
 /** The last uncaught error that came from outside any handler. */
 export let fatalError: unknown;
+
 let isWatching = false;
 
 /**
@@ -29,35 +33,60 @@ let isWatching = false;
  * attempt that caused them. Code outside of handlers is not affected.
  */
 export function watchProcess(): void {
-  if (isWatching) return;
+  if (isWatching) {
+    return;
+  }
   isWatching = true;
-  for (const stream of [process.stdout, process.stderr])
+
+  for (const stream of [process.stdout, process.stderr]) {
     wrapStream(stream, () => scopes.getStore());
-  subscribe("child_process", (message) =>
-    scopes.getStore()?.adopt((message as { process: ChildProcess }).process),
-  );
-  const chdir = process.chdir;
+  }
+  watchChildProcesses();
+  watchFolderChanges();
+  watchUncaughtErrors();
+}
+
+function watchChildProcesses(): void {
+  subscribe("child_process", (message) => {
+    const { process: child } = message as { process: ChildProcess };
+    scopes.getStore()?.adopt(child);
+  });
+}
+
+function watchFolderChanges(): void {
+  const originalChdir = process.chdir;
   process.chdir = (folder) => {
     scopes.getStore()?.prepareFolderChange(folder);
-    chdir(folder);
+    originalChdir(folder);
   };
+
+  // Also replace the `chdir` that ES modules import by name.
   syncBuiltinESMExports();
+}
+
+function watchUncaughtErrors(): void {
   // If a job's handler caused the uncaught error, catch that error with a one-time
   // `uncaughtException` listener. A permanent listener would also swallow errors from the rest of
   // the program.
   process.on("uncaughtExceptionMonitor", (error) => {
     const scope = scopes.getStore();
-    if (scope) process.once("uncaughtException", () => scope.contain(error));
-    else fatalError = error;
+    if (scope) {
+      process.once("uncaughtException", () => scope.contain(error));
+    } else {
+      fatalError = error;
+    }
   });
+
   // A rejection does not become an uncaught error if anything listens for it, as Sentry does. A
   // listener of our own would have the same effect on the rest of the program, so watch the event
   // without one.
   const emitter: NodeJS.EventEmitter = process;
-  const emit = emitter.emit;
+  const originalEmit = emitter.emit;
   emitter.emit = (event, ...args) => {
-    const hasListeners = emit.call(process, event, ...args);
-    if (hasListeners && event === "unhandledRejection") scopes.getStore()?.contain(args[0]);
+    const hasListeners = originalEmit.call(process, event, ...args);
+    if (hasListeners && event === "unhandledRejection") {
+      scopes.getStore()?.contain(args[0]);
+    }
     return hasListeners;
   };
 }

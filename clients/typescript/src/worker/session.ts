@@ -10,7 +10,7 @@ import {
   type PollReply,
   type PollRequest,
 } from "../api.js";
-import { isTemporary, Transport } from "../cluster/transport.js";
+import { isTemporary, Transport, withJitter } from "../cluster/transport.js";
 import { now } from "../duration.js";
 import { Refused } from "../errors.js";
 import { HeldAttempt, type StopCause } from "./held.js";
@@ -35,53 +35,90 @@ import {
  * attempt.
  */
 const TICK_MS = 50;
+
 /** How long to wait for further results before a poll, so that short jobs share a request. */
 const GATHER_MS = 1;
+
 /**
  * Time window for measuring throughput. By default, the worker prefetches as many jobs as it
  * finished in the last window. That number is rounded down to a value in `PREFETCH_STEPS`, because
  * each change to the prefetch count costs the cluster a Raft commit.
  */
 const PREFETCH_WINDOW_MS = 250;
+
 const PREFETCH_STEPS = [256, 64, 16];
+
 /**
  * Time allowed for the response to a poll, in addition to the node's long-poll wait. The time is
  * short, so that the worker can reach another node before the loss of contact forces it to stop its
  * handlers.
  */
 const REPLY_MS = 1500;
+
+/** Further time for the response to a poll, for each poll that has failed in a row. */
+const REPLY_STEP_MS = 250;
+
+/** The node's long-poll wait for a worker that has no attempts, and for one that has some. */
+const IDLE_WAIT_MS = 2000;
+
+const BUSY_WAIT_MS = 1000;
+
 /** A handler counts as stuck if it has not ended this long after its abort signal. */
 const STUCK_MS = 5000;
+
 /**
  * If the event loop is blocked for longer than this, the worker gives back the attempts that it has
  * not started.
  */
 const BLOCKED_MS = 3000;
+
 /**
  * Time allowed for a worker's final requests during shutdown. With the default grace period, the
  * whole shutdown fits into the 30 s that Kubernetes gives a pod.
  */
 const LEAVE_MS = 4000;
+
 /** The worker process is replaced if stuck handlers hold up other work for this long. */
 const OBSTRUCTION_MS = 10_000;
+
 /**
  * Amount by which the backoff grows each time a request has failed on all nodes. The backoff is
  * capped at `PAUSE_MS_MAX`, which is a fifth of the time that a new leader gives workers to
  * reconnect.
  */
 const PAUSE_STEP_MS = 50;
+
 const PAUSE_MS_MAX = 2000;
+
 /**
  * Maximum size of the reports in one request. The node accepts 4 MiB, which leaves 1 MiB for the
  * ids of attempts whose reports did not fit.
  */
 const REPORTS_BYTES_MAX = 3 * 1024 * 1024;
+
 /** Interval of warnings while no node responds. */
 const WARNING_MS = 30_000;
 
 const BLOCKED = "a job or other code blocks its event loop";
 const STOPPING: StopCause = { outcome: "stopped", reason: "the worker is stopping" };
+const CANCELLED: StopCause = {
+  outcome: "stopped",
+  reason: "the run was cancelled, or has moved to another worker",
+};
 
+/** The state of a worker that takes no more runs. */
+interface Drain {
+  /** The end of the grace period, at which running handlers are stopped. */
+  abortAt: number;
+
+  /** The time at which the session closes, even if the cluster has not recorded all reports. */
+  closeAt: number;
+
+  /** The refusal that has caused the drain, if any. */
+  httpError: HttpError | undefined;
+}
+
+/** Polls the cluster, passes its attempts to the application's thread, and watches their limits. */
 class Session {
   readonly #options: SessionOptions;
   readonly #port: MessagePort;
@@ -91,33 +128,41 @@ class Session {
   readonly #identity: Pick<PollRequest, "worker" | "instance" | "queues" | "labels">;
 
   readonly #held = new Map<string, HeldAttempt>();
+
   /** The reports that the cluster has not recorded yet, each as a JSON string. */
   readonly #ended = new Map<string, string>();
+
   /**
    * Attempts that were reported as ended although their handlers still run. Maps the attempt id to
    * the run id.
    */
   readonly #abandoned = new Map<string, string>();
+
   /** Nodes that have rejected this worker since the last successful poll. */
   readonly #refusers = new Set<string>();
+
   #outputWanted = new Set<string>();
 
   #seq = 0;
   #prefetch: number;
+
   /** Number of handlers that have ended in the current prefetch window. */
   #doneCount = 0;
+
   /**
    * State of the poll loop. In `listening` and `gathering`, a new poll may start at any time. In
    * `reporting`, a new poll waits for the current poll to finish, because nodes respond to reports
    * quickly.
    */
   #phase: "listening" | "gathering" | "reporting" | "backing off" | "closed" = "gathering";
+
   #nextPoll: NodeJS.Timeout | undefined;
   #failures = 0;
   #warnedAt: number | undefined;
   #hasConnected = false;
+
   #isBlocked = false;
-  #drain: { abortAt: number; closeAt: number; httpError: HttpError | undefined } | undefined;
+  #drain: Drain | undefined;
   #checkedAt = now();
   #unobstructedAt = now();
   #isReplacing = false;
@@ -129,6 +174,7 @@ class Session {
     this.#prefetch = options.prefetch ?? 0;
     this.#transport = new Transport(options.transport);
     this.#shared = new SharedState(options.memory);
+
     const labels = {
       ...options.labels,
       app: options.app,
@@ -145,9 +191,12 @@ class Session {
 
   start(): void {
     this.#port.on("message", (message: ToSession) => this.#receive(message));
+
     setInterval(() => this.#checkDeadlines(), TICK_MS);
-    if (this.#options.prefetch === undefined)
+    if (this.#options.prefetch === undefined) {
       setInterval(() => this.#adaptPrefetch(), PREFETCH_WINDOW_MS);
+    }
+
     void this.#poll();
   }
 
@@ -156,27 +205,61 @@ class Session {
   }
 
   #receive(message: ToSession): void {
-    if (message.kind === "drain") return this.#beginDrain(undefined, message.graceMs);
-    // An exit is expected while the worker stops, so it is not reported as a crash of the running
-    // attempts.
-    if (message.kind === "exiting") return this.#endAll(this.#isStopping ? STOPPING : message);
-    if (message.kind === "ended") {
-      this.#doneCount += message.endings.length;
-      for (const ending of message.endings)
-        if (!this.#abandoned.delete(ending.attempt)) this.#end(ending);
-      return this.#pollSoon();
+    switch (message.kind) {
+      case "drain":
+        return this.#beginDrain(undefined, message.graceMs);
+      case "exiting":
+        // An exit is expected while the worker stops, so it is not reported as a crash of the
+        // running attempts.
+        return this.#endAll(this.#isStopping ? STOPPING : message);
+      case "ended":
+        return this.#receiveEndings(message.endings);
     }
+
+    // The other messages concern one running attempt.
     const held = this.#held.get(message.attempt);
-    if (!held) return;
-    if (message.kind === "output")
-      (held.output ??= new OutputTail()).append(message.text, message.bytes);
-    else if (message.kind === "failed")
-      this.#stop(held, { outcome: "failed", reason: message.reason });
-    else held.progress = { ...message, at: now() };
+    if (!held) {
+      return;
+    }
+
+    switch (message.kind) {
+      case "output":
+        held.output ??= new OutputTail();
+        held.output.append(message.text, message.bytes);
+        break;
+      case "failed":
+        this.#stop(held, { outcome: "failed", reason: message.reason });
+        break;
+      case "progress":
+        held.progress = { ...message, at: now() };
+        break;
+    }
   }
 
+  #receiveEndings(endings: Ending[]): void {
+    this.#doneCount += endings.length;
+
+    for (const ending of endings) {
+      const wasReported = this.#abandoned.delete(ending.attempt);
+      if (!wasReported) {
+        this.#end(ending);
+      }
+    }
+
+    this.#pollSoon();
+  }
+
+  /** The number of slots that the worker offers to the cluster. */
   get #slots(): number {
-    return this.#drain || this.#isBlocked ? 0 : this.#options.slots - this.#abandoned.size;
+    if (this.#drain || this.#isBlocked) {
+      return 0;
+    }
+    return this.#options.slots - this.#abandoned.size;
+  }
+
+  /** Whether the worker has neither attempts nor reports that the cluster still has to record. */
+  get #isEmpty(): boolean {
+    return this.#held.size === 0 && this.#ended.size === 0;
   }
 
   /**
@@ -196,9 +279,15 @@ class Session {
   }
 
   #pollSoon(): void {
-    if (this.#phase !== "listening" && this.#phase !== "gathering") return;
-    if (this.#held.size === 0) void this.#poll();
-    else this.#pollAfter(GATHER_MS);
+    if (this.#phase !== "listening" && this.#phase !== "gathering") {
+      return;
+    }
+
+    if (this.#held.size === 0) {
+      void this.#poll();
+    } else {
+      this.#pollAfter(GATHER_MS);
+    }
   }
 
   #pollAfter(delayMs: number): void {
@@ -210,59 +299,96 @@ class Session {
     this.#nextPoll = undefined;
   }
 
+  /** Sends the worker's state to a node, and applies the reply unless a newer poll has started. */
   async #poll(): Promise<void> {
     this.#cancelNextPoll();
-    const seq = ++this.#seq;
+    this.#seq++;
+    this.#phase = this.#ended.size > 0 ? "reporting" : "listening";
+
+    // Remember the state at the start, because it can change while the poll is under way.
+    const seq = this.#seq;
     const sentAt = now();
-    const isEmpty = this.#held.size + this.#ended.size === 0;
-    const isUrgent = this.#failures > 0 || !this.#hasConnected || (this.#drain && isEmpty);
-    const waitMs = isUrgent ? 0 : isEmpty ? 2000 : 1000;
-    // Increase the timeout after each failure, in case the network is slow.
-    const timeoutMs = Math.min(waitMs + REPLY_MS + 250 * this.#failures, CONTACT_MS);
     const address = this.#transport.address;
     const wasDraining = this.#drain !== undefined;
-    this.#phase = this.#ended.size > 0 ? "reporting" : "listening";
+
+    // Increase the timeout after each failure, in case the network is slow.
+    const waitMs = this.#chooseWaitMs();
+    const timeoutMs = Math.min(waitMs + REPLY_MS + REPLY_STEP_MS * this.#failures, CONTACT_MS);
+    const path = waitMs === 0 ? "/poll?wait=0s" : "/poll";
+
     let reply: PollReply;
     try {
-      reply = await this.#transport.send(
-        { method: "POST", path: isUrgent ? "/poll?wait=0s" : "/poll", body: this.#toRequest() },
-        timeoutMs,
-      );
-      if (now() - sentAt > CONTACT_MS) throw new Error("the answer came too late");
+      const request = { method: "POST", path, body: this.#encodePoll() };
+      reply = await this.#transport.send(request, timeoutMs);
+      if (now() - sentAt > CONTACT_MS) {
+        throw new Error("the answer came too late");
+      }
     } catch (error) {
-      if (seq === this.#seq) this.#handleFailure(address, error as Error);
+      if (seq === this.#seq) {
+        this.#handleFailure(address, error as Error);
+      }
       return;
     }
-    if (seq !== this.#seq) return;
+    if (seq !== this.#seq) {
+      return;
+    }
+
     this.#applyReply(reply, sentAt);
+    this.#recordConnection();
     this.#phase = "gathering";
-    if (wasDraining && this.#held.size + this.#ended.size === 0) await this.#leave();
-    else this.#pollSoon();
+
+    if (wasDraining && this.#isEmpty) {
+      await this.#leave();
+    } else {
+      this.#pollSoon();
+    }
   }
 
-  #toRequest(): string {
+  /** Returns how long the node may hold the next poll. 0 asks for a reply at once. */
+  #chooseWaitMs(): number {
+    const isConnecting = !this.#hasConnected || this.#failures > 0;
+    const isReadyToLeave = this.#drain !== undefined && this.#isEmpty;
+    if (isConnecting || isReadyToLeave) {
+      return 0;
+    }
+    return this.#isEmpty ? IDLE_WAIT_MS : BUSY_WAIT_MS;
+  }
+
+  /** Returns the body of a poll. An attempt whose report does not fit is listed as running. */
+  #encodePoll(): string {
     const running: string[] = [];
     const ended: string[] = [];
     let bytes = 0;
-    const add = (list: string[], attempt: string, report: string) => {
+
+    function addReport(list: string[], attempt: string, report: string): void {
       bytes += Buffer.byteLength(report);
-      if (bytes <= REPORTS_BYTES_MAX) list.push(report);
-      else running.push(JSON.stringify({ attempt }));
-    };
-    for (const [attempt, report] of this.#ended) add(ended, attempt, report);
-    for (const [attempt, held] of this.#held)
-      add(running, attempt, held.toRunningReport(this.#outputWanted.has(attempt)));
-    const head: PollRequest = {
-      ...this.#identity,
-      seq: this.#seq,
-      slots: this.#slots,
-      prefetch: this.#slots && this.#prefetch,
-    };
-    return `${JSON.stringify(head).slice(0, -1)},"running":[${running.join()}],"ended":[${ended.join()}]}`;
+      if (bytes <= REPORTS_BYTES_MAX) {
+        list.push(report);
+      } else {
+        running.push(JSON.stringify({ attempt }));
+      }
+    }
+
+    for (const [attempt, report] of this.#ended) {
+      addReport(ended, attempt, report);
+    }
+    for (const [attempt, held] of this.#held) {
+      const withOutput = this.#outputWanted.has(attempt);
+      addReport(running, attempt, held.toRunningReport({ withOutput }));
+    }
+
+    // The reports are JSON already, so they are appended as text.
+    const slots = this.#slots;
+    const prefetch = slots === 0 ? 0 : this.#prefetch;
+    const fields: PollRequest = { ...this.#identity, seq: this.#seq, slots, prefetch };
+    const head = JSON.stringify(fields);
+    return `${head.slice(0, -1)},"running":[${running.join()}],"ended":[${ended.join()}]}`;
   }
 
+  /** Schedules the next poll after a failure, or closes the session if the cluster rejects it. */
   #handleFailure(address: string, error: Error): void {
     const nodeCount = this.#transport.addresses.length;
+
     // Status 409 means that another worker has this name. Keep trying, because that worker may go
     // away.
     if (
@@ -272,86 +398,134 @@ class Session {
     ) {
       // Give up only after a majority of nodes has rejected the worker, because a single node may
       // lag behind and not know the token yet.
-      if (2 * this.#refusers.add(address).size > nodeCount) return this.#close(error.httpError);
+      this.#refusers.add(address);
+      if (this.#refusers.size > nodeCount / 2) {
+        this.#close(error.httpError);
+        return;
+      }
       this.#transport.moveOnFrom(address);
     }
+
     // Warn only after contact is lost, so that the brief failures during a leader change cause no
     // warning.
-    if (!this.#shared.hasContact && now() - (this.#warnedAt ?? -Infinity) >= WARNING_MS) {
+    const isWarningDue = this.#warnedAt === undefined || now() - this.#warnedAt >= WARNING_MS;
+    if (!this.#shared.hasContact && isWarningDue) {
       warn(
-        `worker ${this.#options.name} has no contact with ${this.#transport.cluster}, and keeps trying: ${error.message}`,
+        `worker ${this.#options.name} has no contact with ${this.#transport.cluster}, ` +
+          `and keeps trying: ${error.message}`,
       );
       this.#warnedAt = now();
     }
+
+    this.#failures++;
     this.#phase = "backing off";
     this.#cancelNextPoll();
-    const rounds = ++this.#failures / nodeCount;
-    this.#pollAfter(
-      Number.isInteger(rounds)
-        ? Math.min(rounds * PAUSE_STEP_MS, PAUSE_MS_MAX) * (0.5 + Math.random() / 2)
-        : 0,
-    );
+    this.#pollAfter(backOffMs(this.#failures, nodeCount));
   }
 
+  /** Stops, accepts, gives back and forgets attempts, as the reply to a poll asks. */
   #applyReply(reply: PollReply, sentAt: number): void {
     for (const attempt of reply.stop) {
       const held = this.#held.get(attempt);
-      if (held)
-        this.#stop(held, {
-          outcome: "stopped",
-          reason: "the run was cancelled, or has moved to another worker",
-        });
-      else if (!this.#ended.has(attempt)) this.#end({ attempt, outcome: "refused" });
+      if (held) {
+        this.#stop(held, CANCELLED);
+      } else if (!this.#ended.has(attempt)) {
+        this.#end({ attempt, outcome: "refused" });
+      }
     }
-    const offers = reply.start.flatMap((assignment) => this.#accept(assignment) ?? []);
-    for (const held of reply.recall.map((attempt) => this.#held.get(attempt)))
-      if (held) this.#refuse(held);
-    for (const attempt of reply.recorded) this.#ended.delete(attempt);
+
+    const offers: Offer[] = [];
+    for (const assignment of reply.start) {
+      const offer = this.#accept(assignment);
+      if (offer) {
+        offers.push(offer);
+      }
+    }
+
+    for (const attempt of reply.recall) {
+      const held = this.#held.get(attempt);
+      if (held) {
+        this.#refuse(held);
+      }
+    }
+
+    for (const attempt of reply.recorded) {
+      this.#ended.delete(attempt);
+    }
     this.#outputWanted = new Set(reply.send_output);
-    if (this.#isCutOff) this.#publisher.wake();
+
+    if (this.#isCutOff) {
+      this.#publisher.wake();
+    }
+
     // Update `contactAt` only after handling the stop requests above, because the update allows
     // waiting attempts to start. Then send the list of offers even if it is empty, to make the
     // application's thread check its waiting attempts.
     this.#shared.contactAt = sentAt;
-    if (this.#held.size > 0) this.#send({ kind: "offer", offers });
-
-    if (!this.#hasConnected || this.#warnedAt !== undefined) {
-      const { name, queues, jobs } = this.#options;
-      const served = jobs
-        .flatMap((job) => (queues.includes(job.action?.queue ?? "") ? [job.name] : []))
-        .join(", ");
-      warn(
-        `worker ${name} is connected, and serves ${queues.join(", ")}; namespace: ${this.#transport.namespace}; jobs: ${served}`,
-      );
+    if (this.#held.size > 0) {
+      this.#send({ kind: "offer", offers });
     }
-    if (!this.#hasConnected) void this.#publish();
+  }
+
+  /** Forgets earlier failures after a successful poll. The first one starts the publisher. */
+  #recordConnection(): void {
+    if (!this.#hasConnected || this.#warnedAt !== undefined) {
+      this.#logConnection();
+    }
+    if (!this.#hasConnected) {
+      void this.#publish();
+    }
+
     this.#hasConnected = true;
     this.#warnedAt = undefined;
     this.#failures = 0;
     this.#refusers.clear();
   }
 
-  async #publish(): Promise<void> {
-    const httpError = await this.#publisher.run(this.#transport, this.#options, () => !this.#drain);
-    if (httpError) this.#beginDrain(httpError);
+  #logConnection(): void {
+    const { name, queues, jobs } = this.#options;
+    const servedJobs = jobs.filter((job) => queues.includes(job.action?.queue ?? ""));
+    const jobNames = servedJobs.map((job) => job.name);
+
+    warn(
+      `worker ${name} is connected, and serves ${queues.join(", ")}; ` +
+        `namespace: ${this.#transport.namespace}; jobs: ${jobNames.join(", ")}`,
+    );
   }
 
+  async #publish(): Promise<void> {
+    const httpError = await this.#publisher.run(this.#transport, this.#options, () => !this.#drain);
+    if (httpError) {
+      this.#beginDrain(httpError);
+    }
+  }
+
+  /** Holds a new attempt, and returns its offer. Refuses it if the worker cannot take it now. */
   #accept(assignment: Assignment): Offer | undefined {
     const { attempt } = assignment;
-    if (this.#held.has(attempt) || this.#ended.has(attempt)) return undefined;
+    if (this.#held.has(attempt) || this.#ended.has(attempt)) {
+      return undefined;
+    }
+
     const ticket = this.#slots > 0 ? this.#shared.issueTicket() : undefined;
-    if (ticket === undefined) return void this.#end({ attempt, outcome: "refused" });
+    if (ticket === undefined) {
+      this.#end({ attempt, outcome: "refused" });
+      return undefined;
+    }
+
     this.#held.set(attempt, new HeldAttempt(ticket, assignment));
     return { ticket, assignment };
   }
 
+  /** Stops holding an attempt, and keeps its report until the cluster has recorded it. */
   #end(ending: Ending): void {
-    if (ending.outcome === "refused")
+    if (ending.outcome === "refused") {
       ending.reason = this.#isBlocked ? BLOCKED : "it cannot start the run now";
-    this.#ended.set(
-      ending.attempt,
-      this.#held.get(ending.attempt)?.toEndedReport(ending) ?? JSON.stringify(ending),
-    );
+    }
+
+    const held = this.#held.get(ending.attempt);
+    const report = held ? held.toEndedReport(ending) : JSON.stringify(ending);
+    this.#ended.set(ending.attempt, report);
     this.#held.delete(ending.attempt);
   }
 
@@ -360,77 +534,164 @@ class Session {
    */
   #refuse({ ticket, assignment }: HeldAttempt): boolean {
     const isWaiting = this.#shared.take(ticket);
-    if (isWaiting) this.#end({ attempt: assignment.attempt, outcome: "refused" });
+    if (isWaiting) {
+      this.#end({ attempt: assignment.attempt, outcome: "refused" });
+    }
     return isWaiting;
   }
 
+  /** Gives an attempt back if it still waits, and otherwise aborts its handler. */
   #stop(held: HeldAttempt, cause: StopCause): void {
-    if (held.stop?.isPrecaution && !cause.isPrecaution) held.stop = { ...cause, at: held.stop.at };
-    if (held.stop || this.#refuse(held)) return;
+    // The first cause stays, except that a definite cause replaces a precaution.
+    if (held.stop) {
+      if (held.stop.isPrecaution && !cause.isPrecaution) {
+        held.stop = { ...cause, at: held.stop.at };
+      }
+      return;
+    }
+
+    const wasWaiting = this.#refuse(held);
+    if (wasWaiting) {
+      return;
+    }
+
     held.stop = { ...cause, at: now() };
     this.#send({ kind: "abort", attempt: held.assignment.attempt, reason: cause.reason });
   }
 
+  /** Sets the prefetch count by the number of handlers that have ended in the last window. */
   #adaptPrefetch(): void {
-    const step = PREFETCH_STEPS.find((step) => step <= this.#doneCount) ?? 0;
-    if (step > this.#prefetch || this.#doneCount < this.#prefetch / 2) this.#prefetch = step;
+    // The count rises at once, but falls only when the throughput is below half of it.
+    const fittingStep = PREFETCH_STEPS.find((step) => step <= this.#doneCount) ?? 0;
+    if (fittingStep > this.#prefetch || this.#doneCount < this.#prefetch / 2) {
+      this.#prefetch = fittingStep;
+    }
     this.#doneCount = 0;
+
     // Give the newest surplus attempts back to the cluster, so that they do not wait here behind
     // slow jobs. Jobs take turns, so an older attempt may still wait while newer attempts run.
-    for (const held of [...this.#held.values()].reverse()) {
-      if (this.#held.size > this.#slots + this.#prefetch && this.#refuse(held)) this.#pollSoon();
+    const newestFirst = [...this.#held.values()].reverse();
+    for (const held of newestFirst) {
+      if (this.#held.size <= this.#slots + this.#prefetch) {
+        break;
+      }
+
+      const wasWaiting = this.#refuse(held);
+      if (wasWaiting) {
+        this.#pollSoon();
+      }
     }
   }
 
+  /** Checks the event loop, the limits of all attempts, and the drain. It runs at each tick. */
   #checkDeadlines(): void {
     const time = now();
     const { contactAt, responsiveAt, activeTicket } = this.#shared;
-    const [slotsBefore, endedBefore] = [this.#slots, this.#ended.size];
-    this.#isBlocked = time - responsiveAt > BLOCKED_MS;
-    if (this.#isBlocked && slotsBefore > 0)
+    const slotsBefore = this.#slots;
+    const endedBefore = this.#ended.size;
+
+    const unresponsiveMs = time - responsiveAt;
+    this.#isBlocked = unresponsiveMs > BLOCKED_MS;
+    if (this.#isBlocked && slotsBefore > 0) {
       warn(`worker ${this.#options.name} takes no runs while ${BLOCKED}`);
+    }
+
     // While one handler blocks the event loop, extend the time limits of the other handlers,
     // because they cannot run.
-    const blocker = time - responsiveAt > 2 * PULSE_MS ? activeTicket : 0;
+    const blockingTicket = unresponsiveMs > 2 * PULSE_MS ? activeTicket : 0;
     for (const held of this.#held.values()) {
-      if (blocker && blocker !== held.ticket) held.excuse(time - this.#checkedAt);
+      if (blockingTicket !== 0 && blockingTicket !== held.ticket) {
+        held.excuse(time - this.#checkedAt);
+      }
       this.#checkAttempt(held, time, contactAt);
     }
     this.#checkedAt = time;
-    if (this.#options.onStuck === "replace") this.#replaceIfObstructed(time);
-    if (time >= this.#killAt) this.#killProcess();
-    if (this.#slots !== slotsBefore || this.#ended.size !== endedBefore) this.#pollSoon();
-    if (!this.#drain || this.#held.size > 0 || this.#phase === "closed") return;
-    this.#drain.closeAt = Math.min(
-      this.#drain.closeAt,
-      Math.max(time, this.#ended.size > 0 ? this.#drain.abortAt : 0) + LEAVE_MS,
-    );
-    if (time >= this.#drain.closeAt) this.#close(this.#drain.httpError);
+
+    if (this.#options.onStuck === "replace") {
+      this.#replaceIfObstructed(time);
+    }
+    if (time >= this.#killAt) {
+      this.#killProcess();
+    }
+
+    const hasNews = this.#slots !== slotsBefore || this.#ended.size !== endedBefore;
+    if (hasNews) {
+      this.#pollSoon();
+    }
+
+    this.#closeIfOverdue(time);
   }
 
+  /** Closes a drained session whose final requests have not succeeded in time. */
+  #closeIfOverdue(time: number): void {
+    const drain = this.#drain;
+    if (!drain || this.#held.size > 0 || this.#phase === "closed") {
+      return;
+    }
+
+    // Reports that the cluster has not recorded also get the rest of the grace period.
+    const leaveAt = this.#ended.size > 0 ? Math.max(time, drain.abortAt) : time;
+    drain.closeAt = Math.min(drain.closeAt, leaveAt + LEAVE_MS);
+    if (time >= drain.closeAt) {
+      this.#close(drain.httpError);
+    }
+  }
+
+  /** Gives an attempt back, stops it or treats it as stuck, if the time for that has come. */
   #checkAttempt(held: HeldAttempt, time: number, contactAt: number): void {
-    if (this.#slots === 0 && this.#refuse(held)) return;
-    if (!this.#shared.isOpen(held.ticket)) {
+    if (this.#slots === 0) {
+      const wasWaiting = this.#refuse(held);
+      if (wasWaiting) {
+        return;
+      }
+    }
+
+    const hasStarted = !this.#shared.isOpen(held.ticket);
+    if (hasStarted) {
       held.startedAt ??= time;
       held.startedAtMs ??= Date.now();
     }
-    const limit = held.findExceededLimit(time, contactAt);
-    if (limit) this.#stop(held, limit);
-    const isPastGrace = this.#drain !== undefined && time >= this.#drain.abortAt;
-    if (isPastGrace) this.#stop(held, STOPPING);
+
+    const exceededLimit = held.findExceededLimit(time, contactAt);
+    if (exceededLimit) {
+      this.#stop(held, exceededLimit);
+    }
+    if (this.#isPastGrace(time)) {
+      this.#stop(held, STOPPING);
+    }
+
     const leaseEndsAt = contactAt + (held.assignment.kill_after_ms ?? Infinity);
-    if (!held.stop || time < Math.min(held.stop.at + STUCK_MS, leaseEndsAt)) return;
+    if (held.stop && time >= Math.min(held.stop.at + STUCK_MS, leaseEndsAt)) {
+      this.#handleStuck(held, held.stop, time, leaseEndsAt);
+    }
+  }
+
+  #isPastGrace(time: number): boolean {
+    return this.#drain !== undefined && time >= this.#drain.abortAt;
+  }
+
+  /** Abandons an attempt whose handler has ignored `stop`, or prepares to kill the process. */
+  #handleStuck(held: HeldAttempt, stop: StopCause, time: number, leaseEndsAt: number): void {
     const { attempt, run } = held.assignment;
-    if (!held.isStuck)
-      warn(`run ${run}: ${(held.stop.reason += "; the handler has ignored its signal")}`);
-    held.isStuck = true;
-    if (this.#options.onStuck === "kill")
-      return this.#reportAndKill(Math.min(time + LAST_REPORT_MS, leaseEndsAt));
+    if (!held.isStuck) {
+      held.isStuck = true;
+      stop.reason += "; the handler has ignored its signal";
+      warn(`run ${run}: ${stop.reason}`);
+    }
+
+    if (this.#options.onStuck === "kill") {
+      this.#reportAndKill(Math.min(time + LAST_REPORT_MS, leaseEndsAt));
+      return;
+    }
+
     // Do not report a stuck exclusive attempt yet: the cluster would start the next attempt while
     // this one still runs.
-    if (isExclusive(held.assignment) && (this.#isReplacing || !isPastGrace)) return;
+    if (isExclusive(held.assignment) && (this.#isReplacing || !this.#isPastGrace(time))) {
+      return;
+    }
+
     this.#abandoned.set(attempt, run);
-    this.#end({ attempt, outcome: held.stop.outcome });
+    this.#end({ attempt, outcome: stop.outcome });
   }
 
   /**
@@ -438,11 +699,17 @@ class Session {
    * they occupy at least half of the slots, or if another attempt waits for a stuck handler to end.
    */
   #isObstructed(): boolean {
-    const runs = new Set(this.#abandoned.values());
-    if (runs.size > 0 && (this.#isBlocked || 2 * runs.size >= this.#options.slots)) return true;
-    return [...this.#held.values()].some(
-      (held) => (held.isStuck && !held.stop?.isPrecaution) || runs.has(held.assignment.run),
-    );
+    const abandonedRuns = new Set(this.#abandoned.values());
+    const fillHalfOfSlots = 2 * abandonedRuns.size >= this.#options.slots;
+    if (abandonedRuns.size > 0 && (this.#isBlocked || fillHalfOfSlots)) {
+      return true;
+    }
+
+    return [...this.#held.values()].some((held) => {
+      const holdsUpItsRun = held.isStuck && !held.stop?.isPrecaution;
+      const waitsForStuckHandler = abandonedRuns.has(held.assignment.run);
+      return holdsUpItsRun || waitsForStuckHandler;
+    });
   }
 
   /**
@@ -451,20 +718,31 @@ class Session {
    * cluster has not yet recorded.
    */
   #replaceIfObstructed(time: number): void {
-    if (this.#isCutOff || !this.#isObstructed()) this.#unobstructedAt = time;
+    if (this.#isCutOff || !this.#isObstructed()) {
+      this.#unobstructedAt = time;
+    }
+
     if (!this.#isStopping && time - this.#unobstructedAt >= OBSTRUCTION_MS) {
       warn(
-        `worker ${this.#options.name} exits, because stuck handlers hold up its work; a service manager must start it again`,
+        `worker ${this.#options.name} exits, because stuck handlers hold up its work; ` +
+          "a service manager must start it again",
       );
       this.#isReplacing = true;
       this.#beginDrain();
     }
-    if (!this.#isReplacing) return;
-    if (this.#isBlocked) this.#reportAndKill(time + LAST_REPORT_MS);
-    else if ([...this.#held.values()].every((held) => held.isStuck))
+    if (!this.#isReplacing) {
+      return;
+    }
+
+    // A blocked thread cannot receive the request to exit, so its process is killed.
+    if (this.#isBlocked) {
+      this.#reportAndKill(time + LAST_REPORT_MS);
+    } else if ([...this.#held.values()].every((held) => held.isStuck)) {
       this.#send({ kind: "replace" });
+    }
   }
 
+  /** Reports all attempts as stopped, and has the process killed by the time `killAt`. */
   #reportAndKill(killAt: number): void {
     this.#killAt = Math.min(this.#killAt, killAt);
     this.#endAll({
@@ -476,53 +754,91 @@ class Session {
   /** Reports all attempts as ended or refused, because the process is about to exit. */
   #endAll(cause: StopCause): void {
     for (const [attempt, held] of this.#held) {
-      if (this.#refuse(held)) continue;
+      const wasWaiting = this.#refuse(held);
+      if (wasWaiting) {
+        continue;
+      }
+
       held.stop ??= { ...cause, at: now() };
       this.#abandoned.set(attempt, held.assignment.run);
       this.#end({ attempt, outcome: cause.outcome });
     }
+
     this.#beginDrain();
-    if (this.#ended.size > 0) this.#pollSoon();
+    if (this.#ended.size > 0) {
+      this.#pollSoon();
+    }
   }
 
+  /**
+   * Takes no more runs, and gives back the waiting attempts. If the worker already drains, this can
+   * only shorten its grace period.
+   */
   #beginDrain(httpError?: HttpError, graceMs = this.#options.graceMs): void {
-    if (this.#drain)
-      return void (this.#drain.abortAt = Math.min(this.#drain.abortAt, now() + graceMs));
-    this.#drain = { abortAt: now() + graceMs, closeAt: Infinity, httpError };
-    for (const held of this.#held.values()) this.#refuse(held);
+    const abortAt = now() + graceMs;
+    if (this.#drain) {
+      this.#drain.abortAt = Math.min(this.#drain.abortAt, abortAt);
+      return;
+    }
+
+    this.#drain = { abortAt, closeAt: Infinity, httpError };
+    for (const held of this.#held.values()) {
+      this.#refuse(held);
+    }
     this.#pollSoon();
   }
 
+  /** Tells the cluster that the worker leaves, and closes the session. */
   async #leave(): Promise<void> {
     this.#phase = "closed";
     this.#cancelNextPoll();
-    const request: PollRequest = { ...this.#identity, seq: ++this.#seq, slots: 0, leave: true };
+    this.#seq++;
+
+    const lastPoll: PollRequest = { ...this.#identity, seq: this.#seq, slots: 0, leave: true };
+    const request = { method: "POST", path: "/poll", body: JSON.stringify(lastPoll) };
+
     // Ignore errors, because the cluster ends the session anyway when its lease expires.
-    await this.#transport
-      .send({ method: "POST", path: "/poll", body: JSON.stringify(request) }, LEAVE_MS)
-      .catch(() => {});
+    await this.#transport.send(request, LEAVE_MS).catch(() => {});
     this.#close(this.#drain?.httpError);
   }
 
+  /** Stops polling, and tells the application's thread that the session is over. */
   #close(httpError: HttpError | undefined): void {
-    if (this.#killAt < Infinity) this.#killProcess();
-    if (this.#ended.size > 0)
+    if (this.#killAt < Infinity) {
+      this.#killProcess();
+    }
+    if (this.#ended.size > 0) {
       warn(
-        `worker ${this.#options.name} stops with ${this.#ended.size} results that the cluster has not recorded`,
+        `worker ${this.#options.name} stops with ${this.#ended.size} results ` +
+          "that the cluster has not recorded",
       );
+    }
+
     this.#phase = "closed";
     this.#cancelNextPoll();
     // Advance the sequence number, so that the response to a pending poll is ignored.
     this.#seq++;
+
     this.#shared.markClosed();
     this.#send(this.#isReplacing ? { kind: "replace" } : { kind: "closed", httpError });
   }
 
   /** Kills all processes that the worker has started, and then the worker's own process. */
   #killProcess(): void {
-    killAll([process.pid], [...this.#abandoned.keys()].map(markOf));
+    const marks = [...this.#abandoned.keys()].map(markOf);
+    killAll([process.pid], marks);
     process.kill(process.pid, "SIGKILL");
   }
+}
+
+/** Returns the pause after a failed poll. There is one only after each round over all nodes. */
+function backOffMs(failures: number, nodeCount: number): number {
+  if (failures % nodeCount !== 0) {
+    return 0;
+  }
+
+  const rounds = failures / nodeCount;
+  return withJitter(Math.min(rounds * PAUSE_STEP_MS, PAUSE_MS_MAX));
 }
 
 new Session(workerData, parentPort!).start();

@@ -5,6 +5,7 @@
  */
 const EXIT_DELAY_MS = 5000;
 
+/** The signal listeners of this process's workers. */
 const listeners = new Set<unknown>();
 
 /**
@@ -17,23 +18,31 @@ const listeners = new Set<unknown>();
  */
 export function stopOnSignals(stop: () => void): () => void {
   let mustExit = false;
+
   const listener = (signal: NodeJS.Signals) => {
     // Ignore SIGHUP if the application also listens for it, because the application may use that
     // signal to reload.
     const isOnlyOurs = process.listeners(signal).every((other) => listeners.has(other));
     mustExit ||= isOnlyOurs;
-    if (isOnlyOurs || signal !== "SIGHUP") stop();
+    if (isOnlyOurs || signal !== "SIGHUP") {
+      stop();
+    }
   };
   listeners.add(listener);
+
   // Handle SIGINT only once, so that a second Ctrl-C ends the process. Keep handling SIGTERM,
   // because it can arrive twice: once from systemd, and once forwarded by a launcher.
   process
     .prependListener("SIGTERM", listener)
     .prependListener("SIGHUP", listener)
     .prependOnceListener("SIGINT", listener);
+
   return () => {
     process.off("SIGTERM", listener).off("SIGHUP", listener).off("SIGINT", listener);
     listeners.delete(listener);
-    if (mustExit && listeners.size === 0) setTimeout(() => process.exit(), EXIT_DELAY_MS).unref();
+
+    if (mustExit && listeners.size === 0) {
+      setTimeout(() => process.exit(), EXIT_DELAY_MS).unref();
+    }
   };
 }

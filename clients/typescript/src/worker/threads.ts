@@ -15,25 +15,42 @@ import { BackgroundWriter } from "./log.js";
  * long, counted from the time it sent the request.
  */
 export const CONTACT_MS = 4000;
+
 /** Interval of the heartbeat by which the handlers' event loop shows that it is not blocked. */
 export const PULSE_MS = 100;
+
 /**
  * Timeout for sending the final reports when the process exits. If a run is not reported in time,
  * the cluster waits for the run's lease to expire, and assumes that the run may have caused the
  * process to exit.
  */
 export const LAST_REPORT_MS = 2000;
+
 /**
  * Size of the ticket table. Each attempt that is waiting to start has one entry in this table,
  * called its ticket. The size is about twice the largest allowed value of `slots + prefetch`.
  */
 const TICKETS_MAX = 4096;
 
+/** Tickets count from 1 to this number, and then start again. 0 marks a free entry in the table. */
+const TICKET_NUMBER_MAX = 2 ** 30;
+
+/** Offsets of the parts of the shared memory, in bytes. */
+const OFFSETS = { times: 0, activeTicket: 16, isClosed: 20, tickets: 24 };
+
+/** Indexes of the two times in the shared memory. */
+const CONTACT_AT = 0;
+
+const RESPONSIVE_AT = 1;
+
+/** The settings with which the session's thread starts. */
 export interface SessionOptions {
   transport: TransportOptions;
   app: string;
+
   /** Hash of the jobs' options, handlers and schemas. */
   version: string;
+
   jobs: TaskDocument[];
   name: string;
   queues: string[];
@@ -45,6 +62,7 @@ export interface SessionOptions {
   memory: SharedArrayBuffer;
 }
 
+/** An attempt that may start if the application's thread can take its ticket. */
 export interface Offer {
   ticket: number;
   assignment: Assignment;
@@ -56,6 +74,7 @@ export interface Offer {
  */
 export type Ending = Omit<EndedReport, "result"> & { result?: string; isDisturbed?: boolean };
 
+/** A message from the application's thread to the session's thread. */
 export type ToSession =
   | { kind: "ended"; endings: Ending[] }
   | { kind: "progress"; attempt: string; progress: number; message: string | undefined }
@@ -64,6 +83,7 @@ export type ToSession =
   | { kind: "drain"; graceMs?: number }
   | { kind: "exiting"; outcome: "stopped" | "crashed"; reason: string };
 
+/** A message from the session's thread to the application's thread. */
 export type FromSession =
   | { kind: "offer"; offers: Offer[] }
   | { kind: "abort"; attempt: string; reason: string }
@@ -78,20 +98,20 @@ export class SharedState {
   readonly #tickets: Int32Array;
   #lastTicket = 0;
 
-  constructor(readonly memory = new SharedArrayBuffer(24 + 4 * TICKETS_MAX)) {
-    this.#times = new BigInt64Array(memory, 0, 2);
-    this.#activeTicket = new Int32Array(memory, 16, 1);
-    this.#isClosed = new Int32Array(memory, 20, 1);
-    this.#tickets = new Int32Array(memory, 24);
+  constructor(readonly memory = new SharedArrayBuffer(OFFSETS.tickets + 4 * TICKETS_MAX)) {
+    this.#times = new BigInt64Array(memory, OFFSETS.times, 2);
+    this.#activeTicket = new Int32Array(memory, OFFSETS.activeTicket, 1);
+    this.#isClosed = new Int32Array(memory, OFFSETS.isClosed, 1);
+    this.#tickets = new Int32Array(memory, OFFSETS.tickets);
   }
 
   /** The time at which the last successful poll was sent. */
   get contactAt(): number {
-    return Number(Atomics.load(this.#times, 0));
+    return Number(Atomics.load(this.#times, CONTACT_AT));
   }
 
   set contactAt(time: number) {
-    Atomics.store(this.#times, 0, BigInt(time));
+    Atomics.store(this.#times, CONTACT_AT, BigInt(time));
   }
 
   get hasContact(): boolean {
@@ -100,11 +120,11 @@ export class SharedState {
 
   /** The time at which the handlers' event loop last ran its timers. */
   get responsiveAt(): number {
-    return Number(Atomics.load(this.#times, 1));
+    return Number(Atomics.load(this.#times, RESPONSIVE_AT));
   }
 
   set responsiveAt(time: number) {
-    Atomics.store(this.#times, 1, BigInt(time));
+    Atomics.store(this.#times, RESPONSIVE_AT, BigInt(time));
   }
 
   /** Ticket of the attempt whose code ran last on the event loop, or 0. */
@@ -132,13 +152,19 @@ export class SharedState {
    */
   issueTicket(): number | undefined {
     for (let tries = 0; tries < TICKETS_MAX; tries++) {
-      const ticket = (this.#lastTicket = (this.#lastTicket % 2 ** 30) + 1);
-      if (Atomics.compareExchange(this.#tickets, ticket % TICKETS_MAX, 0, ticket) === 0)
+      const ticket = (this.#lastTicket % TICKET_NUMBER_MAX) + 1;
+      this.#lastTicket = ticket;
+
+      const previousEntry = Atomics.compareExchange(this.#tickets, ticket % TICKETS_MAX, 0, ticket);
+      if (previousEntry === 0) {
         return ticket;
+      }
     }
+
     return undefined;
   }
 
+  /** Whether neither thread has taken the ticket yet. */
   isOpen(ticket: number): boolean {
     return Atomics.load(this.#tickets, ticket % TICKETS_MAX) === ticket;
   }

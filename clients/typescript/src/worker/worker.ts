@@ -20,6 +20,7 @@ import { formatError, RunningAttempt } from "./running.js";
 import { fatalError, scopes, watchProcess } from "./scope.js";
 import { stopOnSignals } from "./signals.js";
 import {
+  type Ending,
   type FromSession,
   LAST_REPORT_MS,
   type Offer,
@@ -34,44 +35,70 @@ import {
  * that systemd's `Restart=on-failure` starts a new worker.
  */
 const REPLACE_EXIT_CODE = 75;
+
 /**
  * Minimum number of free file descriptors. Below this number, the process counts as out of
  * descriptors. Starting a single child program takes eight.
  */
 const FREE_FILES_MIN = 16;
+
+const BYTES_PER_MIB = 1024 * 1024;
+
+/** The options that limit the life of a worker's process. */
 const LIMITS = ["maxJobs", "maxMemory"] as const;
+
+const WORKER_OPTIONS = [
+  "slots",
+  "prefetch",
+  "queues",
+  "name",
+  "labels",
+  "grace",
+  "handleSignals",
+  "onStuck",
+  ...LIMITS,
+] as const;
 
 export interface WorkerOptions {
   /** Maximum number of handlers that run at once; 10 by default. */
   slots?: number;
+
   /**
    * Number of runs that the worker fetches ahead, beyond its slots. By default it prefetches only
    * while jobs end quickly.
    */
   prefetch?: number;
+
   /** Queues to serve. By default the queues of all the application's jobs. */
   queues?: readonly string[];
+
   /**
    * Name of the worker, which must be unique in the cluster. The default is the host name with a
    * random suffix.
    */
   name?: string;
+
   /** Labels by which the policies `require` and `prefer` select this worker. */
   labels?: Record<string, string>;
+
   /**
    * How long running handlers may continue after `stop` is called. After this time, their abort
    * signals fire. The default is 20 s.
    */
   grace?: Duration;
+
   /**
    * After this many jobs, the worker lets the running ones end, and the process exits with 75, so
    * that a service manager replaces it.
    */
   maxJobs?: number;
+
   /** Like `maxJobs`, if the process has more resident memory than this after a job, in MiB. */
   maxMemory?: number;
+
   /** Whether SIGTERM, SIGHUP and SIGINT stop the worker; true by default. */
   handleSignals?: boolean;
+
   /**
    * Selects what the worker does if a handler ignores its abort signal. With `"replace"`, the
    * default, the process exits once the stuck handler holds up other work, so that a service
@@ -83,25 +110,37 @@ export interface WorkerOptions {
 /** Runs the jobs of an application. Use `app.work` to start a worker. */
 export class Worker {
   readonly name: string;
+
   /**
    * Resolves when the worker has stopped. Rejects if the cluster does not accept the worker's token
    * or jobs.
    */
   readonly done: Promise<void>;
+
   readonly #app: JobOwner;
   readonly #host: StepHost;
   readonly #options: SessionOptions & WorkerOptions;
   readonly #shared = new SharedState();
   readonly #running = new Map<string, RunningAttempt>();
+
   /** Notes before each callback which attempt it belongs to. */
   readonly #turnHook = createHook({
-    before: () => (this.#shared.activeTicket = scopes.getStore()?.ticket ?? 0),
+    before: () => {
+      this.#shared.activeTicket = scopes.getStore()?.ticket ?? 0;
+    },
   });
+
   /** The time at which each job last got a slot. */
   readonly #lastTurns = new Map<string | null | undefined, number>();
+
   #thread: Thread | undefined;
+
+  /** Number of attempts that the worker may still start. */
   #jobsLeft: number;
+
   #offers: Offer[] = [];
+
+  /** Attempts whose handlers have ended, and whose endings the session has not got yet. */
   #returned: RunningAttempt[] = [];
 
   /** @internal */
@@ -113,14 +152,20 @@ export class Worker {
       memory: this.#shared.memory,
     };
     this.name = this.#options.name;
+    this.#jobsLeft = options.maxJobs ?? Infinity;
+
     this.#app = app;
     this.#host = {
       requestSteps: (run, body) =>
         cluster.transport.call(body ? "POST" : "GET", `/runs/${run}/steps`, body),
     };
-    this.#jobsLeft = options.maxJobs ?? Infinity;
-    this.done = around(app.hooks.process, [], () => this.#run()).then(() => {
-      if (this.#jobsLeft === 0 && !this.#host.isStopping) process.exit(REPLACE_EXIT_CODE);
+
+    const stopped = around(app.hooks.process, [], () => this.#run());
+    this.done = stopped.then(() => {
+      const isRetired = this.#jobsLeft === 0;
+      if (isRetired && !this.#host.isStopping) {
+        process.exit(REPLACE_EXIT_CODE);
+      }
     });
   }
 
@@ -133,21 +178,32 @@ export class Worker {
     return this.done;
   }
 
+  /** Starts the session's thread, and runs its attempts until the session has closed. */
   async #run(): Promise<void> {
-    if (this.#host.isStopping) return;
+    if (this.#host.isStopping) {
+      return;
+    }
+
     this.#shared.responsiveAt = now();
     watchProcess();
+
     // Pass an empty `execArgv`, because the session thread does not need the application's module
     // loaders.
-    const thread = (this.#thread = new Thread(join(__dirname, "session.js"), {
+    const thread = new Thread(join(__dirname, "session.js"), {
       workerData: this.#options,
       execArgv: [],
-    }));
-    const releaseSignals =
-      (this.#options.handleSignals ?? true) ? stopOnSignals(() => void this.stop()) : undefined;
+    });
+    this.#thread = thread;
+
+    const handlesSignals = this.#options.handleSignals ?? true;
+    const releaseSignals = handlesSignals ? stopOnSignals(() => this.stop()) : undefined;
     const reportExit = (code: number) => this.#reportExit(code);
     process.on("exit", reportExit);
-    const pulse = setInterval(() => (this.#shared.responsiveAt = now()), PULSE_MS);
+
+    const pulse = setInterval(() => {
+      this.#shared.responsiveAt = now();
+    }, PULSE_MS);
+
     try {
       await this.#receiveUntilClosed(thread);
     } finally {
@@ -155,24 +211,25 @@ export class Worker {
       this.#offers = [];
       this.#turnHook.disable();
       process.off("exit", reportExit);
-      for (const running of this.#running.values()) running.stop("the worker has stopped");
+
+      for (const running of this.#running.values()) {
+        running.stop("the worker has stopped");
+      }
       await thread.terminate();
       releaseSignals?.();
     }
   }
 
+  /** Handles the session's messages. Rejects if its thread fails, or the cluster refuses it. */
   #receiveUntilClosed(thread: Thread): Promise<void> {
     return new Promise((resolve, reject) => {
-      thread
-        .on("error", reject)
-        .on("exit", () => reject(new SchedError("the thread of the worker has ended")));
+      thread.on("error", reject);
+      thread.on("exit", () => reject(new SchedError("the thread of the worker has ended")));
+
       thread.on("message", (message: FromSession) => {
         switch (message.kind) {
           case "offer":
-            this.#offers = this.#offers
-              .filter(({ ticket }) => this.#shared.isOpen(ticket))
-              .concat(message.offers);
-            return this.#advance();
+            return this.#receiveOffers(message.offers);
           case "abort":
             return this.#running.get(message.attempt)?.stop(message.reason);
           case "replace":
@@ -184,6 +241,13 @@ export class Worker {
     });
   }
 
+  #receiveOffers(newOffers: Offer[]): void {
+    // Forget the offers that the session has given back to the cluster.
+    const openOffers = this.#offers.filter(({ ticket }) => this.#shared.isOpen(ticket));
+    this.#offers = openOffers.concat(newOffers);
+    this.#advance();
+  }
+
   readonly #send = (message: ToSession): void => this.#thread?.postMessage(message);
 
   /**
@@ -192,28 +256,39 @@ export class Worker {
    */
   #reportExit(code: number): void {
     const reason = `its worker exited with code ${code}`;
-    const culprit = [...this.#running.values()].find((running) => running === scopes.getStore());
+    const currentScope = scopes.getStore();
+    const culprit = [...this.#running.values()].find((running) => running === currentScope);
+
     this.#reportReturned();
     for (const running of this.#running.values()) {
       running.killProcesses();
-      if (!culprit && fatalError !== undefined)
+      if (!culprit && fatalError !== undefined) {
         running.write(`sched: ${reason}: ${formatError(fatalError)}\n`);
+      }
     }
-    if (culprit)
-      this.#send({
-        kind: "failed",
-        attempt: culprit.ending.attempt,
-        reason: `it called process.exit(${code})`,
-      });
+
+    if (culprit) {
+      const { attempt } = culprit.ending;
+      this.#send({ kind: "failed", attempt, reason: `it called process.exit(${code})` });
+    }
     this.#send({ kind: "exiting", outcome: culprit ? "stopped" : "crashed", reason });
+
     this.#shared.waitUntilClosed(LAST_REPORT_MS);
   }
 
   #reportReturned(): void {
-    const returned = this.#returned.splice(0);
-    for (const running of returned) running.isReported = true;
-    if (returned.length > 0)
-      this.#send({ kind: "ended", endings: returned.map(({ ending }) => ending) });
+    if (this.#returned.length === 0) {
+      return;
+    }
+
+    const endings: Ending[] = [];
+    for (const running of this.#returned) {
+      running.isReported = true;
+      endings.push(running.ending);
+    }
+    this.#returned = [];
+
+    this.#send({ kind: "ended", endings });
   }
 
   /**
@@ -222,15 +297,24 @@ export class Worker {
    */
   #advance(): void {
     this.#reportReturned();
-    while (
-      this.#running.size < this.#options.slots &&
-      this.#jobsLeft > 0 &&
-      this.#shared.hasContact
-    ) {
+
+    while (this.#mayStartAttempt) {
       const offer = this.#takeNextOffer();
-      if (!offer) return;
-      if (this.#shared.take(offer.ticket)) void this.#runAttempt(offer);
+      if (!offer) {
+        return;
+      }
+
+      // The session may have taken the ticket first, to give the attempt back.
+      const hasTicket = this.#shared.take(offer.ticket);
+      if (hasTicket) {
+        void this.#runAttempt(offer);
+      }
     }
+  }
+
+  get #mayStartAttempt(): boolean {
+    const hasFreeSlot = this.#running.size < this.#options.slots;
+    return hasFreeSlot && this.#jobsLeft > 0 && this.#shared.hasContact;
   }
 
   /**
@@ -238,159 +322,211 @@ export class Worker {
    * backlog delays no other job.
    */
   #takeNextOffer(): Offer | undefined {
-    const lastTurn = ({ assignment }: Offer) => this.#lastTurns.get(assignment.name) ?? 0;
-    let next: Offer | undefined;
-    for (const offer of this.#offers)
-      if ((!next || lastTurn(offer) < lastTurn(next)) && !this.#hasEarlierAttempt(offer))
-        next = offer;
-    if (!next) return undefined;
-    this.#lastTurns.set(next.assignment.name, performance.now());
-    return this.#offers.splice(this.#offers.indexOf(next), 1)[0];
+    let nextOffer: Offer | undefined;
+    let oldestTurn = Infinity;
+    for (const offer of this.#offers) {
+      const lastTurn = this.#lastTurns.get(offer.assignment.name) ?? 0;
+      if (lastTurn < oldestTurn && !this.#hasEarlierAttempt(offer)) {
+        nextOffer = offer;
+        oldestTurn = lastTurn;
+      }
+    }
+    if (!nextOffer) {
+      return undefined;
+    }
+
+    this.#lastTurns.set(nextOffer.assignment.name, performance.now());
+    this.#offers.splice(this.#offers.indexOf(nextOffer), 1);
+    return nextOffer;
   }
 
-  #hasEarlierAttempt({ assignment: { run, attempt_number } }: Offer): boolean {
-    return (
-      attempt_number > 1 && [...this.#running.values()].some(({ context }) => context.run === run)
-    );
+  /** Whether the handler of an earlier attempt of the same run is still running here. */
+  #hasEarlierAttempt({ assignment }: Offer): boolean {
+    if (assignment.attempt_number <= 1) {
+      return false;
+    }
+    return [...this.#running.values()].some(({ context }) => context.run === assignment.run);
   }
 
+  /** Runs an attempt in a slot, and queues its ending for the session. */
   async #runAttempt({ ticket, assignment }: Offer): Promise<void> {
-    const running = new RunningAttempt(
-      ticket,
-      this.#options.slots > 1,
-      assignment,
-      this.#send,
-      this.#host,
-    );
+    const hasNeighbours = this.#options.slots > 1;
+    const running = new RunningAttempt(ticket, hasNeighbours, assignment, this.#send, this.#host);
     this.#running.set(assignment.attempt, running);
-    if (--this.#jobsLeft === 0) this.#retire("maxJobs");
+
+    this.#jobsLeft--;
+    if (this.#jobsLeft === 0) {
+      this.#retire("maxJobs");
+    }
+
     // Enable the hook that tracks which handler blocks the event loop. The hook slows down
     // promises, so enable it only if the attempt has a time limit or a progress timeout.
-    if (assignment.time_limit_ms || assignment.progress_timeout_ms) this.#turnHook.enable();
+    if (assignment.time_limit_ms || assignment.progress_timeout_ms) {
+      this.#turnHook.enable();
+    }
     this.#shared.activeTicket = ticket;
-    const job = assignment.name?.startsWith(`${this.#app.name}.`)
-      ? this.#app.jobs.get(running.context.job)
-      : undefined;
-    await scopes.run(running, () => running.run(job, (context) => this.#execute(job, context)));
-    // Exit if the process has run out of file descriptors, because every further job would fail
-    // too. Any earlier job may have leaked the descriptors.
-    if (
-      running.ending.outcome === "failed" &&
-      this.#options.onStuck !== "abandon" &&
-      isOutOfFiles()
-    ) {
-      console.error(
-        "sched: worker %s exits, because it cannot open more files; a service manager must start it again",
-        this.name,
-      );
-      process.exit(REPLACE_EXIT_CODE);
+
+    const isJobOfApp = assignment.name?.startsWith(`${this.#app.name}.`);
+    const job = isJobOfApp ? this.#app.jobs.get(running.context.job) : undefined;
+    const execute = (context: AttemptContext) => this.#execute(job, context);
+    await scopes.run(running, () => running.run(job, execute));
+
+    if (running.ending.outcome === "failed") {
+      this.#exitIfOutOfFiles();
     }
     this.#running.delete(assignment.attempt);
-    const { maxMemory } = this.#options;
-    if (maxMemory && this.#jobsLeft > 0 && process.memoryUsage.rss() > 2 ** 20 * maxMemory)
-      this.#retire("maxMemory");
+    this.#retireIfOverMemoryLimit();
+
     // Report in the next turn of the event loop, so that an unhandled rejection from this handler
     // can still fail the attempt.
-    if (this.#returned.push(running) === 1) setImmediate(() => this.#advance());
+    this.#returned.push(running);
+    if (this.#returned.length === 1) {
+      setImmediate(() => this.#advance());
+    }
   }
 
+  /**
+   * Exits if the process has run out of file descriptors, because every further job would fail too.
+   * Any earlier job may have leaked the descriptors.
+   */
+  #exitIfOutOfFiles(): void {
+    if (this.#options.onStuck === "abandon" || !isOutOfFiles()) {
+      return;
+    }
+
+    console.error(
+      "sched: worker %s exits, because it cannot open more files; " +
+        "a service manager must start it again",
+      this.name,
+    );
+    process.exit(REPLACE_EXIT_CODE);
+  }
+
+  #retireIfOverMemoryLimit(): void {
+    const { maxMemory } = this.#options;
+    if (!maxMemory || this.#jobsLeft <= 0) {
+      return;
+    }
+
+    if (process.memoryUsage.rss() > maxMemory * BYTES_PER_MIB) {
+      this.#retire("maxMemory");
+    }
+  }
+
+  /** Starts no further attempt, and lets the running ones end without a deadline. */
   #retire(limit: string): void {
     console.error(
-      "sched: worker %s has reached %s, and exits after its jobs; a service manager must start it again",
+      "sched: worker %s has reached %s, and exits after its jobs; " +
+        "a service manager must start it again",
       this.name,
       limit,
     );
+
     this.#jobsLeft = 0;
     this.#send({ kind: "drain", graceMs: Infinity });
   }
 
+  /** Runs the handler of `job`. An attempt without a job must be the occurrence of a schedule. */
   #execute(job: AnyJob | undefined, context: AttemptContext): Promise<string | undefined> {
-    if (!job) return this.#enqueueOccurrence(context);
-    const { payload, payload_base64: encoded } = context.assignment;
+    if (!job) {
+      return this.#enqueueOccurrence(context);
+    }
+
     // The node sends JSON as Base64 if some parsers would reject it, for example because of its
     // depth.
-    return job.execute(
-      encoded ? JSON.parse(Buffer.from(encoded, "base64").toString()) : payload,
-      context,
-    );
+    const { payload, payload_base64: base64 } = context.assignment;
+    if (base64) {
+      const json = Buffer.from(base64, "base64").toString();
+      return job.execute(JSON.parse(json), context);
+    }
+    return job.execute(payload, context);
   }
 
   /**
    * Enqueues the call of a schedule. The task's name selects the job, because a token can be
    * limited to certain names.
    */
-  async #enqueueOccurrence({
-    assignment: { name, payload },
-    run,
-  }: AttemptContext): Promise<undefined> {
-    const [app, job, schedule] = name?.split("/") ?? [];
-    if (app !== this.#app.name || !schedule)
+  async #enqueueOccurrence({ assignment, run }: AttemptContext): Promise<undefined> {
+    const [app, job, schedule] = assignment.name?.split("/") ?? [];
+    if (app !== this.#app.name || !schedule) {
       throw new SchedError(`the task is neither a job nor a schedule of ${this.#app.name}`);
+    }
+
+    const payload = assignment.payload as { call: string };
     const call = {
-      ...JSON.parse((payload as { call: string }).call),
+      ...JSON.parse(payload.call),
       job: `${app}.${job}`,
       request_id: `outbox:run-${run}`,
     };
-    console.log(
-      "%s has enqueued run",
-      name,
-      ...(await this.#app.backend.send([JSON.stringify(call)])),
-    );
+
+    const enqueuedRuns = await this.#app.backend.send([JSON.stringify(call)]);
+    console.log("%s has enqueued run", assignment.name, ...enqueuedRuns);
   }
 }
 
+/** Whether the process can open fewer than `FREE_FILES_MIN` further files. */
 function isOutOfFiles(): boolean {
-  const opened: number[] = [];
+  const descriptors: number[] = [];
   try {
-    while (opened.length < FREE_FILES_MIN) opened.push(openSync(devNull, "r"));
+    while (descriptors.length < FREE_FILES_MIN) {
+      descriptors.push(openSync(devNull, "r"));
+    }
     return false;
   } catch (error) {
     return (error as NodeJS.ErrnoException).code === "EMFILE";
   } finally {
-    opened.forEach(closeSync);
+    for (const descriptor of descriptors) {
+      closeSync(descriptor);
+    }
   }
 }
 
-function readOptions(app: JobOwner, options: WorkerOptions) {
-  checkOptions("work", options, [
-    "slots",
-    "prefetch",
-    "queues",
-    "name",
-    "labels",
-    "grace",
-    "handleSignals",
-    "onStuck",
-    ...LIMITS,
-  ]);
-  for (const name of LIMITS) checkInteger(name, options[name] ?? 1, 1, Number.MAX_SAFE_INTEGER);
+/** Checks a worker's options, fills in their defaults, and adds the application's jobs. */
+function readOptions(
+  app: JobOwner,
+  options: WorkerOptions,
+): Omit<SessionOptions, "transport" | "memory"> {
+  checkOptions("work", options, WORKER_OPTIONS);
+  for (const name of LIMITS) {
+    checkInteger(name, options[name] ?? 1, 1, Number.MAX_SAFE_INTEGER);
+  }
+
   const { slots = 10, prefetch, labels = {}, grace = "20s", onStuck = "replace" } = options;
-  if (!["replace", "abandon", "kill"].includes(onStuck))
+  if (!["replace", "abandon", "kill"].includes(onStuck)) {
     throw new RangeError(`onStuck: ${onStuck}; expected replace, abandon or kill`);
-  if (app.jobs.size === 0)
+  }
+  if (app.jobs.size === 0) {
     throw new RangeError(`${app.name} has no jobs; define them before the worker starts`);
+  }
+
   // Sort the jobs, so that the application's version hash does not depend on the order of its
   // imports.
   const jobs = [...app.jobs.values()].sort((a, b) => (a.name < b.name ? -1 : 1));
-  const definitions = jobs.map((job) => [
-    job.toTask(),
-    String(job.handler),
-    describeSchema(job.options.args),
-  ]);
+  const ordinaryJobs = jobs.filter((job) => job.name !== FAILURE_JOB);
+  const queues = options.queues ?? ordinaryJobs.map((job) => job.queue);
+
   return {
     app: app.name,
-    version: createHash("sha256").update(JSON.stringify(definitions)).digest("hex").slice(0, 16),
+    version: hashVersion(jobs),
     jobs: jobs.map((job) => job.toTask()),
     name: options.name ?? `${hostname()}-${randomBytes(4).toString("hex")}`,
-    queues: [
-      ...new Set(
-        options.queues ?? jobs.filter((job) => job.name !== FAILURE_JOB).map((job) => job.queue),
-      ),
-    ],
+    queues: [...new Set(queues)],
     labels,
     slots: checkInteger("slots", slots, 1, 1000),
     prefetch: prefetch === undefined ? undefined : checkInteger("prefetch", prefetch, 0, 1000),
     graceMs: toMilliseconds("grace", grace),
     onStuck,
   };
+}
+
+/** Returns a hash of the options, the handler's source and the argument's schema of each job. */
+function hashVersion(jobs: AnyJob[]): string {
+  const definitions = jobs.map((job) => [
+    job.toTask(),
+    String(job.handler),
+    describeSchema(job.options.args),
+  ]);
+
+  const hash = createHash("sha256").update(JSON.stringify(definitions));
+  return hash.digest("hex").slice(0, 16);
 }
